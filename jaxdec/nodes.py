@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdec.gossip.wire import sum_dtype
-from jaxdec.xla import replicated
+from jaxdec.xla import device_order, replicated
 from jaxdec.xla.apart import Simulated
 from jaxdec.xla.lifted import Lifted, of_one_node
 
@@ -131,6 +131,9 @@ def make_mesh(
 ) -> Mesh:
     """A mesh ("node", "local", "data", "model"), without the axes beyond "node" that are 1.
 
+    The mesh may span hosts and TPU slices. The axes "local", "data" and "model" stay within one
+    host if they fit, and otherwise within one slice if they fit.
+
     Args:
       node: hosts, or nodes where local is 1.
       local: replicas a host.
@@ -154,12 +157,8 @@ def make_mesh(
             f"JAX_NUM_CPU_DEVICES={needed}, or use simulate"
         )
     sizes = {axis: size for axis, size in sizes.items() if axis == "node" or size > 1}
-    return jax.make_mesh(
-        tuple(sizes.values()),
-        tuple(sizes),
-        axis_types=(AxisType.Auto,) * len(sizes),
-        devices=available[:needed],
-    )
+    arranged = device_order.arrange(available, tuple(sizes.values()))
+    return Mesh(arranged, tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes))
 
 
 def stack(tree: PyTree, n: int) -> PyTree:

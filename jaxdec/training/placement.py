@@ -83,12 +83,12 @@ class Placement:
 
     @functools.cached_property
     def own(self) -> tuple[int, ...]:
-        """The nodes that this process has, and makes batches for."""
+        """The nodes that have a device in this process, which makes their batches."""
         if self.mesh is None:
             return tuple(range(self.n))
         by_node = self.mesh.devices.reshape(self.n, -1)
         here = jax.process_index()
-        return tuple(i for i in range(self.n) if by_node[i, 0].process_index == here)
+        return tuple(i for i in range(self.n) if any(d.process_index == here for d in by_node[i]))
 
     def put(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
         """Stacked arrays [n, ...] that every process has whole; only its own parts are copied.
@@ -160,7 +160,7 @@ class Placement:
             return rows
         pairs = multihost_utils.process_allgather((np.asarray(self.own), rows), tiled=True)
         order, gathered = (np.asarray(part) for part in pairs)
-        return gathered[np.argsort(order)]
+        return gathered[np.unique(order, return_index=True)[1]]  # a node may span processes
 
     def _stacked_shapes(self, tree: PyTree) -> PyTree:
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct((self.n, *x.shape), x.dtype), tree)

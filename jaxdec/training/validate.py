@@ -326,10 +326,10 @@ def _check_processes(config: ConfigDict) -> None:
         )
     shared = _of_replica(config)
     devices = math.prod(shared.values())
-    if each[0] % devices:
+    if each[0] % devices and devices % each[0]:
         raise ConfigError(
             f"{devices} devices share a replica,{_product(shared)[2:]}, and a process has "
-            f"{each[0]}; write a divisor of these"
+            f"{each[0]}; use a divisor or a multiple of that number"
         )
     if config.nodes * devices != jax.device_count():
         raise ConfigError(

@@ -220,7 +220,7 @@ def _cuda(name: str, chip: Chip, kind: str, sizes: list[int]) -> Target:
         name,
         platform="cuda",
         target_config=GPU_DESCRIPTION.format(memory_rate=chip.memory_rate, **chip.gpu),
-        topology=f"1x{hosts}x{each}",
+        topology=f"{hosts}x1x{each}",  # XLA treats each GPU host as a slice
     )
     return Target(name, "cuda", chip, found, tuple(i // each for i in range(len(found))))
 

@@ -1,0 +1,68 @@
+"""Orders devices for a mesh that may span several hosts or TPU slices."""
+
+import math
+from collections.abc import Callable, Sequence
+
+import jax
+import numpy as np
+from jax.sharding import AxisType
+
+
+def arrange(devices: Sequence[jax.Device], shape: Sequence[int]) -> np.ndarray:
+    """Arranges devices so that the trailing mesh axes use the fastest links.
+
+    XLA treats every GPU or CPU host as a slice of its own, and `jax.make_mesh` accepts only one
+    slice. Here the slices follow each other along the first axis. The devices that share an index
+    on that axis are on one host if they fit, and otherwise in one slice if they fit.
+
+    Args:
+      devices: At least as many devices as the mesh needs.
+      shape: The size of each mesh axis.
+
+    Returns:
+      An array of devices with the given shape.
+    """
+    needed, group = math.prod(shape), math.prod(shape[1:])
+    slices = _grouped(devices, _slice_index)
+    # Leave out the last devices of a slice, if they can be spared, rather than split a group.
+    trimmed = [each[: len(each) - len(each) % group] for each in slices]
+    if sum(map(len, trimmed)) >= needed:
+        slices = trimmed
+    used = [device for each in slices for device in each][:needed]
+    ordered = [_order_slice(each, shape[1:]) for each in _grouped(used, _slice_index)]
+    return np.concatenate(ordered).reshape(shape)
+
+
+def _order_slice(devices: list[jax.Device], inner: Sequence[int]) -> np.ndarray:
+    """Returns JAX's order, which follows a TPU torus, unless it needlessly crosses hosts."""
+    groups, remainder = divmod(len(devices), math.prod(inner))
+    shape = (len(devices),) if remainder else (groups, *inner)
+    names = tuple(map(str, range(len(shape))))
+    mesh = jax.make_mesh(shape, names, (AxisType.Auto,) * len(shape), devices=devices)
+    ordered = mesh.devices.reshape(-1)
+    by_host = np.concatenate(_grouped(list(ordered), lambda device: device.process_index))
+    for axis in range(1, len(shape)):
+        size = math.prod(shape[axis:])
+        if _stays_on_hosts(by_host, size):
+            return ordered if _stays_on_hosts(ordered, size) else by_host
+    return ordered
+
+
+def _stays_on_hosts(devices: np.ndarray, size: int) -> bool:
+    """Returns whether each run of `size` devices belongs to a single process."""
+    processes = np.reshape([device.process_index for device in devices], (-1, size))
+    return bool(np.all(processes == processes[:, :1]))
+
+
+def _slice_index(device: jax.Device) -> int:
+    return getattr(device, "slice_index", 0)
+
+
+def _grouped(
+    devices: Sequence[jax.Device], key: Callable[[jax.Device], int]
+) -> list[list[jax.Device]]:
+    """Groups devices by a key, in the order of first appearance."""
+    groups: dict[int, list[jax.Device]] = {}
+    for device in devices:
+        groups.setdefault(key(device), []).append(device)
+    return list(groups.values())
