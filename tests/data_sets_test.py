@@ -515,7 +515,7 @@ def test_token_files_are_read_as_windows_where_they_lie(absolute, tmp_path):
             {},
             "has the token id 700, and data.vocabulary=500; write at least 701",
         ),
-        (lambda path: None, {"vocabulary": 70_000}, r"data.vocabulary=70000 must be in \[1, 655"),
+        (lambda path: None, {"vocabulary": 70_000}, "data.vocabulary=70000 does not fit uint16"),
         (lambda path: None, {"context": 0}, "data.context=0 must be at least 1"),
     ],
 )

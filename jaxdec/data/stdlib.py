@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 from rich.progress import track
 
-from jaxdec.data import prepared, tokens
+from jaxdec.data import prepared, texts, tokens
 from jaxdec.data.dataset import Dataset
 from jaxdec.errors import DataError
 
-NEEDS = "nothing: Python's own source files; or --source=FOLDER of others"
+NEEDS = "nothing: Python's own source files; or --source=FOLDER of .txt, .jsonl or .py files"
 FOLDER = "jaxdec_stdlib"
 TEST_SHARE = 0.08  # of the bytes
 # Tests and the programs IDLE and turtledemo, a second copy of pip, and what is not the library's.
@@ -75,23 +75,29 @@ def divide(sizes: np.ndarray) -> np.ndarray:
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Write the corpus below `data_dir`, from this Python's library or another folder."""
+    """Writes the corpus below `data_dir`, from this Python's library or from `source`.
+
+    A folder with both text files and Python files contributes the kind that has more bytes.
+    """
+    prose = texts.find(source) if source else {}
     source = source or pathlib.Path(sysconfig.get_path("stdlib"))
-    paths = source_paths(source)
-    test = divide(np.array([path.stat().st_size for path in paths.values()], int))
+    code = source_paths(source)
+    paths = max(code, prose, key=lambda found: sum(p.stat().st_size for p in found.values()))
+    read = _contents if paths is code else texts.sections
+    test = divide(np.array([len(content) for _, content in read(paths)], int))
     if not test.any():
         raise DataError(
-            f"stdlib: {source} holds {len(paths)} Python files, too few to keep "
-            f"{TEST_SHARE:.0%} of the bytes for test; write --source=FOLDER of more"
+            f"stdlib: {source} holds {len(code)} Python files and {len(prose)} .txt or .jsonl "
+            f"files, too little to keep {TEST_SHARE:.0%} of the bytes for test; set --source to a "
+            "folder with more text"
         )
-    parts = {
-        split: dict(itertools.compress(paths.items(), test == held))
-        for split, held in (("train", False), ("test", True))
-    }
     with prepared.whole(data_dir / FOLDER) as folder:
         tokens.write(
             folder,
-            {split: track(_contents(part), split, len(part)) for split, part in parts.items()},
+            {
+                split: track(itertools.compress(read(paths), chosen), split, int(chosen.sum()))
+                for split, chosen in (("train", ~test), ("test", test))
+            },
             python=platform.python_version(),
             source=str(source),
         )

@@ -1,25 +1,30 @@
-"""Texts that were tokenized elsewhere: a folder of train.bin and test.bin, uint16 token ids.
+"""Reads token ids that were prepared elsewhere: raw (nanoGPT), llm.c shards, or `numpy.save`."""
 
-The format that nanoGPT's preparation scripts write (there test.bin is called val.bin): OpenWebText
-in GPT-2's tokens, for one. Ids of other types are read from what `numpy.save` writes, which notes
-their type.
-"""
-
+import codecs
 import pathlib
+import re
 
 import numpy as np
 
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
-from jaxdec.data.tokens import Windows
+from jaxdec.data.tokens import Shards, Windows
 from jaxdec.errors import DataError
 from jaxdec.topology import table
 
 NAME = "tokens"
-NEEDS = (
-    "data.folder of train.bin and test.bin (nanoGPT's val.bin): uint16 token ids, prepared by you"
+NEEDS = "data.folder of train.bin and test.bin (or val.bin), or shards of them, with token ids"
+_RAW = np.dtype("<u2")  # the type of a file without a header, if the vocabulary fits
+_HEAD = 2**16  # bytes from which the format of a file is recognized
+_SHORTEST_TEXT = 16  # bytes; a few ids can look like letters by chance
+_PLAUSIBLE_IDS = 2**20  # tokenizers have fewer ids than this
+# An llm.c header is 256 int32 values: a magic number (GPT-2 or Llama 3), a version, the id count.
+_LLMC_MAGIC, _LLMC_HEADER_BYTES = (20240520, 20240801), 1024
+# gzip, zip (also torch.save), zstd, xz, bzip2, Parquet, Arrow and HDF5.
+_CONTAINER = re.compile(
+    rb"\x1f\x8b\x08|PK\x03\x04|\x28\xb5\x2f\xfd|\xfd7zXZ|BZh\d1AY|PAR1|ARROW1|\x89HDF"
 )
-_RAW = np.dtype("<u2")  # of a file that does not note its type
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
 _CHUNK = 2**26  # tokens looked at at a time
 
 
@@ -27,12 +32,12 @@ def load(data_dir: pathlib.Path, folder: str, vocabulary: int, context: int = 10
     """Windows of token ids, read from disk as they are taken: inputs [context], labels the next.
 
     Each file is read once here, to see that its ids are in the vocabulary: seconds for gigabytes.
-    A file is one stream, so the windows of a split are one group.
+    The windows of each file form one group, and no window spans two files.
 
     Args:
       data_dir: of all prepared sets.
-      folder: of the two files, below it or absolute.
-      vocabulary: number of token ids, up to 65536.
+      folder: holds the token files; relative to `data_dir`, or absolute.
+      vocabulary: number of token ids.
       context: tokens of an example.
 
     Raises:
@@ -41,30 +46,99 @@ def load(data_dir: pathlib.Path, folder: str, vocabulary: int, context: int = 10
     """
     if context < 1:
         raise DataError(f"data.context={context} must be at least 1")
-    if not 1 <= vocabulary <= 2**16:
-        raise DataError(f"data.vocabulary={vocabulary} must be in [1, 65536], as uint16 ids are")
-    train, test = (_windows(path, vocabulary, context) for path in files(data_dir, folder))
+    if not 1 <= vocabulary <= 2**31:
+        raise DataError(f"data.vocabulary={vocabulary} must be between 1 and 2**31")
+    train, test = (_windows(paths, vocabulary, context) for paths in _splits(data_dir, folder))
     return Dataset(train, test, input_shape=(context,), classes=vocabulary)
 
 
-def files(data_dir: pathlib.Path, folder: str) -> tuple[pathlib.Path, pathlib.Path]:
-    """The files of the training and the test split, whether they exist or not."""
+def files(data_dir: pathlib.Path, folder: str) -> tuple[pathlib.Path, ...]:
+    """Returns the files of the training split, then those of the test split; they may not exist."""
+    train, test = _splits(data_dir, folder)
+    return (*train, *test)
+
+
+def _splits(data_dir: pathlib.Path, folder: str) -> tuple[list[pathlib.Path], list[pathlib.Path]]:
     given = prepared.root(data_dir) / pathlib.Path(folder).expanduser()
-    test, theirs = given / "test.bin", given / "val.bin"
-    return given / "train.bin", theirs if theirs.is_file() and not test.is_file() else test
+    return _split(given, "train"), _split(given, "test", "val", "valid", "validation")
 
 
-def _windows(path: pathlib.Path, vocabulary: int, context: int) -> Windows:
+def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
+    """Returns NAME.bin, or shards such as fineweb_NAME_000001.bin, of the first such name."""
+    paths = sorted(folder.glob("[!.]*"))
+    shard = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"
+    for pattern in (r"{}\.bin", shard + r"\.bin", shard + r"\.npy"):
+        for name in names:
+            if found := [path for path in paths if re.fullmatch(pattern.format(name), path.name)]:
+                return found
+    return [folder / f"{names[0]}.bin"]
+
+
+def _windows(paths: list[pathlib.Path], vocabulary: int, context: int) -> Windows:
+    arrays = [_read(path, vocabulary) for path in paths]
+    if max(map(len, arrays)) <= context:
+        raise DataError(
+            f"{paths[0]} has {len(arrays[0]):,} tokens; an example takes data.context + 1 = "
+            f"{context + 1}"
+        )
+    shards = Shards(arrays)
+    return Windows(shards, shards.ends, context)
+
+
+def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
+    """Returns the ids in a file of any supported format, left on disk."""
     if not path.is_file():
         raise DataError(f"data.name={NAME!r}: {path} does not exist; it needs {NEEDS}")
-    tokens = _noted(path) if table.is_npy(path) else _raw(path)
-    if len(tokens) <= context:
+    with open(path, "rb") as file:
+        head = file.read(_HEAD)
+    if not head:
+        return np.empty(0, _RAW)
+    if table.is_npy(path):
+        tokens = _noted(path)
+    elif int.from_bytes(head[:4], "little") in _LLMC_MAGIC:
+        tokens = _llmc(path, count=int.from_bytes(head[8:12], "little"))
+    elif _CONTAINER.match(head):
+        raise DataError(f"{path} is an archive or a table; extract the ids and use numpy.save")
+    elif len(head) >= _SHORTEST_TEXT and _is_text(head):
         raise DataError(
-            f"{path} has {len(tokens):,} tokens; an example takes data.context + 1 = {context + 1}"
+            f"{path} holds text, not binary token ids; tokenize it, or train on its bytes with "
+            "jaxdec data prepare stdlib --source=FOLDER of .txt or .jsonl files"
         )
+    else:
+        tokens = _raw(path) if vocabulary <= 2**16 else _raw_wide(path, vocabulary)
     if tokens.dtype != _RAW or vocabulary < 2**16:
         _check_ids(path, tokens, vocabulary)
-    return Windows(tokens, np.array([len(tokens)]), context)
+    return tokens
+
+
+def _is_text(head: bytes) -> bool:
+    """Returns whether bytes lack control characters, which make up 9% even of random ids."""
+    is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    decoded = head.decode("utf-16" if is_utf16 else "latin-1", errors="replace")
+    return len(_CONTROL_CHARACTER.findall(decoded)) < len(decoded) / 1000
+
+
+def _llmc(path: pathlib.Path, count: int) -> np.ndarray:
+    size = path.stat().st_size - _LLMC_HEADER_BYTES
+    if count > 0 and size in (2 * count, 4 * count):
+        return np.memmap(path, f"<u{size // count}", mode="r", offset=_LLMC_HEADER_BYTES)
+    raise DataError(
+        f"{path} has an llm.c header for {count:,} tokens, followed by {max(size, 0):,} bytes; "
+        "copy or write it again"
+    )
+
+
+def _raw_wide(path: pathlib.Path, vocabulary: int) -> np.ndarray:
+    """Returns ids of 8 or 4 bytes. Narrower ids look implausibly large when read as wider ones."""
+    for width in (8, 4):
+        if path.stat().st_size % width == 0:
+            tokens = np.memmap(path, f"<u{width}", mode="r")
+            if tokens[:_CHUNK].max() < max(vocabulary, _PLAUSIBLE_IDS):
+                return tokens
+    raise DataError(
+        f"{path} does not hold little-endian ids of 4 or 8 bytes, and data.vocabulary={vocabulary} "
+        "does not fit uint16; write the ids as uint32, or with numpy.save"
+    )
 
 
 def _noted(path: pathlib.Path) -> np.ndarray:
@@ -81,14 +155,14 @@ def _noted(path: pathlib.Path) -> np.ndarray:
 
 
 def _raw(path: pathlib.Path) -> np.ndarray:
-    """The ids in a file without a type, left on disk."""
+    """Returns the uint16 ids in a file without a header, left on disk."""
     size = path.stat().st_size
     if size % 2:
         raise DataError(
             f"{path} has {size:,} bytes, an odd number, so it does not hold whole uint16 ids; "
             "copy or write it again"
         )
-    tokens = np.memmap(path, _RAW, mode="r") if size else np.empty(0, _RAW)
+    tokens = np.memmap(path, _RAW, mode="r")
     chunks = range(0, size // 2, _CHUNK)
     even, odd = (
         any(tokens[begin + first : begin + _CHUNK : 2].any() for begin in chunks)
@@ -98,6 +172,12 @@ def _raw(path: pathlib.Path) -> np.ndarray:
         raise DataError(
             f"{path} has a 0 beside every id, as ids of 4 or 8 bytes do; write them as uint16, or "
             "by numpy.save, which notes their type"
+        )
+    low, high = (tokens[first:_HEAD:2].max(initial=0) for first in (0, 1))
+    if high < _PLAUSIBLE_IDS >> 16 and low >= 2**15:
+        raise DataError(
+            f"{path} appears to hold ids wider than 16 bits; set data.vocabulary to the size of "
+            "its tokenizer, or write the ids with numpy.save, which records their type"
         )
     return tokens
 

@@ -7,7 +7,7 @@ each file ends and what the bytes must be.
 import hashlib
 import json
 import pathlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,26 @@ from jaxdec.data.dataset import Batch, Dataset
 from jaxdec.errors import DataError
 
 METADATA = "metadata.json"
+
+
+class Shards:
+    """Several token arrays, indexed as if they were concatenated. They stay on disk.
+
+    >>> Shards([np.array([5, 6]), np.array([7])])[np.array([2, 0])].tolist()
+    [7, 5]
+    """
+
+    def __init__(self, arrays: Sequence[np.ndarray]):
+        self._arrays = arrays
+        self.ends = np.cumsum([len(array) for array in arrays])
+
+    def __getitem__(self, positions: np.ndarray) -> np.ndarray:
+        tokens = np.empty(positions.shape, np.int32)
+        shards = np.searchsorted(self.ends, positions, side="right")
+        for shard in np.unique(shards):
+            inside = shards == shard
+            tokens[inside] = self._arrays[shard][positions[inside] - self.ends[shard]]
+        return tokens
 
 
 class Windows:
@@ -38,7 +58,7 @@ class Windows:
     {'inputs': array([[7, 8]], dtype=int32), 'labels': array([[8, 9]], dtype=int32)}
     """
 
-    def __init__(self, tokens: np.ndarray, ends: np.ndarray, context: int):
+    def __init__(self, tokens: np.ndarray | Shards, ends: np.ndarray, context: int):
         begins = np.concatenate([[0], ends[:-1]])
         counts = np.maximum(ends - begins - 1, 0) // context
         within = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
@@ -94,7 +114,7 @@ def splits(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> list[prep
     if not folder.is_dir():
         return None
     return [
-        prepared.Split(split, f"{len(about['files']):,} files", _bytes(about))
+        prepared.Split(split, f"{len(set(about['files'])):,} files", _bytes(about))
         for split, about in _about(name, folder, data_dir).items()
     ]
 

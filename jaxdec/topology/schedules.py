@@ -216,9 +216,9 @@ def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Pa
     """Your own schedule of mixing matrices, its edges coloured into the fewest exchanges.
 
     Args:
-      matrices: [period] matrices of [n, n], or one, or the path of a .npy file of either, or of a
-        text file of one. Rows are non-negative and sum to one, within 1e-6 or what rounding all
-        weights to some digits, two at least, leaves; the diagonal takes the rest.
+      matrices: one matrix [n, n] (an array or a DataFrame) or a sequence of them, or the path of
+        a .npy, .mat or text file. Rows are non-negative and sum to one, within 1e-6 or the error
+        of rounding all weights to two or more digits; the diagonal absorbs the difference.
 
     Raises:
       ValueError: the file cannot be read, or a matrix is not stochastic.
@@ -228,10 +228,12 @@ def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Pa
     """
     if isinstance(matrices, str | pathlib.Path):
         try:
-            loaded = table.load(matrices)
+            loaded = table.load(matrices, square=True)
         except ValueError as error:
             raise ValueError(f"from_matrices: matrices={str(matrices)!r}: {error}") from error
     else:
+        if hasattr(matrices, "axes"):  # a DataFrame
+            table.check_labels("from_matrices: the DataFrame", *map(list, matrices.axes))
         loaded = np.asarray(matrices, np.float64)
     if loaded.ndim not in (2, 3):
         raise ValueError(f"from_matrices: shape {loaded.shape} must be [n, n] or [period, n, n]")

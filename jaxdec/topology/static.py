@@ -1,5 +1,9 @@
 """Graphs that stay the same at every step."""
 
+import numbers
+import reprlib
+import warnings
+from collections.abc import Hashable, Iterable
 from typing import Any
 
 import numpy as np
@@ -208,11 +212,16 @@ def odd_hops(n: int) -> Topology:
     return Topology(f"odd_hops({n})", n, (offsets_round(n, offsets, 1 / (len(offsets) + 1)),))
 
 
-def from_networkx(graph: Any) -> Topology:
-    """An undirected networkx graph, nodes in its own order, with Metropolis weights.
+def from_networkx(graph: Any, nodelist: Iterable[Hashable] | None = None) -> Topology:
+    """Returns the topology of an undirected NetworkX graph, with Metropolis weights.
+
+    Args:
+      graph: a connected graph. Edge weights are ignored.
+      nodelist: the graph's labels in the order of nodes 0, 1, .... The default is the order of
+        `graph.nodes`, with a warning if the labels are integers that differ from their positions.
 
     Raises:
-      ValueError: the graph is directed, or not connected.
+      ValueError: the graph is directed or not connected, or `nodelist` does not match it.
 
     >>> import networkx
     >>> from_networkx(networkx.path_graph(3)).matrix(0).round(2)[0].tolist()
@@ -223,7 +232,20 @@ def from_networkx(graph: Any) -> Topology:
             "from_networkx: the graph is directed, and its weights would not keep the mean; "
             "give graph.to_undirected(), or your own weights to from_matrices"
         )
-    index = {node: i for i, node in enumerate(graph.nodes)}
+    labels = list(graph.nodes if nodelist is None else nodelist)
+    index = {label: i for i, label in enumerate(labels)}
+    if len(labels) != len(index) or set(labels) != set(graph.nodes):
+        raise ValueError(
+            f"from_networkx: nodelist={reprlib.repr(labels)} must list each of the graph's "
+            f"{len(graph.nodes)} nodes once; use sorted(graph), for example"
+        )
+    moved = [label for label, i in index.items() if label != i]
+    if nodelist is None and moved and all(isinstance(x, numbers.Integral) for x in labels):
+        warnings.warn(
+            f"from_networkx: the node labelled {moved[0]} becomes node {index[moved[0]]}, its "
+            "position in graph.nodes; pass nodelist=sorted(graph) to order nodes by label",
+            stacklevel=2,
+        )
     adjacency = np.zeros((len(index), len(index)), bool)
     for a, b in graph.edges():
         if a != b:

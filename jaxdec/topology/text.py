@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-_PACKED: dict[str, Callable[..., Any]] = {".bz2": bz2.open, ".gz": gzip.open, ".xz": lzma.open}
+COMPRESSED: dict[str, Callable[..., Any]] = {".bz2": bz2.open, ".gz": gzip.open, ".xz": lzma.open}
 _MARKS = {  # the longer first: UTF-32's begins with that of UTF-16
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -32,7 +32,7 @@ def lines(path: str | os.PathLike[str]) -> Iterator[str]:
       OSError: it cannot be read.
     """
     path = pathlib.Path(path).expanduser()
-    with _PACKED.get(path.suffix, open)(path, "rb") as file:
+    with COMPRESSED.get(path.suffix, open)(path, "rb") as file:
         try:
             encoding = _encoding(file.read(4))
             file.seek(0)

@@ -1,0 +1,68 @@
+"""Reads a folder of .txt or .jsonl files as UTF-8 bytes."""
+
+import json
+import pathlib
+from collections.abc import Iterator, Mapping
+
+import numpy as np
+
+from jaxdec.errors import DataError
+from jaxdec.topology import text
+
+# Large files are cut into sections, so that a corpus of one file has a test split too.
+_SECTIONS = 25
+_MIN_SECTION_BYTES, _MAX_SECTION_BYTES = 2**10, 2**24
+
+
+def find(source: pathlib.Path) -> dict[str, pathlib.Path]:
+    """Returns the text files in a folder by relative path, sorted. `source` may be one file."""
+    source = source.expanduser()
+    if source.is_file():
+        paths = {source.name: source}
+    else:
+        paths = {path.relative_to(source).as_posix(): path for path in source.rglob("*")}
+    return {
+        name: path
+        for name, path in sorted(paths.items())
+        if _suffix(path) in (".txt", ".jsonl") and path.is_file() and "/." not in f"/{name}"
+    }
+
+
+def sections(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarray]]:
+    """Yields (file name, bytes) for each small file and for each section of a large one.
+
+    Raises:
+      DataError: a file cannot be decoded, or a JSON line has no text.
+    """
+    total = sum(path.stat().st_size for path in paths.values())
+    size = min(max(total // _SECTIONS, _MIN_SECTION_BYTES), _MAX_SECTION_BYTES)
+    for name, path in paths.items():
+        pending = bytearray()
+        try:
+            for line in _documents(path) if _suffix(path) == ".jsonl" else text.lines(path):
+                pending += line.encode(errors="replace")
+                while len(pending) >= 2 * size:
+                    yield name, np.frombuffer(pending[:size], np.uint8)
+                    del pending[:size]
+        except ValueError as error:
+            raise DataError(str(error)) from error
+        if pending:
+            yield name, np.frombuffer(pending, np.uint8)
+
+
+def _suffix(path: pathlib.Path) -> str:
+    """Returns the extension of a file, not counting that of its compression."""
+    return (path.with_suffix("") if path.suffix in text.COMPRESSED else path).suffix.lower()
+
+
+def _documents(path: pathlib.Path) -> Iterator[str]:
+    for number, line in enumerate(text.lines(path), 1):
+        if not line.strip():
+            continue
+        try:
+            yield json.loads(line)["text"] + "\n"
+        except (KeyError, TypeError, ValueError) as error:
+            raise ValueError(
+                f'{path}, line {number}: {line.strip()[:60]!r} has no "text" string; write one '
+                'JSON object per line, such as {"text": "..."}'
+            ) from error

@@ -1,0 +1,145 @@
+"""Token ids, text corpora, matrices and graphs, as other programs write them."""
+
+import gzip
+import json
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+import scipy.io
+import scipy.sparse
+
+from jaxdec import data
+from jaxdec.data import stdlib
+from jaxdec.topology import from_matrices, from_networkx
+
+WIDE = np.random.default_rng(0).integers(0, 128256, 601)
+NARROW = WIDE % 50257
+W = np.array([[3, 2, 0, 1], [1, 3, 2, 0], [0, 1, 3, 2], [2, 0, 1, 3]]) / 6
+
+
+def llmc(ids, magic=20240520, version=1, dtype="<u2"):
+    header = np.zeros(256, "<i4")
+    header[:3] = magic, version, len(ids)
+    return header.tobytes() + ids.astype(dtype).tobytes()
+
+
+def read_ids(folder, vocabulary, content=None):
+    if content is not None:
+        for name in ("train.bin", "val.bin"):
+            (folder / name).write_bytes(content)
+    train = data.load("tokens", folder, folder=".", vocabulary=vocabulary, context=6).train
+    return train.take(np.arange(len(train)))["inputs"].ravel()
+
+
+@pytest.mark.parametrize("form", ["<u4", "<i4", "<i8", "llm.c", "train.bin", "train.npy"])
+def test_wide_ids_are_read(form, tmp_path):
+    content = None
+    if form.startswith("train"):
+        for name in (form, "val.npy"):
+            with open(tmp_path / name, "wb") as file:
+                np.save(file, WIDE.astype("<u4"))
+    else:
+        content = llmc(WIDE, 20240801, 7, "<u4") if form == "llm.c" else WIDE.astype(form).tobytes()
+    np.testing.assert_array_equal(read_ids(tmp_path, 128256, content), WIDE[:600])
+
+
+def test_llmc_shards_are_read_in_order_without_their_headers(tmp_path):
+    shards = {"train_000002": NARROW[240:], "train_000001": NARROW[:241], "val_000000": NARROW[:9]}
+    for name, ids in shards.items():
+        (tmp_path / f"web_{name}.bin").write_bytes(llmc(ids))
+    np.testing.assert_array_equal(read_ids(tmp_path, 50257), NARROW[:600])
+
+
+NOT_IDS = {
+    "jsonl": (b'{"text": "a short story"}\n' * 100, 50257, "holds text"),
+    "decimal": (b"17 4 256 1\r\n" * 100, 128256, "holds text"),
+    "chinese": ("很久以前".encode() * 100, 65536, "holds text"),
+    "utf-16": (("story" * 100).encode("utf-16"), 65536, "holds text"),
+    "gzip": (gzip.compress(NARROW.tobytes()), 65536, "is an archive"),
+    "truncated": (llmc(NARROW)[:-2], 50257, "header for 601 tokens, followed by 1,200 bytes"),
+    "wide": (WIDE.astype("<u4").tobytes(), 65536, "wider than 16 bits"),
+    "wrapped": (WIDE[:600].astype("<u2").tobytes(), 128256, "does not fit uint16"),
+}
+
+
+@pytest.mark.parametrize("name", NOT_IDS)
+def test_other_content_is_never_read_as_ids(name, tmp_path):
+    content, vocabulary, message = NOT_IDS[name]
+    with pytest.raises(data.DataError, match=message):
+        read_ids(tmp_path, vocabulary, content)
+
+
+@pytest.mark.parametrize("form", ["many", "one", "jsonl"])
+def test_a_text_folder_becomes_a_corpus(form, tmp_path):
+    stories = [f"Größe {i} " * 100 + "\n" for i in range(30)]
+    lines = "\n".join(json.dumps({"id": 1, "text": story[:-1]}) for story in stories)
+    files = {
+        "many": {f"{i}.txt": story.encode("utf-16") for i, story in enumerate(stories)},
+        "one": {"input.TXT": "".join(stories).encode()},
+        "jsonl": {"all.jsonl.gz": gzip.compress(lines.encode())},
+    }[form]
+    for name, content in (files | {"download.py": b"pass", "._0.txt": b"\xff"}).items():
+        (tmp_path / name).write_bytes(content)
+    stdlib.prepare(tmp_path / "out", tmp_path)
+    test, train = (path.read_bytes() for path in sorted(tmp_path.rglob("*.bin")))
+    assert sorted(train + test) == sorted("".join(stories).encode())
+    assert 0.02 < len(test) / len(train + test) <= 0.08
+
+
+def test_a_json_line_without_text_is_named(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"text": "a"}\n{"body": "b"}\n')
+    with pytest.raises(data.DataError, match=r'a.jsonl, line 2: .* has no "text"'):
+        stdlib.prepare(tmp_path / "out", tmp_path)
+
+
+@pytest.mark.parametrize("labels", [[0, 1, 2, 3], [1, 2, 3, 4], list("abcd")], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"index": False},
+        {"header": False},
+        {"index_label": "node"},
+        {"sep": "\t"},
+        {"sep": ";", "decimal": ","},
+    ],
+    ids=str,
+)
+def test_matrices_from_pandas(labels, options, tmp_path):
+    for matrix in (W, np.array([[0.75, 0.25], [0.25, 0.75]])):
+        names = labels[: len(matrix)]
+        pd.DataFrame(matrix, names, names).to_csv(tmp_path / "w.csv", **options)
+        np.testing.assert_allclose(from_matrices(tmp_path / "w.csv").matrix(0), matrix)
+
+
+def test_rows_and_columns_must_have_one_order(tmp_path):
+    frame = pd.DataFrame(W, list("abcd"), list("bacd"))
+    frame.to_csv(tmp_path / "w.csv", index_label="node")
+    for source in (frame, tmp_path / "w.csv"):
+        with pytest.raises(ValueError, match="put both in the same order"):
+            from_matrices(source)
+
+
+def test_matrices_from_matlab(tmp_path):
+    path = tmp_path / "w.mat"
+    for saved in (W, scipy.sparse.csc_array(W), np.dstack([W.T, W, W.T, W.T])):
+        scipy.io.savemat(path, {"W": saved, "n": 4, "title": "ring"})
+        np.testing.assert_allclose(from_matrices(path).matrix(1), W)
+    scipy.io.savemat(path, {"W": W, "A": W.T})
+    with pytest.raises(ValueError, match=r"one real array, and has \['W', 'A'\]"):
+        from_matrices(path)
+    path.write_bytes(b"MATLAB 7.3".ljust(124) + b"\0\2IM")
+    with pytest.raises(ValueError, match="'-v7'"):
+        from_matrices(path)
+
+
+def test_nodelist_orders_the_nodes_of_a_graph():
+    star = nx.Graph([(2, 0), (2, 1)])
+    assert from_networkx(star, nodelist=sorted(star)).matrix(0)[2].all()
+    with pytest.warns(UserWarning, match="labelled 2 becomes node 0"):
+        assert from_networkx(star).matrix(0)[0].all()
+    for nodelist in ([0, 1], [0, 1, 2, 2], [0, 1, 3]):
+        with pytest.raises(ValueError, match="must list each"):
+            from_networkx(star, nodelist)
