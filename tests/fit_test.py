@@ -213,9 +213,9 @@ class Rows:
         return {"x": X[i], "y": 3 * X[i], "file_name": f"{i}.png"}
 
 
-def batches(rows=32, last=32):
+def batches(rows=32):
     for step in itertools.count():
-        chosen = np.arange(step * 32, step * 32 + (rows if step < 3 else last)) % len(X)
+        chosen = np.arange(step * 32, step * 32 + rows) % len(X)
         yield {"x": X[chosen], "y": 3 * X[chosen]}
 
 
@@ -337,10 +337,6 @@ LOSSES = {
         (_own({"slope": 0.0}), "model=dict has no parameters.*jax.numpy arrays"),
         (_own({"slope": jnp.zeros((), int)}), "a parameter of int32, slope.*trainable="),
         (_fails(train={"x": X, "y": X[1:]}), "unequal length.*x 96, y 95"),
-        (
-            _fails(train=batches(last=20), steps=5),
-            r"batch 3 of train has x \(20,\).*drop_remainder",
-        ),
         (_fails(train=batches(rows=20)), "batches of 20 examples, and 32 are drawn.*batch_size"),
         (
             _fails(train=itertools.islice(batches(), 2)),

@@ -3,9 +3,9 @@
 import contextlib
 import dataclasses
 import functools
-import itertools
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from typing import Any
 
 import grain
@@ -21,6 +21,7 @@ from jaxdec.data.dataset import (
     abstract_batch,
     prefetched,
 )
+from jaxdec.data.normalize import Normalizer, is_container, is_table
 from jaxdec.errors import ConfigError
 
 PyTree = Any
@@ -28,6 +29,10 @@ PyTree = Any
 # Integers by which a partition can sort examples.
 LABELS = ("label", "labels")
 ENDLESS = 2**40  # examples: a source that repeats itself says that it has more
+MANY_SHAPES = 16  # distinct batch shapes, above which the user is told about compilation
+# A test iterator without a length that yields more than this is taken to be endless.
+MAX_TEST_BATCHES, MAX_TEST_BYTES = 100_000, 2**32
+SCANNED_BYTES = 2**30  # larger arrays, which may be on disk, are only sampled before training
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,9 +59,10 @@ class Arrays:
     {'label': array([6]), 'x': array([2.])}
     """
 
-    def __init__(self, tree: PyTree, name: str):
-        self._tree = jax.tree.map(np.asarray, tree)
-        named = _named(self._tree)
+    def __init__(self, tree: PyTree, name: str, normalizer: Normalizer | None = None):
+        self._name, self._normalizer = name, normalizer or Normalizer()
+        self.tree = self._normalizer.batch(tree, name)
+        named = _named(self.tree)
         lengths = {path: len(x) if x.ndim else 0 for path, x in named.items()}
         if len(set(lengths.values())) != 1 or 0 in lengths.values():
             found = ", ".join(f"{path or 'it'} {length}" for path, length in lengths.items())
@@ -69,13 +75,20 @@ class Arrays:
             (x for path, x in named.items() if path.split(".")[-1] in LABELS and _sorts(x)), None
         )
         self.groups = np.zeros(self._length, int) if self.classes is None else self.classes
+        self._normalizer.check_integers(jax.tree.map(sampled, self.tree), name)
 
     def __len__(self) -> int:
         return self._length
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         del rng
-        return jax.tree.map(lambda x: x[indices], self._tree)
+        batch = jax.tree.map(lambda x: x[indices], self.tree)
+        return self._normalizer.check_integers(batch, self._name)
+
+
+def sampled(x: np.ndarray) -> np.ndarray:
+    """Returns all of an array, or evenly spaced rows if it exceeds `SCANNED_BYTES`."""
+    return x[:: 1 + x.nbytes // SCANNED_BYTES] if x.nbytes > SCANNED_BYTES else x
 
 
 def _sorts(x: np.ndarray) -> bool:
@@ -91,8 +104,8 @@ class Indexed:
 
     classes = None
 
-    def __init__(self, source: Any, name: str):
-        self._source, self._name = source, name
+    def __init__(self, source: Any, name: str, normalizer: Normalizer | None = None):
+        self.source, self._name, self._normalizer = source, name, normalizer or Normalizer()
         several = isinstance(source, grain.MapDataset)
         self._reading = contextlib.nullcontext() if several else threading.Lock()
         if not 0 < len(source) < ENDLESS:
@@ -108,14 +121,35 @@ class Indexed:
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         del rng
         with self._reading:
-            found = [numeric(self._source[int(i)]) for i in indices]
+            found = [self._normalizer.example(self.source[int(i)], self._name) for i in indices]
         try:
-            return jax.tree.map(lambda *rows: np.stack(rows), *found)
+            batch = jax.tree.map(lambda *rows: np.stack(rows), *found)
         except ValueError as error:
             raise ConfigError(
                 f"{self._name} has examples of different shapes ({error}); pad or crop them, or "
                 "write an iterator of batches"
             ) from error
+        return self._normalizer.check_integers(batch, self._name)
+
+    def warn_if_misread(self, batch_size: int) -> None:
+        """Warns if the first item looks like a batch, or like columns that will be stacked."""
+        item = self.source[0]
+        example = self._normalizer.example(item, self._name)
+        leaves = jax.tree.leaves(example)
+        rows, *others = _lengths(example)
+        signs = rows == batch_size, len({x.ndim for x in leaves}) > 1, len(self) < batch_size
+        if rows > 1 and not others and sum(signs) >= (1 if isinstance(self.source, list) else 2):
+            warnings.warn(
+                f"each item of {self._name} is read as one example, but the first looks like a "
+                f"batch: {_shapes(example)}; pass batches as an iterator: "
+                f"{'iter' if self._name == 'test' else 'itertools.cycle'}(batches)",
+                stacklevel=2,
+            )
+        elif isinstance(item, list) and isinstance(example, np.ndarray) and len(item) == 2:
+            self._normalizer.note(
+                f"each example of {self._name} is a list, and is stacked into one array "
+                f"{example.shape}; for two columns, use a tuple (x, y)"
+            )
 
 
 def numeric(example: Any) -> PyTree:
@@ -124,69 +158,94 @@ def numeric(example: Any) -> PyTree:
     >>> numeric({"image": [[1, 2]], "file_name": "a.png"})
     {'image': array([[1, 2]])}
     """
-    if isinstance(example, Mapping):
-        arrays = {name: numeric(value) for name, value in example.items()}
-        return {name: value for name, value in arrays.items() if value is not None}
-    if isinstance(example, tuple):
-        return tuple(map(numeric, example))
-    array = np.asarray(example)
-    return None if array.dtype.kind in "OSU" else array
+    return Normalizer().example(example, "example")
 
 
 class Stream:
-    """Batches that come one after another, all of one shape.
+    """Batches that come one after another. Their shapes may differ, but not their columns.
 
     Args:
-      source: an iterator, or what gives one for each epoch.
+      source: an iterator, or an iterable that is iterated again for each epoch.
       name: what errors call it.
-      rows: examples of a batch.
+      rows: the number of examples in a full batch.
+      normalizer: the run's conversion of batches.
     """
 
-    def __init__(self, source: Iterable[Any], name: str, rows: int):
-        self._source, self._name, self.rows = source, name, rows
+    def __init__(
+        self, source: Iterable[Any], name: str, rows: int, normalizer: Normalizer | None = None
+    ):
+        self.source, self._name, self.rows = source, name, rows
+        self._normalizer = normalizer or Normalizer()
         self._iterator = iter(source)
 
     @functools.cached_property
     def first(self) -> Batch:
-        """The first batch, which iterating gives again."""
-        first = next(self._iterator, None)
+        """The first batch, which iterating yields again."""
+        first = self._next()
         if first is None:
             raise ConfigError(f"{self._name} gave no batch; write a source that has some")
-        self._iterator = itertools.chain([first], self._iterator)
-        lengths = {len(x) if x.ndim else 0 for x in jax.tree.leaves(numeric(first))}
-        if lengths != {self.rows}:
+        if _lengths(first) != [self.rows]:
             raise ConfigError(
-                f"{self._name} gives batches of {', '.join(map(str, sorted(lengths)))} examples, "
+                f"{self._name} gives batches of {_lengths(first)[0]} examples, "
                 f"and {self.rows} are drawn at a time; make them equal, by batch_size"
             )
-        return numeric(first)
+        return jax.tree.map(np.copy, first)
 
-    def after(self, start: int, steps: int) -> Iterator[Batch]:
-        """The batches from `start` on; those before are skipped.
+    def _next(self) -> Batch | None:
+        batch = next(self._iterator, None)
+        if batch is None and not isinstance(self.source, Iterator):
+            self._iterator = iter(self.source)
+            batch = next(self._iterator, None)
+        if batch is None:
+            return None
+        batch = self._normalizer.batch(batch, self._name, self.rows)
+        if len(lengths := _lengths(batch)) > 1 or lengths == [0]:
+            raise ConfigError(
+                f"a batch of {self._name} has {_shapes(batch)}; give every array one row per "
+                "example along its first axis"
+            )
+        return self._normalizer.check_integers(batch, self._name)
+
+    def after(self, start: int, steps: int, multiple: int = 1) -> Iterator[Batch]:
+        """Yields the batches from `start` on, each filled up to a `multiple` of examples.
 
         Raises:
-          ConfigError: one has other shapes than the first, or there are fewer than `steps`.
+          ConfigError: a batch has other columns than the first, or there are fewer than `steps`.
         """
-        expected = _shapes(self.first)
+        shapes = set()
         for step in range(steps):
-            batch = next(self._iterator, None)
-            if batch is None and not isinstance(self._source, Iterator):
-                self._iterator = iter(self._source)
-                batch = next(self._iterator, None)
+            batch = self._next() if step else self.first
             if batch is None:
                 raise ConfigError(
                     f"{self._name} ended after {step} batches, and steps={steps}; write {step} "
                     "steps, or a source that begins again"
                 )
-            found = numeric(batch)
-            if _shapes(found) != expected:
+            if _named(batch).keys() != _named(self.first).keys():
                 raise ConfigError(
-                    f"batch {step} of {self._name} has {_shapes(found)}, and the first has "
-                    f"{expected}; a compiled step takes one shape: leave out a last, shorter "
-                    "batch (drop_remainder=True), or pad"
+                    f"batch {step} of {self._name} has {_shapes(batch)}, and the first has "
+                    f"{_shapes(self.first)}; give all batches the same columns"
                 )
-            if step >= start:
-                yield found
+            if step < start:
+                continue
+            batch = self._filled(batch, multiple)
+            shapes.add(_shapes(batch))
+            if len(shapes) > MANY_SHAPES:
+                self._normalizer.note(
+                    f"{self._name} has more than {MANY_SHAPES} batch shapes, and each is compiled "
+                    "separately; pad to a few lengths to save time"
+                )
+            yield batch
+
+    def _filled(self, batch: Batch, multiple: int) -> Batch:
+        (rows,) = _lengths(batch)
+        missing = -rows % multiple
+        if not missing:
+            return batch
+        self._normalizer.note(
+            f"a batch of {self._name} has {rows} examples, and is filled up to {rows + missing} by "
+            "repeating its first ones, so that all nodes have equal shares"
+        )
+        return jax.tree.map(lambda x: x[np.arange(rows + missing) % rows], batch)
 
 
 class StreamBatches:
@@ -197,19 +256,23 @@ class StreamBatches:
       total: how many nodes share a batch.
       nodes: whose parts are made.
       steps: number of batches.
+      multiple: each node's part has a multiple of this many examples.
     """
 
     distinct_shapes = 1
 
-    def __init__(self, stream: Stream, total: int, nodes: Sequence[int], steps: int):
+    def __init__(
+        self, stream: Stream, total: int, nodes: Sequence[int], steps: int, multiple: int = 1
+    ):
+        self._multiple = total * multiple
         self._stream, self._total, self._nodes, self._steps = stream, total, list(nodes), steps
 
     def abstract(self, shape: int = 0) -> Batch:
-        del shape  # there is one
+        del shape  # only the first is known in advance
         return abstract_batch(self._stream.first, self._stream.rows // self._total)
 
     def after(self, start: int) -> Iterator[Batch]:
-        return map(self._shared, self._stream.after(start, self._steps))
+        return map(self._shared, self._stream.after(start, self._steps, self._multiple))
 
     def _shared(self, batch: Batch) -> Batch:
         return jax.tree.map(lambda x: x.reshape(self._total, -1, *x.shape[1:])[self._nodes], batch)
@@ -228,7 +291,17 @@ class OwnBatches:
 
     def after(self, start: int) -> Iterator[Batch]:
         each = [drawn(batches, start) for batches in self._of_nodes]
-        return map(lambda *found: jax.tree.map(lambda *x: np.concatenate(x), *found), *each)
+        first = self.abstract() if jax.process_count() > 1 else None
+        for step, found in enumerate(zip(*each, strict=True), start):
+            shapes = {_shapes(jax.tree.map(lambda x: x[0], batch)) for batch in found}
+            if first is not None:  # the batches of other processes cannot be seen from here
+                shapes.add(_shapes(first))
+            if len(shapes) > 1:
+                raise ConfigError(
+                    f"train=each_node(...) has batches of {' and of '.join(sorted(shapes))} at "
+                    f"step {step}; pad them to one shape, or use one iterator for all nodes"
+                )
+            yield jax.tree.map(lambda *x: np.concatenate(x), *found)
 
 
 def drawn(batches: Batches | StreamBatches | OwnBatches, start: int = 0) -> Iterator[Batch]:
@@ -245,21 +318,52 @@ class UserData:
       train: a pytree of arrays, an indexable source, an iterator of batches, or `each_node(load)`.
       test: likewise, but for the last; None: there is none.
       batch_size: examples of a step, over all nodes.
+      eval_examples: how many examples to read from a test iterator; None reads all.
+      normalizer: the conversion that all data pass through.
 
     Attributes:
       train: its examples; None: it is a stream, or each node has its own.
       test: examples, or batches; None: there is none.
     """
 
-    def __init__(self, train: Any, test: Any, batch_size: int):
-        self._source = train
-        self.train, self._stream = None, None
+    def __init__(
+        self,
+        train: Any,
+        test: Any,
+        batch_size: int,
+        eval_examples: int | None = None,
+        normalizer: Normalizer | None = None,
+    ):
+        self._source, self.normalizer = train, normalizer or Normalizer()
+        self.train, self.test, self._stream = None, None, None
+        self._own: dict[int, Any] = {}
         if not isinstance(train, EachNode):
-            self.train = examples(train, "train")
+            self.train = self._examples(train, "train", batch_size)
             if self.train is None:
-                self._stream = Stream(train, "train", batch_size)
-        self.test = None if test is None else examples(test, "test") or list(map(numeric, test))
-        self._own = functools.cache(lambda node: examples(train.load(node), f"train({node})"))
+                self._stream = Stream(train, "train", batch_size, self.normalizer)
+        if test is not None:
+            self.test = self._examples(test, "test", batch_size)
+            if self.test is None:
+                self.test = _read_test(test, eval_examples, self.normalizer)
+
+    def _examples(self, source: Any, name: str, batch_size: int) -> Any:
+        found = examples(source, name, self.normalizer)
+        if isinstance(found, Indexed):
+            found.warn_if_misread(batch_size)
+        return found
+
+    def source_of(self, node: int, batch_size: int) -> Any:
+        """Returns the examples or the `Stream` that a node with this batch size draws from."""
+        if not isinstance(self._source, EachNode):
+            return self._stream or self.train
+        known = self._own.get(node)
+        if known is None or isinstance(known, Stream):
+            source, name = self._source.load(node), f"train({node})"
+            # An iterator that `load` returns again has already lost its first batch to `known`.
+            if known is None or source is not known.source or not isinstance(source, Iterator):
+                found = self._examples(source, name, batch_size)
+                self._own[node] = found or Stream(source, name, batch_size, self.normalizer)
+        return self._own[node]
 
     @property
     def is_stream(self) -> bool:
@@ -276,26 +380,53 @@ class UserData:
         accumulate: int = 1,
     ) -> Batches | StreamBatches | OwnBatches:
         """The training batches, as `Dataset.batches` has them."""
-        del accumulate
         if self.train is not None:
             return NodeBatches(self.train, parts, batch_size, seed, steps, nodes)
         nodes = range(len(parts)) if nodes is None else nodes
         if self._stream is not None:
-            return StreamBatches(self._stream, len(parts), nodes, steps)
+            return StreamBatches(self._stream, len(parts), nodes, steps, accumulate)
         return OwnBatches([self._of_node(i, len(parts), batch_size, seed, steps) for i in nodes])
 
     def _of_node(
         self, node: int, count: int, batch_size: int, seed: int, steps: int
     ) -> Batches | StreamBatches:
-        own = self._own(node)
-        if own is None:
-            stream = Stream(self._source.load(node), f"train({node})", batch_size)
-            return StreamBatches(stream, 1, [0], steps)
+        own = self.source_of(node, batch_size)
+        if isinstance(own, Stream):  # a short batch must match the full ones of other nodes
+            return StreamBatches(own, 1, [0], steps, multiple=batch_size)
         parts = [np.arange(len(own))] * count  # of which this node's alone is drawn from
         return NodeBatches(own, parts, batch_size, seed, steps, [node])
 
 
-def examples(source: Any, name: str) -> Any:
+def _read_test(source: Iterable[Any], most: int | None, normalizer: Normalizer) -> list[Batch]:
+    """Reads the batches of a test iterator, up to `most` examples, for all evaluations to use."""
+    batches: list[Batch] = []
+    count, size, rows = 0, 0, None
+    for given in source:
+        batch = normalizer.batch(given, "test", rows)
+        lengths = [length for length in _lengths(batch) if length]
+        if not lengths:
+            continue
+        rows = lengths[0]
+        end = most - count if most is not None and len(lengths) == 1 else None
+        # Copied, because a loader may reuse its buffers.
+        batch = jax.tree.map(lambda x, end=end: np.copy(x[:end] if x.ndim else x), batch)
+        batches.append(normalizer.check_integers(batch, "test"))
+        count += rows
+        size += sum(x.nbytes for x in jax.tree.leaves(batch))
+        if most is not None and count >= most:
+            break
+        is_bounded = most is not None or isinstance(source, Sized)
+        if not is_bounded and (len(batches) > MAX_TEST_BATCHES or size > MAX_TEST_BYTES):
+            raise ConfigError(
+                f"test has not ended after {count:,} examples, and may be endless; set "
+                "config.eval_examples to the number of examples to evaluate on"
+            )
+    if not batches:
+        normalizer.note("test yields no batch, so nothing is evaluated; is its iterator used up?")
+    return batches
+
+
+def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> Any:
     """A source's examples by index; None: it gives batches one after another.
 
     Raises:
@@ -305,12 +436,11 @@ def examples(source: Any, name: str) -> Any:
         hasattr(source, "take") and hasattr(source, "groups")
     ):
         return source
-    if hasattr(source, "keys"):  # a dict, a table of pandas, a file of HDF5 or NumPy
-        return Arrays({key: source[key] for key in source.keys()}, name)  # noqa: SIM118
-    if isinstance(source, tuple | np.ndarray | jax.Array):
-        return Arrays(source, name)
+    is_tree = is_container(source) and not isinstance(source, list | None)
+    if is_tree or is_table(source) or isinstance(source, np.ndarray | jax.Array):
+        return Arrays(source, name, normalizer)
     if hasattr(source, "__len__") and hasattr(source, "__getitem__"):
-        return Indexed(source, name)
+        return Indexed(source, name, normalizer)
     if isinstance(source, Iterable):
         return None
     raise ConfigError(
@@ -345,6 +475,11 @@ def tests(test: Examples | list[Batch] | None, size: int, most: int | None) -> I
 def _named(tree: PyTree) -> dict[str, np.ndarray]:
     leaves = jax.tree_util.tree_leaves_with_path(tree)
     return {jax.tree_util.keystr(path, simple=True, separator="."): x for path, x in leaves}
+
+
+def _lengths(batch: Batch) -> list[int]:
+    """Returns the distinct lengths of a batch's arrays, sorted; that of a scalar is 0."""
+    return sorted({len(x) if x.ndim else 0 for x in jax.tree.leaves(batch)})
 
 
 def _shapes(batch: Batch) -> str:

@@ -139,7 +139,9 @@ def _without_labels(
 
 def _are_labels(cells: list[str]) -> bool:
     """Returns whether cells are distinct names or integers."""
-    are_names = all(cell.isdigit() or not _NUMBER.fullmatch(cell) for cell in cells)
+    are_names = all(
+        re.fullmatch(r"\d+([.,]0*)?", cell) or not _NUMBER.fullmatch(cell) for cell in cells
+    )
     return are_names and len(set(cells)) == len(cells)
 
 

@@ -12,6 +12,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, nodes
 from jaxdec.data import sources
+from jaxdec.data.normalize import Normalizer
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models.pure import Pure
@@ -20,9 +21,11 @@ from jaxdec.training import config as configs
 from jaxdec.training import saved, validate
 from jaxdec.training.algorithm import Algorithm
 from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.inputs import columns_read
 from jaxdec.training.named import make_task
 from jaxdec.training.objective import Objective, objective
 from jaxdec.training.placement import REPLICATED, Placement
+from jaxdec.training.screen import screen
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import Overlapped, make_node_step
 from jaxdec.training.task import Task, load
@@ -299,6 +302,9 @@ def build(
     placement = _place(config, topology, devices)
     parts = configs.make_partition(config, dataset)
     made = _objective(config, task, dataset, parts, placement.own[:1])
+    if isinstance(dataset, sources.UserData):
+        rows = config.batch_size // config.nodes
+        dataset.normalizer.set_columns_read(functools.partial(columns_read, made, rows))
     specs = configs.make_specs(config, task.model, made.pure.params)
     gossip = configs.make_gossip(config, topology, placement.platform, specs, made.pure.bytes)
     return Run(
@@ -333,7 +339,11 @@ def _task_and_data(
         dataset = configs.make_dataset(config, abstract=abstract)
         return make_task(config, dataset, abstract=abstract), dataset
     task = load(config) if task is None else task
-    own = sources.UserData(task.train, task.test, config.batch_size)
+    console = screen(quiet=jax.process_index() > 0)
+    normalizer = Normalizer(functools.partial(console.print, soft_wrap=True))
+    own = sources.UserData(
+        task.train, task.test, config.batch_size, config.eval_examples, normalizer
+    )
     validate.check_data(config, own)
     return task, own
 

@@ -1,0 +1,209 @@
+"""Converts a user's examples and batches to pytrees of numeric NumPy arrays."""
+
+from collections.abc import Callable, Sized
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec.errors import ConfigError
+
+PyTree = Any
+# (batch, train) → the names of the columns that the loss reads.
+ColumnsRead = Callable[[PyTree, bool], set[str]]
+
+# Where shapes do not decide it, a list of at most this many arrays holds columns and not rows.
+_FEW_COLUMNS = 4
+
+
+class Normalizer:
+    """The conversion that all training and test data of one run pass through.
+
+    Mappings become dicts, tuples and other pytree nodes keep their type, and columns that are not
+    numeric are dropped. A list is either the rows of one array or, like `[x, y]`, several columns.
+
+    Args:
+      report: called once with each distinct message for the user.
+    """
+
+    def __init__(self, report: Callable[[str], None] = lambda _: None):
+        self._report = report
+        self._reported: set[str] = set()
+        self._x64 = jax.enable_x64.value  # read here, because it does not reach prefetch threads
+        self._columns_read: ColumnsRead | None = None
+        self._unchecked: list[tuple[PyTree, str]] = []
+        self._unread: set[tuple[str, str]] = set()
+
+    def note(self, message: str) -> None:
+        """Reports a message, unless it was reported before."""
+        if message not in self._reported:
+            self._reported.add(message)
+            self._report(message)
+
+    def example(self, example: Any, name: str) -> PyTree:
+        """Returns one example of the source `name` as arrays."""
+
+        def holds_columns(items: list[Any]) -> bool:
+            if items is not example and not all(hasattr(x, "shape") for x in items):
+                return False
+            return len({(np.shape(x), isinstance(x, str)) for x in items}) > 1
+
+        return self._convert(example, name, holds_columns, keep_none=False)
+
+    def batch(self, batch: Any, name: str, expected_rows: int | None = None) -> PyTree:
+        """Returns a batch, or a whole split, as arrays [examples, ...].
+
+        >>> Normalizer().batch({"x": [[1, 2], [3, 4]], "name": ["a", "b"]}, "train")["x"].shape
+        (2, 2)
+        >>> Normalizer().batch([np.zeros(3), np.ones(3)], "train")
+        [array([0., 0., 0.]), array([1., 1., 1.])]
+        """
+        is_columns = isinstance(batch, list) and _is_list_of_columns(batch, expected_rows)
+        top = tuple(batch) if is_columns else batch
+        parts = jax.tree.leaves(top, is_leaf=lambda x: isinstance(x, list))
+        lengths = [_length(x) for x in parts if _column_length(x) is None]
+        rows = next(filter(None, lengths), expected_rows)
+
+        def holds_columns(items: list[Any]) -> bool:
+            if items is batch:
+                return is_columns
+            length = _column_length(items)
+            if length is None:
+                return False
+            if len({x.shape for x in jax.tree.leaves(items)}) > 1 and len(items) != rows:
+                return True
+            if rows is None:
+                return len(items) <= _FEW_COLUMNS and len(items) < length
+            return len(items) != rows and length == rows
+
+        return self._convert(batch, name, holds_columns, keep_none=True)
+
+    def _convert(
+        self, tree: Any, name: str, holds_columns: Callable[[list[Any]], bool], *, keep_none: bool
+    ) -> PyTree:
+        def convert(x: Any, path: str) -> PyTree:
+            if is_table(x):
+                given = {key: x[key] for key in x.keys()}  # noqa: SIM118
+                found = {key: convert(value, f"{path}[{key!r}]") for key, value in given.items()}
+                return {
+                    key: value
+                    for key, value in found.items()
+                    if value is not None or (keep_none and given[key] is None)
+                }
+            if holds_columns(x) if isinstance(x, list) else is_container(x):
+                return jax.tree.map_with_path(
+                    lambda key, child: convert(child, path + jax.tree_util.keystr(key)),
+                    x,
+                    is_leaf=lambda child: child is not x,
+                )
+            array = _to_array(x, path)
+            if array is None:
+                self.note(f"{path} is not numeric, and is dropped")
+            return array
+
+        converted = convert(tree, name)
+        if not jax.tree.leaves(converted):
+            raise ConfigError(
+                f"{name} yields a {type(tree).__name__} without numeric columns; use a dict or "
+                "tuple of arrays"
+            )
+        return converted
+
+    def set_columns_read(self, columns_read: ColumnsRead) -> None:
+        """Tells `check_integers` what the loss reads, and checks the data seen until now."""
+        self._columns_read = columns_read
+        while self._unchecked:
+            self.check_integers(*self._unchecked.pop(0))
+
+    def check_integers(self, batch: PyTree, name: str) -> PyTree:
+        """Returns a batch unchanged, after checking that JAX will not wrap integers that matter.
+
+        Raises:
+          ConfigError: the loss reads a column with an integer that does not fit 32 bits.
+        """
+        for column, x in columns(batch).items():
+            if self._x64 or (name, column) in self._unread or (value := _too_wide(x)) is None:
+                continue
+            if self._columns_read is None:
+                self._unchecked.append((batch, name))
+                break
+            if column in self._columns_read(batch, name != "test"):
+                raise ConfigError(
+                    f"{name}{column} has the integer {value}, which does not fit 32 bits, and the "
+                    "loss reads it; rescale or renumber the column, or set JAX_ENABLE_X64=1"
+                )
+            self._unread.add((name, column))
+        return batch
+
+
+def columns(tree: PyTree) -> dict[str, Any]:
+    """Returns the leaves of a batch by their paths, such as "['x']"."""
+    return {jax.tree_util.keystr(path): x for path, x in jax.tree.leaves_with_path(tree)}
+
+
+def is_table(x: Any) -> bool:
+    """Returns whether `x` has named columns: a dict, a DataFrame, an HDF5 or .npz file."""
+    is_record = hasattr(x, "_fields") or hasattr(x, "__dataclass_fields__")
+    return hasattr(x, "keys") and not hasattr(type(x), "dtype") and not is_record
+
+
+def is_container(x: Any) -> bool:
+    """Returns whether `x` is a pytree node, such as a tuple or a registered dataclass."""
+    return not jax.tree_util.all_leaves([x])
+
+
+def _is_list_of_columns(batch: list[Any], expected_rows: int | None) -> bool:
+    """Returns whether a batch is like `[x, y]`, and not the rows of a single array."""
+    if any(map(np.isscalar, batch)):
+        return False
+    kinds = {(type(x), getattr(x, "shape", None)) for x in batch}
+    return (
+        len(batch) <= _FEW_COLUMNS
+        or len(kinds) > 1
+        or len(batch) != expected_rows == _length(batch[0])
+    )
+
+
+def _length(x: Any) -> int | None:
+    if hasattr(x, "shape"):
+        return x.shape[0] if len(x.shape) else None
+    return len(x) if isinstance(x, Sized) and not isinstance(x, str) and not is_table(x) else None
+
+
+def _holds_arrays(tree: PyTree) -> bool:
+    return all(hasattr(x, "shape") for x in jax.tree.leaves(tree))
+
+
+def _column_length(items: Any) -> int | None:
+    """Returns the common length of a list of arrays or of dicts of arrays; otherwise None."""
+    if not isinstance(items, list) or not items or not _holds_arrays(items[0]):
+        return None
+    lengths = set(map(_length, jax.tree.leaves(items)))
+    return lengths.pop() if len(lengths) == 1 else None
+
+
+def _to_array(x: Any, path: str) -> np.ndarray | None:
+    """Returns a column as a numeric array; None if it holds text, dates or other objects."""
+    first = x
+    while isinstance(first, list) and first:
+        first = next((item for item in first if _length(item) != 0), None)
+    if isinstance(first, str | bytes):
+        return None
+    try:
+        array = np.asarray(x)
+    except ValueError as error:
+        raise ConfigError(
+            f"{path} has rows of different shapes; pad them, or use an iterator of batches that "
+            "each have one length"
+        ) from error
+    if array.dtype == object and array.ndim and not isinstance(x, list):
+        return _to_array(array.tolist(), path)  # pandas stores lists and arrays as objects
+    return None if array.dtype.kind in "OSUTMm" else array
+
+
+def _too_wide(x: np.ndarray) -> int | None:
+    """Returns an integer of `x` that changes when it is narrowed to 32 bits, if there is one."""
+    if x.dtype.kind not in "iu" or x.itemsize <= 4 or not x.size:
+        return None
+    limits = np.iinfo(f"{x.dtype.kind}4")
+    return next((int(v) for v in (x.max(), x.min()) if not limits.min <= v <= limits.max), None)

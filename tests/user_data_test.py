@@ -1,0 +1,187 @@
+"""The forms in which users pass data, compared with plain NumPy."""
+
+import itertools
+from typing import Any, NamedTuple
+
+import flax.struct
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pandas as pd
+import pytest
+
+import jaxdec
+from jaxdec.data import sources
+from jaxdec.data.normalize import Normalizer
+from jaxdec.errors import ConfigError
+
+X = np.random.default_rng(0).normal(size=(8, 3)).astype(np.float32)
+Y = X.sum(1)
+XY, NAMES = {"x": X, "y": Y}, list("abcdefgh")
+
+
+class Pair(NamedTuple):
+    x: Any
+    y: Any
+
+
+@flax.struct.dataclass
+class Record:
+    x: Any
+    y: Any
+
+
+def assert_same(found, expected):
+    assert jax.tree.structure(found) == jax.tree.structure(expected)
+    jax.tree.map(np.testing.assert_array_equal, found, expected)
+
+
+FORMS = {
+    "pair": ([X, Y], [X, Y]),
+    "pair of one shape": ([X, -X], [X, -X]),
+    "one column": ([X], [X]),
+    "many columns": ([X] * 5 + [XY], [X] * 5 + [XY]),
+    "nested": ([[X, -X], Y, NAMES], [[X, -X], Y, None]),
+    "lists": ({"x": X.tolist(), "y": Y.tolist()}, XY),
+    "lists of rows": ({"x": list(X), "y": list(Y)}, XY),
+    "only rows": ({"x": list(X)}, {"x": X}),
+    "views": ({"x": [X, -X], "y": Y}, {"x": [X, -X], "y": Y}),
+    "only views": ({"x": [X, -X]}, {"x": [X, -X]}),
+    "tables": ({"x": [XY, XY], "y": Y}, {"x": [XY, XY], "y": Y}),
+    "text": (XY | {"a": NAMES, "b": np.array(NAMES), "c": [NAMES[:i] for i in range(8)]}, XY),
+    "frame": (pd.DataFrame({"x": list(X), "y": Y, "a": NAMES, "t": pd.Timestamp(0)}), XY),
+    "named tuple": (Pair(X, Y), Pair(X, Y)),
+    "dataclass": (Record(X, Y), Record(X, Y)),
+    "none": (XY | {"mask": None}, XY | {"mask": None}),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_every_entrance_converts_alike(form):
+    given, expected = FORMS[form]
+    data = sources.UserData(iter([given]), iter([given]), 8)
+    assert_same(data.source_of(0, 8).first, expected)
+    assert_same(data.test, [expected])
+    if not isinstance(given, list):
+        assert_same(sources.UserData(given, None, 8).train.take(np.arange(8)), expected)
+
+
+@pytest.mark.parametrize("make", [Pair, Record, lambda x, y: [x, y]])
+def test_examples_keep_their_structure(make):
+    train = sources.UserData(list(map(make, X, Y)), None, 8).train
+    assert_same(train.take(np.arange(8)), make(X, Y))
+
+
+def test_a_dropped_column_is_noted_once():
+    notes = []
+    sources.UserData(XY, iter([XY | {"name": NAMES}] * 2), 8, None, Normalizer(notes.append))
+    assert notes == ["test['name'] is not numeric, and is dropped"]
+
+
+def test_a_list_of_batches_warns_and_remains_a_list_of_examples():
+    with pytest.warns(UserWarning, match="looks like a batch.*itertools.cycle"):
+        assert len(sources.UserData([{"x": X}] * 4, None, 8).train) == 4
+
+
+def test_an_endless_test_iterator_is_bounded(monkeypatch):
+    def reusing_its_buffer():
+        buffer = np.arange(4)
+        while True:
+            yield buffer
+            buffer += 4
+
+    assert_same(
+        np.concatenate(sources.UserData(XY, reusing_its_buffer(), 8, 10).test), np.arange(10)
+    )
+    monkeypatch.setattr(sources, "MAX_TEST_BATCHES", 5)
+    with pytest.raises(ConfigError, match=r"may be endless.*eval_examples"):
+        sources.UserData(XY, reusing_its_buffer(), 8)
+
+
+def draw(train, steps):
+    data = sources.UserData(train, None, 4)
+    data.batches([(), ()], 2, 0, steps).abstract()
+    return [x.tolist() for x in sources.drawn(data.batches([(), ()], 2, 0, steps))]
+
+
+def test_short_batches_are_filled_and_no_batch_is_lost():
+    assert draw(map(np.arange, [4, 3, 2]), 3)[1:] == [[[0, 1], [2, 0]], [[0], [1]]]
+    own = [map(np.array, [[0, 1], [2]]), map(np.array, [[3, 4], [5, 6]])]
+    assert draw(jaxdec.each_node(own.__getitem__), 2) == [[[0, 1], [3, 4]], [[2, 2], [5, 6]]]
+
+
+@pytest.mark.parametrize(
+    ("train", "message"),
+    [
+        ({"x": [[1], [1, 2]]}, r"train\['x'\] has rows of different shapes"),
+        ({"name": NAMES}, "without numeric columns"),
+        (iter([Y[:4], {"y": Y[:4]}]), "the same columns"),
+        (iter([(X[:4].T, Y[:4])]), "one row per example"),
+        (jaxdec.each_node(lambda i: iter([X[:2, i:]])), "pad them to one shape"),
+    ],
+)
+def test_data_that_cannot_work_are_named(train, message):
+    with pytest.raises(ConfigError, match=message):
+        draw(train, 2)
+
+
+def fit(loss, **fields):
+    settings = dict(optimizer=optax.sgd(0.1), nodes=2, topology="complete", batch_size=8, steps=2)
+    return jaxdec.fit(jnp.zeros(3), loss, **settings | fields)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"lift": "simulate"},
+        {"lift": "simulate", "vmapped": False},
+        {"lift": "mesh", "accumulate": 2},
+    ],
+    ids=str,
+)
+def test_short_batches_and_several_lengths_match_a_plain_loop(fields):
+    rng = np.random.default_rng(0)
+    epoch = [[rng.normal(size=(n, t, 3)), Y[:n], NAMES[:n]] for n, t in ((8, 2), (8, 5), (4, 2))]
+    w = np.zeros(3)
+    for x, y, _ in epoch * 2:
+        w -= 0.1 * 2 * x.sum(1).T @ (x.sum(1) @ w - y) / len(y)
+    result = fit(
+        lambda w, batch: ((batch[0].sum(1) @ w - batch[1]) ** 2).mean(),
+        train=itertools.cycle(epoch), test=itertools.cycle(epoch), eval_examples=20, steps=6,
+        algorithm={"order": "atc"}, **fields,
+    )  # fmt: skip
+    np.testing.assert_allclose(result.model, w, atol=1e-5)
+    errors = np.concatenate([x.sum(1) @ w - y for x, y, _ in epoch])
+    assert result.summary["eval/loss"] == pytest.approx(np.mean(errors**2), rel=1e-5)
+
+
+SMALL, LARGE = (XY | {"ms": first + np.arange(8)} for first in (0, 1_700_000_000_000))
+WITH_LARGE_INTEGERS = {
+    "arrays": lambda: dict(train=LARGE),
+    "test": lambda: dict(train=SMALL, test=iter([LARGE])),
+    "later batch": lambda: dict(train=iter([SMALL, LARGE])),
+    "later example": lambda: dict(train=[{"x": X[i], "ms": 100**i} for i in range(8)]),
+    "other node": lambda: dict(train=jaxdec.each_node([SMALL, LARGE].__getitem__)),
+}
+
+
+def reads_time(w, batch):
+    return ((w[0] - batch["ms"] / 1e12) ** 2).mean()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", WITH_LARGE_INTEGERS)
+def test_large_integers_are_an_error_only_if_the_loss_reads_them(where):
+    with pytest.raises(ConfigError, match=r"\['ms'\] has the integer \d+, which does not fit"):
+        fit(reads_time, **WITH_LARGE_INTEGERS[where]())
+    result = fit(jax.jit(lambda w, b: (b["x"] @ w).mean()), **WITH_LARGE_INTEGERS[where]())
+    np.testing.assert_allclose(result.model, -0.2 * X.mean(0), atol=1e-6)
+
+
+@pytest.mark.slow
+def test_large_integers_reach_the_loss_in_64_bit_mode():
+    with jax.enable_x64(True):
+        result = fit(reads_time, train=LARGE, optimizer=optax.sgd(0.5), steps=1)
+        assert result.model[0] == pytest.approx(1.7)
