@@ -41,8 +41,7 @@ def simulate(
       f: function of one node's arguments; it may use the axis name "node". `phase`, if it takes
         one, is passed as a keyword and is static. Other keyword arguments are whole on each node.
       in_axes: prefix tree of the positional arguments, as in `jax.vmap`; None: replicated, and a
-        gradient by it is still each node's own. Pass what you differentiate by: by what `f` closes
-        over, a mesh sums gradients over nodes.
+        gradient by it is still each node's own.
       out_axes: likewise of the result; None: the same on all nodes.
       donate_argnums: arguments whose buffers the result may take over; the state, first, by
         default. A donated array cannot be used again: write () for a function like `tx.init`,
@@ -115,6 +114,7 @@ def on_mesh(
             in_specs=_map_axes(spec, in_axes),
             out_specs=_map_axes(spec, out_axes),
             axis_names=set(manual),
+            check_vma=False,  # `replicated.call` checks instead
         )(*args)
 
     return Lifted(

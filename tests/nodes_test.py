@@ -239,3 +239,37 @@ def test_nodes_that_decide_together_may_leave_a_round_out():
     found = jaxdec.nodes.on_mesh(step, mesh, donate_argnums=())(jaxdec.nodes.shard(x, mesh))
     np.testing.assert_allclose(found, jaxdec.nodes.simulate(step, donate_argnums=())(x), atol=1e-6)
     assert not np.allclose(found, x)
+
+
+def test_single_device_code_means_the_same_on_a_mesh():
+    def f(x):
+        total, _ = lax.scan(lambda total, entry: (total + entry, None), 0.0, x)
+        clipped = lax.cond(total > 3, lambda: 3.0, lambda: total)
+        return total, clipped, jax.grad(lambda constant: constant * total)(1.0)
+
+    x = lifts.placed(np.float32([[0, 1], [2, 3]]), "mesh", 2)
+    np.testing.assert_array_equal(lifts.lift(f, "mesh", 2)(x), [[1, 5], [1, 3], [1, 5]])
+
+
+def _shift(x):
+    """Returns a counter, and a value that depends on x only from the second iteration on."""
+    return lax.fori_loop(0, 2, lambda _, c: (c[0] + 1, c[2], x), (0, 0.0, 0.0))[:2]
+
+
+@pytest.mark.parametrize(
+    "f",
+    [
+        _shift,
+        jax.jit(lambda x: (lax.pmean(x, "node"), lax.axis_index("node"))),
+        lambda x: (lax.cond(True, lambda: (1, x), lambda: (2, x))[0], lax.cond(x > 0, int, int)),
+        lambda x: tuple(lax.while_loop(lambda i, n=n: i < n, lambda i: i + 1, 0) for n in (2, x)),
+        lambda x: (lax.psum(x, "node"), lax.psum(x, "node", axis_index_groups=[[0], [1]])),
+    ],
+    ids=["scan", "jit", "cond", "while", "groups"],
+)
+def test_shared_results_are_told_from_others_through_control_flow(f):
+    mesh, x = jaxdec.nodes.make_mesh(node=2), jnp.arange(2.0)
+    shared, own = jaxdec.nodes.on_mesh(f, mesh, out_axes=(None, 0)).eval_shape(x)
+    assert (shared.shape, own.shape) == ((), (2,))
+    with pytest.raises(ValueError, match=r"result\[1\] differs by node"):
+        jaxdec.nodes.on_mesh(f, mesh, out_axes=None).eval_shape(x)

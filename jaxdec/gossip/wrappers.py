@@ -8,6 +8,8 @@ from typing import Any
 import jax
 import optax
 
+from jaxdec.xla.replicated import divergent_exchange
+
 
 def completed_steps() -> jax.Array | None:
     """Steps that an `optax.MultiSteps` around this call has completed; None: there is none.
@@ -38,14 +40,10 @@ def check_none_skips(axes: Collection[str]) -> None:
             "write it inside, decentralize(optax.apply_if_finite(optimizer, 5), gossip), or put "
             "optax.zero_nans() before: optax.chain(optax.zero_nans(), ...)"
         )
+    # For a caller's own `shard_map`. `nodes.on_mesh` has no varying types, and checks its jaxpr.
     for name, condition in _conditions():
         if not condition.mat.varying.isdisjoint(axes):
-            raise ValueError(
-                f"an exchange inside lax.{name}, whose condition differs by node, would leave a "
-                "node out while its neighbours wait for it; write one condition for all, "
-                f"jax.lax.pmax(jnp.int32(condition), {next(iter(axes))!r}), or choose by jnp.where "
-                "after it"
-            )
+            raise divergent_exchange(f"lax.{name}", next(iter(axes)))
 
 
 def _conditions() -> Iterator[tuple[str, Any]]:

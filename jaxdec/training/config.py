@@ -70,10 +70,9 @@ def make_topology(config: ConfigDict) -> Topology:
     try:
         return topologies.by_name(name, config.nodes, **fields)
     except ValueError as error:
-        remedy = ""
-        if config.nodes == 1:
-            remedy = "; write more --config.nodes, or --config.topology.name=complete for one alone"
-        raise ConfigError(f"config: {error}{remedy}") from error
+        if config.nodes == 1 and name in topologies.NAMES:  # there is only one graph on one node
+            return topologies.by_name("complete", 1, mean_every=fields["mean_every"])
+        raise ConfigError(f"config: {error}") from error
 
 
 def make_gossip(

@@ -1,70 +1,134 @@
-"""What all nodes of a mesh share, as arguments and as results of a per-node function."""
+"""Checks which values of a per-node function are the same on all nodes of a mesh.
 
-from collections.abc import Callable
+`shard_map` can track this in types (`check_vma=True`), but that changes what single-device code
+means: a scan that starts from zeros is a type error, and a gradient with respect to a constant is
+summed over nodes. Functions are therefore traced without those types, and their jaxpr is checked.
+"""
+
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
-from jax import lax
 from jax.extend import core
-from jax.interpreters import partial_eval
 
 PyTree = Any
+Axes = frozenset[str]  # the mesh axes along which a value differs
+
+# Collectives whose result is the same along their axes, and those whose result is not.
+_REPLICATING = frozenset(("psum", "psum_invariant", "pmax", "pmin", "all_gather"))
+_SCATTERING = frozenset(("ppermute", "all_to_all", "reduce_scatter"))
 
 
 def call(
     f: Callable[..., PyTree], args: tuple[Any, ...], in_axes: Any, out_axes: Any, mesh_axes: Any
 ) -> PyTree:
-    """One node's results of a function, inside `shard_map`.
-
-    By a value that all nodes share, JAX would take the sum of their gradients. So f gets a copy
-    that is this node's own. Of that, results that all nodes share are computed once more of the
-    values themselves, if of these alone; of an argument that is an integer, such as a step, or a
-    key there is no copy.
+    """Calls a per-node function inside `shard_map`, and checks that the nodes stay consistent.
 
     Args:
-      f: the function.
-      args: one node's.
-      in_axes: prefix tree of the arguments; None: all nodes share them.
-      out_axes: likewise of the results.
-      mesh_axes: that hold nodes.
+      f: The function.
+      args: One node's arguments.
+      in_axes: A prefix tree of the arguments, in which None marks those that all nodes share.
+      out_axes: The same for the results.
+      mesh_axes: The names of the mesh axes that hold nodes.
 
     Raises:
-      ValueError: all nodes are to share a result that differs by node.
+      ValueError: A shared result differs by node, or only some nodes would reach a collective.
     """
-    leaves, structure = jax.tree.flatten(args)
-    shared = _is_shared(in_axes, args)
-
-    def own(x: Any) -> Any:
-        is_real = jnp.issubdtype(jnp.result_type(x), jnp.inexact)
-        return lax.pcast(x, mesh_axes, to="varying") if is_real else x
-
-    copies = [own(x) if alike else x for x, alike in zip(leaves, shared, strict=True)]
-    result = f(*jax.tree.unflatten(structure, copies))
-    found, out_structure = jax.tree.flatten(result)
-    differ = [
-        alike and bool(jax.typeof(x).mat.varying)
-        for x, alike in zip(found, _is_shared(out_axes, result), strict=True)
-    ]
-    if not any(differ):
-        return result
-    closed = jax.make_jaxpr(f)(*args)
-    jaxpr, used = partial_eval.dce_jaxpr(closed.jaxpr, differ)
-    if any(is_used and not alike for is_used, alike in zip(used, shared, strict=True)):
-        path = jax.tree_util.tree_leaves_with_path(result)[differ.index(True)][0]
-        raise ValueError(
-            f"result{jax.tree_util.keystr(path)} differs by node, and its out_axes is None; write "
-            'out_axes=0, or return the mean, jax.lax.pmean(result, "node")'
-        )
-    inputs = [x for x, is_used in zip(leaves, used, strict=True) if is_used]
-    once = iter(core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr, closed.consts))(*inputs))
-    found = [next(once) if differs else x for x, differs in zip(found, differ, strict=True)]
-    return jax.tree.unflatten(out_structure, found)
+    closed, shapes = jax.make_jaxpr(f, return_shape=True)(*args)
+    inputs = [Axes(() if axis is None else mesh_axes) for axis in leaf_axes(in_axes, args)]
+    outputs = _propagate(closed, inputs, Axes())
+    paths = [path for path, _ in jax.tree.leaves_with_path(shapes)]
+    for path, axis, varying in zip(paths, leaf_axes(out_axes, shapes), outputs, strict=True):
+        if axis is None and not varying.isdisjoint(mesh_axes):
+            raise ValueError(
+                f"result{jax.tree_util.keystr(path)} differs by node, and its out_axes is None; "
+                'write out_axes=0, or return the mean, jax.lax.pmean(result, "node")'
+            )
+    results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
+    return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
-def _is_shared(axes: Any, tree: PyTree) -> list[bool]:
-    """Whether the axis of each leaf of a tree is None."""
-    return [axis is None for axis in leaf_axes(axes, tree)]
+def divergent_exchange(construct: str, axis: str) -> ValueError:
+    """Returns the error for a collective inside control flow that differs along `axis`."""
+    return ValueError(
+        f"an exchange inside {construct}, whose condition differs by node, would leave a node out "
+        "while its neighbours wait for it; write one condition for all, "
+        f"jax.lax.pmax(jnp.int32(condition), {axis!r}), or choose by jnp.where after it"
+    )
+
+
+def _propagate(jaxpr: Any, inputs: Sequence[Axes], control: Axes) -> list[Axes]:
+    """Returns the varying axes of each output. `control` has those of enclosing conditions."""
+    jaxpr = getattr(jaxpr, "jaxpr", jaxpr)
+    varying = dict(zip(jaxpr.invars, inputs, strict=True))
+
+    def read(variables: Sequence[Any]) -> list[Axes]:
+        return [varying.get(v, Axes()) if isinstance(v, core.Var) else Axes() for v in variables]
+
+    for equation in jaxpr.eqns:
+        outputs = _equation(equation, read(equation.invars), control)
+        varying.update(zip(equation.outvars, outputs, strict=True))
+    return read(jaxpr.outvars)
+
+
+def _equation(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Axes]:
+    name, params = equation.primitive.name, equation.params
+    if name == "axis_index":
+        return [_axis_names(equation)]
+    if name in _REPLICATING or name in _SCATTERING:
+        axes = _axis_names(equation)
+        if axes & control:
+            raise divergent_exchange("a branch or loop", max(axes & control))
+        replicates = name in _REPLICATING and params.get("axis_index_groups") is None
+        return [x - axes if replicates else x | axes for x in inputs]
+    if name == "cond":
+        index, *operands = inputs
+        branches = [_propagate(each, operands, control | index) for each in params["branches"]]
+        return [index.union(*outputs) for outputs in zip(*branches, strict=True)]
+    if name == "while":
+        return _while(equation, inputs, control)
+    if name == "scan":
+        return _scan(equation, inputs, control)
+    called = list(core.jaxprs_in_params(params))
+    if [(len(f.invars), len(f.outvars)) for f in called] == [(len(inputs), len(equation.outvars))]:
+        return _propagate(called[0], inputs, control)
+    return [Axes().union(*inputs)] * len(equation.outvars)
+
+
+def _while(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Axes]:
+    params = equation.params
+    body_start, carry_start = params["cond_nconsts"], len(inputs) - len(equation.outvars)
+    carry, condition = inputs[carry_start:], Axes()
+    while True:
+        inside = control | condition
+        [tested] = _propagate(params["cond_jaxpr"], inputs[:body_start] + carry, inside)
+        outputs = _propagate(params["body_jaxpr"], inputs[body_start:carry_start] + carry, inside)
+        widened = [old | new | tested for old, new in zip(carry, outputs, strict=True)]
+        if (widened, tested) == (carry, condition):
+            return carry
+        carry, condition = widened, tested
+
+
+def _scan(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Axes]:
+    # The parameters that count constants and carries differ between JAX versions. In all of them,
+    # scanned values come last and have one axis more outside the body than inside.
+    def unscanned(outer: Sequence[Any], inner: Sequence[Any]) -> int:
+        return sum(v.aval.ndim == aval.ndim for v, aval in zip(outer, inner, strict=True))
+
+    body = equation.params["jaxpr"]
+    count = unscanned(equation.outvars, body.out_avals)
+    end = unscanned(equation.invars, body.in_avals)
+    carry = inputs[end - count : end]
+    while True:
+        outputs = _propagate(body, inputs[: end - count] + carry + inputs[end:], control)
+        widened = [old | new for old, new in zip(carry, outputs[:count], strict=True)]
+        if widened == carry:
+            return carry + outputs[count:]
+        carry = widened
+
+
+def _axis_names(equation: core.JaxprEqn) -> Axes:
+    return Axes(jax.tree.leaves(equation.params.get("axes", equation.params.get("axis_name"))))
 
 
 def leaf_axes(axes: Any, tree: PyTree) -> list[int | None]:
