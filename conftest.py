@@ -43,3 +43,9 @@ def undrawn():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("jaxdec.training.plots.save_run", lambda *_: None)
         yield patch
+
+
+@pytest.fixture
+def quick_retries(monkeypatch):
+    """Retries failed reads without pausing."""
+    monkeypatch.setattr("jaxdec.training.checkpoint.RETRY_SECONDS", (0, 0, 0))

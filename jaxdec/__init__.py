@@ -20,7 +20,9 @@ __all__ = [
     "each_node",
     "exchange",
     "fit",
+    "initialize",
     "load",
+    "load_arrays",
     "nodes",
     "topology",
     "wire",
@@ -36,16 +38,20 @@ _MODULES = {
     "each_node": "jaxdec.data.sources",
     "exchange": "jaxdec.gossip",
     "fit": "jaxdec.trainer",
+    "initialize": "jaxdec.distributed.script",
     "load": "jaxdec.training.reopen",
+    "load_arrays": "jaxdec.training.arrays",
     "wire": "jaxdec.gossip",
 }
 
 if TYPE_CHECKING:
     from jaxdec import algorithms, analysis, nodes, topology
     from jaxdec.data.sources import each_node
+    from jaxdec.distributed.script import initialize
     from jaxdec.gossip import Gossip, exchange, wire
     from jaxdec.topology import Topology
     from jaxdec.trainer import fit
+    from jaxdec.training.arrays import load_arrays
     from jaxdec.training.defaults import default_config
     from jaxdec.training.reopen import load
     from jaxdec.training.task import Task

@@ -1,6 +1,7 @@
 """The command `jaxdec`: a program for each of its words, imported when it is called."""
 
 import ast
+import contextlib
 import importlib.util
 import os
 import pkgutil
@@ -9,6 +10,7 @@ from typing import NamedTuple
 
 import jaxdec
 from jaxdec import errors
+from jaxdec.distributed import signals
 from jaxdec.xla import platforms
 
 
@@ -21,7 +23,11 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
-    "train": Command("jaxdec.__main__", "start", "train by a config; continue or evaluate a run"),
+    "train": Command("jaxdec.tools.train", "start", "train by a config; resume or evaluate a run"),
+    "launch": Command(
+        "jaxdec.tools.launch.command", "main", "start several processes, or print a job file"
+    ),
+    "check": Command("jaxdec.tools.check", "start", "test the links between the hosts of a job"),
     "sweep": Command("jaxdec.tools.sweep", "main", "do all runs that a config's sweep(add) lists"),
     "audit": Command(
         "jaxdec.tools.audit.__main__", "start", "compile a step: is its gossip hidden?"
@@ -59,8 +65,9 @@ def main() -> int | None:
         usage.show(_docstring(command.module))
         return 0
     sys.argv = [f"jaxdec {name}", *words]
-    program = pkgutil.resolve_name(f"{command.module}:{command.function}")
-    return program()
+    # Importing JAX takes seconds, and a job can be preempted meanwhile.
+    with signals.retry_on_sigterm() if name == "train" else contextlib.nullcontext():
+        return pkgutil.resolve_name(f"{command.module}:{command.function}")()
 
 
 def overview() -> str:

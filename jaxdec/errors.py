@@ -67,6 +67,10 @@ class CheckpointError(RuntimeError):
     """A checkpoint could not be written or read; earlier ones are intact."""
 
 
+class DamagedCheckpointError(CheckpointError):
+    """The files of a checkpoint are not what was written, so reading them again will not help."""
+
+
 class TrainingDivergedError(RuntimeError):
     """The loss or the gradient of a node is not finite."""
 
@@ -85,6 +89,10 @@ class HostsError(RuntimeError):
     """The processes of a run do not find each other."""
 
 
+class PeerTimeoutError(HostsError):
+    """Another process was not there in time. Starting the job again may succeed."""
+
+
 class PeerLostError(RuntimeError):
     """A process did not answer in time, or is known to be gone."""
 
@@ -101,11 +109,13 @@ class NotFiniteError(RuntimeError):
     """A neighbour's model holds a NaN or an infinity, and is not averaged in."""
 
 
+RETRY = 75  # EX_TEMPFAIL: the exit code after which a scheduler should restart the job.
 EXIT_CODES: dict[type[Exception], int] = {
     ConfigError: 2,
     DataError: 2,
     HostsError: 2,
-    TrainingInterruptedError: 75,
+    PeerTimeoutError: RETRY,
+    TrainingInterruptedError: RETRY,
     TrainingDivergedError: 1,
     CheckpointError: 1,
     PeerLostError: 1,
@@ -113,3 +123,10 @@ EXIT_CODES: dict[type[Exception], int] = {
     LeftBehindError: 1,
     NotFiniteError: 1,
 }
+
+
+def exit_code(error: BaseException) -> int:
+    """Returns the exit code of a process that ends with `error`."""
+    if isinstance(error, SystemExit) and isinstance(error.code, int):
+        return error.code
+    return next((EXIT_CODES[kind] for kind in type(error).mro() if kind in EXIT_CODES), 1)

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import importlib.util
-import pathlib
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -13,11 +12,11 @@ import numpy as np
 from ml_collections import ConfigDict
 from rich.console import Console
 
-from jaxdec import algorithms, engines, errors
-from jaxdec.distributed import hosts
+from jaxdec import algorithms, engines, errors, storage
+from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training import alike, frozen, restore, validate, workdir
+from jaxdec.training import alike, elastic, frozen, restore, validate, workdir
 from jaxdec.training import config as configs
 from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import Run, build
@@ -48,10 +47,13 @@ def fit(
     test: Any = None,
     optimizer: Any = None,
     trainable: Any = None,
-    workdir: str | pathlib.Path | None = None,
+    workdir: storage.PathLike | None = None,
     **fields: Any,
 ) -> Result:
     """Train a model on several nodes, each with its own copy, that average with a few neighbours.
+
+    After `jaxdec.initialize()`, all processes of a job train one run together. Each of them must
+    make the same call, and each gets the result.
 
     Args:
       model: an `nnx.Module` or a Linen module, or any pytree of arrays. It is not changed.
@@ -63,8 +65,8 @@ def fit(
       optimizer: an optax transform, which is decentralized; the name of an algorithm; or a function
         of a `Gossip`. None: accumulated Adam.
       trainable: an NNX filter of what is trained, such as `nnx.LoRAParam`; None: all parameters.
-      workdir: folder for metrics, plots and checkpoints: the same call continues a run that was
-        stopped, and `jaxdec.load` gives its result again. None: nothing is written.
+      workdir: A folder or `gs://` URL for metrics, plots and checkpoints. The same call resumes an
+        interrupted run, and `jaxdec.load` returns its result again. If None, nothing is written.
       **fields: of `jaxdec.default_config()`: nodes, steps, batch_size (of all nodes), topology,
         seed, ...; a group by its name, `topology="ring"`, or as a dict.
 
@@ -89,12 +91,14 @@ def fit(
     """
     task = Task(model, loss, train, test, trainable=trainable)
     try:
-        config, own = _config(optimizer, fields)
-        run = alike.built(config, lambda: build(config, task, own))
-        folder = None if workdir is None else pathlib.Path(workdir).expanduser()
-        return _result(_train(run, folder))
+        config, own = _config(optimizer, {"engine": script.default_engine()} | fields)
+        folder = None if workdir is None else storage.path(workdir)
+        with script.training(config.engine, config.watchdog_seconds) as world:
+            config = elastic.fit_to_job(config, world)
+            run = alike.built(config, lambda: build(config, task, own), world)
+            return _result(_train(run, folder, world), world)
     except ConfigError as error:
-        raise ConfigError(re.sub(r"(--)?config\.|--(?=workdir)", "", str(error))) from error
+        raise ConfigError(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
 
 
 def _config(optimizer: Any, fields: Mapping[str, Any]) -> tuple[ConfigDict, Any]:
@@ -133,7 +137,7 @@ def _config(optimizer: Any, fields: Mapping[str, Any]) -> tuple[ConfigDict, Any]
     return config, own
 
 
-def evaluate_checkpoint(config: ConfigDict, folder: str | pathlib.Path) -> dict[str, Any]:
+def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
     """Evaluate the newest checkpoint of a run, of this model and algorithm; writes nothing.
 
     Returns:
@@ -143,21 +147,22 @@ def evaluate_checkpoint(config: ConfigDict, folder: str | pathlib.Path) -> dict[
       ConfigError: no such run is there, or it has no checkpoint or another number of nodes.
       CheckpointError: the checkpoint cannot be read.
     """
-    folder = pathlib.Path(folder).expanduser()
+    folder = storage.path(folder)
     run = frozen.restored(alike.build_alike(config), folder)
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
-    if theirs != config.nodes:
+    if theirs != config.nodes and not config.elastic:
         raise ConfigError(f"--workdir={folder} is a run of config.nodes={theirs}; write it")
     like = run.abstract_state()
     checkpoints, step = restore.open_latest(folder, f"--workdir={folder}", config, like)
-    state, _ = checkpoints.restore(step, like)
+    source = restore.Source(folder, step, checkpoints.num_nodes(step))
+    state, _ = restore.load_resized(source, like, run.placement, "mean")
     evaluation = run.evaluation()
     scores = evaluation(state.params, state.statistics) | run.final_scores(evaluation, state)
     return {"step": step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
 
 
 def train_and_evaluate(
-    config: ConfigDict, folder: str | pathlib.Path, world: World | None = None
+    config: ConfigDict, folder: storage.PathLike, world: World | None = None
 ) -> dict[str, Any]:
     """Run a config and write its outputs; with config.mode "evaluate", `evaluate_checkpoint`.
 
@@ -177,7 +182,7 @@ def train_and_evaluate(
       TrainingDivergedError: a loss or gradient is not finite; the checkpoints before it are kept.
       TrainingInterruptedError: SIGTERM came; the same call continues the run.
     """
-    folder = pathlib.Path(folder).expanduser()
+    folder = storage.path(folder)
     if config.mode == "evaluate":
         scores = evaluate_checkpoint(config, folder)
         _console(world).print(summary_table(scores))
@@ -211,7 +216,7 @@ def _console(world: World | None) -> Console:
     return screen(quiet=not is_first)
 
 
-def _train(run: Run, folder: pathlib.Path | None, world: World | None = None) -> _Trained:
+def _train(run: Run, folder: storage.Path | None, world: World | None = None) -> _Trained:
     """Train a run to its end, from its newest checkpoint where the folder has one."""
     config, console = run.config, _console(world)
     _check(config, world, folder)
@@ -229,14 +234,19 @@ def _train(run: Run, folder: pathlib.Path | None, world: World | None = None) ->
         checkpoints = Checkpoints(folder, read_only=True)
         return _Trained(frozen.restored(run, folder), finished, read_records(folder), checkpoints)
     with contextlib.nullcontext() if console.quiet else workdir.locked(folder):
-        on_process_0(lambda: frozen.save(run, folder), CheckpointError)
+        on_process_0(lambda: workdir.record_size(folder, config), CheckpointError)
+        if world is None:
+            frozen.save(run, folder)
+        else:
+            world.on_process_0(lambda: frozen.save(run, folder), CheckpointError)
         run = frozen.restored(run, folder)
-        return _go_on(run, folder, Checkpoints(folder), source, console, world)
+        checkpoints = Checkpoints(folder, clean=world is None or world.rank == 0)
+        return _go_on(run, folder, checkpoints, source, console, world)
 
 
 def _go_on(
     run: Run,
-    folder: pathlib.Path | None,
+    folder: storage.Path | None,
     checkpoints: Checkpoints | InMemory,
     source: restore.Source | None,
     console: Console,
@@ -254,8 +264,9 @@ def _go_on(
     if hint := run.hint:
         note(hint)
     window: list[dict[str, list[float]]] = []
-    is_alone = world is None and jax.process_count() == 1
-    resumed = restore.resume(checkpoints, run.abstract_state(), note, is_alone=is_alone)
+    # A bucket has no lock that would keep other processes out.
+    is_alone = world is None and jax.process_count() == 1 and not storage.is_remote(folder or "")
+    resumed = restore.resume(checkpoints, run.abstract_state(), note, is_alone=is_alone, run=run)
     if resumed is not None:
         state, window = resumed
         if run.draws_in_order:
@@ -272,7 +283,7 @@ def _go_on(
         board = wandb_board(config.wandb, folder, config.to_dict())
     with (
         Sigterm() as terminated,
-        contextlib.closing(checkpoints),
+        checkpoints,
         Trace(folder, start + run.first_steps, config.profile_steps) as trace,
         RunLog(folder, config.steps, console, start, board, quiet=console.quiet) as log,
         no_gc_of_existing_objects(),
@@ -310,7 +321,7 @@ def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> d
     }
 
 
-def _check(config: ConfigDict, world: World | None, folder: pathlib.Path | None) -> None:
+def _check(config: ConfigDict, world: World | None, folder: storage.Path | None) -> None:
     engines.find(config, world)  # or it cannot start
     if config.wandb is not None and importlib.util.find_spec("wandb") is None:
         raise ConfigError(
@@ -322,14 +333,22 @@ def _check(config: ConfigDict, world: World | None, folder: pathlib.Path | None)
             raise ConfigError(f"config.{field}={config[field]!r} needs a workdir; write one")
 
 
-def _result(trained: _Trained) -> Result:
-    """The models of a run that has ended, in this process's memory."""
+def _result(trained: _Trained, world: World | None) -> Result:
+    """Returns the result of a finished run, on every process."""
+
+    def collect() -> tuple[Any, ...]:
+        return *_final_models(trained), trained.records, trained.summary
+
+    # With MPI, only the leader has the models and metrics of all nodes.
+    parts = collect() if world is None else world.broadcast(collect)
+    return Result(trained.run.model, *parts)
+
+
+def _final_models(trained: _Trained) -> tuple[Any, Any]:
+    """Returns the stacked models of all nodes and the mean model, in host memory."""
     run, checkpoints = trained.run, trained.checkpoints
-    evaluation = run.evaluation()
     latest = checkpoints.latest_step()
     assert latest is not None
-    state, _ = checkpoints.restore(latest, run.abstract_state())
-    mean = evaluation.mean_model(state.params, state.statistics)
-    fetch = functools.partial(jax.tree.map, run.placement.fetch)
-    nodes = fetch((state.params, state.statistics))
-    return Result(run.model, nodes, fetch(mean), trained.records, trained.summary)
+    state = restore.as_saved(checkpoints, latest, run.abstract_state())
+    stacked = state.params, state.statistics
+    return jax.tree.map(run.placement.fetch, (stacked, run.evaluation().mean_model(*stacked)))

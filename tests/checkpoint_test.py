@@ -28,7 +28,7 @@ from jaxdec.training.metrics import RunLog
 from jaxdec.training.state import TrainState
 from tests import runs
 
-pytestmark = pytest.mark.usefixtures("undrawn")
+pytestmark = pytest.mark.usefixtures("undrawn", "quick_retries")
 
 ROOT = pathlib.Path(__file__).parent.parent
 ARGUMENTS = {
@@ -328,5 +328,5 @@ def test_a_corrupt_checkpoint_without_another_is_named(unsummarized):
 
 def test_a_partly_copied_checkpoint_is_named(unsummarized):
     (unsummarized / "checkpoints" / "60" / "state" / "_METADATA").unlink()
-    with pytest.raises(CheckpointError, match="what its state consists of is not there"):
+    with pytest.raises(CheckpointError, match="is damaged: state/_METADATA"):
         train_and_evaluate(_config(mode="evaluate"), unsummarized)

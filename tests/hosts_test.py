@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import jax
 import numpy as np
@@ -28,6 +29,7 @@ from jaxdec.training.config import lift_of
 from jaxdec.training.metrics import RunLog
 from jaxdec.training.validate import validate
 from tests import runs
+from tests.cluster import Cluster
 
 ROOT = pathlib.Path(__file__).parent.parent
 FIELDS = {
@@ -64,23 +66,23 @@ def _environment(devices=4):
 
 
 class _Pair:
-    """Two processes × four devices of a run, or of another program with a config."""
+    """Two hosts × four devices of a run, or of another program with a config."""
 
     def __init__(self, folder, module="jaxdec", output="workdir", **fields):
-        address = f"--coordinator=127.0.0.1:{_free_port()}"
+        address = "--coordinator=host0:9999"
         flags = [f"--config.{key}={value}" for key, value in (FIELDS | fields).items()]
         run = ["--config=configs/quickstart.py", f"--{output}={folder}", *flags]
         self.folder = folder
+        self._cluster = Cluster(shared=[folder.parent])
         self.processes = [
-            subprocess.Popen(
-                [sys.executable, "-m", module, *run, address, "--processes=2", f"--process={i}"],
+            host.start(
+                *[sys.executable, "-m", module, *run, address, "--processes=2", f"--process={i}"],
                 cwd=ROOT,
-                env=_environment(),
+                env={"JAX_NUM_CPU_DEVICES": "4"},
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
-                text=True,
             )
-            for i in range(2)
+            for i, host in enumerate(self._cluster.hosts)
         ]
 
     def wait_for_records(self, count=1):
@@ -103,6 +105,7 @@ class _Pair:
                 _, errors = process.communicate()
                 errors += "timed out"
             ends.append((process.returncode, errors))
+        self._cluster.close()
         return ends
 
 
@@ -157,7 +160,7 @@ def together(killed):
 def test_a_death_brings_the_others_down_and_is_named(killed):
     pair, code, error, seconds = killed
     assert seconds < FIELDS["watchdog_seconds"]
-    victim = f"process 0 (pid {pair.processes[0].pid} on {socket.gethostname()}, step "
+    victim = f"process 0 (pid {pair.processes[0].pid} on host0, step "
     assert error.startswith(f"error: {victim}")
     assert error.endswith(") died; the same command continues from the newest checkpoint\n")
     assert error.count("\n") == code == 1
@@ -220,7 +223,7 @@ def test_a_stopped_process_brings_the_others_down(tmp_path):
     (_, error), _ = pair.end()
     assert code == 1
     assert error.count("\n") == 1, error
-    assert f"process 1 (pid {victim.pid} on {socket.gethostname()}, step " in error
+    assert f"process 1 (pid {victim.pid} on host1, step " in error
     assert "gave no sign for 4 s: it is stuck, or its host is gone" in error
 
 
@@ -320,17 +323,28 @@ def _wires(n):
         peer.wire.close()
 
 
-def test_processes_of_other_counts_do_not_meet():
+@pytest.mark.parametrize(
+    ("intruder", "message"),
+    [
+        ((2, 1, 10, "theirs"), "belongs to another job"),
+        ((3, 1, 10, "ours"), "came with --processes=3, and process 0 has --processes=2"),
+    ],
+)
+def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, message):
     address = f"127.0.0.1:{_free_port()}"
-    first, second = _gather((address, 2, 0, 10), (address, 3, 1, 10))
-    assert first == second
-    assert "process 1 (pid" in first
-    assert "came with --processes=3, and process 0 has --processes=2" in first
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(meet, address, 2, 0, 10, "ours")
+        with pytest.raises(HostsError, match=message):
+            meet(address, *intruder)
+        (coordinator,), _ = meet(address, 2, 1, 10, "ours")
+        (peer,), _ = first.result()
+    with coordinator.wire, peer.wire:
+        assert peer.wire.getpeername()[1] == coordinator.wire.getsockname()[1]
 
 
-def test_two_processes_of_one_number_do_not_meet():
+def test_a_duplicate_index_is_named_by_all():
     address = f"127.0.0.1:{_free_port()}"
-    outcomes = _gather((address, 3, 0, 10), (address, 3, 1, 10), (address, 3, 1, 10))
+    outcomes = _gather((address, 3, 0, 2), (address, 3, 1, 2), (address, 3, 1, 2))
     assert all("--process=1 came twice" in outcome for outcome in outcomes)
 
 
@@ -340,21 +354,19 @@ def test_a_process_that_does_not_come_is_named():
     assert all("process 1 of 3 did not come" in outcome for outcome in outcomes)
 
 
-def test_strangers_at_the_port_are_turned_away():
+def test_stray_connections_neither_join_nor_delay_the_run():
     port = _free_port()
-    results = []
-    thread = threading.Thread(
-        target=lambda: results.append(_gather((f"127.0.0.1:{port}", 2, 0, 10)))
-    )
-    thread.start()
-    for greeting in (b"GET / HTTP/1.1\n", b"[]\n", b""):
-        with contextlib.suppress(OSError), _connected(port) as stranger:
-            stranger.sendall(greeting)
-    ((peers, _),) = _gather((f"127.0.0.1:{port}", 2, 1, 10))
-    thread.join(20)
-    assert len(results[0][0][0]) == len(peers) == 1
-    for peer in (*peers, *results[0][0][0]):
-        peer.wire.close()
+    unsigned = b'{"processes": 2, "process": 1, "name": "x"}\n'
+    greetings = [b"GET / HTTP/1.1\n", b"[]\n", b"\xff\n", b"[" * 3000 + b"\n", b"x" * 9000]
+    greetings += [unsigned, b'{"lost": "stop"}\n', b'{"proof": "\\ud800"}\n', b"{", b"", b"", b""]
+    with ThreadPoolExecutor() as pool, contextlib.ExitStack() as strays:
+        first = pool.submit(meet, f"127.0.0.1:{port}", 2, 0, 10)
+        for greeting in greetings:
+            strays.enter_context(_connected(port)).sendall(greeting)
+        (coordinator,), _ = meet(f"127.0.0.1:{port}", 2, 1, 10)
+        (peer,), _ = first.result()
+    with coordinator.wire, peer.wire:
+        assert peer.name.startswith(f"process 1 (pid {os.getpid()}")
 
 
 def _connected(port):
@@ -388,6 +400,8 @@ def test_a_port_in_use_is_named(monkeypatch):
         address = f"127.0.0.1:{other.getsockname()[1]}"
         with pytest.raises(HostsError, match=r"cannot listen at .*in use.*write another port"):
             meet(address, 2, 0, 5)
+        with pytest.raises(HostsError, match=r"cannot listen at --service_port=.*in use"):
+            meet(f"127.0.0.1:{_free_port()}", 2, 0, 5, service_port=other.getsockname()[1])
         with pytest.raises(HostsError, match="is another program"):
             meet(address, 2, 1, 0.5)
 
@@ -475,6 +489,10 @@ INDEX = {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "JOB_COMPLETION_INDEX": "3"}
         (Job(), {"OMPI_COMM_WORLD_SIZE": "1", "OMPI_COMM_WORLD_RANK": "0"}, None),
         (Job(processes=4), INDEX | ADDRESS, Job("pod-0:9999", 4, 3)),
         (Job(), INDEX, None),
+        (Job(), INDEX | ADDRESS | {"JAXDEC_PROCESSES": "4"}, Job("pod-0:9999", 4, 3)),
+        (Job(), SLURM | {"JAXDEC_PROCESSES": "1"}, None),
+        (Job(), SLURM | {"SLURM_STEP_ID": "1"}, Job("gpu-007:61701", 4, 2)),
+        (Job(), OPEN_MPI | {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, Job("127.0.0.1:61440", 2, 1)),
     ],
 )
 def test_flags_and_clusters_make_a_job(given, environment, job):
@@ -498,11 +516,11 @@ def test_half_a_job_is_refused(given, environment, message):
         find(given, environment)
 
 
-def test_a_command_that_meets_nobody_exits_with_two_and_one_line(tmp_path):
+def test_a_command_that_meets_nobody_exits_for_a_retry_with_one_line(tmp_path):
     run = ["--config=configs/quickstart.py", f"--workdir={tmp_path}/run"]
     job = [f"--coordinator=127.0.0.1:{_free_port()}", "--processes=2", "--process=1"]
     done = runs.call("train", *run, *job, "--connect_timeout=1")
-    assert done.returncode == 2
+    assert done.returncode == 75
     assert "error: nobody answers at --coordinator=127.0.0.1" in done.stderr
     assert done.stderr.count("\n") == 1
     assert not (tmp_path / "run").exists()

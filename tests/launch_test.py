@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from configs import quickstart
-from experiments.launch import pod_check
+from jaxdec.tools import check as pod_check
 from jaxdec.training.build import build
 from jaxdec.xla import compiler
 from tests import runs
@@ -103,7 +103,7 @@ time.sleep(60)
 def test_a_pod_is_checked():
     launch = [sys.executable, LAUNCH / "local.py", "--processes=2", "--devices=4"]
     sizes = ["--sizes=16,64", "--repeats=3", "--steps=4", "--slow=0.01"]
-    config = ["--config=configs/quickstart.py", "--config.model.hidden=(16,)"]
+    config = ["--config=quickstart", "--config.model.hidden=(16,)"]
     done = subprocess.run(
         [
             *launch,
@@ -186,7 +186,7 @@ def test_scripts_pass_shellcheck(script):
     assert done.returncode == 0, done.stdout
 
 
-def test_slurm_requeues_what_saved_and_nothing_else(tmp_path):
+def test_slurm_requeues_what_was_interrupted_and_nothing_else(tmp_path):
     text = (LAUNCH / "slurm.sbatch").read_text()
     for directive in ("--signal=TERM@120", "--requeue", "--ntasks-per-node=1"):
         assert f"#SBATCH {directive}\n" in text
@@ -194,17 +194,17 @@ def test_slurm_requeues_what_saved_and_nothing_else(tmp_path):
     for name, body in fakes.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
         (tmp_path / name).chmod(0o755)
-    for code in (75, 1, 0):
+    for code, restarts in ((75, 0), (143, 99), (75, 100), (2, 0), (1, 0), (0, 0)):
         done = subprocess.run(
             ["bash", LAUNCH / "slurm.sbatch", "--config=a b"],
             env={"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
-            | {"CODE": str(code)},
+            | {"CODE": str(code), "SLURM_RESTART_COUNT": str(restarts)},
             capture_output=True,
             text=True,
             check=False,
         )
         assert done.returncode == code
-        assert ("scontrol requeue 7" in done.stdout) == (code == 75)
+        assert ("scontrol requeue 7" in done.stdout) == (code in (75, 143) and restarts < 100)
         assert "-m jaxdec --config=a b" in done.stdout
 
 
@@ -246,10 +246,9 @@ def test_the_jobset_starts_as_many_pods_as_processes_where_they_look_for_the_fir
     assert rule == {"action": "FailJob", "onExitCodes": codes}
     (then,) = jobset["spec"]["failurePolicy"]["rules"]
     assert then == {"action": "FailJobSet", "onJobFailureReasons": ["PodFailurePolicy"]}
-    flags = dict(flag.removeprefix("--").split("=") for flag in container["args"])
-    assert job["parallelism"] == job["completions"] == int(flags["processes"])
-    gpus = container["resources"]["limits"]["nvidia.com/gpu"]
-    assert int(flags["config.nodes"]) == gpus * job["parallelism"]
+    variables = {each["name"]: each.get("value") for each in container["env"]}
+    assert job["parallelism"] == job["completions"] == int(variables["JAXDEC_PROCESSES"])
+    assert "--config.elastic=True" in container["args"]
     (address,) = [e["value"] for e in container["env"] if e["name"] == "JAX_COORDINATOR_ADDRESS"]
     name = jobset["metadata"]["name"]
     assert address.split(":")[0] == f"{name}-{workers['name']}-0-0.{name}"

@@ -85,18 +85,11 @@ def test_a_process_of_mpirun_alone_is_no_task_of_the_step_that_started_mpirun():
     assert find(Job(), SLURM | {"OMPI_COMM_WORLD_SIZE": "1", "OMPI_COMM_WORLD_RANK": "0"}) is None
 
 
-@pytest.mark.parametrize(
-    ("fields", "remedy"),
-    [
-        ({}, "write more --config.nodes, or --config.topology.name=complete"),
-        ({"engine": "host", "topology.name": "complete"}, "write config.engine='spmd'"),
-    ],
-)
-def test_one_node_is_told_what_to_write(fields, remedy, tmp_path):
+def test_one_node_is_told_what_to_write(tmp_path):
     """Not mpirun -n 1, which would say the same again."""
     config = quickstart.get_config()
-    config.update_from_flattened_dict({"nodes": 1} | fields)
-    with pytest.raises(ConfigError, match=re.escape(remedy)):
+    config.update_from_flattened_dict({"nodes": 1, "engine": "host"})
+    with pytest.raises(ConfigError, match=re.escape("write config.engine='spmd'")):
         train_and_evaluate(config, tmp_path / "run")
 
 

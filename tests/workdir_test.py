@@ -13,6 +13,8 @@ from jaxdec.training import checksums, workdir
 from jaxdec.training.checkpoint import Checkpoints
 from jaxdec.training.metrics import read_records
 
+pytestmark = pytest.mark.usefixtures("undrawn", "quick_retries")
+
 
 def _config(**fields):
     config = jaxdec.default_config()

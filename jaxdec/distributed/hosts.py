@@ -3,6 +3,9 @@
 import contextlib
 import itertools
 import json
+import os
+import socket
+import sys
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,6 +15,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 from orbax.checkpoint import multihost
 
+from jaxdec.distributed import gpus
 from jaxdec.distributed.launchers import Job, find
 from jaxdec.distributed.link import GRACE, Watch, meet
 from jaxdec.distributed.waiting import MainThread
@@ -66,31 +70,22 @@ def connect(
     assert job.process is not None
     if not watchdog_seconds > 0:
         raise HostsError(f"config.watchdog_seconds={watchdog_seconds} must be above 0")
-    peers, service = meet(job.coordinator, job.processes, job.process, timeout)
+    peers, service = meet(
+        job.coordinator, job.processes, job.process, timeout, job.token, job.service_port
+    )
+    spans_hosts = any(peer.is_remote for peer in peers)
     main = MainThread()
     _watch = Watch(peers, watchdog_seconds, main=main, leads=job.process == 0)
     with main.hearing():
         try:
-            # SIGTERM is the trainer's; and JAX's own watchdog, with its stack traces, must be
-            # slower. Who has ended waits for process 0, which may write for long.
-            jax.config.update("jax_enable_preemption_service", False)
-            jax.distributed.initialize(
-                service,
-                job.processes,
-                job.process,
-                cluster_detection_method="deactivate",
-                initialization_timeout=int(timeout),
-                heartbeat_timeout_seconds=int(2 * watchdog_seconds) + 100,
-                shutdown_timeout_seconds=FOREVER // 1000,
-            )
-            if jax.default_backend() == "cpu":
-                # In programs that JAX 0.12 takes from its cache, processes wait for ever.
-                jax.config.update("jax_enable_compilation_cache", False)
+            _start_jax(service, job.processes, job.process, timeout)
+            _prepare_backend(job.process, spans_hosts)
             try:
                 yield
             except expected_exits:
                 jax.distributed.shutdown()
                 raise
+            _watch.is_exiting = True
             jax.distributed.shutdown()
         except expected_exits:
             _watch.stop()
@@ -104,6 +99,85 @@ def connect(
             _watch.stop(" ".join(str(error).split())[:300] or type(error).__name__)
             raise
         _watch.stop()
+
+
+def _start_jax(service: str, processes: int, process: int, timeout: float) -> None:
+    jax.config.update("jax_enable_preemption_service", False)  # The trainer handles SIGTERM.
+    try:
+        # JAX's timeouts abort with a stack trace, so ours must come first.
+        jax.distributed.initialize(
+            service,
+            processes,
+            process,
+            cluster_detection_method="deactivate",
+            initialization_timeout=int(timeout) + 30,
+            heartbeat_timeout_seconds=FOREVER // 1000,
+            shutdown_timeout_seconds=FOREVER // 1000,
+        )
+    except RuntimeError as error:
+        if not is_too_late(error):
+            raise
+        raise HostsError(
+            "JAX was used before the processes were connected; call jaxdec.initialize() before "
+            "creating a model or an array, and in a config file create them inside task(config)"
+        ) from error
+
+
+def is_too_late(error: Exception) -> bool:
+    """Returns whether `jax.distributed.initialize` failed because JAX's backend had started."""
+    return "must be called before" in str(error)
+
+
+def _prepare_backend(process: int, spans_hosts: bool) -> None:
+    """Selects this process's GPUs, and checks that the collectives can reach every process."""
+    client = multihost.get_jax_distributed_client()
+    own = process, gpus.view(os.environ), _own_address(), spans_hosts
+    client.key_value_set(f"jaxdec/hosts/{process}", json.dumps(own))
+    client.wait_at_barrier("jaxdec/hosts", FOREVER)
+    everyone = sorted(json.loads(value) for _, value in client.key_value_dir_get("jaxdec/hosts"))
+    _, seen, addresses, remote = zip(*everyone, strict=True)
+    views = [gpus.View(*each) for each in seen]
+    gpus.claim(views, process)
+    if jax.default_backend() != "cpu":
+        if process == 0 and (warning := gpus.isolation_warning(views)):
+            print(f"warning: {warning}", file=sys.stderr)
+        return
+    # In programs that JAX 0.12 takes from its cache, processes wait for ever.
+    jax.config.update("jax_enable_compilation_cache", False)
+    for view, address in zip(views, addresses, strict=True):
+        if any(remote) and address.startswith(("127.", "::1")):
+            raise HostsError(
+                f"the hostname {view.host} resolves to the loopback address {address} on that "
+                "host, so JAX's CPU collectives cannot reach it; map the name to the host's "
+                "network address in its /etc/hosts"
+            )
+
+
+def _own_address() -> str:
+    """Returns the address that Gloo listens on, or "" if the hostname does not resolve."""
+    try:
+        return str(socket.getaddrinfo(socket.gethostname(), None)[0][4][0])
+    except OSError:
+        return ""
+
+
+@contextlib.contextmanager
+def watching(seconds: float) -> Iterator[None]:
+    """Inside the block, ends this process if another has been silent or exiting for `seconds`."""
+    if _watch is None or not seconds > 0:  # Validating the config reports a wrong value.
+        yield
+        return
+    before, _watch.seconds, _watch.needs_peers = _watch.seconds, seconds, True
+    try:
+        yield
+    finally:
+        _watch.seconds, _watch.needs_peers = before, False
+
+
+def barrier() -> None:
+    """Waits until all processes have called this function."""
+    gather("")
+    on_process_0(lambda: None, HostsError)
 
 
 def report_step(step: int) -> None:

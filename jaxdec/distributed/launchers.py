@@ -2,12 +2,22 @@
 
 import dataclasses
 import re
+import socket
+import zlib
 from collections.abc import Mapping
+from typing import Any
 
 from jaxdec.errors import HostsError
 
 # Open MPI's.
 SIZE, RANK = "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"
+SLURM_TASKS, POD_INDEX = "SLURM_STEP_NUM_TASKS", "JOB_COMPLETION_INDEX"
+# Variables that stand in for the flags, and take precedence over those of a launcher.
+COORDINATOR, SERVICE_PORT = "JAX_COORDINATOR_ADDRESS", "JAXDEC_SERVICE_PORT"
+PROCESSES, PROCESS, TOKEN = "JAXDEC_PROCESSES", "JAXDEC_PROCESS", "JAXDEC_JOB_TOKEN"
+# A folder in which a child of `jaxdec launch` names the MPI engine that it needs.
+ENGINE_REQUEST = "JAXDEC_ENGINE_REQUEST"
+ENGINES = ("spmd", "async", "host")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -17,15 +27,29 @@ class Job:
     coordinator: str | None = None  # HOST:PORT of process 0
     processes: int | None = None
     process: int | None = None
+    # The port of JAX's coordination service on process 0. None picks a free one.
+    service_port: int | None = dataclasses.field(default=None, compare=False, repr=False)
+    # Tells this job from others. `find` prefers JAXDEC_JOB_TOKEN, and then the launcher's job id.
+    token: str = dataclasses.field(default="", compare=False, repr=False)
+
+
+def with_variables(given: Job, environment: Mapping[str, str]) -> Job:
+    """Fills in the numbers that `given` leaves open from jaxdec's own environment variables."""
+    variables = {"processes": PROCESSES, "process": PROCESS, "service_port": SERVICE_PORT}
+    found: dict[str, Any] = {
+        field: number(environment, name)
+        for field, name in variables.items()
+        if name in environment and getattr(given, field) is None
+    }
+    return dataclasses.replace(given, **found)
 
 
 def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     """The job that this process belongs to; None: it runs alone.
 
     What flags leave open is taken from the variables of Open MPI 5, Slurm or a Kubernetes Indexed
-    Job, and the coordinator from JAX_COORDINATOR_ADDRESS. Slurm says where process 0 is; the
-    others do not. An Indexed Job has no variable for its size: without --processes, each pod runs
-    alone.
+    Job, and the coordinator from JAX_COORDINATOR_ADDRESS. An Indexed Job has no variable for its
+    size: without --processes or JAXDEC_PROCESSES, each pod runs alone.
 
     Raises:
       HostsError: flags and variables that do not make one job.
@@ -36,14 +60,18 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     >>> find(Job(), {}) is None
     True
     """
+    given = with_variables(given, environment)
     if given.processes == 1:
         return None
     there = _open_mpi(environment) or _slurm(environment) or _kubernetes(environment) or Job()
-    address = environment.get("JAX_COORDINATOR_ADDRESS") or there.coordinator
+    address = environment.get(COORDINATOR) or there.coordinator
     job = Job(
         given.coordinator or address,
         there.processes if given.processes is None else given.processes,
         there.process if given.process is None else given.process,
+        given.service_port,
+        # Processes that are numbered by hand may belong to different jobs of the launcher.
+        environment.get(TOKEN) or (given.process is None and there.token) or given.token,
     )
     if job.processes == 1 or (given == Job() and job.processes is None):
         return None
@@ -54,7 +82,7 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     if missing:
         raise HostsError(
             f"{', '.join(missing)} missing; --coordinator, --processes and --process belong "
-            "together, see experiments/launch/README.md"
+            f"together (or {COORDINATOR}, {PROCESSES} and {PROCESS})"
         )
     assert job.processes is not None
     assert job.process is not None
@@ -63,6 +91,47 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
             f"--process={job.process} must be in [0, --processes) = [0, {job.processes})"
         )
     return job
+
+
+def is_launched(environment: Mapping[str, str]) -> bool:
+    """Returns whether a launcher started this process, even as the only one of its job."""
+    return any(name in environment for name in (PROCESSES, SIZE, SLURM_TASKS, POD_INDEX))
+
+
+def several_processes(environment: Mapping[str, str]) -> str | None:
+    """Returns the variable that shows this process to be one of several, or None.
+
+    >>> several_processes({"SLURM_STEP_NUM_TASKS": "4"})
+    'SLURM_STEP_NUM_TASKS=4'
+    """
+    for name in (PROCESSES, SIZE, SLURM_TASKS):
+        if name in environment:
+            return None if environment[name] == "1" else f"{name}={environment[name]}"
+    return f"{POD_INDEX}={environment[POD_INDEX]}" if POD_INDEX in environment else None
+
+
+def lacks_coordinator(environment: Mapping[str, str]) -> bool:
+    """Returns whether mpirun started processes that do not know where process 0 is."""
+    job = _open_mpi(environment)
+    if job is None or job.processes == 1:
+        return False
+    return not (job.coordinator or environment.get(COORDINATOR))
+
+
+def check_kubernetes(environment: Mapping[str, str]) -> None:
+    """Raises `HostsError` in a pod of an Indexed Job that does not know the size of its job."""
+    if POD_INDEX in environment and PROCESSES not in environment:
+        raise HostsError(
+            f"{POD_INDEX}={environment[POD_INDEX]} is set but {PROCESSES} is not; set it to the "
+            "number of pods, as jaxdec launch --print=jobset does"
+        )
+
+
+def free_port() -> int:
+    """Returns a TCP port that is free on this host."""
+    with socket.socket() as probe:
+        probe.bind(("", 0))
+        return probe.getsockname()[1]
 
 
 def check_mpirun(given: Job, environment: Mapping[str, str], engine: str) -> None:
@@ -88,8 +157,8 @@ def number(environment: Mapping[str, str], name: str) -> int:
     """
     if not re.fullmatch(r"\d+", value := environment.get(name, "")):
         raise HostsError(
-            f"{name}={value} is no number, and other variables of its launcher are set; start this "
-            "with mpirun or srun, or unset them all"
+            f"{name}={value} is no number; set a whole number, or unset all variables of its "
+            "launcher"
         )
     return int(value)
 
@@ -98,20 +167,30 @@ def _open_mpi(environment: Mapping[str, str]) -> Job | None:
     if not {SIZE, RANK} & environment.keys():
         return None
     size = number(environment, SIZE)
-    return Job(processes=size, process=None if size == 1 else number(environment, RANK))
+    if size == 1:
+        return Job(processes=1)
+    name = environment.get("PMIX_NAMESPACE", "")
+    is_one_host = environment.get("OMPI_COMM_WORLD_LOCAL_SIZE") == str(size)
+    address = f"127.0.0.1:{_port(zlib.crc32(name.encode()))}" if is_one_host else None
+    return Job(address, size, number(environment, RANK), token=name)
 
 
 def _slurm(environment: Mapping[str, str]) -> Job | None:
-    tasks = "SLURM_STEP_NUM_TASKS"
-    if tasks not in environment or number(environment, tasks) == 1:
+    if SLURM_TASKS not in environment or number(environment, SLURM_TASKS) == 1:
         return None
-    # Jobs that share a host meet at different ports, above the ephemeral ones.
-    port = 61440 + number(environment, "SLURM_JOB_ID") % 4096
+    job = number(environment, "SLURM_JOB_ID")
+    step = number(environment, "SLURM_STEP_ID") if "SLURM_STEP_ID" in environment else 0
     return Job(
-        f"{first_host(environment.get('SLURM_STEP_NODELIST', ''))}:{port}",
-        number(environment, tasks),
+        f"{first_host(environment.get('SLURM_STEP_NODELIST', ''))}:{_port(job + 257 * step)}",
+        number(environment, SLURM_TASKS),
         number(environment, "SLURM_PROCID"),
+        token=f"{job}.{step}",
     )
+
+
+def _port(job: int) -> int:
+    """Gives jobs that share a host different ports, above the ephemeral ones."""
+    return 61440 + job % 4096
 
 
 def first_host(hosts: str) -> str:
@@ -132,5 +211,4 @@ def first_host(hosts: str) -> str:
 
 
 def _kubernetes(environment: Mapping[str, str]) -> Job | None:
-    name = "JOB_COMPLETION_INDEX"
-    return Job(process=number(environment, name)) if name in environment else None
+    return Job(process=number(environment, POD_INDEX)) if POD_INDEX in environment else None

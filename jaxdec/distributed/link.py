@@ -9,6 +9,7 @@ for one another, in a collective that hangs, process 0 ends them.
 import contextlib
 import dataclasses
 import json
+import math
 import os
 import selectors
 import socket
@@ -16,13 +17,13 @@ import socketserver
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
-from typing import Any, NoReturn
+from collections.abc import Callable
+from typing import NoReturn
 
+from jaxdec.distributed import handshake, launchers
+from jaxdec.distributed.handshake import Message
 from jaxdec.distributed.waiting import MainThread
-from jaxdec.errors import HostsError
-
-Message = dict[str, Any]
+from jaxdec.errors import HostsError, PeerTimeoutError
 
 # A process that fails says so; the others may be about to fail alike, with a reason of their own.
 GRACE = 2.0
@@ -30,6 +31,7 @@ GRACE = 2.0
 ANSWER = 5.0
 # A collective hangs when all have waited for so many times the seconds that one may be silent.
 HANGS = 10
+EXITED_EARLY = "its program ended while the others were training; call fit on every process"
 
 
 @dataclasses.dataclass
@@ -42,9 +44,16 @@ class Peer:
     waits: float = 0.0  # seconds that it had waited for others then
     heard: float = dataclasses.field(default_factory=time.monotonic)
     unread: bytes = b""
+    is_exiting: bool = False  # Its program has ended, and it waits for the others.
 
     def __str__(self) -> str:
         return f"{self.name}, step {self.step})"
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether the peer is on another host."""
+        here, there = self.wire.getsockname()[0], self.wire.getpeername()[0]
+        return here != there and not there.removeprefix("::ffff:").startswith("127.")
 
     def send(self, message: Message) -> None:
         """Send a message; a peer that is gone is noticed where it is listened to."""
@@ -86,6 +95,11 @@ class Watch:
       end: is called with the reason; instead of it, ends the process with exit code 1.
       main: the thread that trains; None: whether it hangs is not looked at.
       leads: whether this is process 0.
+
+    Attributes:
+      seconds: The current limit of a peer's silence.
+      needs_peers: Whether this process is doing work that all its peers must join.
+      is_exiting: Whether the program of this process has ended.
     """
 
     def __init__(
@@ -99,10 +113,12 @@ class Watch:
     ) -> None:
         self._met = peers
         self._peers = list(peers)
-        self._seconds = seconds
+        self.seconds = seconds
         self._end = end or end_process
         self._main, self._leads, self._waits = main, leads, 0.0
         self._step = 0
+        self.needs_peers = self.is_exiting = False
+        self._deserted: float | None = None  # Since when a needed peer has been exiting.
         self._failure: tuple[float, str] | None = None  # of a peer: when to end for it, and why
         self._selector = selectors.DefaultSelector()
         self._stopped = threading.Event()
@@ -129,7 +145,7 @@ class Watch:
             peer.wire.close()
 
     def _run(self) -> None:
-        interval = min(1.0, self._seconds / 4)
+        interval = min(1.0, self.seconds / 4)
         for peer in self._peers:
             peer.wire.settimeout(interval)
             peer.heard = time.monotonic()
@@ -138,22 +154,32 @@ class Watch:
             if self._main is not None:
                 self._end_what_hangs(self._main)
             for peer in self._peers:
-                peer.send({"step": self._step, "waits": self._waits})
+                peer.send({"step": self._step, "waits": self._waits, "exiting": self.is_exiting})
             for key, _ in self._selector.select(interval / 2):
                 self._listen(key.data)
             now = time.monotonic()
             for peer in self._peers:
-                if now - peer.heard > self._seconds:
+                if now - peer.heard > self.seconds:
                     self._lose(
-                        f"{peer} gave no sign for {self._seconds:g} s: it is stuck, or its host "
+                        f"{peer} gave no sign for {self.seconds:g} s: it is stuck, or its host "
                         "is gone"
                     )
             if self._failure is not None and now > self._failure[0]:
                 self._lose(self._failure[1])
+            self._end_if_deserted(now)
+
+    def _end_if_deserted(self, now: float) -> None:
+        exiting = [peer for peer in self._peers if peer.is_exiting]
+        if not (exiting and self.needs_peers):
+            self._deserted = None
+        elif self._deserted is None:
+            self._deserted = now
+        elif now - self._deserted > self.seconds:  # It may only have been the first to finish.
+            self._lose(f"{exiting[0]} failed: {EXITED_EARLY}")
 
     def _end_what_hangs(self, main: MainThread) -> None:
         self._waits, asked = main.waits(), main.terminated()
-        borne = max(self._seconds, 2 * main.longest)  # steps may take long
+        borne = max(self.seconds, 2 * main.longest)  # steps may take long
         if min(self._waits, asked) > borne:
             self._lose(
                 f"SIGTERM came to process {os.getpid()} on {socket.gethostname()}, which could not "
@@ -174,6 +200,7 @@ class Watch:
         for message in messages:
             peer.step = message.get("step", peer.step)
             peer.waits = message.get("waits", 0.0)
+            peer.is_exiting = message.get("exiting", False)
             if "lost" in message:
                 self._lose(message["lost"])
             elif "ended" in message:
@@ -201,18 +228,31 @@ def end_process(reason: str) -> NoReturn:
     os._exit(1)
 
 
-def meet(coordinator: str, processes: int, process: int, timeout: float) -> tuple[list[Peer], str]:
-    """Meet the other processes at the address of process 0.
+def meet(
+    coordinator: str,
+    processes: int,
+    process: int,
+    timeout: float,
+    token: str = "",
+    service_port: int | None = None,
+) -> tuple[list[Peer], str]:
+    """Meets the other processes at the address of process 0. The arguments are those of a `Job`.
 
     Returns:
       The peers to watch, and the address for JAX's own service to meet at.
 
     Raises:
-      HostsError: they did not all come in time, or came with other numbers.
+      PeerTimeoutError: Not all processes arrived within `timeout` seconds.
+      HostsError: A port cannot be used, or process 0 refused this process.
     """
     host, _, port = coordinator.rpartition(":")
     if not host or not port.isdigit() or not 0 < int(port) < 65536:
         raise HostsError(f"--coordinator={coordinator} must be HOST:PORT of process 0")
+    if service_port is not None and (not 0 < service_port < 65536 or service_port == int(port)):
+        raise HostsError(
+            f"--service_port={service_port} must be a port from 1 to 65535 other than that of "
+            f"--coordinator={coordinator}"
+        )
     deadline = time.monotonic() + timeout
     hello = {
         "processes": processes,
@@ -221,90 +261,96 @@ def meet(coordinator: str, processes: int, process: int, timeout: float) -> tupl
     }
     with contextlib.ExitStack() as opened:
         if process == 0:
-            peers = _gather(coordinator, int(port), hello, deadline, opened)
-            with socket.create_server(("", 0)) as free:
-                service = free.getsockname()[1]
+            # Reserved from the start, and released just before JAX's service takes it.
+            with _listening(f"--service_port={service_port}", service_port or 0) as reserved:
+                service = reserved.getsockname()[1]
+                peers = _gather(coordinator, int(port), processes, token, deadline, opened)
             for peer in peers:
                 peer.send({"service": service, "name": hello["name"]})
             opened.pop_all()
             return peers, f"127.0.0.1:{service}"
         host = host.strip("[]")
         peer = Peer(_reach(coordinator, host, int(port), deadline, opened), "process 0")
-        peer.send(hello)
-        answer = peer.wait(deadline + ANSWER)
-        if answer is None or "refused" in answer:
-            raise HostsError(
-                answer["refused"]
-                if answer
-                else f"process 0 at --coordinator={coordinator} did not let this one begin within "
-                f"{timeout:g} s; it ended, or waits for others, or is another program"
-            )
+        answer = _join(coordinator, peer, hello, token, deadline + ANSWER)
         peer.name = answer["name"]
         opened.pop_all()
-        return [peer], _relay((host, answer["service"]))
+        return [peer], _relay((host, answer["service"]), time.monotonic() + timeout)
+
+
+def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: float) -> Message:
+    """Greets process 0, and returns its answer once all processes have arrived."""
+    answer = None
+    with contextlib.suppress(OSError, ValueError):
+        peer.wire.settimeout(deadline - time.monotonic())
+        if not handshake.greet(peer.wire, token, hello):
+            # It may be an earlier attempt of this job, so a restart can help.
+            raise PeerTimeoutError(
+                f"--coordinator={coordinator} belongs to another job; use another port, or give "
+                f"all processes of this job the same workdir or the same {launchers.TOKEN}"
+            )
+        answer = peer.wait(deadline)
+    if answer is None:
+        raise PeerTimeoutError(
+            f"process 0 at --coordinator={coordinator} did not start the run in time; it has "
+            "ended, still waits for others, or is another program"
+        )
+    if "late" in answer:
+        raise PeerTimeoutError(answer["late"])
+    if "refused" in answer:
+        raise HostsError(answer["refused"])
+    return answer
 
 
 def _gather(
-    coordinator: str, port: int, hello: Message, deadline: float, opened: contextlib.ExitStack
+    coordinator: str,
+    port: int,
+    processes: int,
+    token: str,
+    deadline: float,
+    opened: contextlib.ExitStack,
 ) -> list[Peer]:
-    processes = hello["processes"]
+    """Waits for the other processes. One that does not fit is refused, and the wait goes on."""
     found: dict[int, Peer] = {}
-    with _listening(coordinator, port) as server:
+    hint = "check that it runs with the same --coordinator, or raise --connect_timeout"
+    with (
+        _listening(f"--coordinator={coordinator}", port) as server,
+        contextlib.closing(handshake.accept(server, token, deadline)) as arrivals,
+    ):
         while missing := sorted(set(range(1, processes)) - found.keys()):
-            server.settimeout(max(0.01, deadline - time.monotonic()))
-            try:
-                peer = Peer(opened.enter_context(server.accept()[0]), "?")
-            except TimeoutError as error:
+            if (arrival := next(arrivals, None)) is None:
                 reason = (
                     f"process {', '.join(map(str, missing))} of {processes} did not come to "
-                    f"--coordinator={coordinator} in time; see that it runs, and that its "
-                    "--coordinator is the same"
+                    f"--coordinator={coordinator} in time; {hint}"
                 )
-                _refuse(found.values(), reason)
-                raise HostsError(reason) from error
-            theirs = _greeting(peer, deadline)
-            if theirs is None:
-                peer.wire.close()  # not one of ours
-                continue
-            peer.name = theirs["name"]
-            if theirs["processes"] != processes:
-                reason = (
-                    f"{peer.name}) came with --processes={theirs['processes']}, and process 0 has "
-                    f"--processes={processes}; write the same everywhere"
+                for peer in found.values():
+                    peer.send({"late": reason})
+                raise PeerTimeoutError(reason)
+            wire, theirs = arrival
+            peer = Peer(opened.enter_context(wire), str(theirs.get("name")))
+            if theirs.get("processes") != processes:
+                hint = (
+                    f"{peer.name}) came with --processes={theirs.get('processes')}, and process 0 "
+                    f"has --processes={processes}; use the same number everywhere"
                 )
-            elif theirs["process"] not in missing:
-                reason = f"--process={theirs['process']} came twice, from {peer.name}) too"
+            elif theirs.get("process") not in missing:
+                hint = f"--process={theirs.get('process')} came twice, from {peer.name}) too"
             else:
                 found[theirs["process"]] = peer
                 continue
-            _refuse([*found.values(), peer], reason)
-            raise HostsError(reason)
+            peer.send({"refused": hint})
+            wire.close()
     return [found[process] for process in sorted(found)]
 
 
-def _listening(coordinator: str, port: int) -> socket.socket:
+def _listening(flag: str, port: int) -> socket.socket:
     dual = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if dual else socket.AF_INET
     try:
         return socket.create_server(("", port), family=family, dualstack_ipv6=dual)
     except OSError as error:
         raise HostsError(
-            f"process 0 cannot listen at --coordinator={coordinator} ({error.strerror}); write "
-            "another port"
+            f"process 0 cannot listen at {flag} ({error.strerror}); write another port"
         ) from error
-
-
-def _greeting(peer: Peer, deadline: float) -> Message | None:
-    try:
-        theirs = peer.wait(min(deadline, time.monotonic() + ANSWER))
-    except ValueError:  # no JSON
-        return None
-    return theirs if isinstance(theirs, dict) and "processes" in theirs else None
-
-
-def _refuse(peers: Iterable[Peer], reason: str) -> None:
-    for peer in peers:
-        peer.send({"refused": reason})
 
 
 def _reach(
@@ -317,7 +363,7 @@ def _reach(
             return opened.enter_context(wire)
         except OSError as error:
             if left <= 0.2:
-                raise HostsError(
+                raise PeerTimeoutError(
                     f"nobody answers at --coordinator={coordinator} ({error}); write the "
                     "HOST:PORT of process 0, and see that it runs"
                 ) from error
@@ -332,6 +378,7 @@ class _Relay(socketserver.BaseRequestHandler):
     """
 
     upstream: tuple[str, int]
+    deadline: float  # For the first connection. After that, the watchdog reports a lost process 0.
 
     def handle(self) -> None:
         service = self._reach()
@@ -344,9 +391,18 @@ class _Relay(socketserver.BaseRequestHandler):
     def _reach(self) -> socket.socket:
         while True:
             try:
-                return socket.create_connection(self.upstream)
-            except OSError:  # the service does not listen yet
+                service = socket.create_connection(self.upstream, timeout=ANSWER)
+            except OSError as error:  # the service does not listen yet
+                if time.monotonic() > self.deadline:
+                    end_process(
+                        f"port {self.upstream[1]} of process 0 cannot be reached ({error}); set "
+                        "--service_port to a port that the firewall allows"
+                    )
                 time.sleep(0.1)
+            else:
+                service.settimeout(None)
+                type(self).deadline = math.inf
+                return service
 
     def _answer(self, service: socket.socket) -> None:
         with contextlib.suppress(OSError):
@@ -354,8 +410,8 @@ class _Relay(socketserver.BaseRequestHandler):
                 self.request.sendall(data)
 
 
-def _relay(upstream: tuple[str, int]) -> str:
-    handler = type("Relay", (_Relay,), {"upstream": upstream})
+def _relay(upstream: tuple[str, int], deadline: float) -> str:
+    handler = type("Relay", (_Relay,), {"upstream": upstream, "deadline": deadline})
     server = socketserver.ThreadingTCPServer(("127.0.0.1", 0), handler)
     server.daemon_threads = True
     threading.Thread(target=server.serve_forever, daemon=True).start()

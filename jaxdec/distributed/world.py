@@ -2,7 +2,10 @@
 
 import contextlib
 import ctypes
+import importlib.util
 import os
+import pickle
+import signal
 import socket
 import sys
 import threading
@@ -10,10 +13,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-import jax
-
-from jaxdec.distributed.launchers import SIZE, number
-from jaxdec.errors import ConfigError, HostsError, PeerLostError
+from jaxdec.distributed import gpus, signals
+from jaxdec.distributed.launchers import COORDINATOR, SIZE, free_port, number
+from jaxdec.errors import RETRY, ConfigError, HostsError, PeerLostError, exit_code
 
 T = TypeVar("T")
 # Of Open MPI over TCP, unless the environment says otherwise. By default a socket takes a message
@@ -26,6 +28,7 @@ TCP = {
     "OMPI_MCA_btl_tcp_sndbuf": "131072",
 }
 START, FAILED = 5, 6  # tags of messages, before workers begin
+CHUNK = 1 << 28  # Bytes per message of a broadcast. MPI counts them in 31 bits.
 NAP = 1e-2  # seconds between two looks at what came, at most
 PATIENCE = 60.0  # seconds, after which rank 0 names the process that it waits for
 GRACE = 1.0  # seconds: who fails, and says so, may have had the answer that this process waits for
@@ -43,13 +46,40 @@ class World:
       hosts: the host of each process, and its number there.
       survives_failures: whether the others go on when one dies.
       is_whole: none was lost yet.
+      lost: The ranks that an asynchronous run went on without. The first of the others then takes
+        the place of rank 0.
     """
 
     def __init__(self, comm: Any, survives_failures: bool):
         self.comm, self.survives_failures, self.is_whole = comm, survives_failures, True
         self.rank, self.size = comm.rank, comm.size
+        self.lost: set[int] = set()
+        self._control = comm  # For this class's own messages, since `start_run` replaces `comm`.
         hosts = self.gather((socket.gethostname(), os.getpid()))
         self.hosts: list[tuple[str, int]] = self.on_process_0(lambda: hosts, ConfigError)
+
+    @property
+    def _living(self) -> list[int]:
+        return [rank for rank in range(self.size) if rank not in self.lost]
+
+    def start_run(self) -> None:
+        """Renews `comm`, so that a run receives no late messages of the run before it.
+
+        Raises:
+          PeerLostError: A process is gone.
+        """
+        if not self.is_whole:
+            raise PeerLostError("an earlier run of this job lost a worker; start the job again")
+        self.meet()
+        self.comm = self._control.Dup()
+
+    def broadcast(self, f: Callable[[], T]) -> T:
+        """Calls `f` on rank 0, and returns its result, which may be large, on all ranks."""
+        data = pickle.dumps(f()) if self.rank == self._living[0] else b""
+        starts = range(0, self.on_process_0(lambda: len(data), ConfigError), CHUNK)
+        chunks = (data[start : start + CHUNK] for start in starts)
+        received = (self.on_process_0(lambda: next(chunks), ConfigError) for _ in starts)
+        return pickle.loads(b"".join(received))
 
     def leave(self) -> None:
         """End MPI, which waits for all processes; of those that were lost it might for ever."""
@@ -64,12 +94,13 @@ class World:
         Raises:
           PeerLostError: a process is gone.
         """
-        if self.rank == 0:
+        first, *others = self._living
+        if self.rank == first:
             found = _outcome(f, error)
-            for rank in range(1, self.size):
+            for rank in others:
                 self._send(rank, found)
         else:
-            found = self._hear(0)
+            found = self._hear(first)
         if isinstance(found, error):
             raise found
         return found
@@ -80,9 +111,10 @@ class World:
         Raises:
           PeerLostError: a process is gone.
         """
-        if self.rank == 0:
-            return [said, *map(self._hear, range(1, self.size))]
-        self._send(0, said)
+        first, *others = self._living
+        if self.rank == first:
+            return [said, *map(self._hear, others)]
+        self._send(first, said)
         return []
 
     def meet(self) -> None:
@@ -93,19 +125,19 @@ class World:
     def tell(self, code: Any, error: BaseException) -> None:
         """Tell the others that this process fails, as far as they listen."""
         said = code, " ".join(str(error).split())[:300] or type(error).__name__
-        others = [rank for rank in range(self.size) if rank != self.rank]
+        others = [rank for rank in self._living if rank != self.rank]
         with contextlib.suppress(Exception):  # they may be gone themselves
-            sent = [self.comm.isend(said, rank, FAILED) for rank in others]
+            sent = [self._control.isend(said, rank, FAILED) for rank in others]
             end = time.monotonic() + GRACE
             while not all(each.test()[0] for each in sent) and time.monotonic() < end:
                 time.sleep(NAP)
 
     def _send(self, rank: int, content: Any) -> None:
-        request = self._until(rank, lambda: self.comm.isend(content, rank, START))
+        request = self._until(rank, lambda: self._control.isend(content, rank, START))
         self._until(rank, lambda: request.test()[0] or None)
 
     def _hear(self, rank: int) -> Any:
-        return self._until(rank, lambda: self.comm.improbe(rank, START)).recv()
+        return self._until(rank, lambda: self._control.improbe(rank, START)).recv()
 
     def _until(self, rank: int, ended: Callable[[], T | None]) -> T:
         """Repeat a call that needs a process until it returns something, or one is lost."""
@@ -126,12 +158,16 @@ class World:
                 if (found := ended()) is not None:
                     return found
                 status = MPI.Status()
-                if failed is None and (note := self.comm.improbe(tag=FAILED, status=status)):
-                    failed, since = (status.Get_source(), *note.recv()), time.monotonic()
+                if failed is None and (note := self._control.improbe(tag=FAILED, status=status)):
+                    sender, report = status.Get_source(), note.recv()
+                    if sender not in self.lost:
+                        failed, since = (sender, *report), time.monotonic()
             except MPI.Exception as error:
                 self.is_whole = False
-                self.comm.Ack_failed()
-                ranks = self.comm.Get_failed().Translate_ranks(None, self.comm.Get_group())
+                self._control.Ack_failed()
+                ranks = self._control.Get_failed().Translate_ranks(None, self._control.Get_group())
+                if ranks and self.lost.issuperset(ranks):  # Known, but new to this communicator.
+                    continue
                 raise PeerLostError(
                     f"worker {', '.join(map(str, ranks))} died while the run started; start it "
                     "again, with the same command"
@@ -153,13 +189,13 @@ def _outcome(f: Callable[[], Any], error: type[Exception]) -> Any:
 
 @contextlib.contextmanager
 def connect(
-    environment: Mapping[str, str], devices: int = 1, timeout: float = 300.0
+    environment: Mapping[str, str], devices: int | None = 1, timeout: float = 300.0
 ) -> Iterator[World | None]:
     """Connect this process with the others of its mpirun; gives None where it runs alone.
 
     Args:
       environment: of the process.
-      devices: GPUs that it takes, where a host has several.
+      devices: The most GPUs that it takes, or None for an equal share of its host's.
       timeout: seconds for all processes to start.
 
     Raises:
@@ -169,37 +205,59 @@ def connect(
     if SIZE not in environment or (size := number(environment, SIZE)) == 1:
         yield None
         return
-    try:
-        import mpi4py
-    except ImportError as error:
+    if importlib.util.find_spec("mpi4py") is None:
         raise HostsError(
             "config.engine='async' or 'host' under mpirun needs mpi4py: pip install 'jaxdec[async]'"
-        ) from error
-    first = devices * number(environment, "OMPI_COMM_WORLD_LOCAL_RANK")
-    own = ",".join(map(str, range(first, first + devices)))
-    jax.config.update("jax_cuda_visible_devices", own)  # before JAX looks for them
+        )
     os.environ.update(TCP | os.environ)
-    mpi4py.rc(initialize=False, finalize=False)
     _start_mpi(size, timeout)
     from mpi4py import MPI
 
     found = World(MPI.COMM_WORLD, environment.get("OMPI_MCA_mpi_ft_enable") == "1")
     try:
+        views = found.gather(gpus.view(environment))
+        gpus.claim(found.broadcast(lambda: views), found.rank, devices)
         yield found
     except BaseException as left:
-        code = left.code if isinstance(left, SystemExit) else 1
-        if code != 75:
-            found.tell(code, left.__context__ or left)
+        code = exit_code(left)
+        if code != RETRY:
+            found.tell(code, (left.__context__ or left) if isinstance(left, SystemExit) else left)
         # All ranks leave so; of another code or exception the others hear, who may go on.
-        if code in (2, 75):
+        if code in (2, RETRY):
             found.leave()
         raise
     found.leave()
 
 
-def _start_mpi(size: int, timeout: float) -> None:
-    """Start MPI, which waits for all processes; for one that has ended before, for ever."""
+def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:
+    """Returns HOST:PORT for rank 0 to listen at. mpirun's variables do not name that host.
+
+    Raises:
+      HostsError: mpi4py is not installed.
+    """
+    if importlib.util.find_spec("mpi4py") is None:
+        raise HostsError(
+            f"{COORDINATOR} is not set; pass -x {COORDINATOR}=HOST:PORT of the first host to "
+            "mpirun, or run pip install 'jaxdec[async]' to let MPI find it"
+        )
+    started = _start_mpi(number(environment, SIZE), timeout)
     from mpi4py import MPI
+
+    address = MPI.COMM_WORLD.bcast(f"{socket.gethostname()}:{free_port()}")
+    if started:
+        MPI.Finalize()
+    return address
+
+
+def _start_mpi(size: int, timeout: float) -> bool:
+    """Starts MPI, which waits for all processes. Returns False if the program had started it."""
+    import mpi4py
+
+    mpi4py.rc(initialize=False, finalize=False)
+    from mpi4py import MPI
+
+    if MPI.Is_initialized():
+        return False
 
     def give_up() -> None:
         print(
@@ -208,13 +266,16 @@ def _start_mpi(size: int, timeout: float) -> None:
             file=sys.stderr,
             flush=True,
         )
-        os._exit(2)
+        os._exit(RETRY)
 
     timer = threading.Timer(timeout, give_up)
     timer.start()
     # Called by ctypes, it lets other threads go on.
     start = ctypes.CDLL(MPI.__file__).MPI_Init_thread
-    start(None, None, MPI.THREAD_SERIALIZED, ctypes.byref(ctypes.c_int()))
+    # Python's handler could not run during the wait, so the stop signal ends the process.
+    with signals.handled(signal.SIGUSR1, signal.SIG_DFL):
+        start(None, None, MPI.THREAD_SERIALIZED, ctypes.byref(ctypes.c_int()))
     timer.cancel()
     for comm in (MPI.COMM_WORLD, MPI.COMM_SELF):
         comm.Set_errhandler(MPI.ERRORS_RETURN)
+    return True

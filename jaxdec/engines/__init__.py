@@ -29,6 +29,7 @@ def find(config: ConfigDict, world: World | None) -> Train:
             )
         raise ConfigError(
             "config.engine='host' is a node a process; start it with mpirun -n "
-            f"{config.nodes} jaxdec train ..., or write config.engine='spmd'"
+            f"{config.nodes} jaxdec train ... or jaxdec launch --processes={config.nodes} ..., or "
+            "write config.engine='spmd'"
         )
     return importlib.import_module(f"{__name__}.{MODULES[config.engine]}").train

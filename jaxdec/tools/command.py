@@ -8,15 +8,17 @@ import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, NoReturn
 
 import jax
 from absl import app, flags, logging
 from ml_collections import ConfigDict, FieldReference, config_flags
 
-from jaxdec.distributed import hosts
-from jaxdec.errors import EXIT_CODES, ConfigError
+from jaxdec import storage
+from jaxdec.distributed import hosts, startup
+from jaxdec.distributed.world import World
+from jaxdec.errors import EXIT_CODES, ConfigError, exit_code
 from jaxdec.tools import usage
 from jaxdec.training import recipes, saved, task
 from jaxdec.xla import platforms
@@ -26,6 +28,7 @@ WORKDIR = flags.DEFINE_string("workdir", None, "Folder for the run's outputs.")
 COORDINATOR = flags.DEFINE_string("coordinator", None, "HOST:PORT of process 0, of several.")
 PROCESSES = flags.DEFINE_integer("processes", None, "Number of processes of the run.")
 PROCESS = flags.DEFINE_integer("process", None, "Which of them this is.")
+SERVICE_PORT = flags.DEFINE_integer("service_port", None, "Port of JAX's service on process 0.")
 TIMEOUT = flags.DEFINE_integer("connect_timeout", 300, "Seconds for processes to meet.")
 
 UNSET = re.compile(r"--?config\.([\w.]+)=None")
@@ -105,14 +108,27 @@ def _unset(fields: ConfigDict, path: str) -> None:
     fields[name] = None
 
 
-def workdir() -> pathlib.Path:
+def workdir() -> storage.Path:
     """The folder that --workdir names; "~" is the home folder, which no shell puts in after "="."""
-    return pathlib.Path(str(WORKDIR.value)).expanduser()
+    return storage.path(str(WORKDIR.value))
 
 
 def job() -> hosts.Job:
     """The job that the flags describe, of a run of several processes."""
-    return hosts.Job(COORDINATOR.value, PROCESSES.value, PROCESS.value)
+    name = pathlib.PurePath(WORKDIR.value or "").name  # Hosts may mount it at different paths.
+    return hosts.Job(COORDINATOR.value, PROCESSES.value, PROCESS.value, SERVICE_PORT.value, name)
+
+
+@contextmanager
+def connected(engine: str) -> Iterator[World | None]:
+    """Connects the processes of the job that the flags describe, and reports `failures` inside."""
+    config = CONFIG.value
+    connection = startup.connect(
+        engine, job(), TIMEOUT.value, config.watchdog_seconds, config.mesh.data
+    )
+    # Leaving MPI can block, so an MPI process reports its failure first.
+    with failures(), connection as world, nullcontext() if world is None else failures():
+        yield world
 
 
 def output(flag: flags.FlagHolder[str | None], suffix: str = "") -> pathlib.Path | None:
@@ -125,7 +141,7 @@ def output(flag: flags.FlagHolder[str | None], suffix: str = "") -> pathlib.Path
         return None
     if not flag.value.endswith(suffix):
         raise ConfigError(f"--{flag.name}={flag.value}: write a name that ends in {suffix}")
-    path = pathlib.Path(flag.value).expanduser()
+    path = storage.local_path(flag.value, f"--{flag.name}")
     try:
         path.open("a").close()
     except OSError as error:
@@ -139,7 +155,7 @@ def failures() -> Iterator[None]:
     try:
         yield
     except tuple(EXIT_CODES) as error:
-        _fail(error, next(EXIT_CODES[kind] for kind in type(error).mro() if kind in EXIT_CODES))
+        _fail(error, exit_code(error))
     except OSError as error:
         _fail(f"{error}; make room or give permission, and the same command continues", 1)
     except Exception as error:

@@ -1,36 +1,42 @@
-"""Write a run's mean model as a plain Flax NNX checkpoint: jaxdec export WORKDIR OUT."""
+"""Write a run's mean model as a plain Flax NNX checkpoint: jaxdec export WORKDIR OUT.
+
+If a config file with task(config) defined the run, this executes its Python source, which is stored
+in the workdir's config.json. Export only workdirs that you trust.
+"""
 
 import argparse
-import pathlib
 import sys
 
 import orbax.checkpoint as ocp
 
+from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.pure import arrays
+from jaxdec.training.checkpoint import named, retried
 from jaxdec.training.reopen import load
 
 
-def export(workdir: pathlib.Path, out: pathlib.Path) -> int:
+def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
     """Write the mean model of a run's newest checkpoint. Returns its step.
 
     Raises:
       ConfigError: no run is there, it has no checkpoint, or `out` exists.
       CheckpointError: the checkpoint cannot be read.
     """
-    if out.exists():
+    out = storage.path(out, "OUT")
+    if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; write another folder")
     result = load(workdir)
-    with ocp.StandardCheckpointer() as checkpointer:
-        checkpointer.save(out.absolute(), arrays(result.model))
+    with named(f"writing {out}"), ocp.StandardCheckpointer() as checkpointer:
+        checkpointer.save(out.resolve(), arrays(result.model))
     return int(result.summary["steps"])
 
 
 def main(argv: list[str] | None = None) -> int:
     """Run the command. Returns 2, after one line on stderr, where it could not."""
     parser = argparse.ArgumentParser(prog="jaxdec export", description=__doc__)
-    parser.add_argument("workdir", type=pathlib.Path, help="of a run")
-    parser.add_argument("out", type=pathlib.Path, help="folder to write")
+    parser.add_argument("workdir", help="folder or gs:// URL of a run")
+    parser.add_argument("out", help="folder or gs:// URL to write")
     arguments = parser.parse_args(argv)
     try:
         step = export(arguments.workdir, arguments.out)

@@ -3,7 +3,6 @@
 Run: jaxdec replay TRACE, of a workdir; exits with 1 where models differ.
 """
 
-import pathlib
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import jax
 from rich.progress import track
 
+from jaxdec import storage
 from jaxdec.engines.asynchronous import build, shardings
 from jaxdec.engines.asynchronous.replica import Event, Model, ModelCopy, Replica, Snapshot
 from jaxdec.engines.asynchronous.trace import Mark, Trace, config_of, digest, load
@@ -19,6 +19,7 @@ from jaxdec.training import frozen, restore
 from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
 from jaxdec.training.screen import screen
+from jaxdec.training.task import announce_stored_code
 
 PyTree = Any
 
@@ -128,6 +129,11 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
       ValueError: they do not hold all that happened.
     """
     for leg in legs:
+        if len(leg.gradients) != run.config.nodes:
+            raise ValueError(
+                f"the trace from step {leg.start} has {len(leg.gradients)} workers and a later one "
+                f"has {run.config.nodes}; an elastic run replays only up to its first resize"
+            )
         if leg.lost:
             raise ValueError(
                 f"the trace from step {leg.start} cannot be replayed: what the lost workers "
@@ -180,12 +186,14 @@ def main(argv: Sequence[str]) -> int:
     if len(argv) != 2 or "--help" in argv:
         console.print(str(__doc__))
         return 0 if "--help" in argv else 2
-    path = pathlib.Path(argv[1])
     try:
+        path = storage.path(argv[1], "TRACE")
         last = load(path)
         legs = [load(leg) for leg in sorted(path.parent.glob("trace_*.npz")) if leg < path]
         legs.append(last)
-        run = frozen.restored(build_run(config_of(last)), path.parent)
+        config = config_of(last)
+        announce_stored_code(config, path)
+        run = frozen.restored(build_run(config), path.parent)
         found = differences(run, legs)
     except (ValueError, ConfigError) as error:
         print(f"error: {error}", file=sys.stderr)

@@ -13,7 +13,6 @@ import itertools
 import json
 import multiprocessing
 import os
-import pathlib
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
@@ -27,7 +26,7 @@ from ml_collections import ConfigDict
 from rich.progress import track
 from rich.table import Table
 
-from jaxdec import data, nodes
+from jaxdec import data, nodes, storage
 from jaxdec.errors import ConfigError
 from jaxdec.training import config as configs
 from jaxdec.training import recipes, saved, task, validate
@@ -36,7 +35,7 @@ from jaxdec.training.screen import screen
 from jaxdec.training.session import keep_compiled
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
-from jaxdec.training.workdir import locked
+from jaxdec.training.workdir import locked, write_whole
 
 Overrides = dict[str, Any]
 
@@ -232,7 +231,7 @@ def _stacked(trees: Sequence[Any]) -> Any:
 
 def sweep(
     runs: Sequence[tuple[Overrides, ConfigDict]],
-    folder: pathlib.Path,
+    folder: storage.Path,
     most: int = 8,
     jobs: int = 1,
 ) -> list[dict[str, Any]]:
@@ -247,6 +246,7 @@ def sweep(
     Returns:
       The lines of results.jsonl, in the order of runs.
     """
+    folder = storage.path(folder)
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "results.jsonl"
     done = _lines(path)
@@ -259,9 +259,8 @@ def sweep(
     for program, results in _trained([[runs[i][1] for i in each] for each in programs], jobs):
         for index, result in zip(programs[program], results, strict=True):
             line = {"key": keys[index], "overrides": runs[index][0]} | result
-            with path.open("a") as file:
-                file.write(json.dumps(line) + "\n")
             done[keys[index]] = line
+            write_whole(path, "".join(json.dumps(each) + "\n" for each in done.values()))
     return [done[key] for key in keys]
 
 
@@ -303,7 +302,7 @@ def _key(config: ConfigDict) -> str:
     return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:16]
 
 
-def _lines(path: pathlib.Path) -> dict[str, dict[str, Any]]:
+def _lines(path: storage.Path) -> dict[str, dict[str, Any]]:
     """The finished runs; a line that was cut short is of one that was not."""
     found = {}
     for text in path.read_text().splitlines() if path.exists() else ():
@@ -330,14 +329,14 @@ def main(argv: list[str] | None = None) -> int:
     """Run the command. Returns 2, after one line on stderr, where it could not."""
     parser = argparse.ArgumentParser(prog="jaxdec sweep", description=__doc__)
     parser.add_argument("--config", required=True, help="a file or recipe with sweep(add)")
-    parser.add_argument("--workdir", required=True, type=pathlib.Path, help="gets results.jsonl")
+    parser.add_argument("--workdir", required=True, help="gets results.jsonl")
     parser.add_argument("--together", type=int, default=8, help="most runs in one program")
     parser.add_argument("--jobs", type=int, default=1, help="programs at a time, on a CPU")
     arguments = parser.parse_args(argv)
     keep_compiled()
     try:
         runs = read(arguments.config)
-        folder = arguments.workdir.expanduser()
+        folder = storage.path(arguments.workdir)
         with locked(folder):
             lines = sweep(runs, folder, arguments.together, arguments.jobs)
     except BrokenProcessPool:

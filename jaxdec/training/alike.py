@@ -3,7 +3,6 @@
 import hashlib
 import importlib.metadata
 import json
-import pathlib
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -15,12 +14,13 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
 import jaxdec
+from jaxdec import storage
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
-from jaxdec.training import checkpoint, contents, saved, task
+from jaxdec.training import checkpoint, contents, elastic, saved, task
 from jaxdec.training.build import Run, build
 from jaxdec.training.config import differences
 
@@ -52,6 +52,11 @@ def built(config: ConfigDict, make: Callable[[], Run], world: World | None = Non
     run: Run | None = None
     said: dict[str, Any] = {"given": _given(config)}
     try:
+        if world is not None and config.nodes != world.size:
+            raise ConfigError(
+                f"config.nodes={config.nodes} workers, and mpirun started {world.size} processes; "
+                f"write --config.nodes={world.size}, or mpirun -n {config.nodes}"
+            )
         run = make()
         said["built"] = _built(run)
     except ConfigError as error:
@@ -69,16 +74,8 @@ def build_alike(config: ConfigDict, world: World | None = None) -> Run:
     Raises:
       ConfigError: it cannot run, or does not on one of them; or they are given different ones.
     """
-
-    def make() -> Run:
-        if world is not None and config.nodes != world.size:
-            raise ConfigError(
-                f"config.nodes={config.nodes} workers, and mpirun started {world.size} processes; "
-                f"write --config.nodes={world.size}, or mpirun -n {config.nodes}"
-            )
-        return build(config)
-
-    return built(config, make, world)
+    config = elastic.fit_to_job(config, world)
+    return built(config, lambda: build(config), world)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:
@@ -142,11 +139,12 @@ def _source(folder: str | None) -> str | None:
     """The run that this one starts from."""
     if folder is None:
         return None
-    path = pathlib.Path(folder).expanduser()
+    path = storage.path(folder, "config.restore")
     if not checkpoint.is_saved(path):
         return "gone"
     step = max(ocp.utils.checkpoint_steps(path / "checkpoints"))
-    return f"{contents.digest(path / 'config.json')[:8]} at step {step}"
+    digest = hashlib.sha256((path / "config.json").read_bytes()).hexdigest()
+    return f"{digest[:8]} at step {step}"
 
 
 def _split(split: Any) -> str:

@@ -1,28 +1,38 @@
 """Checkpoints of a run (Orbax): exact resume, and a start from another run's state."""
 
 import contextlib
-import pathlib
+import json
 import shutil
 import threading
-from collections.abc import Iterator
-from typing import Any
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
 
 import jax
 import numpy as np
 import orbax.checkpoint as ocp
 from absl import logging
 
-from jaxdec.errors import CheckpointError
+from jaxdec import storage
+from jaxdec.errors import CheckpointError, DamagedCheckpointError
 from jaxdec.training import checksums
 from jaxdec.training.state import TrainState
 
 Window = list[dict[str, list[float]]]
+T = TypeVar("T")
+
+RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
+# TensorStore's status codes for content that is missing, truncated or undecodable.
+_CORRUPTION = ("DATA_LOSS", "NOT_FOUND", "OUT_OF_RANGE")
 
 
-def is_saved(folder: pathlib.Path) -> bool:
+def is_saved(folder: storage.Path) -> bool:
     """Whether a run's folder holds a whole checkpoint. Nothing is written there."""
     checkpoints = folder / "checkpoints"
-    return checkpoints.is_dir() and bool(ocp.utils.checkpoint_steps(checkpoints))
+    return retried(
+        f"listing {checkpoints}",
+        lambda: checkpoints.is_dir() and bool(ocp.utils.checkpoint_steps(checkpoints)),
+    )
 
 
 class Checkpoints:
@@ -35,26 +45,44 @@ class Checkpoints:
       folder: of the run.
       keep: how many to keep; the newest.
       read_only: write nothing there, not even the folder.
+      clean: Whether to remove unfinished checkpoints. Only one MPI process may do that.
     """
 
-    def __init__(self, folder: pathlib.Path, keep: int = 2, *, read_only: bool = False):
+    def __init__(
+        self, folder: storage.Path, keep: int = 2, *, read_only: bool = False, clean: bool = True
+    ):
         self._workdir, self._folder = folder, folder / "checkpoints"
         self._summing: threading.Thread | None = None
-        self._is_read_only = read_only
+        self._cancelled = threading.Event()
+        self._has_saved = False
         options = (
             ocp.CheckpointManagerOptions(read_only=True, create=False, save_interval_steps=0)
             if read_only
             else ocp.CheckpointManagerOptions(
-                max_to_keep=keep, enable_async_checkpointing=True, cleanup_tmp_directories=True
+                max_to_keep=keep, enable_async_checkpointing=True, cleanup_tmp_directories=clean
             )
         )
         handlers = {"state": ocp.StandardCheckpointHandler(), "log": ocp.JsonCheckpointHandler()}
         verbosity = logging.get_verbosity()
         logging.set_verbosity(logging.ERROR)  # that it is read-only is no news
-        self._manager = ocp.CheckpointManager(
-            self._folder.absolute(), options=options, item_handlers=handlers
-        )
-        logging.set_verbosity(verbosity)
+        try:
+            self._manager = retried(
+                f"opening {self._folder}",
+                lambda: ocp.CheckpointManager(
+                    self._folder.resolve(), options=options, item_handlers=handlers
+                ),
+            )
+        finally:
+            logging.set_verbosity(verbosity)
+
+    def __enter__(self) -> "Checkpoints":
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        # A preempted job has only seconds left. The resumed run records the missing checksums.
+        if kind is not None:
+            self._cancelled.set()
+        self.close()
 
     def latest_step(self) -> int | None:
         """The step of the newest whole checkpoint; None: there is none."""
@@ -76,7 +104,8 @@ class Checkpoints:
         )
         with named(f"writing a checkpoint of step {step} to {self._folder}"):
             self._manager.save(step, args=items)
-            self._sum(excepted=step)
+            self._has_saved = True
+            self._start_checksums(unfinished=step)
 
     def shapes(self, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
         """What `shapes` gives of the state after `step` steps.
@@ -84,11 +113,20 @@ class Checkpoints:
         Raises:
           CheckpointError: it cannot be read.
         """
-        with named(f"reading the checkpoint of step {step} in {self._folder}"):
+        return shapes(self._metadata(step))
+
+    def num_nodes(self, step: int) -> int:
+        """Returns the number of nodes in a checkpoint, which varies within an elastic run."""
+        return jax.tree.leaves(self._metadata(step)["params"])[0].shape[0]
+
+    def _metadata(self, step: int) -> Any:
+        def read() -> Any:
             state = self._manager.item_metadata(step)["state"]
             if state is None:
                 raise FileNotFoundError("what its state consists of is not there")
-            return shapes(state.tree)
+            return state.tree
+
+        return self._read(step, read)
 
     def arrays(self, step: int) -> dict[tuple[str, ...], np.ndarray]:
         """Every array of the state after `step` steps, in host memory, by its path.
@@ -96,11 +134,9 @@ class Checkpoints:
         Raises:
           CheckpointError: it cannot be read.
         """
-        with named(f"reading the checkpoint of step {step} in {self._folder}"):
-            tree = self._manager.item_metadata(step)["state"].tree
-            like = jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)
-            items = ocp.args.Composite(state=ocp.args.StandardRestore(like))
-            return ocp.tree.to_flat_dict(self._manager.restore(step, args=items)["state"])
+        like = host_arrays_like(self._metadata(step))
+        restored = self._restore(step, state=ocp.args.StandardRestore(like))
+        return ocp.tree.to_flat_dict(restored["state"])
 
     def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
         """The state and window after `step` steps, as they were written.
@@ -113,19 +149,38 @@ class Checkpoints:
         Raises:
           CheckpointError: it cannot be read.
         """
-        damaged = checksums.damaged(self._workdir, step)
-        if damaged is not None:
-            raise CheckpointError(
-                f"{self._folder / str(step)} is damaged: {damaged} is not as it was written; "
-                "remove that folder, and the same command goes on from the checkpoint before"
-            )
-        items = ocp.args.Composite(
-            state=ocp.args.StandardRestore(jax.tree.map(_abstract, like)),
-            log=ocp.args.JsonRestore(),
-        )
-        with named(f"reading the checkpoint of step {step} in {self._folder}"):
-            restored = self._manager.restore(step, args=items)
+        state = ocp.args.StandardRestore(jax.tree.map(_abstract, like))
+        restored = self._restore(step, state=state, log=ocp.args.JsonRestore())
         return restored["state"], restored["log"]["window"]
+
+    def _restore(self, step: int, **items: Any) -> Any:
+        self._verify(step)
+        return self._read(
+            step, lambda: self._manager.restore(step, args=ocp.args.Composite(**items))
+        )
+
+    def _verify(self, step: int) -> None:
+        """Raises `DamagedCheckpointError` if a checksum is wrong in every attempt."""
+
+        def verify() -> None:
+            if (name := checksums.damaged(self._workdir, step)) is not None:
+                raise DamagedCheckpointError(
+                    f"{self._folder / str(step)} is damaged: {name} is not as it was written; "
+                    "remove that folder, and the same command resumes from the checkpoint before"
+                )
+
+        retried(f"verifying the checkpoint of step {step} in {self._folder}", verify)
+
+    def _read(self, step: int, read: Callable[[], T]) -> T:
+        """Reads with retries. Only wrong content counts as damage, and an I/O error never does."""
+        try:
+            return retried(f"reading the checkpoint of step {step} in {self._folder}", read)
+        except CheckpointError as error:
+            if checksums.is_noted(self._workdir, step):
+                self._verify(step)
+            elif _is_corruption(error.__cause__):
+                raise DamagedCheckpointError(str(error)) from error
+            raise
 
     def close(self) -> None:
         """Wait for saves under way.
@@ -135,37 +190,41 @@ class Checkpoints:
         """
         with named(f"writing a checkpoint to {self._folder}"):
             self._manager.wait_until_finished()
-            if not self._is_read_only:
-                self._sum()
+            if self._has_saved and not self._cancelled.is_set():
+                self._join()
+                self._start_checksums()
                 self._join()
             self._manager.close()
 
-    def _sum(self, excepted: int | None = None) -> None:
-        """Note the checksums of all that are written, in another thread."""
-        self._join()
-        steps = [step for step in self._manager.all_steps() if step != excepted]
+    def _start_checksums(self, unfinished: int | None = None) -> None:
+        """Records the missing checksums of finished checkpoints in a background thread."""
+        if storage.is_remote(self._workdir) or (self._summing and self._summing.is_alive()):
+            return
+        steps = [step for step in self._manager.all_steps() if step != unfinished]
+        checksums.remove_others(self._workdir, steps)
 
-        def note() -> None:
+        def record() -> None:
             for step in steps:
-                with contextlib.suppress(FileNotFoundError):  # Orbax removes old ones meanwhile
+                # Orbax may delete the checkpoint meanwhile. If not, the next save tries again.
+                with contextlib.suppress(OSError):
                     if not checksums.is_noted(self._workdir, step):
-                        checksums.write(self._workdir, step)
-            checksums.remove_others(self._workdir, steps)
+                        checksums.write(self._workdir, step, self._cancelled)
 
-        self._summing = threading.Thread(target=note)
+        self._summing = threading.Thread(target=record, daemon=True)
         self._summing.start()
 
     def _join(self) -> None:
         if self._summing is not None:
             self._summing.join()
 
-    def set_aside(self, step: int) -> pathlib.Path:
+    def set_aside(self, step: int) -> storage.Path:
         """Move a damaged checkpoint away, for its step to be written again. Returns where to."""
         aside = self._workdir / "damaged" / str(step)
         aside.parent.mkdir(exist_ok=True)
         shutil.rmtree(aside, ignore_errors=True)
         (self._folder / str(step)).rename(aside)
         self._manager.reload()
+        checksums.remove_others(self._workdir, self.steps())
         return aside
 
 
@@ -174,6 +233,12 @@ class InMemory:
 
     def __init__(self) -> None:
         self._state: TrainState | None = None
+
+    def __enter__(self) -> "InMemory":
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        self.close()
 
     def latest_step(self) -> int | None:
         """The step of the state; None: there is none yet."""
@@ -204,6 +269,11 @@ def shapes(state: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
     return {path: tuple(x.shape[1:]) for path, x in ocp.tree.to_flat_dict(state).items()}
 
 
+def host_arrays_like(tree: Any) -> Any:
+    """Returns placeholders, which take no memory, that make Orbax restore NumPy arrays."""
+    return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)
+
+
 def _abstract(x: Any) -> Any:
     if isinstance(x, np.ndarray):
         return x
@@ -211,12 +281,36 @@ def _abstract(x: Any) -> Any:
     return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding or here)
 
 
+def _is_corruption(error: BaseException | None) -> bool:
+    undecodable = FileNotFoundError | json.JSONDecodeError | UnicodeDecodeError
+    return isinstance(error, undecodable) or str(error).startswith(_CORRUPTION)
+
+
+def retried(action: str, read: Callable[[], T]) -> T:
+    """Calls `read`, and again after a pause if it fails, as network file systems sometimes do.
+
+    Raises:
+      CheckpointError: The last attempt failed too. The message starts with `action`.
+    """
+    for seconds in RETRY_SECONDS:
+        with contextlib.suppress(CheckpointError), named(action):
+            return read()
+        time.sleep(seconds)
+    with named(action):
+        return read()
+
+
 @contextlib.contextmanager
 def named(action: str) -> Iterator[None]:
     """Raises what goes wrong with a file as a `CheckpointError`."""
     try:
-        yield
-    except (OSError, ValueError, KeyError) as error:
+        with storage.as_os_error():
+            yield
+    except Exception as raised:
+        # Orbax wraps a failed read of an array in a plain Exception.
+        error = raised.__cause__ if type(raised) is Exception else raised
+        if not isinstance(error, OSError | ValueError | KeyError):
+            raise
         reason = " ".join(str(error).split())
         if len(reason) > 300:
             reason = f"{reason[:120]} … {reason[-160:]}"

@@ -1,64 +1,91 @@
-"""Checksums of checkpoints: what a disk or a copy damaged is not taken for a state."""
+"""Checksums of checkpoint files, which detect damage by a disk or an incomplete copy.
+
+Each process records the files that it wrote, in `checksums/STEP.PROCESS.json`. Workdirs in a bucket
+have no such records, because Cloud Storage checksums its objects itself.
+"""
 
 import json
 import pathlib
+import threading
 import zlib
+from collections.abc import Iterator
 
 import jax
+
+from jaxdec import storage
 
 FOLDER = "checksums"
 _CHUNK = 2**20
 
 
-def write(workdir: pathlib.Path, step: int) -> None:
-    """Note those of a checkpoint's files that this process wrote."""
-    path = _path(workdir, step)
-    path.parent.mkdir(exist_ok=True)
-    partial = path.with_suffix(".partial")
-    partial.write_text(json.dumps(_sums(workdir, step)))
-    partial.replace(path)
+def write(workdir: storage.Path, step: int, cancelled: threading.Event | None = None) -> None:
+    """Records the checksums of the files that this process wrote for a checkpoint.
+
+    Raises:
+      InterruptedError: `cancelled` was set. Nothing is recorded.
+    """
+    folder = pathlib.Path(workdir, "checkpoints", str(step))
+    sums = {str(path.relative_to(folder)): _sum(path, cancelled) for path in _own_files(folder)}
+    record = _record(workdir, step)
+    record.parent.mkdir(exist_ok=True)
+    storage.write_atomically(record, json.dumps(sums).encode())
 
 
-def damaged(workdir: pathlib.Path, step: int) -> str | None:
-    """The first file of a checkpoint that is not as it was written; None: none is known."""
-    path = _path(workdir, step)
-    if not path.exists():  # before checksums were kept, or killed before they were written
-        return None
-    before, now = json.loads(path.read_text()), _sums(workdir, step)
-    return next((name for name in sorted(before) if now.get(name) != before[name]), None)
+def damaged(workdir: storage.Path, step: int) -> str | None:
+    """Returns the name of a file that is missing or has changed, or None if none is known.
+
+    Raises:
+      OSError: A file could not be read, which says nothing about its content.
+    """
+    for record in _own_records(workdir, f"{step}.*.json"):
+        for name, expected in sorted(json.loads(record.read_text()).items()):
+            try:
+                if _sum(workdir / "checkpoints" / str(step) / name) != expected:
+                    return name
+            except FileNotFoundError:
+                return name
+    return None
 
 
-def is_noted(workdir: pathlib.Path, step: int) -> bool:
-    """Whether a checkpoint has them."""
-    return _path(workdir, step).exists()
+def is_noted(workdir: storage.Path, step: int) -> bool:
+    """Returns whether this process has a record for a checkpoint."""
+    return _record(workdir, step).exists()
 
 
-def remove_others(workdir: pathlib.Path, steps: list[int]) -> None:
-    """Remove those of checkpoints that are gone."""
-    for path in (workdir / FOLDER).glob(f"*.{jax.process_index()}.json"):
-        if int(path.name.partition(".")[0]) not in steps:
-            path.unlink(missing_ok=True)
+def remove_others(workdir: storage.Path, steps: list[int]) -> None:
+    """Removes the records of all checkpoints except those of `steps`."""
+    for record in _own_records(workdir, "*.*.json"):
+        if int(record.name.partition(".")[0]) not in steps:
+            record.unlink(missing_ok=True)
 
 
-def _path(workdir: pathlib.Path, step: int) -> pathlib.Path:
+def _record(workdir: storage.Path, step: int) -> storage.Path:
     return workdir / FOLDER / f"{step}.{jax.process_index()}.json"
 
 
-def _sums(workdir: pathlib.Path, step: int) -> dict[str, int]:
-    """By name; each process has a folder of its own, and the first has the rest."""
-    folder, me = workdir / "checkpoints" / str(step), jax.process_index()
-    found = {}
+def _is_own(writer: str) -> bool:
+    """Shares out the files of earlier processes, of which there may have been more than now."""
+    return int(writer) % jax.process_count() == jax.process_index()
+
+
+def _own_records(workdir: storage.Path, pattern: str) -> list[storage.Path]:
+    return [path for path in (workdir / FOLDER).glob(pattern) if _is_own(path.name.split(".")[1])]
+
+
+def _own_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
+    """Orbax gives each process a subfolder, and process 0 writes everything else."""
+    prefix = "ocdbt.process_"
     for path in sorted(folder.rglob("*")):
-        owners = [part for part in path.parts if part.startswith("ocdbt.process_")]
-        is_mine = owners == [f"ocdbt.process_{me}"] or (not owners and me == 0)
-        if is_mine and path.is_file():
-            found[str(path.relative_to(folder))] = _sum(path)
-    return found
+        writers = (part.removeprefix(prefix) for part in path.parts if part.startswith(prefix))
+        if _is_own(next(writers, "0")) and path.is_file():
+            yield path
 
 
-def _sum(path: pathlib.Path) -> int:
+def _sum(path: storage.Path, cancelled: threading.Event | None = None) -> int:
     found = 0
-    with open(path, "rb") as file:
+    with path.open("rb") as file:
         while chunk := file.read(_CHUNK):
+            if cancelled is not None and cancelled.is_set():
+                raise InterruptedError
             found = zlib.crc32(chunk, found)
     return found

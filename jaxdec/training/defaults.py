@@ -217,6 +217,9 @@ def default_config() -> ConfigDict:
     # Where it had another number of nodes: "mean", all start from its mean model and buffers; or
     # "nearest", each from the nearest node's.
     config.restore_rule = "mean"
+    # Take the number of nodes from the job's devices or MPI processes, and resume a workdir that
+    # was trained with another number, by restore_rule.
+    config.elastic = False
     config.profile_steps = 0  # steps to trace with jax.profiler, once all rounds are compiled
     # Several processes: when one has been silent for so long, the others end.
     config.watchdog_seconds = 60.0

@@ -1,7 +1,7 @@
 """Where a run's numbers go: JSON lines, TensorBoard, a progress bar with ETA, and tables."""
 
+import contextlib
 import json
-import pathlib
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -19,9 +19,10 @@ from rich.progress import (
 )
 from rich.table import Table
 
+from jaxdec import storage
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.training.placement import Placement
-from jaxdec.training.workdir import write_whole
+from jaxdec.training.workdir import read_if_exists, write_whole
 
 SHOWN = {
     "train/loss": "loss",
@@ -193,7 +194,7 @@ class RunLog:
 
     def __init__(
         self,
-        folder: pathlib.Path | None,
+        folder: storage.Path | None,
         steps: int,
         console: Console,
         start: int = 0,
@@ -205,6 +206,7 @@ class RunLog:
         self._board = board
         self.quiet = quiet
         self.history: list[dict[str, Any]] = []
+        self._outputs = contextlib.ExitStack()
         self._open(start)
         self._latest: dict[str, float] = {}
         self._progress = Progress(
@@ -227,14 +229,22 @@ class RunLog:
         self.history = [record for record in every if record["step"] <= start]
         if self.quiet:
             return
-        path = self._folder / "metrics.jsonl"
+        self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
+        path = self._mirror.folder / "metrics.jsonl"
         write_whole(path, "".join(json.dumps(record) + "\n" for record in self.history))
-        self._file = path.open("a")
+        self._file = self._outputs.enter_context(path.open("a"))
         from tensorboardX import SummaryWriter  # takes a while where there is PyTorch
 
         # TensorBoard leaves out what older files say of later steps.
         purged = start + 1 if self.history or every else None
-        self._events = SummaryWriter(str(self._folder), purge_step=purged)
+        self._events = SummaryWriter(str(self._mirror.folder), purge_step=purged)
+        self._outputs.callback(self._events.close)
+
+    def flush(self) -> None:
+        """Uploads the records to a workdir in a bucket, so that no checkpoint is ahead of them."""
+        if self._writes:
+            self._events.flush()
+            self._mirror.upload()
 
     def take_over(self, start: int) -> None:
         """Write from now on, after `start` steps: the process that did so is gone."""
@@ -247,9 +257,7 @@ class RunLog:
 
     def __exit__(self, *raised: object) -> None:
         self._progress.stop()
-        if self._writes:
-            self._file.close()
-            self._events.close()
+        self._outputs.close()
 
     @property
     def _writes(self) -> bool:
@@ -331,15 +339,15 @@ def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
 
 
-def read_records(folder: pathlib.Path) -> list[dict[str, Any]]:
+def read_records(folder: storage.Path) -> list[dict[str, Any]]:
     """The records of a run's metrics.jsonl, without lines that are none, such as one cut short.
 
-    >>> read_records(pathlib.Path("no such folder"))
+    >>> read_records(storage.path("no such folder"))
     []
     """
-    path = folder / "metrics.jsonl"
+    content = read_if_exists(folder / "metrics.jsonl") or b""
     records = []
-    for line in path.read_text("utf-8", "replace").splitlines() if path.exists() else ():
+    for line in content.decode("utf-8", "replace").splitlines():
         try:
             record = json.loads(line)
         except json.JSONDecodeError:
@@ -347,6 +355,20 @@ def read_records(folder: pathlib.Path) -> list[dict[str, Any]]:
         if isinstance(record, dict) and isinstance(record.get("step"), int):
             records.append(record)
     return records
+
+
+def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]]:
+    """Regroups records by metric.
+
+    >>> history_of([{"step": 10, "train/loss": 2.0}, {"step": 20, "train/loss": 1.0}])
+    {'train/loss': {10: 2.0, 20: 1.0}}
+    """
+    history: dict[str, dict[int, Any]] = {}
+    for record in records:
+        for name, value in record.items():
+            if name != "step":
+                history.setdefault(name, {})[record["step"]] = value
+    return history
 
 
 def summary_table(summary: Mapping[str, Any]) -> Table:

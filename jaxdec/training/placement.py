@@ -139,9 +139,9 @@ class Placement:
         """Arrays that every process has whole and all nodes share."""
         return jax.tree.map(lambda x: _put_whole(x, self.replicated), tree)
 
-    def fetch(self, x: jax.Array) -> np.ndarray:
+    def fetch(self, x: jax.Array | np.ndarray) -> np.ndarray:
         """The whole of an array, on every process: a collective where it lies on several."""
-        if x.is_fully_addressable:
+        if isinstance(x, np.ndarray) or x.is_fully_addressable:
             return np.asarray(x)
         if x.is_fully_replicated:
             return np.asarray(x.addressable_data(0))

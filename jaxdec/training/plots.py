@@ -1,6 +1,6 @@
 """Pictures of a topology and of a run."""
 
-import pathlib
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -9,6 +9,7 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import StrMethodFormatter
 
+from jaxdec import storage
 from jaxdec.topology import Topology
 
 MOST_PANELS = 8
@@ -96,7 +97,9 @@ def _draw_metric(axes: Any, history: Sequence[Mapping[str, Any]], name: str) -> 
     tests = [record for record in history if f"eval/{name}" in record]
     if train:
         steps = [record["step"] for record in train]
-        by_node = np.array([record[f"train/{name}_nodes"] for record in train], float)
+        # The number of nodes changes within an elastic run.
+        curves = itertools.zip_longest(*(record[f"train/{name}_nodes"] for record in train))
+        by_node = np.array(list(curves), float).T
         axes.plot(steps, by_node, color=EDGE, linewidth=0.6, alpha=0.6)
         axes.plot([], [], color=EDGE, linewidth=0.6, label="train, each node")
         mean = [record[f"train/{name}"] for record in train]
@@ -174,11 +177,11 @@ def _finish(axes: Any, ylabel: str, log: bool = True, xlabel: str = "step") -> N
     axes.legend(frameon=False, fontsize=9)
 
 
-def save_run(folder: pathlib.Path, topology: Topology, history: Sequence[dict[str, Any]]) -> None:
+def save_run(folder: storage.Path, topology: Topology, history: Sequence[dict[str, Any]]) -> None:
     """Write a picture of each metric, such as loss.png; consensus_distance.png and topology.png."""
-    folder.mkdir(exist_ok=True)
     figures = {name.replace("/", "_"): plot_metric(history, name) for name in task_metrics(history)}
     figures["consensus_distance"] = plot_consensus(history)
     figures["topology"] = plot_topology(topology)
-    for name, figure in figures.items():
-        figure.savefig(folder / f"{name}.png", dpi=130)
+    with storage.Mirror(folder) as mirror:
+        for name, figure in figures.items():
+            figure.savefig(mirror.folder / f"{name}.png", dpi=130)

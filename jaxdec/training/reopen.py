@@ -1,36 +1,36 @@
 """The result of a run again, from its folder."""
 
-import json
-import pathlib
 from typing import Any
 
 import flax.linen as nn
 import jax
-import numpy as np
 import orbax.checkpoint as ocp
 from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
-from jaxdec import nodes
+from jaxdec import nodes, storage
 from jaxdec.errors import ConfigError
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.training import frozen, restore
+from jaxdec.training.arrays import Flat, read_nodes
 from jaxdec.training.build import build
-from jaxdec.training.checkpoint import Checkpoints
 from jaxdec.training.metrics import read_records
 from jaxdec.training.result import Result
-from jaxdec.training.task import OBJECTS
-from jaxdec.training.workdir import read_config
+from jaxdec.training.task import OBJECTS, announce_stored_code
+from jaxdec.training.workdir import read_config, read_summary
 
 PyTree = Any
-Flat = dict[tuple[str, ...], np.ndarray]
 
 
-def load(workdir: str | pathlib.Path, model: Any = None) -> Result:
+def load(workdir: storage.PathLike, model: Any = None) -> Result:
     """The result of a run, from the newest checkpoint in its folder.
 
+    If a config file with `task(config)` defined the run, its Python source is stored in
+    config.json, and this function executes it. Use `jaxdec.load_arrays` for a workdir that you do
+    not trust.
+
     Args:
-      workdir: of the run.
+      workdir: The run's local folder or `gs://` URL.
       model: one like that which `jaxdec.fit` was given, whose values do not matter. A run of a
         config needs none.
 
@@ -38,10 +38,9 @@ def load(workdir: str | pathlib.Path, model: Any = None) -> Result:
       ConfigError: no run is there, it has no checkpoint, or it is of another model.
       CheckpointError: the checkpoint cannot be read.
     """
-    folder = pathlib.Path(workdir).expanduser()
+    folder = storage.path(workdir, "workdir")
     config = ConfigDict(read_config(folder, f"workdir={folder}"))
-    summary = folder / "summary.json"
-    found = json.loads(summary.read_text()) if summary.exists() else {}
+    found = read_summary(folder) or {}
     if config.task.file == OBJECTS:
         step, pure, stacked, mean = _of_model(folder, config, model)
     else:
@@ -49,32 +48,25 @@ def load(workdir: str | pathlib.Path, model: Any = None) -> Result:
     return Result(pure, stacked, mean, read_records(folder), {"steps": step} | found)
 
 
-def _of_config(folder: pathlib.Path, config: ConfigDict) -> tuple[int, Pure, Any, Any]:
+def _of_config(folder: storage.Path, config: ConfigDict) -> tuple[int, Pure, Any, Any]:
+    announce_stored_code(config, folder / "config.json")
     config.lift = "simulate"  # one device is enough
     config.wire_compression = False  # nothing is sent
     run = frozen.restored(build(config), folder)
     like = run.abstract_state()
     checkpoints, step = restore.open_latest(folder, str(folder), config, like)
-    state, _ = checkpoints.restore(step, like)
+    state = restore.as_saved(checkpoints, step, like)
     stacked = state.params, state.statistics
     return step, run.model, stacked, run.evaluation().mean_model(*stacked)
 
 
-def _of_model(folder: pathlib.Path, config: ConfigDict, model: Any) -> tuple[int, Pure, Any, Any]:
+def _of_model(folder: storage.Path, config: ConfigDict, model: Any) -> tuple[int, Pure, Any, Any]:
     if model is None:
         raise ConfigError(
             f"workdir={folder} was written by jaxdec.fit, and no file defines its model; write "
             "jaxdec.load(workdir, model=...), with one like that"
         )
-    checkpoints = Checkpoints(folder, read_only=True)
-    step = checkpoints.latest_step()
-    if step is None:
-        raise ConfigError(f"workdir={folder} holds no checkpoint yet; let that run write one")
-    arrays = checkpoints.arrays(step)
-    params, statistics = (
-        {path[1:]: x for path, x in arrays.items() if path[0] == part}
-        for part in ("params", "statistics")
-    )
+    step, params, statistics = read_nodes(folder)
     if statistics and config.recalibrate_batches:
         raise ConfigError(
             f"workdir={folder} has recalibrate_batches={config.recalibrate_batches}, which takes "
@@ -93,7 +85,7 @@ def _of_model(folder: pathlib.Path, config: ConfigDict, model: Any) -> tuple[int
     return step, pure, stacked, jax.jit(nodes.mean)(stacked)
 
 
-def _like(tree: PyTree, arrays: Flat, folder: pathlib.Path) -> PyTree:
+def _like(tree: PyTree, arrays: Flat, folder: storage.Path) -> PyTree:
     """Stacked arrays in the structure of one node's tree."""
     flat = ocp.tree.to_flat_dict(tree)
     ours = {path: tuple(x.shape) for path, x in flat.items()}

@@ -93,5 +93,6 @@ class Reporter:
 
     def save(self, step: int, state: TrainState, window: Entries) -> None:
         """Write a checkpoint of a state and, beside it, of what its records go on from."""
+        self._session.log.flush()
         self._session.checkpoints.save(step, state, window)
         self.saved = step

@@ -1,7 +1,6 @@
 """A run's start from another run's checkpoint, with as many nodes as it has itself."""
 
 import dataclasses
-import pathlib
 from collections.abc import Callable
 from typing import Any
 
@@ -10,11 +9,11 @@ import jax.numpy as jnp
 import numpy as np
 from ml_collections import ConfigDict
 
-from jaxdec import nodes
-from jaxdec.errors import ConfigError
+from jaxdec import nodes, storage
+from jaxdec.errors import ConfigError, DamagedCheckpointError
 from jaxdec.training import saved, workdir
+from jaxdec.training.build import Run
 from jaxdec.training.checkpoint import (
-    CheckpointError,
     Checkpoints,
     InMemory,
     Window,
@@ -33,7 +32,7 @@ RULES = ("mean", "nearest")
 class Source:
     """The checkpoint that a run starts from."""
 
-    folder: pathlib.Path
+    folder: storage.Path
     step: int
     nodes: int
 
@@ -49,26 +48,30 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
       ConfigError: no run is there, one of another model or algorithm, one without checkpoints, or
         one that is past config.steps; or a state that the graph of this run does not continue.
     """
-    folder = pathlib.Path(config.restore).expanduser()
+    folder = storage.path(config.restore, "config.restore")
     theirs = workdir.num_nodes_of(folder, config)
     if config.algorithm.name == "choco":
         _check_choco(config, folder, theirs)
-    _, latest = open_latest(folder, f"config.restore={folder}", config, like)
+    checkpoints, latest = open_latest(folder, f"config.restore={folder}", config, like)
     if latest >= config.steps:
         raise ConfigError(
             f"config.restore={folder} is at step {latest} already; write config.steps above it"
         )
-    return Source(folder, latest, theirs)
+    return Source(folder, latest, checkpoints.num_nodes(latest))
 
 
-def _check_choco(config: ConfigDict, folder: pathlib.Path, theirs: int) -> None:
+def _check_rule(config: ConfigDict) -> None:
+    if config.algorithm.name == "choco" and config.restore_rule != "mean":
+        raise ConfigError(
+            f"config.restore_rule={config.restore_rule!r} does not fit choco, whose nodes keep "
+            "sums over their neighbours; write config.restore_rule='mean'"
+        )
+
+
+def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
     """Refuse what would leave (W − I) x̂ that of another W for good."""
     if theirs != config.nodes:
-        if config.restore_rule != "mean":
-            raise ConfigError(
-                f"config.restore_rule={config.restore_rule!r} does not fit choco, whose nodes keep "
-                "sums over their neighbours; write config.restore_rule='mean'"
-            )
+        _check_rule(config)
         return
     source = workdir.read_config(folder, f"config.restore={folder}")["topology"]
     ours = saved.fields_of(config)["topology"]
@@ -81,7 +84,7 @@ def _check_choco(config: ConfigDict, folder: pathlib.Path, theirs: int) -> None:
 
 
 def open_latest(
-    folder: pathlib.Path, named: str, config: ConfigDict, like: TrainState
+    folder: storage.Path, named: str, config: ConfigDict, like: TrainState
 ) -> tuple[Checkpoints, int]:
     """The checkpoints of the run in a folder, read-only, and the step of the newest.
 
@@ -117,6 +120,7 @@ def resume(
     note: Callable[[str], None],
     *,
     is_alone: bool,
+    run: Run | None = None,
 ) -> tuple[TrainState, Window] | None:
     """The newest state that can be read, and its window; None: there is none.
 
@@ -125,15 +129,21 @@ def resume(
       like: a state of it.
       note: is told which it is.
       is_alone: no other process reads: a damaged one is set aside, and the one before it taken.
+      run: The run, which lets a checkpoint with another number of nodes be resized for it.
 
     Raises:
       CheckpointError: none can be read, or not by all processes.
     """
+    if isinstance(checkpoints, InMemory):
+        return None
     while (latest := checkpoints.latest_step()) is not None:
         try:
+            if run is not None and checkpoints.num_nodes(latest) != run.config.nodes:
+                # The metrics that were not logged yet belong to the former nodes.
+                return _resume_resized(checkpoints, latest, like, run, note), []
             found = checkpoints.restore(latest, like)
-        except CheckpointError as error:
-            if len(checkpoints.steps()) == 1 or isinstance(checkpoints, InMemory) or not is_alone:
+        except DamagedCheckpointError as error:
+            if len(checkpoints.steps()) == 1 or not is_alone:
                 raise
             aside = checkpoints.set_aside(latest)
             note(f"the checkpoint of step {latest} is damaged, and now in {aside}: {error}")
@@ -141,6 +151,19 @@ def resume(
         note(f"continuing from the checkpoint of step {latest}")
         return found
     return None
+
+
+def _resume_resized(
+    checkpoints: Checkpoints, step: int, like: TrainState, run: Run, note: Callable[[str], None]
+) -> TrainState:
+    config = run.config
+    _check_rule(config)
+    state, how = _restore_resized(checkpoints, step, like, run.placement, config.restore_rule)
+    note(
+        f"elastic: resuming from step {step} with {config.nodes} nodes instead of "
+        f"{checkpoints.num_nodes(step)}, and batch_size={config.batch_size}: {how}"
+    )
+    return state
 
 
 def load_resized(
@@ -158,21 +181,36 @@ def load_resized(
     Returns:
       The state, and in words what was done.
     """
-    checkpoints = Checkpoints(source.folder, read_only=True)
-    if source.nodes == placement.n:
-        state, _ = checkpoints.restore(source.step, like)
-        how = "every node's own state"
-    else:
-        state, _ = checkpoints.restore(source.step, _of_nodes(like, source.nodes))
-        state = resized(state, placement.n, rule)
-        how = (
-            f"its {source.nodes} nodes' mean model and mean buffers, to all {placement.n}"
-            if rule == "mean"
-            else f"each of {placement.n} nodes from the nearest of its {source.nodes}"
-        )
-        state = placement.put_like(state, like)
-    checkpoints.close()
-    return state, how
+    with Checkpoints(source.folder, read_only=True) as checkpoints:
+        return _restore_resized(checkpoints, source.step, like, placement, rule)
+
+
+def _restore_resized(
+    checkpoints: Checkpoints, step: int, like: TrainState, placement: Placement, rule: str
+) -> tuple[TrainState, str]:
+    state = as_saved(checkpoints, step, like)
+    before = _num_nodes(state)
+    if before == placement.n:
+        return state, "every node's own state"
+    how = (
+        f"its {before} nodes' mean model and mean buffers, to all {placement.n}"
+        if rule == "mean"
+        else f"each of {placement.n} nodes from the nearest of its {before}"
+    )
+    return placement.put_like(resized(state, placement.n, rule), like), how
+
+
+def as_saved(checkpoints: Checkpoints | InMemory, step: int, like: TrainState) -> TrainState:
+    """Restores all nodes of a checkpoint: to host memory if `like` has another number of them."""
+    if isinstance(checkpoints, Checkpoints):
+        saved_nodes = checkpoints.num_nodes(step)
+        if saved_nodes != _num_nodes(like):
+            like = _of_nodes(like, saved_nodes)
+    return checkpoints.restore(step, like)[0]
+
+
+def _num_nodes(state: TrainState) -> int:
+    return jax.tree.leaves(state.params)[0].shape[0]
 
 
 def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:

@@ -4,16 +4,16 @@ import contextlib
 import dataclasses
 import gc
 import os
-import pathlib
 import secrets
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from types import FrameType
 from typing import Any
 
 import jax
 
+from jaxdec import storage
+from jaxdec.distributed import signals
 from jaxdec.training.build import Run
 from jaxdec.training.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.metrics import RunLog
@@ -39,7 +39,7 @@ class RunContext:
     """
 
     run: Run
-    folder: pathlib.Path | None
+    folder: storage.Path | None
     state: TrainState
     window: Window
     checkpoints: Checkpoints | InMemory
@@ -79,19 +79,13 @@ class Sigterm:
     """An event that SIGTERM sets, while inside; elsewhere than the main thread, it never does."""
 
     def __enter__(self) -> threading.Event:
-        self._event = threading.Event()
-        self._in_main = threading.current_thread() is threading.main_thread()
-        if self._in_main:
-            self._before = signal.signal(signal.SIGTERM, self._set)
-        return self._event
+        event = threading.Event()
+        self._handler = signals.handled(signal.SIGTERM, lambda *_: event.set())
+        self._handler.__enter__()
+        return event
 
     def __exit__(self, *raised: object) -> None:
-        if self._in_main:
-            signal.signal(signal.SIGTERM, self._before)
-
-    def _set(self, signum: int, frame: FrameType | None) -> None:
-        del signum, frame
-        self._event.set()
+        self._handler.__exit__(None, None, None)
 
 
 class Trace:
@@ -103,11 +97,11 @@ class Trace:
       steps: how many to trace; 0: none.
     """
 
-    def __init__(self, folder: pathlib.Path | None, first: int, steps: int):
+    def __init__(self, folder: storage.Path | None, first: int, steps: int):
         self._folder = folder
         self._first = first
         self._last = first + steps
-        self._traces = False
+        self._tracing = contextlib.ExitStack()
 
     def __enter__(self) -> "Trace":
         return self
@@ -115,21 +109,16 @@ class Trace:
     def step(self, taken: int) -> None:
         """Note that a step was dispatched."""
         if taken == self._first < self._last and self._folder is not None:
-            jax.profiler.start_trace(self._folder / "profile")
-            self._traces = True
+            mirror = self._tracing.enter_context(storage.Mirror(self._folder / "profile"))
+            self._tracing.enter_context(jax.profiler.trace(mirror.folder))
         elif taken == self._last:
-            self._stop()
+            self._tracing.close()
 
     def __exit__(self, *raised: object) -> None:
-        self._stop()
-
-    def _stop(self) -> None:
-        if self._traces:
-            jax.profiler.stop_trace()
-        self._traces = False
+        self._tracing.close()
 
 
-def wandb_board(project: str, folder: pathlib.Path, config: Record) -> Callable[[Record], None]:
+def wandb_board(project: str, folder: storage.Path, config: Record) -> Callable[[Record], None]:
     """Sends records to a project at Weights & Biases; those of a folder are one run there."""
     import wandb
 
@@ -138,7 +127,7 @@ def wandb_board(project: str, folder: pathlib.Path, config: Record) -> Callable[
         write_whole(own, secrets.token_hex(8))
     board = wandb.init(
         project=project,
-        dir=folder,
+        dir=None if storage.is_remote(folder) else folder,
         config=config,
         id=own.read_text(),
         name=folder.name,

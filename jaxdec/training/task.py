@@ -5,6 +5,7 @@ import dataclasses
 import hashlib
 import importlib.util
 import pathlib
+import sys
 import types
 from collections.abc import Callable
 from typing import Any
@@ -91,6 +92,16 @@ def load(config: ConfigDict) -> Task:
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
     return found
+
+
+def announce_stored_code(config: ConfigDict, origin: object) -> None:
+    """Tells the user if building a config that was read from `origin` executes Python code."""
+    if config.task.file not in (None, OBJECTS):
+        print(
+            f"note: executing the Python code of {config.task.file} stored in {origin}; "
+            "jaxdec.load_arrays reads a workdir without executing anything",
+            file=sys.stderr,
+        )
 
 
 def label(fields: dict[str, Any]) -> str | None:

@@ -48,17 +48,30 @@ def choice(
       devices: the folder of device files.
       installed: names of JAX's plugins, "libtpu" among them.
     """
-
-    def has(patterns: Collection[str]) -> bool:
-        return any(any(devices.glob(pattern)) for pattern in patterns)
-
     others = [name for name in installed if name != "libtpu"]
-    is_tpu = has(TPUS) or any("TPU_" in name and name not in OF_JAX for name in environment)
-    if VARIABLE in environment or "libtpu" not in installed or is_tpu:
+    if VARIABLE in environment or "libtpu" not in installed or _has_tpu(environment, devices):
         return None
     if not all("cuda" in name for name in others):
         return None
-    return "cuda,cpu" if others and has(GPUS) else "cpu"
+    return "cuda,cpu" if others and _has(devices, GPUS) else "cpu"
+
+
+def may_use_tpu() -> bool:
+    """Returns whether this machine seems to have a TPU that JAX may use. Makes no request."""
+    import jax
+
+    allowed = getattr(jax.config, "jax_platforms", None) or "tpu"
+    return (
+        "tpu" in allowed and "libtpu" in _installed() and _has_tpu(os.environ, pathlib.Path("/dev"))
+    )
+
+
+def _has_tpu(environment: Mapping[str, str], devices: pathlib.Path) -> bool:
+    return _has(devices, TPUS) or any("TPU_" in name and name not in OF_JAX for name in environment)
+
+
+def _has(devices: pathlib.Path, patterns: Collection[str]) -> bool:
+    return any(any(devices.glob(pattern)) for pattern in patterns)
 
 
 def _installed() -> set[str]:

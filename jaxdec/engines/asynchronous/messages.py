@@ -239,4 +239,5 @@ class Messages:
                     os.kill(process, signal.SIGKILL)
         if new:
             self.world.is_whole = False
+            self.world.lost |= new
             self.broadcast(("lost", tuple(new), why))

@@ -2,9 +2,9 @@
 
 import dataclasses
 import hashlib
+import io
 import json
 import os
-import pathlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,6 +12,7 @@ import jax
 import numpy as np
 from ml_collections import ConfigDict
 
+from jaxdec import storage
 from jaxdec.engines.asynchronous.replica import Events, Model
 from jaxdec.training import saved
 
@@ -45,7 +46,7 @@ class Trace:
     marks: list[Mark]
     lost: list[int]
 
-    def save(self, folder: pathlib.Path) -> None:
+    def save(self, folder: storage.Path) -> None:
         """Write trace_START.npz, whole or not at all."""
         head = {
             "config": self.config,
@@ -59,11 +60,9 @@ class Trace:
             for worker, events in enumerate(self.events)
             for name, column in zip(_COLUMNS, events.columns, strict=True)
         }
-        path = folder / f"trace_{self.start:08d}.npz"
-        partial = path.with_suffix(".partial")
-        with partial.open("wb") as file:
-            np.savez_compressed(file, head=np.array(json.dumps(head)), **columns)
-        os.replace(partial, path)
+        file = io.BytesIO()
+        np.savez_compressed(file, head=np.array(json.dumps(head)), **columns)
+        storage.write_atomically(folder / f"trace_{self.start:08d}.npz", file.getvalue())
 
 
 _COLUMNS = ("kinds", "numbers", "steps", "times")
@@ -76,7 +75,7 @@ def load(path: str | os.PathLike[str]) -> Trace:
       ValueError: it is none.
     """
     try:
-        with open(pathlib.Path(path).expanduser(), "rb") as file, np.load(file) as arrays:
+        with storage.path(path, "TRACE").open("rb") as file, np.load(file) as arrays:
             head = json.loads(str(arrays["head"]))
             events = [
                 Events(*(arrays[f"{name}_{worker}"].tolist() for name in _COLUMNS))

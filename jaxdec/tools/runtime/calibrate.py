@@ -7,7 +7,6 @@ have: links are then a share of it; one device alone has no other. --trace=WORKD
 gradients' seconds from a run with config.profile_steps, in place of timing them.
 """
 
-import os
 import pathlib
 import platform
 from collections.abc import Callable, Sequence
@@ -19,8 +18,7 @@ from jax.experimental import multihost_utils
 from ml_collections import ConfigDict
 
 from jaxdec import topology as topologies
-from jaxdec.distributed import hosts
-from jaxdec.distributed.world import World, connect
+from jaxdec.distributed.world import World
 from jaxdec.engines.asynchronous.messages import Messages
 from jaxdec.engines.host.buckets import members
 from jaxdec.engines.host.exchange import messages_of
@@ -215,17 +213,10 @@ def main(_: Sequence[str]) -> None:
     config = command.CONFIG.value
     with command.failures():
         bandwidth = None if LINK.value is None else rate("--link", LINK.value)
-        if config.engine == "host":
-            with connect(os.environ) as found, command.failures():
-                profile = calibrate(config, found, bandwidth)
-                if found is not None and found.rank == 0:
-                    _write(profile)
-            return
-        job = hosts.find(command.job(), os.environ)
-        with hosts.connect(job, command.TIMEOUT.value, config.watchdog_seconds):
-            profile = calibrate(config, None, bandwidth, TRACE.value)
-            if jax.process_index() == 0:
-                _write(profile)
+    with command.connected("host" if config.engine == "host" else "spmd") as world:
+        profile = calibrate(config, world, bandwidth, TRACE.value)
+        if (jax.process_index() if world is None else world.rank) == 0:
+            _write(profile)
 
 
 def start() -> None:

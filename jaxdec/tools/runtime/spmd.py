@@ -45,7 +45,10 @@ def time_transfers(sizes: list[int], repeats: int, inside: bool) -> list[Point]:
     devices = jax.local_devices() if inside else jax.devices()
     n = each if inside else count
     mesh = nodes.make_mesh(node=n, devices=devices)
-    source = tuple((i - (1 if inside else each)) % n for i in range(n))
+    # On TPUs the mesh follows the torus, so the devices of a process need not be adjacent.
+    by_process = np.argsort([device.process_index for device in mesh.devices], kind="stable")
+    senders = np.roll(by_process, 1 if inside else each)
+    source = tuple(senders[np.argsort(by_process)].tolist())
 
     def permuted(x: jax.Array) -> jax.Array:
         return exchange(x, source, "node")

@@ -1,6 +1,5 @@
 """Runs a config on its virtual clock, and writes the outputs."""
 
-import pathlib
 from typing import Any
 
 import jax
@@ -8,6 +7,7 @@ import numpy as np
 from ml_collections import ConfigDict
 from rich.console import Console
 
+from jaxdec import storage
 from jaxdec.engines.asynchronous.reporter import means
 from jaxdec.tools.simulator import methods
 from jaxdec.tools.simulator.ad_psgd import Applied
@@ -22,7 +22,7 @@ from jaxdec.training.reporter import due
 from jaxdec.training.screen import screen
 
 
-def simulate(config: ConfigDict, folder: str | pathlib.Path) -> dict[str, Any]:
+def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
     """Run a config on its virtual clock and write its outputs; one that was cut off begins anew.
 
     Args:
@@ -37,7 +37,7 @@ def simulate(config: ConfigDict, folder: str | pathlib.Path) -> dict[str, Any]:
       ConfigError: the config cannot run, or the folder holds another run.
       TrainingDivergedError: a loss or gradient is not finite.
     """
-    folder, console = pathlib.Path(folder), screen()
+    folder, console = storage.path(folder), screen()
     config = resolved(config)
     run = None if config.clock.timing_only else build(config)
     summary = workdir.create_or_resume(folder, config)
@@ -49,12 +49,13 @@ def simulate(config: ConfigDict, folder: str | pathlib.Path) -> dict[str, Any]:
 
 
 def _simulate(
-    config: ConfigDict, run: Run | None, folder: pathlib.Path, console: Console
+    config: ConfigDict, run: Run | None, folder: storage.Path, console: Console
 ) -> dict[str, Any]:
     method = methods.make(config, run)
     summary = _timed(config, method) if run is None else _trained(run, method, folder, console)
     if method.mixing is not None:
-        np.save(folder / "mixing.npy", method.mixing)
+        with storage.Mirror(folder) as mirror:
+            np.save(mirror.folder / "mixing.npy", method.mixing)
     workdir.write_json(folder / "summary.json", summary)
     return summary
 
@@ -100,7 +101,7 @@ def _timed(config: ConfigDict, method: Method) -> dict[str, Any]:
     return _summary(config, method, throughput)
 
 
-def _trained(run: Run, method: Method, folder: pathlib.Path, console: Console) -> dict[str, Any]:
+def _trained(run: Run, method: Method, folder: storage.Path, console: Console) -> dict[str, Any]:
     config, n = run.config, run.config.nodes
     throughput, evaluation = Throughput(n), run.evaluation()
     window: list[Applied] = []
@@ -123,9 +124,9 @@ def _trained(run: Run, method: Method, folder: pathlib.Path, console: Console) -
                 state = method.state()
                 log.evaluation(step, now | evaluation(state.params, state.statistics))
         evaluated = log.last_evaluation()
-    (folder / "plots").mkdir(exist_ok=True)
     title = f"{config.clock.method}, {n} workers"
-    plots.plot_virtual_time(log.history, title).savefig(folder / "plots" / "loss.png", dpi=130)
+    with storage.Mirror(folder / "plots") as mirror:
+        plots.plot_virtual_time(log.history, title).savefig(mirror.folder / "loss.png", dpi=130)
     return _summary(config, method, throughput) | evaluated
 
 

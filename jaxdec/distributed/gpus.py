@@ -1,0 +1,69 @@
+"""Shares out the GPUs of a host among the processes of a job that run on it."""
+
+import glob
+import os
+import socket
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import jax
+
+
+class View(NamedTuple):
+    """The GPUs that one process can see."""
+
+    host: str
+    visible: list[str]
+
+
+def view(environment: Mapping[str, str]) -> View:
+    """Returns the GPUs that this process can see, without starting CUDA."""
+    listed = environment.get("CUDA_VISIBLE_DEVICES")
+    visible = sorted(glob.glob("/dev/nvidia[0-9]*")) if listed is None else listed.split(",")
+    return View(socket.gethostname(), [name for name in visible if name])
+
+
+def share(views: Sequence[View], process: int, limit: int | None = None) -> list[int]:
+    """Returns the indices of the visible GPUs that a process should use.
+
+    Processes that see the same GPUs split them evenly, or take turns if there are too few. A
+    process with its own `CUDA_VISIBLE_DEVICES` keeps all that it sees.
+
+    Args:
+      views: What each process of the job sees.
+      process: The index of this process.
+      limit: The most GPUs that it can use, or None for no limit.
+
+    >>> share([View("a", ["0", "1", "2", "3"])] * 2, process=1)
+    [2, 3]
+    >>> share([View("a", ["0"]), View("a", ["1"])], process=1)
+    [0]
+    """
+    own = views[process]
+    if not own.visible:
+        return []
+    each = max(1, len(own.visible) // views.count(own))
+    each = min(each, limit or each)
+    first = views[:process].count(own) * each % len(own.visible)
+    return list(range(first, first + each))
+
+
+def claim(views: Sequence[View], process: int, limit: int | None = None) -> None:
+    """Restricts JAX to this process's `share`, unless the user has selected GPUs through JAX."""
+    indices = os.environ.get("JAX_LOCAL_DEVICE_IDS") or ",".join(
+        map(str, share(views, process, limit))
+    )
+    if indices and jax.config.values["jax_cuda_visible_devices"] == "all":
+        jax.config.update("jax_cuda_visible_devices", indices)
+
+
+def isolation_warning(views: Sequence[View]) -> str | None:
+    """Returns a warning if processes seem to share a GPU, which is how per-task cgroups look."""
+    for each in views:
+        if 0 < len(each.visible) < views.count(each):
+            return (
+                f"{views.count(each)} processes on {each.host} see only CUDA_VISIBLE_DEVICES="
+                f"{','.join(each.visible)}, so NCCL may fail; start at most one process per GPU, "
+                "and under Slurm use --gpus-per-node instead of --gpus-per-task"
+            )
+    return None

@@ -1,0 +1,112 @@
+"""Admits only the processes of one job to the coordinator's port.
+
+Both ends prove that they know the job's token by signing a random challenge of the other end, so
+the token itself is never sent. The connection is not encrypted.
+"""
+
+import contextlib
+import hmac
+import json
+import secrets
+import selectors
+import socket
+import time
+from collections.abc import Generator
+from typing import Any
+
+Message = dict[str, Any]
+
+MAX_BYTES = 4096  # The longest greeting that is read.
+MAX_PENDING = 512  # Beyond this many unverified connections, the oldest is closed.
+
+
+def accept(
+    server: socket.socket, token: str, deadline: float
+) -> Generator[tuple[socket.socket, Message], None, None]:
+    """Yields each connection that knows the token, with its greeting, until the deadline.
+
+    Connections are served concurrently, so a silent or slow one delays nobody.
+    """
+    pending: dict[socket.socket, tuple[str, bytearray]] = {}
+    with selectors.DefaultSelector() as selector:
+
+        def release(connection: socket.socket) -> socket.socket:
+            selector.unregister(connection)
+            del pending[connection]
+            return connection
+
+        server.setblocking(False)
+        selector.register(server, selectors.EVENT_READ, server)
+        try:
+            while (left := deadline - time.monotonic()) > 0:
+                if len(pending) > MAX_PENDING:
+                    release(next(iter(pending))).close()
+                for ready in (key.data for key, _ in selector.select(left)):
+                    if ready is server:
+                        with contextlib.suppress(OSError):
+                            new, challenge = server.accept()[0], secrets.token_hex(16)
+                            pending[new] = challenge, bytearray()
+                            selector.register(new, selectors.EVENT_READ, new)
+                            _send(new, {"challenge": challenge})
+                        continue
+                    try:
+                        greeting = _read_greeting(ready, token, *pending[ready])
+                    except (OSError, ValueError):
+                        release(ready).close()
+                    else:
+                        if greeting is not None:
+                            yield release(ready), greeting
+        finally:
+            for connection in pending:
+                connection.close()
+
+
+def _read_greeting(
+    connection: socket.socket, token: str, challenge: str, received: bytearray
+) -> Message | None:
+    """Returns a verified greeting, or None if it is incomplete. Raises ValueError if invalid."""
+    data = connection.recv(MAX_BYTES)
+    received += data
+    if not data or len(received) > MAX_BYTES:
+        raise ValueError("not a greeting")
+    if not received.endswith(b"\n"):
+        return None
+    message = _parse(received)
+    if not _proves(message, token, f"peer {challenge}"):
+        _send(connection, {"proof": None})
+        raise ValueError("wrong token")
+    _send(connection, {"proof": _sign(token, f"coordinator {message.get('challenge')}")})
+    return message
+
+
+def greet(connection: socket.socket, token: str, greeting: Message) -> bool:
+    """Introduces this process to the coordinator, and returns whether both have the same token.
+
+    Raises:
+      OSError: The other end did not answer within the socket's timeout.
+      ValueError: The other end closed the connection, or is another program.
+    """
+    challenge = secrets.token_hex(16)
+    with connection.makefile("rb", buffering=0) as lines:  # Later messages stay in the socket.
+        proof = _sign(token, f"peer {_parse(lines.readline(MAX_BYTES)).get('challenge')}")
+        _send(connection, greeting | {"proof": proof, "challenge": challenge})
+        return _proves(_parse(lines.readline(MAX_BYTES)), token, f"coordinator {challenge}")
+
+
+def _sign(token: str, text: str) -> str:
+    return hmac.new(ascii(token).encode(), text.encode(), "sha256").hexdigest()
+
+
+def _proves(message: Message, token: str, text: str) -> bool:
+    return hmac.compare_digest(str(message.get("proof")).encode(), _sign(token, text).encode())
+
+
+def _send(connection: socket.socket, message: Message) -> None:
+    connection.sendall(json.dumps(message).encode() + b"\n")
+
+
+def _parse(line: bytes | bytearray) -> Message:
+    with contextlib.suppress(RecursionError):
+        if isinstance(message := json.loads(line), dict):
+            return message
+    raise ValueError("not a message")

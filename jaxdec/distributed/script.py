@@ -1,0 +1,185 @@
+"""`jaxdec.initialize`: keeps a user's script connected to its job until the script exits."""
+
+import atexit
+import contextlib
+import os
+import pathlib
+import signal
+import sys
+import warnings
+from collections.abc import Iterator
+from types import TracebackType
+
+import jax
+
+from jaxdec import errors
+from jaxdec.distributed import hosts, launchers, link, signals, startup
+from jaxdec.distributed.launchers import ENGINES, Job
+from jaxdec.distributed.world import World
+from jaxdec.errors import ConfigError, HostsError
+from jaxdec.xla import platforms
+
+# Outside `fit`, a script may block for a long time, for example while it loads data.
+IDLE_WATCHDOG_SECONDS = 600.0
+
+
+class _Connection:
+    """Closes a job's connection when the interpreter exits, and sets the exit code."""
+
+    def __init__(self, engine: str):
+        self.engine = engine
+        self.world: World | None = None
+        self.stack = contextlib.ExitStack()
+        self._exit_code: int | None = None
+        self._excepthook, sys.excepthook = sys.excepthook, self._on_exception
+        atexit.register(self._on_exit)
+        os.register_at_fork(after_in_child=self._detach)
+
+    def _detach(self) -> None:
+        """Keeps a forked child, such as a data loader, from acting for its parent."""
+        atexit.unregister(self._on_exit)
+        sys.excepthook = self._excepthook
+        signal.set_wakeup_fd(-1)
+
+    def _on_exception(
+        self, kind: type[BaseException], error: BaseException, traceback: TracebackType | None
+    ) -> None:
+        if isinstance(error, tuple(errors.EXIT_CODES)):
+            print(f"error: {error}", file=sys.stderr, flush=True)
+        else:
+            self._excepthook(kind, error, traceback)
+        self._exit_code = errors.exit_code(error)
+        self.stack.__exit__(kind, error, traceback)
+
+    def _on_exit(self) -> None:
+        sys.stdout.flush()
+        if self._exit_code is not None:
+            os._exit(self._exit_code)  # JAX's own exit handler would wait for the other processes.
+        if self.world is not None:
+            self.world.tell(1, RuntimeError(link.EXITED_EARLY))
+        self.stack.close()
+
+
+_connection: _Connection | None = None
+
+
+def initialize(
+    engine: str | None = None,
+    *,
+    coordinator: str | None = None,
+    processes: int | None = None,
+    process: int | None = None,
+    service_port: int | None = None,
+    connect_timeout: float = 300.0,
+) -> None:
+    """Connects the processes of a job, so that their calls of `jaxdec.fit` train one run.
+
+    Call it at the top of a script, before creating a model or any other JAX array. It detects
+    `srun`, `mpirun`, `jaxdec launch`, Kubernetes JobSets and Cloud TPU pods. It does nothing in a
+    single process, or if the processes are connected already.
+
+    In a job, an uncaught jaxdec error ends the script with one line and the exit code that `jaxdec
+    train` would have, so that the scheduler restarts a preempted run.
+
+    Args:
+      engine: "host" or "async" for the MPI engines, which need `mpirun` or `jaxdec launch`. It
+        becomes the default engine of `fit` in this job. The default is "spmd".
+      coordinator: "HOST:PORT" of process 0, for processes that are started by hand.
+      processes: The number of processes, if the launcher does not provide it.
+      process: The index of this process, if the launcher does not provide it.
+      service_port: The port of JAX's coordination service on process 0. By default, a free one.
+      connect_timeout: Seconds to wait for the other processes.
+
+    Raises:
+      ConfigError: The engine is unknown, or the job is connected for another engine.
+      HostsError: The processes could not be connected.
+
+    >>> import jaxdec
+    >>> jaxdec.initialize()
+    """
+    global _connection
+    if engine is not None and engine not in ENGINES:
+        raise ConfigError(f"engine={engine!r} is unknown; {errors.suggestion(engine, ENGINES)}")
+    if _connection is not None or jax.distributed.is_initialized():
+        _check_engine(engine or default_engine())
+        return
+    name = pathlib.PurePath(sys.argv[0]).name
+    given = Job(coordinator, processes, process, service_port, token=name)
+    is_launched = launchers.is_launched(os.environ) or any((coordinator, processes, process))
+    if not (is_launched or platforms.may_use_tpu()):
+        return
+    platforms.choose()
+    # Created first, so that a failure to connect gets its exit code too.
+    connection = _Connection(engine or "spmd")
+    connection.stack.enter_context(signals.retry_on_sigterm())
+    connection.world = connection.stack.enter_context(
+        startup.connect(connection.engine, given, connect_timeout, IDLE_WATCHDOG_SECONDS)
+    )
+    if processes is None and connection.world is None and not jax.distributed.is_initialized():
+        launchers.check_kubernetes(os.environ)
+    _connection = connection
+    # A spawned data loader imports the script again, and must not join the job.
+    os.environ[launchers.PROCESSES] = "1"
+
+
+def default_engine() -> str:
+    """Returns the engine that `fit` uses if its caller names none."""
+    return "spmd" if _connection is None else _connection.engine
+
+
+@contextlib.contextmanager
+def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
+    """Surrounds one call of `fit`, which all processes of the job leave together.
+
+    Yields:
+      The MPI processes, or None if the job does not use MPI.
+
+    Raises:
+      ConfigError: The processes are not connected in the way that `engine` needs.
+    """
+    _check_engine(engine)
+    if (world := _world()) is not None:
+        world.start_run()
+        yield world
+        world.meet()
+        return
+    if _connection is None and not jax.distributed.is_initialized():
+        _check_unconnected(engine)
+    with hosts.watching(watchdog_seconds):
+        yield None
+        hosts.barrier()
+
+
+def _world() -> World | None:
+    return None if _connection is None else _connection.world
+
+
+def _line(engine: str) -> str:
+    return "jaxdec.initialize()" if engine == "spmd" else f"jaxdec.initialize(engine={engine!r})"
+
+
+def _check_engine(engine: str) -> None:
+    if engine == "spmd":
+        is_wrong = _world() is not None
+    else:
+        is_wrong = engine in ENGINES and jax.process_count() > 1
+    if is_wrong:
+        startup.ask_launcher_for_mpi(engine)
+        raise ConfigError(
+            f"engine={engine!r} cannot run in a job that is connected for engine="
+            f"{default_engine()!r}; call {_line(engine)} at the top of the script"
+        )
+
+
+def _check_unconnected(engine: str) -> None:
+    """Warns or raises if this process belongs to a job but `initialize` was not called."""
+    remedy = f"call {_line(engine)} at the top of the script"
+    if jax.process_count() > 1:
+        raise HostsError(f"the {jax.process_count()} hosts of this pod are not connected; {remedy}")
+    if (variable := launchers.several_processes(os.environ)) is not None:
+        warnings.warn(
+            f"EACH PROCESS OF THIS JOB TRAINS ALONE ({variable}). To train one run together, "
+            f"{remedy}. If the runs are meant to be independent, set {launchers.PROCESSES}=1.",
+            RuntimeWarning,
+            stacklevel=5,  # The caller of `fit`.
+        )

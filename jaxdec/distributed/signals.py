@@ -1,0 +1,53 @@
+"""Handles SIGTERM outside the training loop. Imports no JAX, so that it can be set up first."""
+
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from typing import NoReturn
+
+from jaxdec.distributed import launchers
+from jaxdec.errors import RETRY
+
+
+@contextlib.contextmanager
+def handled(number: int, handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
+    """Sets a signal handler inside the block. Python allows that on the main thread only."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        signal.signal(number, before)
+
+
+@contextlib.contextmanager
+def retry_on_sigterm() -> Iterator[None]:
+    """Makes SIGTERM exit with the code that schedulers retry, unless the program handles it.
+
+    The training loop installs its own handler, which saves a checkpoint first.
+
+    mpirun answers SIGTERM by killing its processes within a second, but it forwards SIGUSR1. Under
+    mpirun, SIGUSR1 therefore has the effect of SIGTERM.
+    """
+    owner = os.getpid()
+
+    def exit_for_retry(*_: object) -> NoReturn:
+        if os.getpid() == owner:  # Forked data loaders inherit this handler.
+            with contextlib.suppress(OSError):
+                os.write(2, b"error: SIGTERM arrived outside training; the same command resumes\n")
+        os._exit(RETRY)
+
+    def forward(*_: object) -> None:
+        if os.getpid() == owner:
+            signal.raise_signal(signal.SIGTERM)
+
+    with contextlib.ExitStack() as stack:
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            stack.enter_context(handled(signal.SIGTERM, exit_for_retry))
+        if launchers.SIZE in os.environ and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+            stack.enter_context(handled(signal.SIGUSR1, forward))
+        yield

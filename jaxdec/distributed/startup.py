@@ -1,0 +1,82 @@
+"""Connects this process to the rest of its job, under any launcher and for any engine."""
+
+import contextlib
+import dataclasses
+import os
+import pathlib
+from collections.abc import Iterator
+
+import jax
+
+from jaxdec.distributed import hosts, launchers, world
+from jaxdec.distributed.launchers import Job
+from jaxdec.errors import HostsError, PeerTimeoutError, TrainingInterruptedError
+from jaxdec.xla import platforms
+
+
+@contextlib.contextmanager
+def connect(
+    engine: str,
+    given: Job,
+    timeout: float,
+    watchdog_seconds: float,
+    gpus: int | None = None,
+) -> Iterator[world.World | None]:
+    """Connects the processes of a job for the duration of the block.
+
+    Args:
+      engine: "spmd" connects through `jax.distributed`; "host" and "async" through MPI.
+      given: What the user specified. The launcher's environment variables supply the rest.
+      timeout: Seconds to wait for the other processes.
+      watchdog_seconds: Seconds of silence after which a process of "spmd" counts as lost.
+      gpus: The most GPUs that an MPI process takes, or None for an equal share of its host's.
+
+    Yields:
+      The MPI processes. None for "spmd", and in a single process.
+
+    Raises:
+      HostsError: The processes could not be connected.
+    """
+    given = launchers.with_variables(given, os.environ)
+    if given.processes == 1:
+        yield None
+    elif engine != "spmd":
+        ask_launcher_for_mpi(engine)
+        launchers.check_mpirun(given, os.environ, engine)
+        with world.connect(os.environ, gpus, timeout) as found:
+            yield found
+    else:
+        if given.coordinator is None and launchers.lacks_coordinator(os.environ):
+            address = world.choose_coordinator(os.environ, timeout)
+            given = dataclasses.replace(given, coordinator=address)
+        job = launchers.find(given, os.environ)
+        if job is None and platforms.may_use_tpu():
+            _connect_tpu_pod(timeout)
+        with hosts.connect(job, timeout, watchdog_seconds, (TrainingInterruptedError,)):
+            yield None
+
+
+def ask_launcher_for_mpi(engine: str) -> None:
+    """Exits so that `jaxdec launch` starts the job again under mpirun, if it started this one.
+
+    Only the program itself knows its engine, and MPI cannot be added to running processes.
+    """
+    if (request := os.environ.get(launchers.ENGINE_REQUEST)) is not None:
+        pathlib.Path(request, engine).touch()
+        raise SystemExit(0)
+
+
+def _connect_tpu_pod(timeout: float) -> None:
+    """Lets JAX find the hosts of a Cloud TPU pod. A single TPU host needs no connection."""
+    jax.config.update("jax_enable_preemption_service", False)  # The trainer handles SIGTERM.
+    try:
+        jax.distributed.initialize(initialization_timeout=int(timeout))
+    except (ValueError, RuntimeError) as error:
+        reason = " ".join(str(error).split())
+        if isinstance(error, RuntimeError) and not hosts.is_too_late(error):
+            raise PeerTimeoutError(f"the hosts of the TPU pod did not connect: {reason}") from error
+        if jax.process_count() > 1:
+            raise HostsError(
+                f"JAX could not connect the {jax.process_count()} hosts of the TPU pod ({reason}); "
+                "call jaxdec.initialize() before any other use of JAX"
+            ) from error

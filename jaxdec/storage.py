@@ -1,0 +1,146 @@
+"""Paths and writes for folders that are either local or in a Google Cloud Storage bucket."""
+
+import contextlib
+import importlib.metadata
+import os
+import pathlib
+import re
+import tempfile
+import threading
+from collections.abc import Iterator
+from typing import TypeAlias
+
+from etils import epath
+
+from jaxdec.errors import ConfigError
+
+Path: TypeAlias = pathlib.Path | epath.Path
+PathLike: TypeAlias = str | os.PathLike[str]
+
+UPLOAD_SECONDS = 30.0
+# One slash is enough, because pathlib turns "gs://bucket" into "gs:/bucket".
+_URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(.*)", re.DOTALL)
+_CLIENT_MODULES = ("aiohttp", "gcsfs", "google", "tensorflow")
+
+
+def path(value: PathLike, field: str = "--workdir") -> Path:
+    """Returns the local path or `gs://` path that a user named.
+
+    Args:
+      value: A local path, which may start with "~", or a `gs://` URL.
+      field: The flag or argument that held the value, for error messages.
+
+    Raises:
+      ConfigError: The URL has another scheme, or the storage clients are not installed.
+
+    >>> path("runs/first")
+    PosixPath('runs/first')
+    """
+    url = _URL.fullmatch(os.fspath(value))
+    if url is None:
+        return pathlib.Path(value).expanduser()
+    if url[1] != "gs" or not url[2]:
+        raise ConfigError(
+            f"{field}={value} is not a supported URL; use gs://BUCKET/FOLDER or a local folder"
+        )
+    try:
+        for package in ("gcsfs", "google-cloud-storage"):
+            importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError as error:
+        raise ConfigError(
+            f"{field}={value} needs the Cloud Storage clients; run pip install 'jaxdec[gcs]'"
+        ) from error
+    found = epath.Path(f"gs://{url[2]}")
+    # gcsfs caches listings forever, which would hide what TensorStore and other hosts write.
+    filesystem = epath.backend.fsspec_backend.fs(found)
+    filesystem.dircache.use_listings_cache = False
+    filesystem.invalidate_cache()
+    return found
+
+
+def local_path(value: PathLike, field: str) -> pathlib.Path:
+    """Returns a local path, for a field that does not support buckets.
+
+    Raises:
+      ConfigError: The value is a URL.
+    """
+    if is_remote(value):
+        raise ConfigError(f"{field}={value} is a URL; use a local or mounted folder")
+    return pathlib.Path(value).expanduser()
+
+
+def is_remote(value: PathLike) -> bool:
+    """Returns whether a path is a URL."""
+    return _URL.fullmatch(os.fspath(value)) is not None
+
+
+@contextlib.contextmanager
+def as_os_error() -> Iterator[None]:
+    """Re-raises the exceptions of the storage clients as `OSError`, which local files raise."""
+    try:
+        yield
+    except Exception as error:
+        if type(error).__module__.partition(".")[0] not in _CLIENT_MODULES:
+            raise
+        raise OSError(" ".join(str(error).split())) from error
+
+
+def write_atomically(target: Path, content: bytes) -> None:
+    """Writes a file so that readers see either all of it or its previous version."""
+    if is_remote(target):  # An upload is atomic already.
+        with as_os_error():
+            target.write_bytes(content)
+        return
+    partial = target.with_suffix(".partial")
+    partial.write_bytes(content)
+    os.replace(partial, target)
+
+
+class Mirror:
+    """A local folder whose files are uploaded to a destination, for writers that need a disk.
+
+    Objects in a bucket cannot be appended to. Changed files are therefore uploaded whole: in the
+    background every `UPLOAD_SECONDS`, and when the `with` block ends. A local destination is
+    written directly.
+
+    Attributes:
+      folder: The local folder to write to.
+    """
+
+    def __init__(self, destination: Path):
+        self._destination = destination
+        self._uploaded: dict[pathlib.Path, int] = {}  # The size of each file at its last upload.
+        self._lock = threading.Lock()
+        self._cleanup = contextlib.ExitStack()
+        if not is_remote(destination):
+            self.folder = pathlib.Path(destination)
+            self.folder.mkdir(parents=True, exist_ok=True)
+            return
+        self.folder = pathlib.Path(self._cleanup.enter_context(tempfile.TemporaryDirectory()))
+        closed = threading.Event()
+        self._cleanup.callback(self.upload)
+        self._cleanup.callback(closed.set)
+        threading.Thread(target=self._upload_until, args=(closed,), daemon=True).start()
+
+    def __enter__(self) -> "Mirror":
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        self._cleanup.close()
+
+    def upload(self) -> None:
+        """Uploads the files that have grown since their last upload."""
+        if not is_remote(self._destination):
+            return
+        with self._lock:
+            for file in self.folder.rglob("*"):
+                if file.is_file() and file.stat().st_size != self._uploaded.get(file):
+                    content = file.read_bytes()
+                    write_atomically(self._destination / file.relative_to(self.folder), content)
+                    self._uploaded[file] = len(content)
+
+    def _upload_until(self, closed: threading.Event) -> None:
+        while not closed.wait(UPLOAD_SECONDS):
+            # A lasting failure is raised by the next explicit upload.
+            with contextlib.suppress(OSError):
+                self.upload()

@@ -1,0 +1,97 @@
+"""Start a run as several processes on this machine, or print a job file for a cluster.
+
+  jaxdec launch --processes=2 my_script.py --my_flag=1
+  jaxdec launch --processes=2 --devices=4 train --config=quickstart --workdir=runs/local
+  jaxdec launch --print=slurm > job.sbatch
+
+Local processes are connected before the script runs. SIGTERM or Ctrl-C makes them save a checkpoint
+and exit with 75. A script that runs from a job file must call jaxdec.initialize() itself.
+"""
+
+import argparse
+import os
+import pathlib
+import sys
+import tempfile
+from collections.abc import Sequence
+
+from jaxdec.distributed import launchers
+from jaxdec.errors import ConfigError
+from jaxdec.tools.launch import job_files, local
+
+COMMANDS = ("train", "check", "calibrate")  # Those that run on several processes.
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the command, and returns the exit code of the job."""
+    arguments = _parser().parse_args(argv)
+    program = arguments.program[1:] if arguments.program[:1] == ["--"] else arguments.program
+    processes, devices = arguments.processes, arguments.devices
+    try:
+        for flag, value in (("--processes", processes), ("--devices", devices)):
+            if value is not None and value < 1:
+                raise ConfigError(f"{flag}={value} must be at least 1")
+        if program and program[0] not in COMMANDS and not program[0].endswith(".py"):
+            raise ConfigError(
+                f"{program[0]!r} cannot be launched; name a .py script, or one of the commands "
+                f"{', '.join(COMMANDS)}"
+            )
+        if arguments.print is not None:
+            print(job_files.render(arguments.print, processes, devices, program), end="")
+            return 0
+        if processes is None or not program:
+            missing = "--processes" if processes is None else "the script or command"
+            raise ConfigError(f"{missing} is missing; run jaxdec launch --processes=2 SCRIPT.py")
+        if program[0] not in COMMANDS and not os.path.isfile(program[0]):
+            raise ConfigError(f"the script {program[0]} does not exist; check its path")
+        return _launch(program, processes, devices, arguments.engine)
+    except ConfigError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+
+
+def _launch(program: Sequence[str], processes: int, devices: int | None, engine: str) -> int:
+    module = ["jaxdec"] if program[0] in COMMANDS else ["jaxdec.tools.launch.runner", engine]
+    command = [sys.executable, "-m", *module, *program]
+    if engine != "spmd":
+        return local.run_under_mpirun(command, processes, devices)
+    with tempfile.TemporaryDirectory() as requests:
+        variables = {launchers.ENGINE_REQUEST: requests}
+        code = local.Launcher(command, processes, devices, variables=variables).wait()
+        requested = next((path.name for path in pathlib.Path(requests).iterdir()), None)
+    if requested is None or code != 0:
+        return code
+    print(
+        f"note: engine={requested!r} needs MPI, so the program starts again under mpirun; "
+        f"jaxdec launch --engine={requested} does that at once",
+        file=sys.stderr,
+    )
+    return _launch(program, processes, devices, requested)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="jaxdec launch",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument(
+        "--processes", type=int, metavar="N", help="number of processes; in a job file, of hosts"
+    )
+    parser.add_argument(
+        "--devices", type=int, metavar="N", help="CPU devices per process; in a job file, GPUs"
+    )
+    parser.add_argument(
+        "--engine",
+        choices=launchers.ENGINES,
+        default="spmd",
+        help="the engine that the program uses; host and async run under mpirun",
+    )
+    parser.add_argument("--print", choices=job_files.FILES, help="print a job file and exit")
+    parser.add_argument(
+        "program",
+        nargs=argparse.REMAINDER,
+        help=f"a script or one of {', '.join(COMMANDS)}, followed by its arguments",
+    )
+    return parser

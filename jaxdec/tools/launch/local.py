@@ -1,0 +1,147 @@
+"""Runs the processes of a job as children of this one, and ends them together."""
+
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import IO
+
+from jaxdec.distributed import launchers
+from jaxdec.errors import RETRY, ConfigError
+
+# After a process fails, the others have this many seconds to report it and exit by themselves.
+PATIENCE = 4.0
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+
+class Launcher:
+    """Starts the processes of a job, and prefixes their output with their index.
+
+    Args:
+      command: The program that each process runs.
+      processes: The number of processes.
+      devices: CPU devices per process. None leaves that to the environment.
+      grace: Seconds from SIGTERM to SIGKILL for processes that outlive a failed one.
+      variables: Further environment variables.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        processes: int,
+        devices: int | None,
+        grace: float = 30.0,
+        variables: Mapping[str, str] | None = None,
+    ):
+        self._grace = grace
+        self._lock = threading.Lock()
+        self._stops = 0
+        _on_stop_signals(self.stop)  # First, so that no child is ever left behind.
+        address = f"127.0.0.1:{launchers.free_port()}"
+        environment = _environment(processes, devices) | dict(variables or {})
+        environment |= {launchers.COORDINATOR: address, launchers.TOKEN: secrets.token_hex(16)}
+        self._children = [
+            subprocess.Popen(
+                self.command_for(command, launchers.Job(address, processes, i)),
+                env=environment | {launchers.PROCESS: str(i)},
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+                errors="replace",
+                start_new_session=True,  # Ctrl-C reaches the children through this process only.
+            )
+            for i in range(processes)
+        ]
+        self._readers = [
+            threading.Thread(target=self._copy, args=(i, source, target))
+            for i, child in enumerate(self._children)
+            for source, target in ((child.stdout, sys.stdout), (child.stderr, sys.stderr))
+        ]
+        for reader in self._readers:
+            reader.start()
+
+    def command_for(self, command: Sequence[str], job: launchers.Job) -> Sequence[str]:
+        """Returns the command line of one process, whose place is in its environment."""
+        del job
+        return command
+
+    def stop(self) -> None:
+        """Makes `wait` send SIGTERM to all processes."""
+        self._stops += 1
+
+    def signal(self, number: int) -> None:
+        """Sends a signal to the processes that are still running."""
+        for child in self._children:
+            child.send_signal(number)
+
+    def wait(self) -> int:
+        """Waits for all processes, and returns the exit code of the first that failed, or 0."""
+        first, terminate_at, kill_at, forwarded = 0, None, None, 0
+        while True:
+            codes, now = [child.poll() for child in self._children], time.monotonic()
+            if not first and any(codes):
+                first, terminate_at = next(filter(None, codes)), now + PATIENCE
+            if None not in codes:
+                break
+            if forwarded < self._stops:
+                forwarded += 1
+                self.signal(signal.SIGTERM)
+            if terminate_at is not None and now > terminate_at:
+                terminate_at, kill_at = None, now + self._grace
+                self.signal(signal.SIGTERM)
+            elif kill_at is not None and now > kill_at:
+                self.signal(signal.SIGKILL)
+            time.sleep(0.05)
+        for reader in self._readers:
+            reader.join()
+        return _exit_code(first, signal.SIGTERM)
+
+    def _copy(self, process: int, source: IO[str], target: IO[str]) -> None:
+        for line in source:
+            with self._lock:
+                target.write(f"[{process}] {line}")
+                target.flush()
+
+
+def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None) -> int:
+    """Runs the processes of an MPI engine on this machine, and returns mpirun's exit code.
+
+    Raises:
+      ConfigError: Open MPI is not installed.
+    """
+    folders = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
+    if (mpirun := shutil.which("mpirun", path=folders)) is None:
+        raise ConfigError("the engines host and async need mpirun; run pip install 'jaxdec[async]'")
+    options = ["--with-ft", "ulfm", "--bind-to", "none", "--oversubscribe", "--tag-output"]
+    if os.geteuid() == 0:  # As is usual in containers.
+        options.append("--allow-run-as-root")
+    child = subprocess.Popen(
+        [mpirun, *options, "--host", f"localhost:{processes}", "-n", str(processes), *command],
+        env=_environment(processes, devices),
+        stdin=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+    _on_stop_signals(lambda: child.send_signal(signal.SIGUSR1))  # See `signals.retry_on_sigterm`.
+    return _exit_code(child.wait(), signal.SIGUSR1)
+
+
+def _on_stop_signals(stop: Callable[[], None]) -> None:
+    for number in STOP_SIGNALS:
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Under nohup.
+            signal.signal(number, lambda *_: stop())
+
+
+def _environment(processes: int, devices: int | None) -> dict[str, str]:
+    cpus = {} if devices is None else {"JAX_NUM_CPU_DEVICES": str(devices)}
+    return os.environ | cpus | {launchers.PROCESSES: str(processes), "PYTHONUNBUFFERED": "1"}
+
+
+def _exit_code(returncode: int, stop_signal: int) -> int:
+    """Returns a shell's exit code. A process stopped before it had a handler can be retried."""
+    code = returncode if returncode >= 0 else 128 - returncode
+    return RETRY if code == 128 + stop_signal else code

@@ -1,0 +1,42 @@
+#!/usr/bin/env bash
+# Runs one process per host (or PER_HOST=N) with Open MPI 5. Process 0 is on the first host.
+# Usage: bash THIS_FILE HOSTFILE (SCRIPT.py ... | train --config=NAME --workdir=DIR | check ...)
+set -euo pipefail
+
+usage() {
+  sed -n 's/^# Usage: /usage: /p' "$0" >&2
+  exit 2
+}
+
+[ "$#" -ge 1 ] || usage
+hostfile=$1
+shift
+case ${1:-} in
+"") usage ;;
+*.py) ;;
+*) set -- -m "${MODULE:-jaxdec}" "$@" ;;
+esac
+
+first=$(awk '!/^#/ && NF { print $1; exit }' "$hostfile")
+export JAX_COORDINATOR_ADDRESS="$first:${PORT:-9999}"
+# Only processes that know this token can join the run.
+JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
+export JAXDEC_JOB_TOKEN
+
+# mpirun answers SIGTERM by killing its processes within a second. So it runs in its own process
+# group and gets SIGUSR1 instead, which it forwards: the processes save and exit with 75.
+set -m
+mpirun --with-ft ulfm --hostfile "$hostfile" --map-by "ppr:${PER_HOST:-1}:node" --bind-to none \
+  --tag-output ${JAXDEC_SERVICE_PORT:+-x JAXDEC_SERVICE_PORT} -x JAXDEC_JOB_TOKEN \
+  -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" </dev/null &
+job=$!
+set +em
+trap 'kill -USR1 "$job" 2>/dev/null' TERM INT HUP USR1
+
+# A signal interrupts `wait`.
+while kill -0 "$job" 2>/dev/null; do wait "$job"; done
+wait "$job"
+code=$?
+# Processes that were still starting die of the signal, and can be started again too.
+[ "$code" -ne $((128 + $(kill -l USR1))) ] || code=75
+exit "$code"
