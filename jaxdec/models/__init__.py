@@ -8,6 +8,7 @@ from flax import nnx
 
 from jaxdec import errors
 from jaxdec.models import sharding
+from jaxdec.models.adapters.pytree import Stateful
 from jaxdec.models.cnn import Cnn
 from jaxdec.models.efficientnet import EfficientNetB0
 from jaxdec.models.gpt import Gpt
@@ -94,6 +95,7 @@ __all__ = [
     "Pure",
     "ResNet",
     "ResNet20",
+    "Stateful",
     "Transformer",
     "Vgg16",
     "by_name",

@@ -6,6 +6,8 @@ import jax
 from flax import nnx
 from jax.sharding import PartitionSpec
 
+from jaxdec.models.adapters.base import by_name, name_of
+
 PyTree = Any
 
 STYLES = ("fsdp", "tensor")
@@ -56,6 +58,23 @@ def specs(model: nnx.Module, params: PyTree, devices: int, style: str) -> PyTree
         return _split(axis)
 
     return jax.tree_util.tree_map_with_path(of, params)
+
+
+def state_specs(state: PyTree, params: PyTree, param_specs: PyTree) -> PyTree:
+    """Returns the PartitionSpec of each array of an optimizer's state.
+
+    An array is split like a parameter if it has that parameter's shape, and its path ends in that
+    parameter's. All others are replicated.
+    """
+    pairs = zip(by_name(params).items(), jax.tree.leaves(param_specs), strict=True)
+    known = {(name, x.shape): spec for (name, x), spec in pairs}
+
+    def spec_of(path: Any, x: jax.Array) -> PartitionSpec:
+        parts = name_of(path).split(".")
+        endings = ((".".join(parts[i:]), x.shape) for i in range(len(parts)))
+        return next((known[ending] for ending in endings if ending in known), PartitionSpec())
+
+    return jax.tree.map_with_path(spec_of, state)
 
 
 def _longest(shape: tuple[int, ...], devices: int) -> PartitionSpec:

@@ -2,6 +2,9 @@
 
 import dataclasses
 import functools
+import inspect
+import itertools
+import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -15,11 +18,16 @@ from jaxdec import algorithms
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.training import config as configs
-from jaxdec.xla.equations import inner_of
+from jaxdec.training.layout import Layout, layouts
+from jaxdec.training.objective import WEIGHT, Objective
+from jaxdec.xla.equations import axis_names, inner_of
 from jaxdec.xla.overlap import COLLECTIVES, SUMS
 
 PyTree = Any
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
+
+# The keywords that an optimizer may need beside `phase` and `key`, fewest first.
+_LOSS_ARGS = ((), ("value",), ("value", "grad", "value_fn"))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,29 +37,106 @@ class Algorithm:
     Attributes:
       config: of the run; it names the algorithm, or says `configs.OWN`.
       own: gossip → transform, of the user's.
+      layout: The structure in which `own` sees the parameters, or None for the stored one.
+      extra_args: The keywords that `update` is given beside `phase` and `key`.
     """
 
     config: ConfigDict
     own: Factory | None = None
+    layout: Layout | None = None
+    extra_args: tuple[str, ...] = ()
 
     def __call__(
         self, gossip: Gossip, schedule: optax.Schedule | None = None
     ) -> optax.GradientTransformationExtraArgs:
         """The transform; an optimizer of the user's has its own schedule."""
-        if self.own is not None:
-            return self.own(gossip)
-        return configs.make_algorithm(self.config, gossip, schedule)
+        if self.own is None:
+            return configs.make_algorithm(self.config, gossip, schedule)
+        if self.layout is None:
+            return _as_transform(self.own(gossip))
+        if gossip.specs is not None:
+            gossip = dataclasses.replace(gossip, specs=self.layout.show(gossip.specs))
+        return self.layout.wrap(_as_transform(self.own(gossip)))
+
+    def example_args(self, params: PyTree) -> dict[str, Any]:
+        """Returns values for `extra_args`, with which an update can be tried without a batch."""
+
+        def value_fn(params: PyTree) -> jax.Array:
+            return optax.tree.norm(params, squared=True) / 2
+
+        offered = {
+            "value": value_fn(params),
+            "grad": params,
+            "value_fn": value_fn,
+            WEIGHT: jnp.ones(()),
+        }
+        return {name: offered[name] for name in self.extra_args}
+
+    def trace(self, gossip: Gossip, params: PyTree, phase: int) -> core.Jaxpr:
+        """Returns the jaxpr of one node's update."""
+        tx = self(dataclasses.replace(gossip, specs=None))
+
+        def update(params: PyTree) -> Any:
+            extra = {"phase": phase, "key": jax.random.key(0), **self.example_args(params)}
+            return tx.update(params, tx.init(params), params, **extra)
+
+        sizes = zip(gossip.axes, (gossip.between.n, gossip.topology.local), strict=False)
+        return jax.make_jaxpr(update, axis_env=list(sizes))(params).jaxpr
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
         """Bytes that a node sends in a step of a phase, the mean over nodes."""
         if self.own is not None:
-            n = gossip.topology.n
-            sent = _collectives(self.own(gossip), params, n, phase=phase, key=jax.random.key(0))
-            return float(sum(_bytes(each, n) for each in sent))
+            sent = _within(self.trace(gossip, params, phase).eqns)
+            between_hosts = (each for each in sent if gossip.axis_name in axis_names(each))
+            return float(sum(_bytes(each, gossip.between.n) for each in between_hosts))
         fields = self.config.algorithm
         return algorithms.bytes_sent(
             fields.name, gossip, params, phase, compressor=fields.compressor, keep=fields.keep
         )
+
+
+def algorithm_for(
+    config: ConfigDict, own: Factory | None, objective: Objective, gossip: Gossip
+) -> Algorithm:
+    """Returns the algorithm of a run, with the layout and keywords that its optimizer needs.
+
+    An optax transform declares neither, so its update is traced with each until one fits.
+
+    Raises:
+      ConfigError: The optimizer accepts none of them, or needs what the engine cannot give.
+    """
+    may_average_gradients = config.algorithm.name in ("allreduce", configs.OWN)
+    weighted = [(WEIGHT,), ()] if may_average_gradients and WEIGHT in objective.metrics else [()]
+    if own is None:
+        return Algorithm(config, extra_args=weighted[0])
+    errors = []
+    for layout in layouts(objective.pure):
+        for of_weight, of_loss in itertools.product(weighted, _LOSS_ARGS):
+            algorithm = Algorithm(config, own, layout, (*of_weight, *of_loss))
+            try:
+                algorithm.trace(gossip, objective.pure.params, 0)
+            except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
+                errors.append(error)
+                continue
+            if "value_fn" in of_loss and config.engine != "spmd":
+                raise ConfigError(
+                    f"optimizer needs value_fn, as a line search does, and config.engine="
+                    f"{config.engine!r} applies gradients without their batch; use engine='spmd'"
+                )
+            return algorithm
+    cause = errors[len(_LOSS_ARGS) - 1]  # with the usual layout and every keyword
+    raise ConfigError(
+        f"optimizer cannot update this model: {textwrap.shorten(str(cause), 250)} (masks and "
+        "labels need the structure of the parameters; update can take value, grad and value_fn)"
+    ) from cause
+
+
+def _as_transform(optimizer: Any) -> optax.GradientTransformationExtraArgs:
+    """Returns anything with `init` and `update` as a transform that accepts keywords."""
+    parameters = inspect.signature(optimizer.update).parameters.values()
+    if any(each.kind is each.VAR_KEYWORD or each.name == "phase" for each in parameters):
+        return optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
+    return optax.with_extra_args_support(optimizer)
 
 
 def own_algorithm(
@@ -66,7 +151,8 @@ def own_algorithm(
     Raises:
       ConfigError: it is neither, or a transform that gossips already.
     """
-    if isinstance(optimizer, optax.GradientTransformation):
+    if hasattr(optimizer, "init") and hasattr(optimizer, "update"):
+        optimizer = _as_transform(optimizer)
         if _gossips(optimizer):
             raise ConfigError(
                 "optimizer gossips already, and would do so twice; write the optax transform alone,"
@@ -92,19 +178,6 @@ def _gossips(tx: optax.GradientTransformation) -> bool:
     except Exception:  # it is for other parameters, which it meets later
         return False
     return False
-
-
-def _collectives(
-    tx: optax.GradientTransformation, params: PyTree, n: int, **extra: Any
-) -> Iterator[core.JaxprEqn]:
-    """What an update exchanges with other nodes."""
-
-    def update(params: PyTree) -> Any:
-        update = optax.with_extra_args_support(tx).update
-        return update(params, tx.init(params), params, **extra)
-
-    traced = jax.make_jaxpr(update, axis_env=[("node", n)])(params)
-    return _within(traced.jaxpr.eqns)
 
 
 def _within(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:

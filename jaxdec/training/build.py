@@ -15,11 +15,13 @@ from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
+from jaxdec.models import sharding
+from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology
 from jaxdec.training import config as configs
 from jaxdec.training import saved, validate
-from jaxdec.training.algorithm import Algorithm
+from jaxdec.training.algorithm import Algorithm, algorithm_for
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.inputs import columns_read
 from jaxdec.training.named import make_task
@@ -97,6 +99,7 @@ class Run:
             axes=self.gossip.axes,
             unrolled_ends=unrolled_ends,
             overlapped=overlapped,
+            extra_args=self.algorithm.extra_args,
         )
         if by_host or self.gossip.parts > 1:
             step = interleave(step)
@@ -204,13 +207,8 @@ class Run:
         all_of_it: Any = REPLICATED
         if self.gossip.specs is None:
             return TrainState(*[all_of_it] * 4)
-        opt_state = optax.tree_map_params(
-            self.tx,
-            lambda _, spec: spec,
-            jax.eval_shape(self.tx.init, self.model.params),
-            self.gossip.specs,
-            transform_non_params=lambda _: all_of_it,
-        )
+        shapes = jax.eval_shape(self.tx.init, self.model.params)
+        opt_state = sharding.state_specs(shapes, self.model.params, self.gossip.specs)
         return TrainState(all_of_it, self.gossip.specs, all_of_it, opt_state)
 
     @functools.cached_property
@@ -315,7 +313,7 @@ def build(
         parts=parts,
         topology=topology,
         gossip=gossip,
-        algorithm=Algorithm(config, optimizer),
+        algorithm=algorithm_for(config, optimizer, made, gossip),
         phases=configs.phases(config, topology),
         placement=placement,
     )
@@ -356,7 +354,10 @@ def _objective(
     nodes: Sequence[int],
 ) -> Objective:
     batch = configs.make_batches(config, dataset, parts, nodes).abstract()
-    return objective(task.model, task.loss, batch, seed=config.seed, trainable=task.trainable)
+    made = objective(task.model, task.loss, batch, seed=config.seed, trainable=task.trainable)
+    if made.spans_nodes:
+        validate.check_node_axis(config)
+    return dataclasses.replace(made, pure=with_master_weights(made.pure))
 
 
 def _place(

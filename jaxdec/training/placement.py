@@ -12,6 +12,7 @@ from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdec import nodes
+from jaxdec.models.adapters.base import is_key
 from jaxdec.xla import compiler
 from jaxdec.xla.lifted import Lifted
 
@@ -192,6 +193,9 @@ def _put_whole(x: Any, sharding: jax.sharding.Sharding | None) -> jax.Array:
     """An array that every process has whole; without a sharding, to the one device."""
     if sharding is None:
         return jnp.asarray(x)
+    if isinstance(x, jax.Array) and is_key(x):
+        data = _put_whole(jax.random.key_data(x), sharding)
+        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
     x = np.asarray(x)
     return jax.make_array_from_callback(x.shape, sharding, lambda index: x[index])
 

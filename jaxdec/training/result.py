@@ -32,7 +32,8 @@ class Result:
         records: Sequence[Mapping[str, Any]],
         summary: dict[str, Any],
     ):
-        self._pure, self._nodes, self._mean, self._records = pure, nodes, mean, records
+        self._bind, self._frozen = pure.bind, pure.frozen
+        self._nodes, self._mean, self._records = nodes, mean, records
         self.summary = summary
 
     @functools.cached_property
@@ -43,15 +44,25 @@ class Result:
     @property
     def params(self) -> Any:
         """The trained parameters of the mean model; a pytree is whole."""
-        is_module = isinstance(self.model, nnx.Module | nn.Module)
-        return self._mean[0] if is_module else self.model
+        if not isinstance(self.model, nnx.Module | nn.Module):
+            return self.model
+        # The model has them in its own dtypes, where the run has float32 master weights.
+        own = (
+            self.model.variables["params"]
+            if isinstance(self.model, nn.Module)
+            else nnx.state(self.model)
+        )
+        leaves = dict(jax.tree.leaves_with_path(own))
+        return jax.tree.map_with_path(
+            lambda path, x: x.astype(leaves[path].dtype, copy=False), self._mean[0]
+        )
 
     def node(self, i: int) -> Any:
         """The model of one node."""
         return self._bound(jax.tree.map(lambda x: x[i], self._nodes))
 
     def _bound(self, arrays: tuple[PyTree, PyTree]) -> Any:
-        return self._pure.bind(*jax.tree.map(jnp.asarray, arrays), self._pure.frozen)
+        return self._bind(*jax.tree.map(jnp.asarray, arrays), self._frozen)
 
     @functools.cached_property
     def history(self) -> dict[str, dict[int, Any]]:
@@ -68,6 +79,10 @@ class Result:
         from jaxdec.training import plots
 
         return plots.plot_history(self._records)
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The cached model is bound again on demand. A bound Linen module cannot be pickled.
+        return {name: value for name, value in vars(self).items() if name != "model"}
 
     def __repr__(self) -> str:
         scores = {

@@ -1,7 +1,7 @@
 """One node's training step: its gradient, with the batch at once or in parts, then the update."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
@@ -10,11 +10,14 @@ import optax
 
 from jaxdec.gossip import Delivered, Gossip
 from jaxdec.training.config import MAX_UNROLLED_MICROBATCHES
-from jaxdec.training.objective import WEIGHT, Metrics, Objective
+from jaxdec.training.objective import REPORTED, WEIGHT, Metrics, Objective
 from jaxdec.training.state import TrainState
 from jaxdec.xla.overlap import after
 
 PyTree = Any
+
+# The entry of a gradient's metrics with the minimized value, which may differ from "loss".
+VALUE = "__value__"
 
 # (X, i, n) → X, of which the i-th of n pieces of every leaf is mixed.
 Mix = Callable[[PyTree, int | jax.Array, int], PyTree]
@@ -62,6 +65,7 @@ def make_gradient(
     accumulate: int = 1,
     unrolled_ends: bool = False,
     interleave: Interleave = lambda step: step,
+    with_value: bool = False,
 ) -> Gradient:
     """The gradient of one node's objective on its batch; given `mix`, the model is mixed meanwhile.
 
@@ -74,7 +78,10 @@ def make_gradient(
       unrolled_ends: the first and the last of them stand outside the loop: what waits for a
         gradient leaves beside the last backward pass.
       interleave: see `Overlapped`.
+      with_value: Whether the metrics include `VALUE`.
     """
+    if with_value:
+        objective = _reporting_value(objective)
 
     def gradient(
         params: PyTree,
@@ -117,6 +124,16 @@ def make_gradient(
         return _as_params(sums, params), statistics, mixed
 
     return gradient
+
+
+def _reporting_value(objective: Objective) -> Objective:
+    like = objective.metrics[REPORTED]
+
+    def loss(*args: Any) -> tuple[jax.Array, Metrics]:
+        value, metrics = objective.loss(*args)
+        return value, metrics | {VALUE: value.astype(like.dtype)}
+
+    return dataclasses.replace(objective, loss=loss, metrics={**objective.metrics, VALUE: like})
 
 
 def _fold(
@@ -173,7 +190,7 @@ def _of_microbatch(
         value, metrics, changed = objective(params, statistics, frozen, *microbatch, train=True)
         return value, (metrics, changed)
 
-    value, backward, (metrics, statistics) = jax.vjp(of_params, params, has_aux=True)
+    value, backward, (metrics, changed) = jax.vjp(of_params, params, has_aux=True)
     weight = metrics.pop(WEIGHT, jnp.ones((), value.dtype))
     share = jnp.ones_like(value)
     if total is not None:
@@ -182,7 +199,12 @@ def _of_microbatch(
     # Else a compiler may keep all outputs for the metrics until the backward pass is over.
     known = value + sum(jnp.where(x > 0, 1, 0).astype(value.dtype) for x in metrics.values())
     (grads,) = backward(after(known, share))
-    return (metrics, grads), statistics
+    if WEIGHT not in objective.metrics:
+        return (metrics, grads), changed
+    # The mean over an empty batch is 0/0, which multiplying by its weight would not remove.
+    metrics, grads = jax.tree.map(lambda x: jnp.where(weight == 0, 0, x), (metrics, grads))
+    changed = jax.tree.map(lambda old, new: jnp.where(weight == 0, old, new), statistics, changed)
+    return (metrics | {WEIGHT: weight}, grads), changed
 
 
 def _total(
@@ -209,9 +231,7 @@ def _zeros(objective: Objective, microbatches: Any, params: PyTree) -> tuple[Met
     """Of metrics and a gradient. On a mesh they vary over the axes that the batch varies over."""
     like = jax.tree.leaves(microbatches[0])[0]
     metrics = {
-        name: jnp.zeros_like(like, x.dtype, shape=())
-        for name, x in objective.metrics.items()
-        if name != WEIGHT
+        name: jnp.zeros_like(like, x.dtype, shape=()) for name, x in objective.metrics.items()
     }
     return metrics, jax.tree.map(lambda x: jnp.zeros_like(_widened(x)), params)
 
@@ -225,6 +245,7 @@ def make_node_step(
     axes: str | tuple[str, ...] = "node",
     unrolled_ends: bool = False,
     overlapped: Overlapped | None = None,
+    extra_args: Collection[str] = (),
 ) -> NodeStep:
     """One node's training step: (state, batch, frozen, phase=) → (state, metrics).
 
@@ -236,10 +257,15 @@ def make_node_step(
       axes: of the lift that hold replicas.
       unrolled_ends: see `make_gradient`.
       overlapped: gossip of the model while the gradient is computed; None: `tx` gossips after it.
+      extra_args: The keywords that `tx.update` gets, of "value", "grad", "value_fn" and "weight".
     """
     interleave = {} if overlapped is None else {"interleave": overlapped.interleave}
     gradient = make_gradient(
-        objective, accumulate=accumulate, unrolled_ends=unrolled_ends, **interleave
+        objective,
+        accumulate=accumulate,
+        unrolled_ends=unrolled_ends,
+        with_value="value" in extra_args,
+        **interleave,
     )
 
     def node_step(
@@ -256,7 +282,14 @@ def make_node_step(
             )
             params, after_exchange = overlapped.exchanged(state.params, mixed)
             update = after_exchange.update
-        updates, opt_state = update(grads, state.opt_state, params, phase=phase, key=shared_key)
+        offered = {
+            "value": metrics.pop(VALUE, None),
+            "grad": grads,
+            "value_fn": lambda params: objective(params, *given[1:], train=True)[0],
+            WEIGHT: metrics.pop(WEIGHT, None),
+        }
+        extra = {"phase": phase, "key": shared_key} | {name: offered[name] for name in extra_args}
+        updates, opt_state = update(grads, state.opt_state, params, **extra)
         found = {f"train/{name}_nodes": x for name, x in metrics.items()}
         found["train/gradient_norm_nodes"] = optax.tree.norm(grads)
         params = optax.apply_updates(params, updates)

@@ -66,6 +66,21 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
         )
 
 
+def check_node_axis(config: ConfigDict) -> None:
+    """Checks that all nodes lie on the axis "node", for a model that uses it.
+
+    Raises:
+      ConfigError: They do not.
+    """
+    local = configs.mesh_sizes(config)["local"]
+    for field, value, needed in (("engine", config.engine, "spmd"), ("mesh.local", local, 1)):
+        if value != needed:
+            raise ConfigError(
+                f"model or loss uses axis_name='node', which does not span all nodes with config."
+                f"{field}={value!r}; use axis_name=None, or config.{field}={needed!r}"
+            )
+
+
 def _of_replica(config: ConfigDict) -> dict[str, int]:
     """The sizes of the axes whose devices share a replica."""
     sizes = configs.mesh_sizes(config)

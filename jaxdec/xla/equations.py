@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+import jax
 from jax.extend import core
 
 
@@ -15,6 +16,11 @@ def inputs_of(equation: core.JaxprEqn) -> list[Any]:
 def inner_of(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
     """The equations of the functions that an equation calls, such as a loop's body."""
     return [each for jaxpr in core.jaxprs_in_params(equation.params) for each in jaxpr.eqns]
+
+
+def axis_names(equation: core.JaxprEqn) -> frozenset[str]:
+    """Returns the named axes over which a collective runs."""
+    return frozenset(jax.tree.leaves(equation.params.get("axes", equation.params.get("axis_name"))))
 
 
 def bytes_of(values: Sequence[Any]) -> int:

@@ -11,6 +11,8 @@ from typing import Any
 import jax
 from jax.extend import core
 
+from jaxdec.xla.equations import axis_names
+
 PyTree = Any
 Axes = frozenset[str]  # the mesh axes along which a value differs
 
@@ -74,9 +76,9 @@ def _propagate(jaxpr: Any, inputs: Sequence[Axes], control: Axes) -> list[Axes]:
 def _equation(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Axes]:
     name, params = equation.primitive.name, equation.params
     if name == "axis_index":
-        return [_axis_names(equation)]
+        return [axis_names(equation)]
     if name in _REPLICATING or name in _SCATTERING:
-        axes = _axis_names(equation)
+        axes = axis_names(equation)
         if axes & control:
             raise divergent_exchange("a branch or loop", max(axes & control))
         replicates = name in _REPLICATING and params.get("axis_index_groups") is None
@@ -125,10 +127,6 @@ def _scan(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Ax
         if widened == carry:
             return carry + outputs[count:]
         carry = widened
-
-
-def _axis_names(equation: core.JaxprEqn) -> Axes:
-    return Axes(jax.tree.leaves(equation.params.get("axes", equation.params.get("axis_name"))))
 
 
 def leaf_axes(axes: Any, tree: PyTree) -> list[int | None]:

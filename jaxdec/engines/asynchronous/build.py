@@ -19,7 +19,7 @@ from jaxdec.gossip import Gossip
 from jaxdec.training import config as configs
 from jaxdec.training.build import Run
 from jaxdec.training.state import TrainState
-from jaxdec.training.step import make_gradient
+from jaxdec.training.step import VALUE, make_gradient
 
 PyTree = Any
 # (worker, model, batch, number) → (metrics, gradient, batch statistics).
@@ -57,6 +57,11 @@ def stacked(models: Sequence[Model], step: int) -> TrainState:
     return TrainState(jnp.int32(step), every.params, every.statistics, every.opt_state)
 
 
+def _needs_value(run: Run) -> bool:
+    """Whether the optimizer takes the loss. Each gradient is then paired with that keyword."""
+    return "value" in run.algorithm.extra_args
+
+
 def make_update_fn(run: Run) -> Update:
     """The update function of a worker: the run's algorithm on a graph without edges."""
     alone = Gossip(topology.isolated(run.config.nodes))
@@ -67,7 +72,8 @@ def make_update_fn(run: Run) -> Update:
     def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int) -> Any:
         schedule = (lambda _: shared(step)) if is_shared else shared
         tx = run.algorithm(alone, schedule)
-        updates, opt_state = tx.update(grads, opt_state, params, phase=0)
+        grads, extra = grads if _needs_value(run) else (grads, {})
+        updates, opt_state = tx.update(grads, opt_state, params, phase=0, **extra)
         return optax.apply_updates(params, updates), opt_state
 
     return update
@@ -76,7 +82,9 @@ def make_update_fn(run: Run) -> Update:
 def make_gradient_fn(run: Run) -> GradientFn:
     """The gradient function of all workers; its randomness is of the worker and the number."""
     config = run.config
-    gradient = make_gradient(run.objective, accumulate=config.accumulate)
+    gradient = make_gradient(
+        run.objective, accumulate=config.accumulate, with_value=_needs_value(run)
+    )
     # One copy of the frozen parameters for each sharding of a worker.
     frozen = functools.cache(lambda sharding: jax.device_put(run.model.frozen, sharding))
 
@@ -93,6 +101,9 @@ def make_gradient_fn(run: Run) -> GradientFn:
         key = jax.random.fold_in(key, worker)
         (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
         metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
+        metrics.pop("weight", None)
+        if _needs_value(run):
+            grads = grads, {"value": metrics.pop(VALUE)}
         return shardings.replicate_outputs((metrics, grads, statistics), config.mesh.data)
 
     def gradient_fn(worker: int, model: Model, batch: data.Batch, number: int) -> Any:

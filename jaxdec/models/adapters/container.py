@@ -1,0 +1,89 @@
+"""The adapter for dicts, lists and other pytrees that contain NNX modules."""
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+from flax import nnx
+
+from jaxdec.models.adapters import flax_nnx, pytree
+from jaxdec.models.adapters.base import Adapter, Arrays, PyTree, Use, by_name, selects
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class ContainerAdapter(Adapter):
+    """NNX modules and other leaves, whose arrays are held in flat dicts by their dotted names.
+
+    Attributes:
+      modules: The adapter of all modules as one graph, so that shared layers stay shared.
+      names: The arrays of that graph, each replaced by its name.
+      rest: The adapter of the container, which has a `_Module` in place of each module.
+    """
+
+    modules: flax_nnx.NnxAdapter
+    names: Arrays
+    rest: pytree.PytreeAdapter
+
+    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+        modules = self.modules.merge(self._of_modules(arrays), key, train)
+        return _filled(self.rest.merge(arrays, key, train), modules)
+
+    def statistics_after(self, model: Any, before: PyTree) -> PyTree:
+        nested = jax.tree.map(before.get, self.names.statistics)
+        return before | by_name(self.modules.statistics_after(modules_in(model), nested))
+
+    def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
+        explicit = {name: x for name, x in before.items() if name in self.rest.constants}
+        return before | self.rest.with_returned_state(state, explicit)
+
+    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+        for modules in self.modules.layouts(self._of_modules(arrays)):
+            yield _filled(next(self.rest.layouts(arrays)), modules)
+        yield nnx.state(self.merge(arrays), nnx.Param)
+
+    def _of_modules(self, arrays: Arrays) -> Arrays:
+        return jax.tree.map((arrays.params | arrays.statistics | arrays.frozen).get, self.names)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Module:
+    """Marks the place of a module in the container."""
+
+    name: str
+
+
+def _is_module(x: Any) -> bool:
+    return isinstance(x, nnx.Module | nnx.Rngs)
+
+
+def _filled(tree: PyTree, modules: Any) -> PyTree:
+    return jax.tree.map(lambda x: modules.get(x.name) if isinstance(x, _Module) else x, tree)
+
+
+def modules_in(tree: PyTree) -> dict[str, Any]:
+    """Returns the outermost NNX modules of a pytree by name."""
+    return {name: x for name, x in by_name(tree, _is_module).items() if _is_module(x)}
+
+
+def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[ContainerAdapter, Arrays]:
+    """Splits a container. A filter sees pytree paths, such as ("0", "kernel", "value")."""
+    modules = modules_in(tree)
+    leaves = [_Module(n) if n in modules else x for n, x in by_name(tree, _is_module).items()]
+    marked = jax.tree.unflatten(jax.tree.structure(tree, _is_module), leaves)
+
+    def is_trained(path: tuple[Any, ...], x: Any) -> bool:
+        if trainable is None:
+            return isinstance(x, nnx.Param)
+        suffix = ("value",) if isinstance(x, nnx.Variable) else ()
+        return selects(trainable, (*".".join(map(str, path)).split("."), *suffix), x)
+
+    use_modules = None if use is None else lambda modules: use(_filled(marked, modules))
+    use_rest = None if use is None else lambda rest: use(_filled(rest, nnx.clone(modules)))
+    graph, nested = flax_nnx.split(modules, is_trained, use_modules)
+    rest, flat = pytree.split(marked, trainable, use_rest)
+    names = Arrays(*(jax.tree.unflatten(jax.tree.structure(x), list(by_name(x))) for x in nested))
+    arrays = Arrays(
+        *(by_name(inside) | beside for inside, beside in zip(nested, flat, strict=True))
+    )
+    return ContainerAdapter(graph, names, rest), arrays

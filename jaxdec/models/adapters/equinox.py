@@ -1,0 +1,52 @@
+"""What the pytree adapter has to know about Equinox, whose modules are pytrees.
+
+Equinox is not a dependency. A model can only contain its classes if the user imported it.
+"""
+
+import sys
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+
+from jaxdec.models.adapters.base import PyTree, name_of
+
+
+def is_state(x: Any) -> bool:
+    """Returns whether `x` is an `equinox.nn.State`."""
+    return "equinox" in sys.modules and isinstance(x, sys.modules["equinox"].nn.State)
+
+
+def _is_module(x: Any) -> bool:
+    return "equinox" in sys.modules and isinstance(x, sys.modules["equinox"].Module)
+
+
+def fields(tree: PyTree) -> dict[str, Any]:
+    """Returns the leaves of a tree that lie inside Equinox modules, by name."""
+    return {
+        name_of((*outer, *inner)): leaf
+        for outer, module in jax.tree.leaves_with_path(tree, _is_module)
+        if _is_module(module)
+        for inner, leaf in jax.tree.leaves_with_path(module)
+    }
+
+
+def inference_flags(leaves: Mapping[str, Any]) -> list[str]:
+    """Returns the names of the `fields` that `equinox.nn.inference_mode` sets."""
+    return [
+        name
+        for name, x in leaves.items()
+        if name.rpartition(".")[2] == "inference" and isinstance(x, bool)
+    ]
+
+
+def warn_if_in_inference_mode(leaves: Mapping[str, Any]) -> None:
+    """Warns if no layer is in training mode, as is the case in the result of an earlier run."""
+    flags = inference_flags(leaves)
+    if flags and all(leaves[name] for name in flags):
+        warnings.warn(
+            f"model has {flags[0]}=True and is trained in inference mode; for dropout and batch "
+            "statistics, pass equinox.nn.inference_mode(model, False)",
+            stacklevel=2,
+        )

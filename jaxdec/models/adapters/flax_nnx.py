@@ -1,0 +1,166 @@
+"""The adapter for Flax NNX modules."""
+
+import dataclasses
+import itertools
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+
+from jaxdec.models.adapters.base import (
+    Adapter,
+    Arrays,
+    PyTree,
+    Use,
+    is_key,
+    selects,
+    trace_on_one_node,
+)
+
+Path = tuple[Any, ...]
+
+# The attributes that `Module.eval` sets to True.
+_MODE_FLAGS = ("deterministic", "use_running_average")
+# Variables that are not trained even if a filter by path covers them.
+_NEVER_TRAINED = (nnx.BatchStat, nnx.Cache, nnx.Intermediate, nnx.RngState)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class NnxAdapter(Adapter):
+    """An NNX module, or a dict of them.
+
+    Attributes:
+      graph: The graph definition.
+      streams: The random streams, which are seeded again in every step.
+      sown: Variables that `sow` appends to, emptied.
+      pinned: The module paths and mode flags that stay in evaluation mode during training.
+    """
+
+    graph: Any
+    streams: PyTree
+    sown: PyTree
+    pinned: frozenset[tuple[Path, str]]
+
+    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+        streams = self.streams if key is None else _seeded(self.streams, key)
+        model = nnx.merge(self.graph, *arrays, streams, self.sown, copy=True)
+        for root in [model] if isinstance(model, nnx.Module) else model.values():
+            if isinstance(root, nnx.Module):
+                (root.train if train else root.eval)()
+        modules = dict(nnx.iter_modules(model))
+        for path, flag in self.pinned:
+            setattr(modules[path], flag, True)
+        return model
+
+    def statistics_after(self, model: Any, before: PyTree) -> PyTree:
+        after = _variables(model)  # those that the call added were sown, and are dropped
+        return nnx.map_state(after.get, before)
+
+    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+        for state in (arrays.params, nnx.merge_state(arrays.params, arrays.frozen)):
+            yield state
+            yield nnx.State(nnx.to_pure_dict(state))
+            yield nnx.to_pure_dict(state)
+        yield nnx.merge(self.graph, *arrays, self.streams, self.sown, copy=True)
+
+    def compute_dtypes(self, arrays: Arrays) -> PyTree:
+        casting = {
+            path: module.dtype
+            for path, module in nnx.iter_modules(self.merge(arrays))
+            if isinstance(module, nnx.Linear | nnx.Conv) and module.dtype is not None
+        }
+
+        def dtypes(path: Path, variable: Any) -> Any:
+            return jax.tree.map(lambda x: jnp.dtype(casting.get(path[:-1], x.dtype)), variable)
+
+        return nnx.map_state(dtypes, arrays.params)
+
+
+def split(model: Any, trainable: Any, use: Use | None) -> tuple[NnxAdapter, Arrays]:
+    """Splits an NNX module, or a dict of them. By default every `nnx.Param` is trained."""
+    sown_paths = _sown_paths(model, use)
+
+    def is_trained(path: Path, x: Any) -> bool:
+        chosen = nnx.Param if trainable is None else trainable
+        return not isinstance(x, _NEVER_TRAINED) and selects(chosen, path, x)
+
+    filters: Any = (nnx.filterlib.PathIn(*sown_paths), is_trained, nnx.RngState, nnx.Param, ...)
+    graph, sown, params, streams, frozen, statistics = nnx.split(model, *filters)  # type: ignore[misc]
+    # Variables may hold Python numbers, as in `nnx.Param(1.0)`.
+    arrays = jax.tree.map(
+        lambda x: jnp.asarray(x) if isinstance(x, int | float) else x,
+        Arrays(params, statistics, frozen),
+    )
+    emptied = nnx.map_state(lambda _, variable: variable.replace(()), sown)
+    pinned = _pinned(model, nnx.to_flat_state(params).paths, nnx.to_flat_state(frozen).paths)
+    return NnxAdapter(graph, streams, emptied, frozenset(pinned)), arrays
+
+
+def _variables(model: Any) -> dict[Path, Any]:
+    return dict(nnx.to_flat_state(nnx.state(model)))
+
+
+def _sown_paths(model: Any, use: Use | None) -> set[Path]:
+    """Returns the variables that earlier calls sowed: tuples whose length a call changes."""
+
+    def lengths(model: Any) -> set[tuple[Path, int]]:
+        return {
+            (path, len(x.get_value()))
+            for path, x in _variables(model).items()
+            if isinstance(x, nnx.Variable) and isinstance(x.get_value(), tuple)
+        }
+
+    changed = lengths(model)
+    if use is None or not changed:
+        return set()
+    graph, state = nnx.split(model)
+
+    def trace(state: PyTree) -> None:
+        copy = nnx.merge(graph, state, copy=True)
+        use(copy)
+        changed.difference_update(lengths(copy))
+
+    trace_on_one_node(trace, state)
+    return {path for path, _ in changed}
+
+
+def _pinned(
+    model: Any, trained: Collection[Path], frozen: Collection[Path]
+) -> Iterator[tuple[Path, str]]:
+    """Yields the layers that the user put in evaluation mode on purpose.
+
+    A model that is entirely in evaluation mode, such as an earlier result, is meant to be trained.
+    So a layer stays only if it is frozen, or if other layers of its type are in training mode.
+    """
+    with_trained, with_frozen = (
+        {path[:i] for path in paths for i in range(len(path))} for paths in (trained, frozen)
+    )
+
+    def is_frozen(path: Path) -> bool:
+        while path and path not in with_trained and path not in with_frozen:
+            path = path[:-1]  # a layer without parameters follows the module around it
+        return path not in with_trained
+
+    modules = dict(nnx.iter_modules(model))
+    for flag in _MODE_FLAGS:
+        training = {type(each) for each in modules.values() if getattr(each, flag, None) is False}
+        for path, module in modules.items():
+            if getattr(module, flag, None) is True and (
+                type(module) in training or is_frozen(path)
+            ):
+                yield path, flag
+
+
+def _seeded(streams: PyTree, key: jax.Array) -> PyTree:
+    """Returns random streams that start again from `key`."""
+    numbers = itertools.count()
+
+    def restart(x: jax.Array) -> jax.Array:
+        if not is_key(x):
+            return jnp.zeros(x.shape, x.dtype)  # the count of draws
+        own = jax.random.fold_in(key, next(numbers))
+        return jax.random.split(own, x.shape) if x.shape else own
+
+    return jax.tree.map(restart, streams)

@@ -1,0 +1,191 @@
+"""The adapter for pytrees: plain containers of arrays, Equinox modules, and explicit state."""
+
+import dataclasses
+import warnings
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdec.errors import ConfigError
+from jaxdec.models.adapters import equinox
+from jaxdec.models.adapters.base import (
+    Adapter,
+    Arrays,
+    PyTree,
+    Use,
+    by_name,
+    is_array,
+    is_key,
+    name_of,
+    selects,
+    trace_on_one_node,
+)
+
+
+class Stateful(NamedTuple):
+    """A model whose state is passed explicitly, as in Haiku and Keras 3.
+
+    The loss receives this pair as its model and returns `(loss, metrics, new_state)`. The state is
+    neither trained nor gossiped. An `equinox.nn.State` is recognized without this wrapper.
+
+    Attributes:
+      model: The parameters, as any pytree of arrays.
+      state: The initial state, as any pytree of arrays.
+
+    >>> def loss(pair, batch):
+    ...     params, state = pair
+    ...     return jnp.mean(params["w"] * batch), {}, {"calls": state["calls"] + 1}
+    >>> loss(Stateful({"w": jnp.ones(())}, {"calls": 0}), jnp.ones(4))[2]
+    {'calls': 1}
+    """
+
+    model: Any
+    state: Any
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class PytreeAdapter(Adapter):
+    """A pytree, whose arrays are held in flat dicts by their dotted names.
+
+    Attributes:
+      structure: The tree definition.
+      constants: Every leaf in order by name, with None in place of arrays.
+      inference_flags: The leaves that are True in evaluation.
+      state_path: Where the explicit state is in the tree, or None if there is none.
+      key_types: The implementation of each PRNG key in the state, which is stored as integers.
+    """
+
+    structure: Any
+    constants: dict[str, Any]
+    inference_flags: list[str]
+    state_path: tuple[Any, ...] | None
+    key_types: dict[str, Any]
+
+    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+        leaves = self.constants | arrays.frozen | arrays.statistics | arrays.params
+        if not train:
+            leaves |= dict.fromkeys(self.inference_flags, True)
+        for name, impl in self.key_types.items():
+            leaves[name] = jax.random.wrap_key_data(leaves[name], impl=impl)
+        return self.structure.unflatten([leaves[name] for name in self.constants])
+
+    def statistics_after(self, model: Any, before: PyTree) -> PyTree:
+        return before
+
+    def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
+        if self.state_path is None:
+            return super().with_returned_state(state, before)
+        if state is None and before:
+            raise ConfigError(
+                "model has explicit state, which the loss does not return, so it would never be "
+                "updated; end the loss with: return loss, metrics, new_state"
+            )
+        after = jax.tree.map(_stored, _state_leaves(self.state_path, state))
+        old, new = ({name: x.shape for name, x in each.items()} for each in (before, after))
+        for name in sorted(old.keys() | new.keys()):
+            if old.get(name) != new.get(name):
+                raise ConfigError(
+                    f"loss returned a state in which {name} is {new.get(name, 'missing')}, but it "
+                    f"was {old.get(name, 'missing')}; keep the structure and shapes of the state"
+                )
+        return after
+
+    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+        tree = self.merge(arrays, train=True)
+        if self.state_path is not None and isinstance(tree, tuple):
+            yield tree[0]
+        yield tree
+
+    def __getstate__(self) -> dict[str, Any]:
+        # An Equinox module survives pickling, but its tree definition does not.
+        return vars(self) | {"structure": self.structure.unflatten([0] * len(self.constants))}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, structure=jax.tree.structure(state["structure"]))
+
+
+def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter, Arrays]:
+    """Splits a pytree. Leaves that are not arrays stay constant."""
+    leaves, fields = by_name(tree), equinox.fields(tree)
+    state_path, state = _find_state(tree, trainable, use)
+    params, frozen, constants = {}, {}, dict.fromkeys(leaves)
+    for name, x in leaves.items():
+        if name in state:
+            continue
+        if not is_array(x):
+            constants[name] = x
+        elif name in fields and not jnp.issubdtype(x.dtype, jnp.inexact):
+            frozen[name] = x  # as `equinox.filter_grad` does
+        elif _is_selected(trainable, name, x):
+            params[name] = x
+        else:
+            frozen[name] = x
+    if use is not None and not all(map(np.isscalar, leaves.values())):  # which is an error anyway
+        _warn_of_floats({name: x for name, x in constants.items() if name not in fields}, trainable)
+        if trainable is None:
+            equinox.warn_if_in_inference_mode(fields)
+    key_types = {name: jax.random.key_impl(x) for name, x in state.items() if is_key(x)}
+    adapter = PytreeAdapter(
+        jax.tree.structure(tree), constants, equinox.inference_flags(fields), state_path, key_types
+    )
+    return adapter, Arrays(params, jax.tree.map(_stored, state), frozen)
+
+
+def _is_selected(trainable: Any, name: str, x: Any) -> bool:
+    return selects(trainable, tuple(name.split(".")), x)
+
+
+def _find_state(
+    tree: PyTree, trainable: Any, use: Use | None
+) -> tuple[tuple[Any, ...] | None, dict[str, Any]]:
+    """Returns the path of the explicit state, or None, and its leaves by name."""
+    if isinstance(tree, Stateful):
+        path: Any = (jax.tree_util.GetAttrKey("state"),)
+        return path, _state_leaves(path, tree.state)
+    nodes = jax.tree.leaves_with_path(tree, equinox.is_state)
+    states = {path: _state_leaves(path, node) for path, node in nodes if equinox.is_state(node)}
+    if not states:
+        return None, {}
+    leaves = {name: x for state in states.values() for name, x in state.items()}
+    is_excluded = leaves and not any(_is_selected(trainable, *item) for item in leaves.items())
+    if is_excluded and use is not None and not _returns_state(tree, use):
+        warnings.warn(
+            "the model's equinox.nn.State stays constant, because the loss does not return it; to "
+            "update it, end the loss with: return loss, metrics, new_state",
+            stacklevel=2,
+        )
+        return None, {}
+    if len(states) == 1:
+        return states.popitem()
+    if use is None:
+        return None, {}
+    raise ConfigError(
+        f"model has {len(states)} Equinox states, and a loss returns one tree of state; pass "
+        "jaxdec.Stateful(models, states)"
+    )
+
+
+def _returns_state(tree: PyTree, use: Use) -> bool:
+    copy = jax.tree.map(lambda x: x, tree)  # Equinox invalidates a state when it is updated
+    return trace_on_one_node(lambda: use(copy)) is not None
+
+
+def _state_leaves(root: tuple[Any, ...], state: PyTree) -> dict[str, jax.Array]:
+    return {name_of(root + path): jnp.asarray(x) for path, x in jax.tree.leaves_with_path(state)}
+
+
+def _stored(x: jax.Array) -> jax.Array:
+    return jax.random.key_data(x) if is_key(x) else x
+
+
+def _warn_of_floats(constants: dict[str, Any], trainable: Any) -> None:
+    for name, x in constants.items():
+        if isinstance(x, float | np.floating) and _is_selected(trainable, name, np.asarray(x)):
+            warnings.warn(
+                f"model has {name}={x}, which is a number and not an array, so it stays constant; "
+                f"to train it, use jnp.asarray({x})",
+                stacklevel=2,
+            )
