@@ -74,6 +74,11 @@ def is_remote(value: PathLike) -> bool:
     return _URL.fullmatch(os.fspath(value)) is not None
 
 
+def absolute(value: Path) -> Path:
+    """Returns a path as Orbax needs it. epath's `resolve` would turn a URL into a local path."""
+    return value if is_remote(value) else pathlib.Path(value).absolute()
+
+
 @contextlib.contextmanager
 def as_os_error() -> Iterator[None]:
     """Re-raises the exceptions of the storage clients as `OSError`, which local files raise."""

@@ -28,7 +28,7 @@ FEATURES = {
     ),
     "dropout": lambda: dict(model=_model(nnx.Dropout(0.5, rngs=nnx.Rngs(1)))),
     "iterator": lambda: dict(train=(_rows(i % 4 * 16, 16) for i in itertools.count())),
-    "each_node": lambda: dict(train=jaxdec.each_node(lambda node, nodes: _rows(node * 32, 32))),
+    "each_node": lambda: dict(train=jaxdec.each_node(lambda node: _rows(node * 32, 32))),
     "microbatches": lambda: dict(accumulate=2),
     "restore": lambda: dict(restore="source", steps=8),
     "FSDP": lambda: dict(mesh={"model": 2}),

@@ -28,7 +28,7 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
         raise ConfigError(f"{out} exists; write another folder")
     result = load(workdir)
     with named(f"writing {out}"), ocp.StandardCheckpointer() as checkpointer:
-        checkpointer.save(out.resolve(), arrays(result.model))
+        checkpointer.save(storage.absolute(out), arrays(result.model))
     return int(result.summary["steps"])
 
 

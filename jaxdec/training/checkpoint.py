@@ -69,7 +69,7 @@ class Checkpoints:
             self._manager = retried(
                 f"opening {self._folder}",
                 lambda: ocp.CheckpointManager(
-                    self._folder.resolve(), options=options, item_handlers=handlers
+                    storage.absolute(self._folder), options=options, item_handlers=handlers
                 ),
             )
         finally:

@@ -23,12 +23,12 @@ def save(run: Run, folder: storage.Path) -> None:
     Raises:
       CheckpointError: they cannot be written.
     """
-    path = folder / FOLDER
+    path = storage.absolute(folder / FOLDER)
     if not jax.tree.leaves(run.model.frozen):
         return
     if not hosts.on_process_0(lambda: _is_saved(path), CheckpointError):
         with named(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(path.resolve(), run.placement.replicate(run.model.frozen), force=True)
+            checkpointer.save(path, run.placement.replicate(run.model.frozen), force=True)
 
 
 def _is_saved(path: storage.Path) -> bool:
@@ -48,7 +48,7 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     Raises:
       CheckpointError: they cannot be read.
     """
-    path = (folder / FOLDER).resolve()
+    path = storage.absolute(folder / FOLDER)
 
     def restore() -> PyTree:
         with ocp.StandardCheckpointer() as checkpointer:
