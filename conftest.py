@@ -34,6 +34,14 @@ os.environ["JAX_COMPILATION_CACHE_DIR"] = str(CACHE / "commands")
 os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.1"
 
 
+@pytest.fixture(autouse=True)
+def uncollected():
+    """`fit` skips its garbage collection, which is slow in a test process, until `.undo()`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("jaxdec.trainer._release_memory", lambda: None)
+        yield patch
+
+
 @pytest.fixture
 def undrawn():
     """Runs leave out their plots, a third of a short one, until `undrawn.undo()`.

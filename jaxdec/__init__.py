@@ -11,6 +11,7 @@ _moved.install()
 
 __all__ = [
     "Gossip",
+    "Stateful",
     "Task",
     "Topology",
     "__version__",
@@ -32,6 +33,7 @@ __all__ = [
 # so that `import jaxdec` takes no time; type checkers read the imports below.
 _MODULES = {
     "Gossip": "jaxdec.gossip",
+    "Stateful": "jaxdec.models",
     "Task": "jaxdec.training.task",
     "Topology": "jaxdec.topology",
     "default_config": "jaxdec.training.defaults",
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from jaxdec.data.sources import each_node
     from jaxdec.distributed.script import initialize
     from jaxdec.gossip import Gossip, exchange, wire
+    from jaxdec.models import Stateful
     from jaxdec.topology import Topology
     from jaxdec.trainer import fit
     from jaxdec.training.arrays import load_arrays

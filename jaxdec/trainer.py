@@ -2,7 +2,9 @@
 
 import contextlib
 import functools
+import gc
 import importlib.util
+import os
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -22,7 +24,7 @@ from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import Run, build
 from jaxdec.training.checkpoint import Checkpoints, InMemory, is_saved
 from jaxdec.training.defaults import default_config
-from jaxdec.training.metrics import RunLog, read_records, summary_table
+from jaxdec.training.metrics import RunLog, read_records, summary_table, with_null
 from jaxdec.training.result import Result
 from jaxdec.training.screen import screen
 from jaxdec.training.session import (
@@ -95,17 +97,38 @@ def fit(
         folder = None if workdir is None else storage.path(workdir)
         with script.training(config.engine, config.watchdog_seconds) as world:
             config = elastic.fit_to_job(config, world)
-            run = alike.built(config, lambda: build(config, task, own), world)
-            return _result(_train(run, folder, world), world)
+            make_run = functools.partial(build, config, task, own)
+            result = _result(_train(alike.built(config, make_run, world), folder, world), world)
     except ConfigError as error:
         raise ConfigError(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
+    _release_memory()
+    return result
+
+
+def _release_memory() -> None:
+    """Frees a finished run, whose compiled functions hold the model and data in reference cycles.
+
+    Python would rarely do so by itself, because it does not count memory held by arrays.
+    """
+    gc.collect()
+
+
+def _plain(value: Any) -> Any:
+    """Converts NumPy and JAX numbers and paths, also in containers, to the types of a config."""
+    if isinstance(value, np.generic | np.ndarray | jax.Array) and value.ndim <= 1:
+        value = value.tolist()
+    if isinstance(value, Mapping):
+        return {name: _plain(each) for name, each in value.items()}
+    if isinstance(value, list | tuple):
+        return tuple(map(_plain, value))
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
 def _config(optimizer: Any, fields: Mapping[str, Any]) -> tuple[ConfigDict, Any]:
     """The config that arguments of `fit` stand for, and the user's own optimizer, if it is one."""
     config, own = default_config(), None
     config.task.file = OBJECTS
-    for name, value in fields.items():
+    for name, value in _plain(fields).items():
         if name not in config or name in REPLACED:
             raise ConfigError(f"{name}={value!r} is no field; {_remedy(config, name, value)}")
         if not isinstance(config[name], ConfigDict):
@@ -298,7 +321,7 @@ def _go_on(
         from jaxdec.training import plots
 
         plots.save_run(folder / "plots", run.topology, log.history)
-        workdir.write_json(folder / "summary.json", summary)
+        workdir.write_json(folder / "summary.json", with_null(summary))
     return _Trained(run, summary, log.history, checkpoints)
 
 

@@ -41,7 +41,7 @@ def arrays(model):
     if isinstance(model, nnx.Module):
         model = nnx.state(model, nnx.Not(nnx.RngState))
     elif isinstance(model, nn.Module):
-        model = model.variables
+        model = nn.unbox(model.variables)
     return {path: x for path, x in jax.tree.leaves_with_path(model) if eqx.is_array(x)}
 
 

@@ -93,7 +93,8 @@ class Vit(nn.Module):
         x = jnp.concatenate([jnp.tile(token, (len(x), 1, 1)), x], axis=1)
         x += self.param("positions", nn.initializers.normal(), (5, 4))
         x += nn.MultiHeadAttention(2, dropout_rate=0.2, deterministic=not train)(nn.LayerNorm()(x))
-        return nn.Dense(3)(x[:, 0])
+        init = nn.with_partitioning(nn.initializers.lecun_normal(), ("embedding", None))
+        return nn.DenseGeneral(3, kernel_init=init)(x[:, 0])
 
 
 class Block(nnx.Module):

@@ -3,6 +3,7 @@
 from typing import Any, Literal
 
 import jax
+import jax.numpy as jnp
 import optax
 from jax import lax
 
@@ -11,8 +12,11 @@ from jaxdec.algorithms.blocks import Decay
 from jaxdec.gossip import Gossip, axis_size, wrappers
 
 
-def mean_gradients(gossip: Gossip) -> optax.GradientTransformation:
+def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
     """Replace the gradients by their mean over the axes that hold replicas: one psum.
+
+    If `update` is given the keyword `weight`, such as this node's number of tokens, the result is
+    Σᵢ wᵢ Gᵢ / Σᵢ wᵢ, the gradient of the pooled batch. It is zero if all weights are.
 
     >>> import jax, jax.numpy as jnp, jaxdec
     >>> tx = mean_gradients(jaxdec.Gossip(jaxdec.topology.complete(2)))
@@ -20,14 +24,31 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformation:
     Array([2., 2.], dtype=float32)
     """
 
-    def update_fn(updates: optax.Updates, state: optax.OptState, params: Any = None) -> Any:
-        del params
+    def update_fn(
+        updates: optax.Updates,
+        state: optax.OptState,
+        params: Any = None,
+        *,
+        weight: jax.Array | None = None,
+        **extra: Any,
+    ) -> Any:
+        del params, extra
         wrappers.check_none_skips(gossip.axes)
         for axis in gossip.axes:
             axis_size(axis)
-        return jax.tree.map(lambda g: lax.pmean(g, gossip.axes), updates), state
+        if weight is None:
+            return jax.tree.map(lambda g: lax.pmean(g, gossip.axes), updates), state
+        return divided_by_weight(
+            *lax.psum((blocks.scale(weight, updates), weight), gossip.axes)
+        ), state
 
-    return optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn)
+    return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
+
+
+def divided_by_weight(sums: optax.Updates, weight: jax.Array) -> optax.Updates:
+    """Returns the means of weighted sums, which are zero where the total weight is."""
+    divisor = jnp.where(weight == 0, 1, weight)
+    return jax.tree.map(lambda x: x / divisor.astype(x.dtype), sums)
 
 
 def allreduce(

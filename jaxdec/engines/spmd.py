@@ -17,6 +17,7 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
     state, start = session.state, int(session.state.step)
     reporter = Reporter(session)
     sent = float(np.mean([run.bytes_sent(phase) for phase in run.phases]))
+    reporter.catch_up(sent * start)
     train_step, batches = run.train_step(), run.batches(start)
     pending: dict[str, jax.Array] | None = None
     for step in range(start, config.steps):

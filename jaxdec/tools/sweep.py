@@ -31,6 +31,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.training import config as configs
 from jaxdec.training import recipes, saved, task, validate
 from jaxdec.training.build import build
+from jaxdec.training.metrics import WEIGHTS, weighted_mean
 from jaxdec.training.screen import screen
 from jaxdec.training.session import keep_compiled
 from jaxdec.training.state import AXES, TrainState
@@ -159,7 +160,13 @@ class AlikeRuns:
             shape = configs.make_schedule(self._config, peak=1.0)
             tx = configs.make_algorithm(self._config, run.gossip, lambda t: rate * shape(t))
             accumulate = self._config.accumulate
-            node_step = make_node_step(run.objective, tx, accumulate=accumulate, seed=seed)
+            node_step = make_node_step(
+                run.objective,
+                tx,
+                accumulate=accumulate,
+                seed=seed,
+                extra_args=run.algorithm.extra_args,
+            )
             return node_step(state, batch, frozen, phase=phase)
 
         one = nodes.simulate(step, (AXES, 0, None, None, None), (AXES, 0))
@@ -220,7 +227,7 @@ class AlikeRuns:
                 "nodes": config.nodes,
                 "steps": config.steps,
                 "seed": run.config.seed,
-                "train/loss": float(losses.mean()),
+                "train/loss": float(weighted_mean(losses, metrics.get(WEIGHTS, 1))),
                 **{name: np.asarray(value).tolist() for name, value in scores.items()},
             }
 

@@ -1,6 +1,7 @@
 """Checkpoints of a run (Orbax): exact resume, and a start from another run's state."""
 
 import contextlib
+import functools
 import json
 import shutil
 import threading
@@ -15,12 +16,13 @@ from absl import logging
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, DamagedCheckpointError
-from jaxdec.training import checksums
+from jaxdec.training import checksums, migration
 from jaxdec.training.state import TrainState
 
 Window = list[dict[str, list[float]]]
 T = TypeVar("T")
 
+FROZEN = "frozen"  # The folder of a run with the parameters that are not trained.
 RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
 # TensorStore's status codes for content that is missing, truncated or undecodable.
 _CORRUPTION = ("DATA_LOSS", "NOT_FOUND", "OUT_OF_RANGE")
@@ -92,15 +94,19 @@ class Checkpoints:
         """The steps of all whole checkpoints."""
         return sorted(self._manager.all_steps())
 
-    def save(self, step: int, state: TrainState, window: Window) -> None:
+    def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
         """Save the state after `step` steps, without waiting for the disk.
+
+        `dtypes` is a tree like the parameters, with the dtypes in which the model uses them.
 
         Raises:
           CheckpointError: this or the save before it failed.
         """
+        names = {name: dtype.name for name, dtype in migration.named_leaves(dtypes).items()}
         # The caller goes on appending to its window while this one is written.
         items = ocp.args.Composite(
-            state=ocp.args.StandardSave(state), log=ocp.args.JsonSave({"window": list(window)})
+            state=ocp.args.StandardSave(state),
+            log=ocp.args.JsonSave({"window": list(window), "dtypes": names}),
         )
         with named(f"writing a checkpoint of step {step} to {self._folder}"):
             self._manager.save(step, args=items)
@@ -114,6 +120,23 @@ class Checkpoints:
           CheckpointError: it cannot be read.
         """
         return shapes(self._metadata(step))
+
+    def dtypes(self, step: int) -> dict[str, str]:
+        """Returns the `dtypes` given to `save`, by parameter name. Version 0.1.0 saved none."""
+        items = ocp.args.Composite(log=ocp.args.JsonRestore())
+        return self._read(step, lambda: self._manager.restore(step, args=items))["log"].get(
+            "dtypes", {}
+        )
+
+    def difference(self, step: int, like: TrainState) -> str | None:
+        """Describes an array that keeps a checkpoint from being restored as `like`, if any."""
+        wanted = migration.named_leaves(like)
+        return migration.difference(self._upgraded(self._metadata(step), wanted), wanted)
+
+    def _upgraded(self, saved: Any, wanted: migration.Named) -> dict[str, Any]:
+        nodes = jax.tree.leaves(saved["params"])[0].shape[0]
+        frozen = functools.partial(stacked_frozen, self._workdir, nodes)
+        return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
 
     def num_nodes(self, step: int) -> int:
         """Returns the number of nodes in a checkpoint, which varies within an elastic run."""
@@ -149,9 +172,19 @@ class Checkpoints:
         Raises:
           CheckpointError: it cannot be read.
         """
-        state = ocp.args.StandardRestore(jax.tree.map(_abstract, like))
+        if difference := self.difference(step, like):
+            self._verify(step)
+            raise CheckpointError(
+                f"{self._folder / str(step)} is of another model or optimizer: {difference}; use "
+                "the ones that it was trained with, or another workdir"
+            )
+        wanted = migration.named_leaves(jax.tree.map(_abstract, like))
+        target = migration.map_named(wanted.get, host_arrays_like(self._metadata(step)))
+        state = ocp.args.StandardRestore(target)
         restored = self._restore(step, state=state, log=ocp.args.JsonRestore())
-        return restored["state"], restored["log"]["window"]
+        arrays = self._upgraded(restored["state"], wanted)
+        placed = migration.map_named(lambda name, _: _placed(arrays[name], wanted[name]), like)
+        return placed, restored["log"]["window"]
 
     def _restore(self, step: int, **items: Any) -> Any:
         self._verify(step)
@@ -249,9 +282,9 @@ class InMemory:
         latest = self.latest_step()
         return [] if latest is None else [latest]
 
-    def save(self, step: int, state: TrainState, window: Window) -> None:
+    def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
         """Hold the state, until the next step takes over its memory."""
-        del step, window
+        del step, window, dtypes
         self._state = state
 
     def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
@@ -279,6 +312,42 @@ def _abstract(x: Any) -> Any:
         return x
     here = jax.device_put(0, jax.local_devices()[0]).sharding
     return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding or here)
+
+
+def _placed(x: Any, like: Any) -> Any:
+    """Puts an array that was restored to host memory under an older name where `like` is."""
+    if isinstance(x, jax.Array):
+        return x
+    x = np.asarray(x, like.dtype)
+    if isinstance(like, np.ndarray):
+        return x
+    return jax.make_array_from_callback(like.shape, like.sharding, lambda index: x[index])
+
+
+def has_frozen(folder: storage.Path) -> bool:
+    """Returns whether a run's frozen parameters are saved completely."""
+    path = folder / FROZEN  # In a bucket, a killed run can leave it unfinished under this name.
+    return retried(
+        f"reading {path}", lambda: path.exists() and ocp.utils.is_checkpoint_finalized(path)
+    )
+
+
+def read_frozen(folder: storage.Path) -> Any:
+    """Returns a run's frozen parameters as nested dicts of NumPy arrays, or None if it has none."""
+    path = storage.absolute(folder / FROZEN)
+
+    def restore() -> Any:
+        with ocp.StandardCheckpointer() as checkpointer:
+            stored = host_arrays_like(checkpointer.metadata(path).item_metadata.tree)
+            return checkpointer.restore(path, stored)
+
+    return retried(f"reading {path}", restore) if has_frozen(folder) else None
+
+
+def stacked_frozen(folder: storage.Path, nodes: int) -> dict[str, np.ndarray]:
+    """Returns a run's frozen parameters by name, broadcast over a leading axis of nodes."""
+    arrays = migration.named_leaves(read_frozen(folder))
+    return {name: np.broadcast_to(x, (nodes, *x.shape)) for name, x in arrays.items()}
 
 
 def _is_corruption(error: BaseException | None) -> bool:

@@ -19,13 +19,14 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms, data, errors, models
 from jaxdec import topology as topologies
 from jaxdec.data.sources import UserData
+from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology
 from jaxdec.xla import compiler
 
 MODES = ("train", "evaluate")
-ENGINES = ("spmd", "async", "host")
+ENGINES = launchers.ENGINES
 UPDATES = ("delta", "strict")  # while an average is under way
 SCHEDULED_BY = ("global", "local")
 MESH_AXES = ("node", "local", "data", "model")

@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec import nodes
-from jaxdec.training.objective import WEIGHT, Objective
+from jaxdec.training.metrics import weighted_mean
+from jaxdec.training.objective import REPORTED, WEIGHT, Objective
 from jaxdec.training.placement import Placement
 
 PyTree = Any
@@ -95,10 +96,12 @@ class Evaluation:
             {name: self._placement.fetch(x).astype(np.float64) for name, x in each.items()}
             for each in scores
         ]
-        weights = [each.pop(WEIGHT, np.float64(n)) for each, n in zip(every, rows, strict=True)]
-        total = np.maximum(np.sum(weights, axis=0), np.finfo(float).tiny)
+        weights = [
+            each.pop(WEIGHT, np.full_like(each[REPORTED], n))
+            for each, n in zip(every, rows, strict=True)
+        ]
         return {
-            name: np.sum([w * x[name] for w, x in zip(weights, every, strict=True)], axis=0) / total
+            name: weighted_mean([each[name] for each in every], weights, axis=0)
             for name in (every[0] if every else {})
         }
 

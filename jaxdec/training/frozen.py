@@ -9,12 +9,14 @@ import orbax.checkpoint as ocp
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError
+from jaxdec.models.adapters.base import is_key
+from jaxdec.training import migration
 from jaxdec.training.build import Run
-from jaxdec.training.checkpoint import host_arrays_like, named, retried
+from jaxdec.training.checkpoint import FROZEN, has_frozen, named, read_frozen
 
 PyTree = Any
 
-FOLDER = "frozen"
+FOLDER = FROZEN
 
 
 def save(run: Run, folder: storage.Path) -> None:
@@ -26,16 +28,9 @@ def save(run: Run, folder: storage.Path) -> None:
     path = storage.absolute(folder / FOLDER)
     if not jax.tree.leaves(run.model.frozen):
         return
-    if not hosts.on_process_0(lambda: _is_saved(path), CheckpointError):
+    if not hosts.on_process_0(lambda: has_frozen(folder), CheckpointError):
         with named(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
             checkpointer.save(path, run.placement.replicate(run.model.frozen), force=True)
-
-
-def _is_saved(path: storage.Path) -> bool:
-    """In a bucket, a killed run can leave an unfinished folder under its final name."""
-    return retried(
-        f"reading {path}", lambda: path.exists() and ocp.utils.is_checkpoint_finalized(path)
-    )
 
 
 def read(like: PyTree, folder: storage.Path) -> PyTree:
@@ -48,17 +43,25 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     Raises:
       CheckpointError: they cannot be read.
     """
-    path = storage.absolute(folder / FOLDER)
+    stored = read_frozen(folder)
+    if stored is None:
+        return like
+    if like is None:
+        return jax.device_put(stored)
+    arrays = migration.named_leaves(stored)
 
-    def restore() -> PyTree:
-        with ocp.StandardCheckpointer() as checkpointer:
-            if like is not None:
-                return checkpointer.restore(path, like)
-            # The devices that wrote the arrays need not exist here.
-            stored = host_arrays_like(checkpointer.metadata(path).item_metadata.tree)
-            return jax.device_put(checkpointer.restore(path, stored))
+    def restore(name: str, x: Any) -> Any:
+        if name not in arrays or arrays[name].shape != migration.stored_shape(x):
+            raise CheckpointError(
+                f"{folder / FOLDER} has no {name} of shape {x.shape}; use the model and the "
+                "trainable filter of that run"
+            )
+        if is_key(x):
+            return jax.random.wrap_key_data(arrays[name], impl=jax.random.key_impl(x))
+        found = arrays[name].astype(x.dtype, copy=False)
+        return jax.device_put(found) if isinstance(x, jax.Array) else found
 
-    return retried(f"reading {path}", restore) if _is_saved(path) else like
+    return migration.map_named(restore, like)
 
 
 def restored(run: Run, folder: storage.Path) -> Run:

@@ -21,9 +21,11 @@ from rich.table import Table
 
 from jaxdec import storage
 from jaxdec.errors import TrainingDivergedError
+from jaxdec.training.objective import WEIGHT
 from jaxdec.training.placement import Placement
 from jaxdec.training.workdir import read_if_exists, write_whole
 
+WEIGHTS = f"train/{WEIGHT}_nodes"  # among the metrics of a step; it is not recorded
 SHOWN = {
     "train/loss": "loss",
     "eval/accuracy": "test acc",
@@ -144,6 +146,17 @@ def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
             raise diverged(what, whose, when)
 
 
+def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
+    """Returns the weighted mean, ignoring values of weight 0. It is NaN if no others remain.
+
+    >>> float(weighted_mean([1.0, 5.0, np.nan], [3, 1, 0]))
+    2.0
+    """
+    values, weights = np.broadcast_arrays(np.asarray(values, float), np.asarray(weights, float))
+    with np.errstate(invalid="ignore"):
+        return np.where(weights == 0, 0, weights * values).sum(axis) / weights.sum(axis)
+
+
 def means_by_worker(
     workers: Sequence[int], metrics: Sequence[Mapping[str, Any]], count: int
 ) -> dict[str, Any]:
@@ -159,11 +172,16 @@ def means_by_worker(
     """
     found: dict[str, Any] = {}
     of = np.array(workers)
-    for name in metrics[0]:
+    of_batches = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
+    for name in (name for name in metrics[0] if name != WEIGHT):
         values = np.array([float(each[name]) for each in metrics])
-        found[f"train/{name}"] = float(values.mean())
+        weights = np.ones(len(of)) if name == "gradient_norm" else of_batches
+        found[f"train/{name}"] = float(weighted_mean(values, weights))
         found[f"train/{name}_nodes"] = [
-            float(values[of == worker].mean()) if worker in of else None for worker in range(count)
+            float(weighted_mean(values[of == worker], weights[of == worker]))
+            if worker in of
+            else None
+            for worker in range(count)
         ]
     return found
 
@@ -231,7 +249,7 @@ class RunLog:
             return
         self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
         path = self._mirror.folder / "metrics.jsonl"
-        write_whole(path, "".join(json.dumps(record) + "\n" for record in self.history))
+        write_whole(path, "".join(json.dumps(with_null(record)) + "\n" for record in self.history))
         self._file = self._outputs.enter_context(path.open("a"))
         from tensorboardX import SummaryWriter  # takes a while where there is PyTorch
 
@@ -278,10 +296,14 @@ class RunLog:
           examples_per_second: over all nodes, since the last record.
         """
         metrics: dict[str, Any] = {}
-        for name in sorted(window[0]):
-            each = np.mean([entry[name] for entry in window], axis=0)
-            metrics[name.removesuffix("_nodes")] = each.mean()
-            metrics[name] = each
+        # Steps from a checkpoint of version 0.1.0 have no weights.
+        is_weighted = all(WEIGHTS in entry for entry in window)
+        of_batches = [entry[WEIGHTS] for entry in window] if is_weighted else 1
+        for name in sorted(window[0].keys() - {WEIGHTS}):
+            values = [entry[name] for entry in window]
+            weights = 1 if name == "train/gradient_norm_nodes" else of_batches
+            metrics[name.removesuffix("_nodes")] = weighted_mean(values, weights)
+            metrics[name] = weighted_mean(values, weights, axis=0)
         self.record(step, metrics | {"examples_per_second": examples_per_second})
 
     def note(self, message: str) -> None:
@@ -302,9 +324,10 @@ class RunLog:
             found = value.astype(object)
             found[np.isnan(value)] = None  # JSON has no NaN
             record[name] = found.tolist()
+        record = with_nan(record)
         self.history.append(record)
         if self._writes:
-            self._file.write(json.dumps(record) + "\n")
+            self._file.write(json.dumps(with_null(record)) + "\n")
             self._file.flush()
             self._draw(record)
         if self._board is not None:
@@ -319,8 +342,12 @@ class RunLog:
                 for node, entry in enumerate(value):
                     if entry is not None:
                         self._events.add_scalar(f"{name}/{node}", entry, record["step"])
-            elif name != "step":
+            elif name != "step" and not np.isnan(value):
                 self._events.add_scalar(name, value, record["step"])
+
+    def has_evaluation(self, step: int) -> bool:
+        """Returns whether an evaluation after `step` steps is recorded."""
+        return any(each["step"] == step and "consensus_distance" in each for each in self.history)
 
     def last_evaluation(self) -> dict[str, Any]:
         """The newest record of an evaluation, without its step."""
@@ -339,6 +366,16 @@ def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
 
 
+def with_null(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Replaces the scalars of a record that are NaN by None, because JSON has no NaN."""
+    return {name: None if isinstance(x, float) and np.isnan(x) else x for name, x in record.items()}
+
+
+def with_nan(record: Mapping[str, Any]) -> dict[str, Any]:
+    """The inverse of `with_null`."""
+    return {name: np.nan if x is None else x for name, x in record.items()}
+
+
 def read_records(folder: storage.Path) -> list[dict[str, Any]]:
     """The records of a run's metrics.jsonl, without lines that are none, such as one cut short.
 
@@ -353,7 +390,7 @@ def read_records(folder: storage.Path) -> list[dict[str, Any]]:
         except json.JSONDecodeError:
             continue
         if isinstance(record, dict) and isinstance(record.get("step"), int):
-            records.append(record)
+            records.append(with_nan(record))
     return records
 
 
@@ -376,7 +413,8 @@ def summary_table(summary: Mapping[str, Any]) -> Table:
     table = Table(show_header=False, title="summary", title_justify="left")
     for name, value in summary.items():
         if isinstance(value, list):
-            value = f"{min(value):.4g} … {max(value):.4g} over {len(value)} nodes"
+            known = [x for x in value if x is not None] or [np.nan]
+            value = f"{min(known):.4g} … {max(known):.4g} over {len(value)} nodes"
         elif isinstance(value, float):
             value = f"{value:,.4g}" if abs(value) < 1e5 else f"{value:,.0f}"
         table.add_row(name, str(value))

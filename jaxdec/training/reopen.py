@@ -1,20 +1,24 @@
 """The result of a run again, from its folder."""
 
+import re
 from typing import Any
 
 import flax.linen as nn
 import jax
-import orbax.checkpoint as ocp
 from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import nodes, storage
 from jaxdec.errors import ConfigError
+from jaxdec.models.adapters import flax_linen
+from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure, take_apart
-from jaxdec.training import frozen, restore
-from jaxdec.training.arrays import Flat, read_nodes
+from jaxdec.training import frozen, migration, restore
+from jaxdec.training.arrays import read_nodes
 from jaxdec.training.build import build
+from jaxdec.training.checkpoint import Checkpoints, stacked_frozen
 from jaxdec.training.metrics import read_records
+from jaxdec.training.placement import Placement
 from jaxdec.training.result import Result
 from jaxdec.training.task import OBJECTS, announce_stored_code
 from jaxdec.training.workdir import read_config, read_summary
@@ -72,28 +76,53 @@ def _of_model(folder: storage.Path, config: ConfigDict, model: Any) -> tuple[int
             f"workdir={folder} has recalibrate_batches={config.recalibrate_batches}, which takes "
             "the data again; call the same jaxdec.fit(...), which gives the finished result"
         )
-    if isinstance(model, nn.Module):
-        variables = {"params": unflatten_dict(params), **unflatten_dict(statistics)}
-        pure = take_apart((model, variables))
-        pure = pure._replace(frozen=frozen.read(None, folder) or pure.frozen)
-        stacked = pure.params, pure.statistics
+    saved = {"params": unflatten_dict(params), "statistics": unflatten_dict(statistics)}
+    if (module := flax_linen.module_of(model)) is not None:
+        pure, stacked = _of_linen(folder, step, module, saved)
     else:
-        trained = {".".join(path).removesuffix(".value") for path in params}
-        pure = take_apart(model, lambda path, x: ".".join(map(str, path)) in trained)
-        stacked = _like(pure.params, params, folder), _like(pure.statistics, statistics, folder)
-        pure = pure._replace(frozen=frozen.read(pure.frozen, folder))
-    return step, pure, stacked, jax.jit(nodes.mean)(stacked)
+        pure, stacked = _like(folder, model, saved)
+    return step, with_master_weights(pure), stacked, jax.jit(nodes.mean)(stacked)
 
 
-def _like(tree: PyTree, arrays: Flat, folder: storage.Path) -> PyTree:
-    """Stacked arrays in the structure of one node's tree."""
-    flat = ocp.tree.to_flat_dict(tree)
-    ours = {path: tuple(x.shape) for path, x in flat.items()}
-    theirs = {path: tuple(x.shape[1:]) for path, x in arrays.items()}
-    if ours != theirs:
-        path = next(p for p in ours.keys() | theirs.keys() if ours.get(p) != theirs.get(p))
+def _of_linen(
+    folder: storage.Path, step: int, module: nn.Module, saved: PyTree
+) -> tuple[Pure, Any]:
+    """Returns a Linen model, whose variables only the checkpoint knows, and its stacked arrays."""
+    with Checkpoints(folder, read_only=True) as checkpoints:
+        dtypes = checkpoints.dtypes(step)
+    shapes = migration.map_named(
+        lambda name, x: jax.ShapeDtypeStruct(x.shape[1:], dtypes.get(name, x.dtype)),
+        saved["params"],
+    )
+    pure = take_apart((module, {"params": shapes}))._replace(frozen=frozen.read(None, folder) or {})
+    return pure, (saved["params"], saved["statistics"])
+
+
+def _like(folder: storage.Path, model: Any, saved: PyTree) -> tuple[Pure, Any]:
+    """Returns a model split as it was for training, and the stacked arrays in its structure."""
+    trained = migration.named_leaves(saved["params"])
+
+    def was_trained(path: tuple[Any, ...], x: Any) -> bool:
+        name = ".".join(map(str, path))
+        return name in trained or name.removesuffix(".value") in trained
+
+    pure = take_apart(model, was_trained)
+    count = len(next(iter(trained.values())))
+    like = Placement(count).abstract({"params": pure.params, "statistics": pure.statistics})
+    wanted = migration.named_leaves(like)
+    arrays = migration.upgraded(
+        migration.named_leaves(saved), wanted, lambda: stacked_frozen(folder, count)
+    )
+    # A model that was called before holds tuples of sown values, which are not saved.
+    for name, x in migration.named_leaves({"statistics": pure.statistics}).items():
+        if re.search(r"\.value\.\d+", name):
+            arrays.setdefault(name, nodes.stack(x, count))
+    if difference := migration.difference(arrays, wanted):
         raise ConfigError(
-            f"workdir={folder} is of another model: {'.'.join(path)} has {theirs.get(path)} there, "
-            f"and {ours.get(path)} in model; write one like that which was trained"
+            f"workdir={folder} is of another model: {difference}; pass one like the trained model"
         )
-    return ocp.tree.from_flat_dict(arrays, target=tree)
+    stacked = migration.map_named(lambda name, _: arrays[name], like)
+    return pure._replace(frozen=frozen.read(pure.frozen, folder)), (
+        stacked["params"],
+        stacked["statistics"],
+    )

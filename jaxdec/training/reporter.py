@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from ml_collections import ConfigDict
 
+from jaxdec.distributed import hosts
 from jaxdec.training.metrics import StepClock, Window, finite
 from jaxdec.training.session import RunContext
 from jaxdec.training.state import TrainState
@@ -75,14 +76,26 @@ class Reporter:
             self.window.clear()
 
     def keep(self, state: TrainState, sent: float, stops: bool) -> None:
-        """Evaluate and save the newest state, as is due, or as the run stops early.
+        """Save and evaluate the newest state, as is due, or as the run stops early.
 
-        A node sends `sent` bytes a step.
+        Saving comes first, so that a failed evaluation loses nothing. A node sends `sent` bytes a
+        step.
         """
-        if self.due.evaluates:
-            self.evaluate(self.step, state, sent * self.step)
         if self.due.saves or stops:
             self.save(self.step, state, self.window.entries())
+        if self.due.evaluates:
+            self.evaluate(self.step, state, sent * self.step)
+
+    def catch_up(self, sent: float) -> None:
+        """Evaluates the resumed state, if the run stopped between saving and evaluating it."""
+        session = self._session
+        if (
+            session.checkpoints.latest_step() != self.step
+            or not due(self._run.config, self.step).evaluates
+        ):
+            return
+        if hosts.any_process(not session.log.has_evaluation(self.step)):
+            self.evaluate(self.step, session.state, sent)
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
         """Log the scores of a state, at the end the task's own too, and the bytes a node sent."""
@@ -94,5 +107,5 @@ class Reporter:
     def save(self, step: int, state: TrainState, window: Entries) -> None:
         """Write a checkpoint of a state and, beside it, of what its records go on from."""
         self._session.log.flush()
-        self._session.checkpoints.save(step, state, window)
+        self._session.checkpoints.save(step, state, window, self._run.model.dtypes)
         self.saved = step

@@ -18,7 +18,6 @@ from jaxdec.training.checkpoint import (
     InMemory,
     Window,
     is_saved,
-    shapes,
 )
 from jaxdec.training.config import differences
 from jaxdec.training.placement import Placement
@@ -103,7 +102,7 @@ def open_latest(
     checkpoints = Checkpoints(folder, read_only=True)
     latest = checkpoints.latest_step()
     assert latest is not None
-    if checkpoints.shapes(latest) != shapes(like):
+    if checkpoints.difference(latest, like):
         source, own = workdir.read_config(folder, named), saved.fields_of(config)
         fields = ("algorithm", "data")
         found = differences({f: source[f] for f in fields}, {f: own[f] for f in fields})

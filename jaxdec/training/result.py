@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from jaxdec.models.pure import Pure
+from jaxdec.training.metrics import history_of, with_nan
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -34,7 +35,7 @@ class Result:
     ):
         self._bind, self._frozen = pure.bind, pure.frozen
         self._nodes, self._mean, self._records = nodes, mean, records
-        self.summary = summary
+        self.summary = with_nan(summary)
 
     @functools.cached_property
     def model(self) -> Any:
@@ -67,12 +68,7 @@ class Result:
     @functools.cached_property
     def history(self) -> dict[str, dict[int, Any]]:
         """Every metric by name: {step: value}; of names that end in _nodes, a value each node."""
-        found: dict[str, dict[int, Any]] = {}
-        for record in self._records:
-            for name, value in record.items():
-                if name != "step":
-                    found.setdefault(name, {})[record["step"]] = value
-        return found
+        return history_of(self._records)
 
     def plot(self) -> "Figure":
         """The curves of all metrics, of training and test together."""

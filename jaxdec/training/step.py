@@ -286,7 +286,7 @@ def make_node_step(
             "value": metrics.pop(VALUE, None),
             "grad": grads,
             "value_fn": lambda params: objective(params, *given[1:], train=True)[0],
-            WEIGHT: metrics.pop(WEIGHT, None),
+            WEIGHT: metrics.get(WEIGHT),
         }
         extra = {"phase": phase, "key": shared_key} | {name: offered[name] for name in extra_args}
         updates, opt_state = update(grads, state.opt_state, params, **extra)

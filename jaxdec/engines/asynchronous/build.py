@@ -101,7 +101,6 @@ def make_gradient_fn(run: Run) -> GradientFn:
         key = jax.random.fold_in(key, worker)
         (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
         metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
-        metrics.pop("weight", None)
         if _needs_value(run):
             grads = grads, {"value": metrics.pop(VALUE)}
         return shardings.replicate_outputs((metrics, grads, statistics), config.mesh.data)

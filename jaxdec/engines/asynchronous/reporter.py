@@ -86,10 +86,10 @@ class AsyncReporter:
         self._add(parts)
         if ends:
             self._log(step)
-            self._evaluate(parts, step)
         self._save(parts, step)
         if not ends:
             raise TrainingInterruptedError(step)
+        self._evaluate(parts, step)
         rates = self.progress.rates()
         return {
             "steps_per_second": sum(rates) / self._n,
@@ -134,10 +134,10 @@ class AsyncReporter:
             return
         due = reporter.due(self._config, step, self._cut_at)
         self._cut_at = step
-        if due.evaluates:
-            self._evaluate(parts, step)
         if due.saves:
             self._save(parts, step)
+        if due.evaluates:
+            self._evaluate(parts, step)
 
     def _add(self, parts: Mapping[int, Cut]) -> None:
         average = KINDS.index("average")

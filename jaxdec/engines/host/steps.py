@@ -9,8 +9,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.typing import ArrayLike
 
 from jaxdec import topology
+from jaxdec.algorithms.allreduce import divided_by_weight
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.buckets import Buckets
 from jaxdec.engines.host.compression import Compressor
@@ -40,8 +42,8 @@ class Stepper(Protocol):
     def begin(self, exchange: Exchange, step: int) -> None:
         """Start the exchange that a step needs."""
 
-    def take(self, step: int, gradients: PyTree) -> None:
-        """Take a step, with the gradients of `params`."""
+    def take(self, step: int, gradients: PyTree, weight: ArrayLike = 1.0) -> None:
+        """Take a step, with the gradients of `params` on a batch of some weight."""
 
 
 def _delivered(run: Run, delta: PyTree = None) -> Delivered:
@@ -128,7 +130,8 @@ class GossipStepper:
         for number, (_, part) in enumerate(self._parts()):
             self._send(step, number, self._message(part, step, number=number, is_mean=is_mean))
 
-    def take(self, step: int, gradients: PyTree) -> None:
+    def take(self, step: int, gradients: PyTree, weight: ArrayLike = 1.0) -> None:
+        del weight  # gossip weights all nodes equally
         if self._clip is not None:
             gradients = self._clip(gradients)
         weights, is_mean = self._rounds.weights(step), self._rounds.is_mean(step + 1)
@@ -240,11 +243,13 @@ class AllReduceStepper:
         del step
         self._exchange = exchange
 
-    def take(self, step: int, gradients: PyTree) -> None:
-        arrived = [
-            self._exchange.start(step, number, buckets.ravel(leaves))
-            for number, leaves in enumerate(self._buckets.leaves(gradients))
-        ]
+    def take(self, step: int, gradients: PyTree, weight: ArrayLike = 1.0) -> None:
+        arrived = []
+        for number, leaves in enumerate(self._buckets.leaves(gradients)):
+            # The last entry of each message sums the weights.
+            message = buckets.ravel([*leaves, np.ones(1, leaves[0].dtype)])
+            message *= np.asarray(weight, message.dtype)
+            arrived.append(self._exchange.start(step, number, message))
         sums = [self._exchange.get(each)[0] for each in arrived]
         self.params, self.opt_state = self._update(sums, self.opt_state, self.params)
 
@@ -252,7 +257,7 @@ class AllReduceStepper:
         parts = [
             jax.tree.unflatten(
                 jax.tree.structure(part),
-                buckets.unravel(total / self._run.config.nodes, jax.tree.leaves(part)),
+                buckets.unravel(divided_by_weight(total[:-1], total[-1]), jax.tree.leaves(part)),
             )
             for total, part in zip(sums, self._buckets.split(params), strict=True)
         ]

@@ -12,6 +12,7 @@ from jaxdec.engines.host import steps
 from jaxdec.engines.host.exchange import Exchange, messages_of
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.build import Run
+from jaxdec.training.objective import WEIGHT
 from jaxdec.training.reporter import Reporter
 from jaxdec.training.session import RunContext
 
@@ -48,11 +49,14 @@ def train(session: RunContext, world: World) -> dict[str, Any] | None:
 
     statistics, metrics_since = own.statistics, []
     with Exchange(messages_of(world), rounds, stepper.like, config.steps) as exchange:
-        stepper.begin(exchange, start)
+        if start > 0:
+            exchange.meet(None, lambda _: reporter.catch_up(sent() * start))
+        if start < config.steps:
+            stepper.begin(exchange, start)
         for step in range(start, config.steps):
             model = Model(stepper.params, None, statistics)
             metrics, grads, statistics = gradient(me, model, next(batches), step)
-            stepper.take(step, grads)
+            stepper.take(step, grads, metrics.get(WEIGHT, 1.0))
             metrics_since.append(metrics)
             reporter.advance()
             if not any(reporter.due):
