@@ -123,6 +123,16 @@ def test_linen_sown_values_last_one_step(collection):
     assert {*result.history["train/sown"].values(), result.summary["eval/sown"]} == {1}
 
 
+@pytest.mark.parametrize("make", [norm, lambda: [norm()], lambda: eqx.nn.LayerNorm(2)])
+def test_trainable_may_be_a_tree_of_booleans(make):
+    model = make()
+    flags = jax.tree.map_with_path(lambda path, _: "bias" in str(path), model)
+    [(path, _)] = jax.tree.leaves_with_path(take_apart(model, flags).params)
+    assert "bias" in str(path)
+    with pytest.raises(ConfigError, match="trainable has no entry for"):
+        take_apart(model, {"other": True})
+
+
 def test_a_bound_linen_module_keeps_its_weights():
     model = nn.Dense(1, use_bias=False).bind({"params": {"kernel": np.full((2, 1), 7.0, "f")}})
     np.testing.assert_array_equal(objective(model, mean_output, X).pure.params["kernel"], 7)

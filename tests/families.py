@@ -167,7 +167,7 @@ class EquinoxResNet(eqx.Module):
 
     def __init__(self):
         self.conv = eqx.nn.Conv2d(1, 3, 3, padding=1, key=jax.random.key(0))
-        self.norm = eqx.nn.BatchNorm(3, "batch", momentum=0.5, mode="batch")
+        self.norm = eqx.nn.BatchNorm(3, "batch", momentum=0.5, mode="ema")
 
     def __call__(self, x, state):
         y, state = self.norm(self.conv(x[None]), state)

@@ -98,6 +98,14 @@ def test_asynchronous_workers_pass_the_value():
         fit(PARAMS, squared, TRANSFORMS["line search"], **fields)
 
 
+def test_lookahead_trains_fast_and_slow_parameters():
+    tx = optax.lookahead(optax.sgd(1.0), sync_period=3, slow_step_size=0.5)
+    result = fit(optax.LookaheadParams.init_synced(jnp.zeros(())), lambda p, x: p.fast, tx)
+    assert result.model == (-2.5, -1.5)
+    with pytest.raises(ConfigError, match=r"^optimizer=optax.lookahead needs.*LookaheadParams"):
+        fit(PARAMS, squared, tx)
+
+
 def linear():
     return nnx.Linear(2, 2, bias_init=nnx.initializers.ones, rngs=nnx.Rngs(0))
 

@@ -11,7 +11,7 @@ from flax import nnx
 
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters import container, flax_linen, flax_nnx, pytree
-from jaxdec.models.adapters.base import Adapter, Use, is_array
+from jaxdec.models.adapters.base import Adapter, Use, as_filter, is_array
 
 PyTree = Any
 
@@ -70,7 +70,7 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
       model: An `nnx.Module`, a bound Linen module, a Linen (module, variables) pair, or any pytree
         of arrays and NNX modules.
       trainable: an NNX filter of what is trained, such as `nnx.LoRAParam` or a function of a
-        parameter's path and value; None: all parameters.
+        parameter's path and value; a tree of booleans like the parameters; None: all parameters.
       use: A function that calls the model as training will. It is traced to tell sown values from
         state. With None, all variables that are not parameters count as state.
 
@@ -82,14 +82,15 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
     (Array(2., dtype=float32), {})
     """
     adapter: Adapter
+    chosen = as_filter(trainable)
     if isinstance(model, nnx.Module):
-        adapter, parts = flax_nnx.split(model, trainable, use)
+        adapter, parts = flax_nnx.split(model, chosen, use)
     elif flax_linen.module_of(model) is not None:
-        adapter, parts = flax_linen.split(model, trainable, use)
+        adapter, parts = flax_linen.split(model, chosen, use)
     elif container.modules_in(model):
-        adapter, parts = container.split(model, trainable, use)
+        adapter, parts = container.split(model, chosen, use)
     else:
-        adapter, parts = pytree.split(model, trainable, use)
+        adapter, parts = pytree.split(model, chosen, use)
     _check(parts.params, type(model).__name__, trainable)
     return Pure(*parts, adapter.compute_dtypes(parts), adapter.call, adapter.bind, adapter)
 

@@ -115,6 +115,8 @@ def algorithm_for(
             algorithm = Algorithm(config, own, layout, (*of_weight, *of_loss))
             try:
                 algorithm.trace(gossip, objective.pure.params, 0)
+            except ConfigError:
+                raise
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
                 errors.append(error)
                 continue
@@ -139,6 +141,24 @@ def _as_transform(optimizer: Any) -> optax.GradientTransformationExtraArgs:
     return optax.with_extra_args_support(optimizer)
 
 
+def _with_lookahead_support(
+    tx: optax.GradientTransformationExtraArgs,
+) -> optax.GradientTransformationExtraArgs:
+    """Gives `optax.lookahead` only the gradient of the fast parameters, as it expects."""
+
+    def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+        if isinstance(state, optax.LookaheadState):
+            if not isinstance(updates, optax.LookaheadParams):
+                raise ConfigError(
+                    "optimizer=optax.lookahead needs fast and slow parameters; pass model="
+                    "optax.LookaheadParams.init_synced(params), and use model.fast in the loss"
+                )
+            updates = updates.fast
+        return tx.update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
 def own_algorithm(
     optimizer: Any, order: str | None = None
 ) -> tuple[str, Callable[[Gossip], optax.GradientTransformationExtraArgs]]:
@@ -152,7 +172,7 @@ def own_algorithm(
       ConfigError: it is neither, or a transform that gossips already.
     """
     if hasattr(optimizer, "init") and hasattr(optimizer, "update"):
-        optimizer = _as_transform(optimizer)
+        optimizer = _with_lookahead_support(_as_transform(optimizer))
         if _gossips(optimizer):
             raise ConfigError(
                 "optimizer gossips already, and would do so twice; write the optax transform alone,"

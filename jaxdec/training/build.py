@@ -25,7 +25,7 @@ from jaxdec.training.algorithm import Algorithm, algorithm_for
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.inputs import columns_read
 from jaxdec.training.named import make_task
-from jaxdec.training.objective import Objective, objective
+from jaxdec.training.objective import MeshObjective, Objective, objective
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.screen import screen
 from jaxdec.training.state import AXES, TrainState
@@ -82,7 +82,7 @@ class Run:
         platform, by_host = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if by_host else {}
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
-        objective = _gathering(self.objective) if self._is_fsdp else self.objective
+        objective = MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
         overlapped, unrolled_ends = None, False
         if configs.overlaps_gradient(self.config, self.topology, platform):
             replaces_params = self.config.algorithm.name in algorithms.ON_MIXED
@@ -173,7 +173,7 @@ class Run:
         drawn = sources.drawn(self.node_batches(None, count)) if count else ()
         pooled = (jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), batch) for batch in drawn)
         return Evaluation(
-            self.objective,
+            MeshObjective(**vars(self.objective)),
             self.placement,
             sources.tests(self.dataset.test, self.config.eval_batch, self.config.eval_examples),
             pooled,
@@ -257,19 +257,6 @@ class TrainStep:
     def lower(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Lowered:
         """`trace`, as what compilers take."""
         return self.trace(state, batch, phase=phase).lower()
-
-
-def _gathering(objective: Objective) -> Objective:
-    """Of parameters that devices share, each is whole where the model uses it.
-
-    Left alone, the compiler would spread activations as the parameters are, and move those.
-    """
-    call = objective.pure.call
-
-    def gathering(f: Any, params: Any, *rest: Any) -> Any:
-        return call(f, jax.lax.with_sharding_constraint(params, REPLICATED), *rest)
-
-    return dataclasses.replace(objective, pure=objective.pure._replace(call=gathering))
 
 
 def build(

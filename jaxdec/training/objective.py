@@ -13,6 +13,7 @@ import jax.numpy as jnp
 
 from jaxdec.errors import ConfigError
 from jaxdec.models.pure import Pure, take_apart
+from jaxdec.xla import meshless
 
 PyTree = Any
 Metrics = dict[str, jax.Array]
@@ -66,6 +67,33 @@ class Objective:
             return value, metrics, after
 
         return _with_node_axis(compute) if self.spans_nodes else compute()
+
+
+@dataclasses.dataclass(frozen=True)
+class MeshObjective(Objective):
+    """An objective for `nodes.on_mesh`, whose model and loss see a single device.
+
+    Attributes:
+      gathers: Whether sharded parameters are gathered where the model uses them, as in FSDP.
+        Otherwise the compiler shards the activations like the parameters, and moves those.
+    """
+
+    gathers: bool = False
+
+    def __call__(
+        self,
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+        batch: PyTree,
+        key: jax.Array | None,
+        *,
+        train: bool,
+    ) -> tuple[jax.Array, Metrics, PyTree]:
+        if self.gathers:
+            params = jax.lax.with_sharding_constraint(params, jax.sharding.PartitionSpec())
+        single_device = functools.partial(super().__call__, train=train)
+        return meshless.call(single_device, params, statistics, frozen, batch, key)
 
 
 def _with_node_axis(f: Callable[[], Any]) -> Any:

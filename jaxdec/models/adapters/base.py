@@ -1,6 +1,7 @@
 """The interface that all framework adapters implement."""
 
 import abc
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -111,6 +112,31 @@ def by_name(tree: PyTree, is_leaf: Callable[[Any], bool] | None = None) -> dict[
             name += "_"
         leaves[name] = leaf
     return leaves
+
+
+def as_filter(trainable: Any) -> Any:
+    """Converts a tree of booleans, as `equinox.partition` takes, to a filter. Filters are kept.
+
+    >>> chosen = as_filter({"body": False, "head": True})
+    >>> chosen(("head", "bias"), None), chosen(("body", "bias"), None)
+    (True, False)
+    """
+    flags = by_name(trainable)
+    if isinstance(trainable, bool) or {type(flag) for flag in flags.values()} != {bool}:
+        return trainable
+
+    def is_chosen(path: tuple[Any, ...], x: Any) -> bool:
+        if isinstance(x, nnx.Variable) and not isinstance(x, nnx.Param):
+            return False
+        for prefix in itertools.accumulate(map(str, (*path, "value")), "{}.{}".format):
+            if prefix in flags:
+                return flags[prefix]
+        raise ConfigError(
+            f"trainable has no entry for {'.'.join(map(str, path))}; give it the structure of the "
+            "model, or use a function of a parameter's path and value"
+        )
+
+    return is_chosen
 
 
 def selects(trainable: Any, path: tuple[Any, ...], x: Any) -> bool:

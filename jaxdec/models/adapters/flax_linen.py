@@ -1,8 +1,6 @@
 """The adapter for Flax Linen modules."""
 
-import contextlib
 import dataclasses
-import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -34,10 +32,6 @@ class LinenAdapter(Adapter):
         rngs = None if key is None else {"params": key}
         mutable = self.sown.union(arrays.statistics) if train else self.sown
         return self.module.bind(variables, rngs=rngs, mutable=sorted(mutable))
-
-    def call(self, *args: Any, **kwargs: Any) -> tuple[Any, PyTree]:
-        with _overriding("param", _param_without_mesh):
-            return super().call(*args, **kwargs)
 
     def statistics_after(self, model: Any, before: PyTree) -> PyTree:
         after = flatten_dict(model.variables)
@@ -81,46 +75,30 @@ def _all_params(arrays: Arrays) -> PyTree:
     return unflatten_dict(flatten_dict(arrays.params) | flatten_dict(arrays.frozen))
 
 
-def _overriding(name: str, function: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
-    """Replaces a method of `nn.Module`, which Flax does not intercept, in running modules."""
-
-    def interceptor(method: Callable[..., Any], args: Any, kwargs: Any, context: Any) -> Any:
-        attributes = vars(context.module)
-        if name in attributes:  # one method of the module calls another
-            return method(*args, **kwargs)
-        attributes[name] = functools.partial(function, context.module)
-        try:
-            return method(*args, **kwargs)
-        finally:
-            del attributes[name]
-
-    return nn.intercept_methods(interceptor)
-
-
-def _param_without_mesh(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-    """Reads a parameter as on a single device.
-
-    Flax traces the initializer to check the shape, and would look for the axes of
-    `nn.with_partitioning` in the run's mesh.
-    """
-    with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
-        return type(module).param(module, *args, **kwargs)
-
-
 def _sown(module: nn.Module, variables: PyTree, use: Use) -> set[tuple[str, str]]:
     """Returns the collection and name of everything that the module sows.
 
     A value sown with a `reduce_fn` looks like any other variable, so this watches the calls of
-    `sow` in one trace.
+    `sow` on the temporary copies of the modules in one trace.
     """
     sown = set()
 
-    def sow(module: nn.Module, col: str, name: str, *args: Any, **kwargs: Any) -> bool:
-        sown.add((col, name))
-        return type(module).sow(module, col, name, *args, **kwargs)
+    def watch(method: Callable[..., Any], args: Any, kwargs: Any, context: Any) -> Any:
+        def sow(col: str, name: str, *args: Any, **kwargs: Any) -> bool:
+            sown.add((col, name))
+            return type(context.module).sow(context.module, col, name, *args, **kwargs)
+
+        attributes = vars(context.module)
+        if "sow" in attributes:  # one method of the module calls another
+            return method(*args, **kwargs)
+        attributes["sow"] = sow
+        try:
+            return method(*args, **kwargs)
+        finally:
+            del attributes["sow"]
 
     def trace(variables: PyTree) -> None:
-        with _overriding("sow", sow):
+        with nn.intercept_methods(watch):
             nn.apply(use, module, nn.DenyList("params"))(variables, rngs=jax.random.key(0))
 
     trace_on_one_node(trace, variables)

@@ -1,0 +1,26 @@
+"""Traces single-device code without showing it the mesh on which it runs."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.extend import core
+
+
+def call(f: Callable[..., Any], *args: Any) -> Any:
+    """Returns `f(*args)`, traced as if there were no mesh. Axis names stay available.
+
+    Libraries behave differently inside `shard_map`. Flax looks for the axes of partitioning
+    annotations in the mesh, and Equinox rejects a constant as the new value of a state.
+    """
+    if jax.sharding.get_abstract_mesh().empty:
+        return f(*args)
+    with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
+        closed, shapes = jax.make_jaxpr(f, return_shape=True)(*jax.tree.map(_unsharded, args))
+    results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
+    return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+
+def _unsharded(x: Any) -> jax.ShapeDtypeStruct:
+    kind = jax.typeof(x)
+    return jax.ShapeDtypeStruct(kind.shape, kind.dtype, weak_type=kind.weak_type)
