@@ -12,6 +12,7 @@ import scipy.sparse
 
 from jaxdec import data
 from jaxdec.data import stdlib
+from jaxdec.tools import data as command
 from jaxdec.topology import from_matrices, from_networkx
 
 WIDE = np.random.default_rng(0).integers(0, 128256, 601)
@@ -86,6 +87,16 @@ def test_a_text_folder_becomes_a_corpus(form, tmp_path):
     test, train = (path.read_bytes() for path in sorted(tmp_path.rglob("*.bin")))
     assert sorted(train + test) == sorted("".join(stories).encode())
     assert 0.02 < len(test) / len(train + test) <= 0.08
+
+
+def test_prepare_refuses_a_second_corpus_and_a_url(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    for name, status in (("a.txt", 0), ("a.txt", 0), ("b.txt", 2)):
+        (tmp_path / name).write_text(name * 9000)
+        assert command.main(["prepare", "stdlib", f"--source={name}", "--data_dir=out"]) == status
+    assert "already holds the corpus of" in capsys.readouterr().err
+    assert command.main(["prepare", "stdlib", "--data_dir=scheme://folder"]) == 2
+    assert "is a URL" in capsys.readouterr().err
 
 
 def test_a_json_line_without_text_is_named(tmp_path):

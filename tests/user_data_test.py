@@ -4,6 +4,7 @@ import itertools
 from typing import Any, NamedTuple
 
 import flax.struct
+import grain
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -103,6 +104,18 @@ def draw(train, steps):
     data = sources.UserData(train, None, 4)
     data.batches([(), ()], 2, 0, steps).abstract()
     return [x.tolist() for x in sources.drawn(data.batches([(), ()], 2, 0, steps))]
+
+
+def test_a_batched_grain_dataset_yields_batches():
+    train = grain.MapDataset.range(6).batch(4).map(np.negative)
+    assert draw(train, 3) == [[[0, -1], [-2, -3]], [[-4], [-5]], [[0, -1], [-2, -3]]]
+
+
+def test_graph_batches_reach_their_nodes_whole():
+    data = sources.UserData(jaxdec.each_node(lambda i: iter([Pair(X + i, Y[:3])])), None, 4)
+    batches = data.batches([(), ()], 2, 0, 1)
+    assert [x.shape for x in batches.abstract()] == [(8, 3), (3,)]
+    assert_same(next(sources.drawn(batches)), Pair(np.stack([X, X + 1]), np.stack([Y[:3]] * 2)))
 
 
 def test_short_batches_are_filled_and_no_batch_is_lost():

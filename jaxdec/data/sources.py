@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import threading
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import grain
@@ -29,6 +29,7 @@ PyTree = Any
 # Integers by which a partition can sort examples.
 LABELS = ("label", "labels")
 ENDLESS = 2**40  # examples: a source that repeats itself says that it has more
+LOOKAHEAD = 16  # batches that are read to see whether their shapes vary
 MANY_SHAPES = 16  # distinct batch shapes, above which the user is told about compilation
 # A test iterator without a length that yields more than this is taken to be endless.
 MAX_TEST_BATCHES, MAX_TEST_BYTES = 100_000, 2**32
@@ -177,21 +178,29 @@ class Stream:
         self.source, self._name, self.rows = source, name, rows
         self._normalizer = normalizer or Normalizer()
         self._iterator = iter(source)
+        self._ahead: list[Batch] = []
 
     @functools.cached_property
     def first(self) -> Batch:
         """The first batch, which iterating yields again."""
-        first = self._next()
+        first = self._read()
         if first is None:
             raise ConfigError(f"{self._name} gave no batch; write a source that has some")
-        if _lengths(first) != [self.rows]:
+        if len(_lengths(first)) == 1 and _lengths(first) != [self.rows]:
             raise ConfigError(
                 f"{self._name} gives batches of {_lengths(first)[0]} examples, "
                 f"and {self.rows} are drawn at a time; make them equal, by batch_size"
             )
         return jax.tree.map(np.copy, first)
 
-    def _next(self) -> Batch | None:
+    def varies_in_shape(self) -> bool:
+        """Returns whether examples differ in shape between the next batches, which are kept."""
+        first = abstract_batch(self.first, 1)
+        while len(self._ahead) < LOOKAHEAD and (batch := self._read()) is not None:
+            self._ahead.append(jax.tree.map(np.copy, batch))
+        return any(abstract_batch(batch, 1) != first for batch in self._ahead)
+
+    def _read(self) -> Batch | None:
         batch = next(self._iterator, None)
         if batch is None and not isinstance(self.source, Iterator):
             self._iterator = iter(self.source)
@@ -199,12 +208,16 @@ class Stream:
         if batch is None:
             return None
         batch = self._normalizer.batch(batch, self._name, self.rows)
-        if len(lengths := _lengths(batch)) > 1 or lengths == [0]:
-            raise ConfigError(
-                f"a batch of {self._name} has {_shapes(batch)}; give every array one row per "
-                "example along its first axis"
-            )
+        if 0 in _lengths(batch):
+            raise self.not_divisible(batch)
         return self._normalizer.check_integers(batch, self._name)
+
+    def not_divisible(self, batch: Batch) -> ConfigError:
+        """Returns the error for a batch that cannot be divided along its first axis."""
+        return ConfigError(
+            f"a batch of {self._name} has {_shapes(batch)}; give every array one row per example, "
+            "or pass whole batches, such as graphs, by jaxdec.each_node without accumulate"
+        )
 
     def after(self, start: int, steps: int, multiple: int = 1) -> Iterator[Batch]:
         """Yields the batches from `start` on, each filled up to a `multiple` of examples.
@@ -214,7 +227,9 @@ class Stream:
         """
         shapes = set()
         for step in range(steps):
-            batch = self._next() if step else self.first
+            batch: Batch | None = self.first
+            if step:
+                batch = self._ahead.pop(0) if self._ahead else self._read()
             if batch is None:
                 raise ConfigError(
                     f"{self._name} ended after {step} batches, and steps={steps}; write {step} "
@@ -237,8 +252,10 @@ class Stream:
             yield batch
 
     def _filled(self, batch: Batch, multiple: int) -> Batch:
-        (rows,) = _lengths(batch)
-        missing = -rows % multiple
+        rows, *others = _lengths(batch)
+        if others and len(_lengths(self.first)) == 1:
+            raise self.not_divisible(batch)
+        missing = 0 if others else -rows % multiple
         if not missing:
             return batch
         self._normalizer.note(
@@ -256,20 +273,30 @@ class StreamBatches:
       total: how many nodes share a batch.
       nodes: whose parts are made.
       steps: number of batches.
-      multiple: each node's part has a multiple of this many examples.
+      shares: into how many microbatches and devices each node's part is divided.
+      full: whether short batches are filled up to the full size.
     """
 
     distinct_shapes = 1
 
     def __init__(
-        self, stream: Stream, total: int, nodes: Sequence[int], steps: int, multiple: int = 1
+        self,
+        stream: Stream,
+        total: int,
+        nodes: Sequence[int],
+        steps: int,
+        shares: int = 1,
+        *,
+        full: bool = False,
     ):
-        self._multiple = total * multiple
+        if total * shares > 1 and len(_lengths(stream.first)) > 1:
+            raise stream.not_divisible(stream.first)
+        self._multiple = stream.rows if full else total * shares
         self._stream, self._total, self._nodes, self._steps = stream, total, list(nodes), steps
 
     def abstract(self, shape: int = 0) -> Batch:
         del shape  # only the first is known in advance
-        return abstract_batch(self._stream.first, self._stream.rows // self._total)
+        return jax.tree.map(lambda x: abstract_batch(x, len(x) // self._total), self._stream.first)
 
     def after(self, start: int) -> Iterator[Batch]:
         return map(self._shared, self._stream.after(start, self._steps, self._multiple))
@@ -365,6 +392,16 @@ class UserData:
                 self._own[node] = found or Stream(source, name, batch_size, self.normalizer)
         return self._own[node]
 
+    def named_sources(self, nodes: Sequence[int], batch_size: int) -> dict[str, Any]:
+        """Returns the training sources of some nodes and then the test data, by their names."""
+        if isinstance(self._source, EachNode):
+            train = {
+                f"train({i})": self._own.get(i) or self.source_of(i, batch_size) for i in nodes
+            }
+        else:
+            train = {"train": self._stream or self.train}
+        return train | {"test": self.test}
+
     @property
     def is_stream(self) -> bool:
         """Whether all nodes draw from one iterator, in step."""
@@ -385,14 +422,16 @@ class UserData:
         nodes = range(len(parts)) if nodes is None else nodes
         if self._stream is not None:
             return StreamBatches(self._stream, len(parts), nodes, steps, accumulate)
-        return OwnBatches([self._of_node(i, len(parts), batch_size, seed, steps) for i in nodes])
+        return OwnBatches(
+            [self._of_node(i, len(parts), batch_size, seed, steps, accumulate) for i in nodes]
+        )
 
     def _of_node(
-        self, node: int, count: int, batch_size: int, seed: int, steps: int
+        self, node: int, count: int, batch_size: int, seed: int, steps: int, shares: int
     ) -> Batches | StreamBatches:
         own = self.source_of(node, batch_size)
         if isinstance(own, Stream):  # a short batch must match the full ones of other nodes
-            return StreamBatches(own, 1, [0], steps, multiple=batch_size)
+            return StreamBatches(own, 1, [0], steps, shares, full=True)
         parts = [np.arange(len(own))] * count  # of which this node's alone is drawn from
         return NodeBatches(own, parts, batch_size, seed, steps, [node])
 
@@ -415,7 +454,7 @@ def _read_test(source: Iterable[Any], most: int | None, normalizer: Normalizer) 
         size += sum(x.nbytes for x in jax.tree.leaves(batch))
         if most is not None and count >= most:
             break
-        is_bounded = most is not None or isinstance(source, Sized)
+        is_bounded = most is not None or known_length(source) is not None
         if not is_bounded and (len(batches) > MAX_TEST_BATCHES or size > MAX_TEST_BYTES):
             raise ConfigError(
                 f"test has not ended after {count:,} examples, and may be endless; set "
@@ -439,7 +478,7 @@ def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> An
     is_tree = is_container(source) and not isinstance(source, list | None)
     if is_tree or is_table(source) or isinstance(source, np.ndarray | jax.Array):
         return Arrays(source, name, normalizer)
-    if hasattr(source, "__len__") and hasattr(source, "__getitem__"):
+    if hasattr(source, "__len__") and hasattr(source, "__getitem__") and not _is_batched(source):
         return Indexed(source, name, normalizer)
     if isinstance(source, Iterable):
         return None
@@ -447,6 +486,22 @@ def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> An
         f"{name}={type(source).__name__} gives no examples; write a dict of arrays, a source with "
         "a length and an index, or an iterator of batches"
     )
+
+
+def _is_batched(source: Any) -> bool:
+    """Returns whether a source is a grain pipeline with a `batch` step."""
+    if not isinstance(source, grain.MapDataset):
+        return False
+    batched = type(grain.MapDataset.range(1).batch(1))
+    return isinstance(source, batched) or any(map(_is_batched, source.parents))
+
+
+def known_length(source: Any) -> int | None:
+    """Returns the length of a source; None if it has none or is endless."""
+    try:
+        return len(source) if len(source) < ENDLESS else None
+    except TypeError:  # also raised by loaders that define __len__ for some datasets only
+        return None
 
 
 class InOrder:

@@ -4,6 +4,7 @@ It differs from one Python version to the next; metadata.json has the version an
 """
 
 import itertools
+import json
 import pathlib
 import platform
 import sysconfig
@@ -99,7 +100,19 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
                 for split, chosen in (("train", ~test), ("test", test))
             },
             python=platform.python_version(),
-            source=str(source),
+            source=str(source.expanduser().absolute()),
+        )
+
+
+def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
+    """Raises DataError if `data_dir` already holds a corpus from another source."""
+    if splits(data_dir) is None:
+        return
+    before = json.loads((data_dir / FOLDER / tokens.METADATA).read_text())["source"]
+    if pathlib.Path(before).expanduser().resolve() != source.expanduser().resolve():
+        raise DataError(
+            f"--source={source}: {data_dir / FOLDER} already holds the corpus of {before}; remove "
+            "it, or use another --data_dir"
         )
 
 

@@ -11,7 +11,7 @@ from typing import Protocol
 from rich.filesize import decimal
 from rich.table import Table
 
-from jaxdec import errors
+from jaxdec import errors, storage
 from jaxdec.data import (
     cifar10,
     fashion_mnist,
@@ -56,6 +56,9 @@ def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> T
     if source is not None and not source.expanduser().exists():
         raise DataError(f"there is no --source={source}")
     module = PREPARABLE[name]
+    storage.local_path(data_dir, "--data_dir")
+    if name == "stdlib" and source is not None:
+        stdlib.check_source(data_dir, source)
     if module.splits(data_dir) is None:
         module.prepare(data_dir, source)
     table = Table(name, "holds", "bytes")
@@ -95,7 +98,7 @@ def main(argv: list[str] | None = None) -> int:
             raise DataError("write prepare NAME; `list` shows the names")
         else:
             table = prepare(args.name, data_dir, args.source)
-    except (DataError, OSError) as error:
+    except (errors.ConfigError, DataError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
     console = screen()
