@@ -18,7 +18,7 @@ from jaxdec import algorithms, engines, errors, storage
 from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training import alike, elastic, frozen, restore, validate, workdir
+from jaxdec.training import alike, elastic, fingerprint, frozen, restore, validate, workdir
 from jaxdec.training import config as configs
 from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import Run, build
@@ -69,6 +69,7 @@ def fit(
       trainable: an NNX filter of what is trained, such as `nnx.LoRAParam`; None: all parameters.
       workdir: A folder or `gs://` URL for metrics, plots and checkpoints. The same call resumes an
         interrupted run, and `jaxdec.load` returns its result again. If None, nothing is written.
+        A call with another loss, optimizer or data is refused, unless `check_workdir=False`.
       **fields: of `jaxdec.default_config()`: nodes, steps, batch_size (of all nodes), topology,
         seed, ...; a group by its name, `topology="ring"`, or as a dict.
 
@@ -247,16 +248,19 @@ def _train(run: Run, folder: storage.Path | None, world: World | None = None) ->
     # A run that has a checkpoint of its own needs no other's, which may be gone by now.
     if config.restore is not None and not (folder is not None and is_saved(folder)):
         source = restore.locate_source(config, like)
+        run = frozen.restored(run, source.folder)
     if folder is None:
         return _go_on(run, None, InMemory(), source, console, world)
     on_process_0 = (world or hosts).on_process_0
     finished = on_process_0(lambda: workdir.create_or_resume(folder, config), ConfigError)
     workdir.check_shared(folder)
     if finished is not None:
+        fingerprint.check_or_record(run, folder, world, finished=True)
         console.print(f"{folder} holds this run, finished; nothing to do", soft_wrap=True)
         checkpoints = Checkpoints(folder, read_only=True)
         return _Trained(frozen.restored(run, folder), finished, read_records(folder), checkpoints)
     with contextlib.nullcontext() if console.quiet else workdir.locked(folder):
+        fingerprint.check_or_record(run, folder, world, finished=False)
         on_process_0(lambda: workdir.record_size(folder, config), CheckpointError)
         if world is None:
             frozen.save(run, folder)

@@ -170,6 +170,7 @@ def test_a_part_of_a_model_trains_alone_and_the_rest_is_held_once(tmp_path):
     np.testing.assert_array_equal(again.model(X[:, None]), result.model(X[:, None]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_same_call_goes_on_after_a_stop_and_load_gives_its_result(tmp_path, kind):
     make, loss = KINDS[kind]

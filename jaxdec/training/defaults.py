@@ -212,6 +212,8 @@ def default_config() -> ConfigDict:
     # so many training batches, pooled over nodes.
     config.recalibrate_batches = 0
     config.checkpoint_every = 500  # steps between checkpoints; also at the end and on SIGTERM
+    # Refuse a workdir that was trained with another model, loss, optimizer or data.
+    config.check_workdir = True
     # Workdir of a run to start from: its newest checkpoint, step included.
     config.restore = placeholder(str)
     # Where it had another number of nodes: "mean", all start from its mean model and buffers; or

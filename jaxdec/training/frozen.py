@@ -12,7 +12,7 @@ from jaxdec.errors import CheckpointError
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training import migration
 from jaxdec.training.build import Run
-from jaxdec.training.checkpoint import FROZEN, has_frozen, named, read_frozen
+from jaxdec.training.checkpoint import FROZEN, has_frozen, is_saved, named, read_frozen
 
 PyTree = Any
 
@@ -20,7 +20,7 @@ FOLDER = FROZEN
 
 
 def save(run: Run, folder: storage.Path) -> None:
-    """Writes the frozen parameters unless they are saved already. All JAX processes call it.
+    """Writes the frozen parameters unless a checkpoint relies on them. All JAX processes call it.
 
     Raises:
       CheckpointError: they cannot be written.
@@ -28,7 +28,7 @@ def save(run: Run, folder: storage.Path) -> None:
     path = storage.absolute(folder / FOLDER)
     if not jax.tree.leaves(run.model.frozen):
         return
-    if not hosts.on_process_0(lambda: has_frozen(folder), CheckpointError):
+    if not hosts.on_process_0(lambda: has_frozen(folder) and is_saved(folder), CheckpointError):
         with named(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
             checkpointer.save(path, run.placement.replicate(run.model.frozen), force=True)
 

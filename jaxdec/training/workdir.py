@@ -196,7 +196,7 @@ def locked(workdir: storage.Path) -> Iterator[None]:
 
 
 def _compared(config: dict[str, Any]) -> dict[str, Any]:
-    return config | {"task": task.label(config["task"]), "elastic": None}
+    return config | {"task": task.label(config["task"]), "elastic": None, "check_workdir": None}
 
 
 def _shape_of(config: dict[str, Any]) -> dict[str, Any]:

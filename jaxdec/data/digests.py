@@ -1,0 +1,120 @@
+"""Short descriptions of arrays and data sources, to tell later whether they have changed."""
+
+import hashlib
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdec.data import sources
+from jaxdec.data.normalize import columns
+
+Description = dict[str, Any]
+
+_CHUNK = 2**16  # entries that are read at a time
+_ROUNDING = 5e-6  # float32 arrays computed by other hardware or libraries differ by less
+
+
+def digest(x: np.ndarray) -> str | list[float]:
+    """Returns a SHA-256 hash of integers, or the norm and two random projections of floats.
+
+    Unlike an exact hash, projections can be compared up to rounding.
+    """
+    x = sources.sampled(x)
+    rows = max(1, _CHUNK // max(1, x[:1].size))
+    chunks = (x[i : i + rows].ravel() for i in range(0, len(x), rows))
+    if not jnp.issubdtype(x.dtype, jnp.inexact):
+        hashed = hashlib.sha256()
+        for chunk in chunks:
+            hashed.update((chunk if chunk.itemsize == 1 else chunk.astype("<i8")).tobytes())
+        return hashed.hexdigest()
+    rng = np.random.RandomState(0)  # its stream is the same in all NumPy versions
+    directions = rng.uniform(-2, 2, (2, x[:rows].size))
+    squares, projections = 0.0, np.zeros(2)
+    for chunk in chunks:
+        real = chunk.real + np.pi * chunk.imag if np.iscomplexobj(chunk) else chunk
+        values = np.nan_to_num(real.astype(float), copy=False, nan=0.3, posinf=0.7, neginf=-0.7)
+        values = np.arcsinh(values)  # so that a few huge entries do not hide the others
+        squares += values @ values
+        projections += rng.uniform(0.5, 1.5, 2) * (directions[:, : len(values)] @ values)
+    return [float(np.sqrt(squares)), *projections.tolist()]
+
+
+def same_digest(before: str | list[float], now: str | list[float]) -> bool:
+    """Returns whether two digests are those of the same array, up to rounding.
+
+    >>> x = np.linspace(0, 1, 100)
+    >>> same_digest(digest(x), digest(x.astype("float32"))), same_digest(digest(x), digest(x[::-1]))
+    (True, False)
+    """
+    if isinstance(before, str) or isinstance(now, str):
+        return before == now
+    return np.allclose(before, now, rtol=0, atol=_ROUNDING * before[0])
+
+
+def describe(source: Any) -> Description:
+    """Returns the length and example shapes of a source, and digests if it is in memory.
+
+    Args:
+      source: examples, a `Stream`, the batches read from a test iterator, or None.
+    """
+    if not source:
+        return {"length": 0, "shapes": {}, "digests": {}}
+    if isinstance(source, sources.Stream):
+        length = sources.known_length(source.source)
+    elif isinstance(source, list):
+        length = sum(len(jax.tree.leaves(batch)[0]) for batch in source)
+    else:
+        length = len(source)
+    return {
+        "length": length,
+        "shapes": _shapes(sample(source, 1)),
+        "digests": {name: digest(x) for name, x in columns(_in_memory(source)).items()},
+    }
+
+
+def sample(source: Any, count: int) -> Any:
+    """Returns the first batch of a source of batches, or `count` evenly spaced examples."""
+    if isinstance(source, sources.Stream):
+        return source.first
+    if isinstance(source, list):
+        return source[0]
+    return source.take(np.linspace(0, len(source) - 1, count).astype(int))
+
+
+def changes(name: str, before: Description, now: Description, source: Any) -> list[str]:
+    """Returns how a source, described by `now`, differs from an earlier description."""
+    old, new = before["shapes"], now["shapes"]
+    if old.keys() != new.keys():
+        return [f"{name} (columns {', '.join(old) or 'none'}, now {', '.join(new) or 'none'})"]
+    if None not in (before["length"], now["length"]) and before["length"] != now["length"]:
+        return [f"{name} (length {before['length']}, now {now['length']})"]
+    if old != new and not _varies_in_shape(source):
+        return [
+            f"{name}{c} (example shape {old[c]}, now {new[c]})" for c in old if old[c] != new[c]
+        ]
+    return [
+        f"{name}{column} (its values)"
+        for column, found in now["digests"].items()
+        if not same_digest(before["digests"].get(column, found), found)
+    ]
+
+
+def _in_memory(source: Any) -> Any:
+    """Returns the arrays of a source whose content cannot involve random augmentation, or None."""
+    if isinstance(source, sources.Indexed) and type(source.source) is list:
+        size = sum(x.nbytes for x in jax.tree.leaves(sample(source, 1))) * len(source)
+        return source.take(np.arange(0, len(source), 1 + size // sources.SCANNED_BYTES))
+    return source.tree if isinstance(source, sources.Arrays) else None
+
+
+def _shapes(batch: Any) -> dict[str, list[int]]:
+    return {name: list(x.shape[1:]) for name, x in columns(batch).items()}
+
+
+def _varies_in_shape(source: Any) -> bool:
+    """Returns whether a source has several sequence lengths, any of which may come first."""
+    if isinstance(source, list):
+        return any(_shapes(batch) != _shapes(source[0]) for batch in source)
+    return isinstance(source, sources.Stream) and source.varies_in_shape()
