@@ -55,6 +55,7 @@ nav:
   - Start: start.md
   - Train:
       - Your own model: your-model.md
+      - Frameworks and optimizers: frameworks.md
       - Fine-tuning a pretrained model: fine-tuning.md
       - Algorithms: algorithms.md
       - Topologies: topologies.md

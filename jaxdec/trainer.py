@@ -58,7 +58,8 @@ def fit(
     make the same call, and each gets the result.
 
     Args:
-      model: an `nnx.Module` or a Linen module, or any pytree of arrays. It is not changed.
+      model: an `nnx.Module` or a Linen module, any pytree of arrays and NNX modules, or a
+        `jaxdec.Stateful`. It is not changed.
       loss: `loss(model, batch)` of one node: a scalar, or (a scalar, a dict of metrics). One whose
         signature names `train` or `key` is given them. See `jaxdec.Task`.
       train: a dict of arrays; a source with a length and an index; an iterator of batches; or

@@ -88,6 +88,7 @@ class NnxSowing(nnx.Module):
 
     def __call__(self, x):
         self.sow(nnx.Intermediate, "seen", x.mean())
+        self.inputs = nnx.Intermediate(x)
         self.carry.set_value(tuple(each + 1 for each in self.carry.get_value()))
         return self.scale * x
 

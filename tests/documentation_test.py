@@ -95,7 +95,12 @@ def _write_files(page, folder):
 
 
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if _blocks(page, "python") and page != "fine-tuning"]
+    "page",
+    [
+        pytest.param(page, marks=[pytest.mark.slow] if page == "frameworks" else [])
+        for page in PAGES
+        if _blocks(page, "python") and page != "fine-tuning"
+    ],
 )
 def test_python_runs(page, tmp_path, monkeypatch):
     """The programs of a page, one after another, as a reader would run them."""

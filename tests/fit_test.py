@@ -87,6 +87,7 @@ def line(**fields):
     return jaxdec.fit({"slope": jnp.zeros(())}, squared, **settings | fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_any_model_trains_alike_under_both_lifts(kind):
     make, loss = KINDS[kind]

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 import pytest
 
-from jaxdec import nodes, topology
+from jaxdec import load_arrays, nodes, topology
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.steps import GossipStepper
@@ -20,7 +20,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training import build as run
 from jaxdec.training.checkpoint import Checkpoints
-from tests import host_exchanges, host_runs, runs
+from tests import host_exchanges, host_runs, host_weights, runs
 from tests.mpi_test import MPIRUN, OPTIONS, TOLERANT, process_of, wait_for_records
 
 pytest.importorskip("mpi4py")
@@ -91,6 +91,16 @@ def test_it_is_equal_to_one_program(name, tmp_path, start):
     )
     share = 1 if name == "all-reduce" else pytest.approx(0.845, abs=0.005)  # compressed
     assert sent / other == share
+
+
+@pytest.mark.slow
+def test_all_reduce_and_its_metrics_are_weighted(tmp_path, start):
+    running = start(2, "tests.host_weights", str(tmp_path))
+    out, err = running.communicate(timeout=runs.HANGS)
+    assert running.returncode == 0, out + err
+    found, (y, counts) = load_arrays(tmp_path), host_weights.DATA.values()
+    assert found.params["value"] == pytest.approx(np.average(y, weights=counts))
+    assert found.history["train/loss"][1] == pytest.approx(np.average(y**2, weights=counts))
 
 
 def test_buckets_arrive_and_sums_are_equal_to_the_bit(tmp_path, start):

@@ -43,7 +43,7 @@ def check_none_skips(axes: Collection[str]) -> None:
     # For a caller's own `shard_map`. `nodes.on_mesh` has no varying types, and checks its jaxpr.
     for name, condition in _conditions():
         if not condition.mat.varying.isdisjoint(axes):
-            raise divergent_exchange(f"lax.{name}", next(iter(axes)))
+            raise divergent_exchange(name, next(iter(axes)))
 
 
 def _conditions() -> Iterator[tuple[str, Any]]:

@@ -18,7 +18,6 @@ from jaxdec.models import Functional
 from jaxdec.models.pure import Pure
 from jaxdec.training import evaluate, step
 from jaxdec.training.labels import make_loss
-from jaxdec.training.metrics import WEIGHTS
 from jaxdec.training.objective import Objective, as_objective
 from jaxdec.training.placement import Placement
 from jaxdec.training.state import TrainState
@@ -165,8 +164,7 @@ def make_node_step_beside(
 
 def _of_labels(node_step: step.NodeStep, state: TrainState, batch: Batch, *, phase: int) -> Any:
     """A step of a model that has no frozen parameters."""
-    state, metrics = node_step(state, batch, {}, phase=phase)
-    return state, {name: x for name, x in metrics.items() if name != WEIGHTS}
+    return node_step(state, batch, {}, phase=phase)
 
 
 class Evaluation(evaluate.Evaluation):

@@ -23,11 +23,13 @@ class Task:
     """A model, its loss and its data.
 
     Attributes:
-      model: an `nnx.Module`, a Linen module, or any pytree of arrays.
+      model: an `nnx.Module`, a Linen module, any pytree of arrays and NNX modules, or a
+        `jaxdec.Stateful`.
       loss: `loss(model, batch)` of one node: a scalar, or (a scalar, a dict of metrics). One whose
         signature names `train` or `key` is given them; `key` is the node's, for this step. A metric
         called "weight" (tokens that count, say) weighs batches; without it, their examples do. One
         called "loss" is reported in place of what is minimized, such as a loss without penalties.
+        With explicit state, it returns (a scalar, metrics, the new state).
       train: a dict of arrays, an indexable source, an iterator of batches, or
         `jaxdec.each_node(load)`.
       test: likewise, without `each_node`; None: nothing is tested.

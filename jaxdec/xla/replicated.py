@@ -53,8 +53,8 @@ def call(
 def divergent_exchange(construct: str, axis: str) -> ValueError:
     """Returns the error for a collective inside control flow that differs along `axis`."""
     return ValueError(
-        f"an exchange inside {construct}, whose condition differs by node, would leave a node out "
-        "while its neighbours wait for it; write one condition for all, "
+        f"an exchange inside lax.{construct}, whose condition differs by node, would leave a node "
+        "out while its neighbours wait for it; write one condition for all, "
         f"jax.lax.pmax(jnp.int32(condition), {axis!r}), or choose by jnp.where after it"
     )
 
@@ -80,7 +80,7 @@ def _equation(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> lis
     if name in _REPLICATING or name in _SCATTERING:
         axes = axis_names(equation)
         if axes & control:
-            raise divergent_exchange("a branch or loop", max(axes & control))
+            raise divergent_exchange("cond, switch or while_loop", max(axes & control))
         replicates = name in _REPLICATING and params.get("axis_index_groups") is None
         return [x - axes if replicates else x | axes for x in inputs]
     if name == "cond":

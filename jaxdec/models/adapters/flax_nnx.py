@@ -56,7 +56,9 @@ class NnxAdapter(Adapter):
 
     def statistics_after(self, model: Any, before: PyTree) -> PyTree:
         after = _variables(model)  # those that the call added were sown, and are dropped
-        return nnx.map_state(after.get, before)
+        return nnx.map_state(
+            lambda path, x: x if isinstance(x, nnx.Intermediate) else after.get(path, x), before
+        )
 
     def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
         for state in (arrays.params, nnx.merge_state(arrays.params, arrays.frozen)):
