@@ -15,7 +15,7 @@ def loss(w, batch):
 
 
 if __name__ == "__main__":
-    jaxdec.initialize()
-    fields = {"optimizer": "allreduce", "algorithm": {"learning_rate": 0.5}, "engine": "host"}
+    jaxdec.initialize(engine="host")
+    fields = {"optimizer": "allreduce", "algorithm": {"learning_rate": 0.5}}
     fields |= {"nodes": 2, "batch_size": 4, "steps": 1, "workdir": sys.argv[1]}
     jaxdec.fit(np.zeros((), np.float32), loss, train=iter([DATA]), **fields)
