@@ -65,6 +65,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Many machines:
       - Many devices and hosts: hosts.md
+      - Launching: launch.md
       - Asynchronous workers and slow links: asynchronous.md
       - Is gossip hidden?: overlap.md
       - Does it pay?: pays.md

@@ -64,7 +64,9 @@ def main() -> int | None:
 
         usage.show(_docstring(command.module))
         return 0
-    sys.argv = [f"jaxdec {name}", *words]
+    # absl makes this the process name. With a space in it, Slurm's linuxproc tracker cannot find
+    # the process, and never delivers the signal before the time limit.
+    sys.argv = [f"jaxdec-{name}", *words]
     # Importing JAX takes seconds, and a job can be preempted meanwhile.
     with signals.retry_on_sigterm() if name == "train" else contextlib.nullcontext():
         return pkgutil.resolve_name(f"{command.module}:{command.function}")()

@@ -22,7 +22,7 @@ from jaxdec.training import alike, elastic, fingerprint, frozen, restore, valida
 from jaxdec.training import config as configs
 from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import Run, build
-from jaxdec.training.checkpoint import Checkpoints, InMemory, is_saved
+from jaxdec.training.checkpoint import Checkpoints, InMemory, check_locks, is_saved
 from jaxdec.training.defaults import default_config
 from jaxdec.training.metrics import RunLog, read_records, summary_table, with_null
 from jaxdec.training.result import Result
@@ -260,6 +260,7 @@ def _train(run: Run, folder: storage.Path | None, world: World | None = None) ->
         console.print(f"{folder} holds this run, finished; nothing to do", soft_wrap=True)
         checkpoints = Checkpoints(folder, read_only=True)
         return _Trained(frozen.restored(run, folder), finished, read_records(folder), checkpoints)
+    on_process_0(lambda: check_locks(folder), ConfigError)
     with contextlib.nullcontext() if console.quiet else workdir.locked(folder):
         fingerprint.check_or_record(run, folder, world, finished=False)
         on_process_0(lambda: workdir.record_size(folder, config), CheckpointError)

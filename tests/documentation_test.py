@@ -70,6 +70,7 @@ def _commands(block):
     """The words after `jaxdec` of a block's lines; what a launcher starts is `train`."""
     for line in block.replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
+        words = words[: words.index(">")] if ">" in words else words
         if "jaxdec" in words:
             yield words[words.index("jaxdec") + 1 :]
         elif "--" in words:

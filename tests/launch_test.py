@@ -16,6 +16,7 @@ import yaml
 
 from configs import quickstart
 from jaxdec.tools import check as pod_check
+from jaxdec.tools.launch import job_files
 from jaxdec.training.build import build
 from jaxdec.xla import compiler
 from tests import runs
@@ -254,3 +255,49 @@ def test_the_jobset_starts_as_many_pods_as_processes_where_they_look_for_the_fir
     assert address.split(":")[0] == f"{name}-{workers['name']}-0-0.{name}"
     mounted = {mount["name"] for mount in container["volumeMounts"]}
     assert mounted == {volume["name"] for volume in pod["volumes"]}
+
+
+@pytest.mark.parametrize("kind", job_files.FILES)
+def test_printed_job_files_are_those_of_the_repository(kind):
+    expected = (LAUNCH / job_files.FILES[kind]).read_text()
+    assert runs.call("launch", f"--print={kind}") == (0, expected, "")
+
+
+PROGRAM = ["my script.py", "--name=it's $HOME: \\1 é", "--processes=9"]
+
+
+def test_a_printed_jobset_has_the_size_and_the_program():
+    text = runs.call("launch", "--print=jobset", "--processes=3", "--devices=4", *PROGRAM).stdout
+    job = yaml.safe_load(text)["spec"]["replicatedJobs"][0]["template"]["spec"]
+    (container,) = job["template"]["spec"]["containers"]
+    assert job["parallelism"] == job["completions"] == 3
+    assert {"name": "JAXDEC_PROCESSES", "value": "3"} in container["env"]
+    assert container["resources"]["limits"] == {"nvidia.com/gpu": 4}
+    assert container["command"] + container["args"] == ["python", *PROGRAM]
+
+
+@pytest.mark.parametrize(("kind", "starter"), [("slurm", "srun"), ("mpirun", "mpirun")])
+def test_a_printed_script_passes_on_the_program_as_typed(kind, starter, tmp_path):
+    (tmp_path / starter).write_text("#!/bin/sh\nprintf '%s\\n' \"$@\"\n")
+    (tmp_path / starter).chmod(0o755)
+    text = runs.call("launch", f"--print={kind}", "--processes=3", *PROGRAM).stdout
+    assert ("#SBATCH --nodes=3\n" in text) == (kind == "slurm")
+    command = ["bash", "-c", text, "job", *[os.devnull] * (kind == "mpirun")]
+    printed = subprocess.check_output(command, env={"PATH": f"{tmp_path}:{os.environ['PATH']}"})
+    assert printed.decode().splitlines()[-4:] == ["python", *PROGRAM]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["train"], "--processes is missing"),
+        (["--processes=2"], "the script or command is missing"),
+        (["--processes=0", "train"], "--processes=0 must be at least 1"),
+        (["--processes=2", "absent.py"], "the script absent.py does not exist"),
+        (["--processes=2", "sweep"], "'sweep' cannot be launched"),
+    ],
+)
+def test_a_wrong_launch_is_one_line(words, message):
+    done = runs.call("launch", *words)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+    assert done.stderr.startswith(f"error: {message}")

@@ -26,6 +26,10 @@ def _run(*words, **options):
     return done.stdout
 
 
+def install(wheel, python):
+    _run(*PIP, f"--python={python}", "install", "--no-deps", "--no-index", wheel)
+
+
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
     folder = tmp_path_factory.mktemp("wheel")
@@ -59,7 +63,7 @@ def options(python, tmp_path):
 
 @pytest.mark.slow
 def test_an_installed_wheel_trains_a_recipe_in_an_empty_folder(wheel, python, options):
-    _run(*PIP, f"--python={python}", "install", "--no-deps", "--no-index", wheel)
+    install(wheel, python)
     assert _run(python, "-c", IMPORTED, **options).startswith(str(python.parent.parent))
     command, empty = python.with_name("jaxdec"), options["cwd"]
     assert "quickstart" in _run(command, "train", "--help", **options)

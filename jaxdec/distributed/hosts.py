@@ -17,7 +17,7 @@ from orbax.checkpoint import multihost
 
 from jaxdec.distributed import gpus
 from jaxdec.distributed.launchers import Job, find
-from jaxdec.distributed.link import GRACE, Watch, meet
+from jaxdec.distributed.link import GRACE, Watch, end_process, meet
 from jaxdec.distributed.waiting import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError
 
@@ -172,6 +172,12 @@ def watching(seconds: float) -> Iterator[None]:
         yield
     finally:
         _watch.seconds, _watch.needs_peers = before, False
+
+
+def abort(failure: str) -> None:
+    """Ends all processes with exit code 1, from any thread, because of this one's failure."""
+    end = end_process if _watch is None else _watch.abort
+    end(f"process {jax.process_index()} on {socket.gethostname()} {failure}")
 
 
 def barrier() -> None:

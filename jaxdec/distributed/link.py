@@ -160,12 +160,12 @@ class Watch:
             now = time.monotonic()
             for peer in self._peers:
                 if now - peer.heard > self.seconds:
-                    self._lose(
+                    self.abort(
                         f"{peer} gave no sign for {self.seconds:g} s: it is stuck, or its host "
                         "is gone"
                     )
             if self._failure is not None and now > self._failure[0]:
-                self._lose(self._failure[1])
+                self.abort(self._failure[1])
             self._end_if_deserted(now)
 
     def _end_if_deserted(self, now: float) -> None:
@@ -175,19 +175,19 @@ class Watch:
         elif self._deserted is None:
             self._deserted = now
         elif now - self._deserted > self.seconds:  # It may only have been the first to finish.
-            self._lose(f"{exiting[0]} failed: {EXITED_EARLY}")
+            self.abort(f"{exiting[0]} failed: {EXITED_EARLY}")
 
     def _end_what_hangs(self, main: MainThread) -> None:
         self._waits, asked = main.waits(), main.terminated()
         borne = max(self.seconds, 2 * main.longest)  # steps may take long
         if min(self._waits, asked) > borne:
-            self._lose(
+            self.abort(
                 f"SIGTERM came to process {os.getpid()} on {socket.gethostname()}, which could not "
                 f"save: it has waited for others for {self._waits:.0f} s at step {self._step}"
             )
         everyone = [self._waits, *(peer.waits for peer in self._peers)]
         if self._leads and min(everyone) > HANGS * borne:
-            self._lose(
+            self.abort(
                 f"all processes have waited for one another for {min(everyone):.0f} s at step "
                 f"{self._step}: a collective hangs"
             )
@@ -195,14 +195,14 @@ class Watch:
     def _listen(self, peer: Peer) -> None:
         messages = peer.receive()
         if messages is None:
-            self._lose(f"{peer} died")
+            self.abort(f"{peer} died")
             return
         for message in messages:
             peer.step = message.get("step", peer.step)
             peer.waits = message.get("waits", 0.0)
             peer.is_exiting = message.get("exiting", False)
             if "lost" in message:
-                self._lose(message["lost"])
+                self.abort(message["lost"])
             elif "ended" in message:
                 self._peers.remove(peer)
                 self._selector.unregister(peer.wire)
@@ -211,7 +211,8 @@ class Watch:
                     self._failure = (time.monotonic() + GRACE, reason)
                 return
 
-    def _lose(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
+        """Ends this process and its peers, which all report `reason`."""
         for peer in self._peers:
             peer.send({"lost": reason})
         self._stopped.set()

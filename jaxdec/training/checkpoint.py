@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import shutil
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,10 +13,12 @@ from typing import Any, TypeVar
 import jax
 import numpy as np
 import orbax.checkpoint as ocp
+import tensorstore as ts
 from absl import logging
 
 from jaxdec import storage
-from jaxdec.errors import CheckpointError, DamagedCheckpointError
+from jaxdec.distributed import hosts
+from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.training import checksums, migration
 from jaxdec.training.state import TrainState
 
@@ -35,6 +38,41 @@ def is_saved(folder: storage.Path) -> bool:
         f"listing {checkpoints}",
         lambda: checkpoints.is_dir() and bool(ocp.utils.checkpoint_steps(checkpoints)),
     )
+
+
+def check_locks(folder: storage.Path) -> None:
+    """Checks before training that TensorStore can lock files, which it does to write checkpoints.
+
+    Raises:
+      ConfigError: The folder's file system has no locks.
+    """
+    if storage.is_remote(folder):
+        return
+    with tempfile.TemporaryDirectory(dir=storage.absolute(folder)) as probe:
+        try:
+            ts.KvStore.open({"driver": "file", "path": f"{probe}/"}).result()["probe"] = b""
+        except ValueError as error:
+            if "Failed to lock" in str(error):  # The save itself reports any other failure.
+                raise ConfigError(
+                    f"--workdir={folder} is on a file system without locks, which checkpoints "
+                    "need; enable them in its mount options (Lustre: flock), or use another workdir"
+                ) from error
+
+
+class _Manager(ocp.CheckpointManager):
+    """Ends a multi-process run at once when a background write fails.
+
+    Orbax would leave the failed process and the others at different barriers for twenty minutes
+    before it raises the error, and it has no public hook for failures.
+    """
+
+    def _wait_for_checkpointers(self) -> None:
+        try:
+            super()._wait_for_checkpointers()
+        except Exception as error:
+            if jax.process_count() > 1:
+                hosts.abort(f"could not write a checkpoint to {self.directory}: {_reason(error)}")
+            raise
 
 
 class Checkpoints:
@@ -70,7 +108,7 @@ class Checkpoints:
         try:
             self._manager = retried(
                 f"opening {self._folder}",
-                lambda: ocp.CheckpointManager(
+                lambda: _Manager(
                     storage.absolute(self._folder), options=options, item_handlers=handlers
                 ),
             )
@@ -355,6 +393,12 @@ def _is_corruption(error: BaseException | None) -> bool:
     return isinstance(error, undecodable) or str(error).startswith(_CORRUPTION)
 
 
+def _reason(error: BaseException) -> str:
+    """Returns an error's message as one line of limited length."""
+    reason = " ".join(str(error).split())
+    return reason if len(reason) <= 300 else f"{reason[:120]} … {reason[-160:]}"
+
+
 def retried(action: str, read: Callable[[], T]) -> T:
     """Calls `read`, and again after a pause if it fails, as network file systems sometimes do.
 
@@ -380,9 +424,7 @@ def named(action: str) -> Iterator[None]:
         error = raised.__cause__ if type(raised) is Exception else raised
         if not isinstance(error, OSError | ValueError | KeyError):
             raise
-        reason = " ".join(str(error).split())
-        if len(reason) > 300:
-            reason = f"{reason[:120]} … {reason[-160:]}"
+        reason = _reason(error)
         raise CheckpointError(
             f"{action} failed: {reason}; earlier ones are intact, and once this is mended the same "
             "command continues"
