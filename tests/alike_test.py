@@ -19,6 +19,8 @@ from tests.hosts_test import ROOT, _environment, _free_port
 class Recorded:
     """A process that hears what another one said before it."""
 
+    size = 2
+
     def __init__(self):
         self.everyone = []
 

@@ -74,6 +74,10 @@ first = jaxdec.fit(**placements.arguments(workdir=pathlib.Path("gs://bucket/a"),
 for pattern in ("plots/loss.png", "events.out.*", "profile/plugins/profile/*/*.pb"):
     assert list(storage.path("gs://bucket/a").glob(pattern)), pattern
 assert jaxdec.load("gs://bucket/a/", model=first.model).history == first.history
+again = placements.arguments(workdir="gs://bucket/a", profile_steps=1)
+assert jaxdec.fit(**again).summary == first.summary
+with pytest.raises(jaxdec.errors.ConfigError, match="holds another experiment"):
+    jaxdec.fit(**again | dict(loss=lambda model, batch: model(batch["x"]).mean()))
 longer = jaxdec.fit(**placements.arguments(restore="gs://bucket/a", steps=8))
 assert longer.summary["eval/loss"] < first.summary["eval/loss"]
 with pytest.raises(jaxdec.errors.ConfigError, match="workdir=gs://missing/a cannot be used"):
@@ -89,8 +93,7 @@ def cluster():
     with Cluster() as cluster:
         cluster.environment.update(EMULATOR, PYTHONPATH=str(ROOT))
         assert "default" not in cluster.hosts[0].run("ip", "route")
-        options = ("-H", "head", "--port", "9023", "-M", "--default-bucket", "bucket")
-        emulator = cluster.head.start("gcp-storage-emulator", "start", *options)
+        emulator = cluster.head.start("python", "-m", "tests.storage_emulator", "head", "9023")
         until(lambda: ":9023" in cluster.head.run("ss", "-ltn"), emulator)
         for host in cluster.hosts:
             host.path("/tmp/lora.py").write_text(CONFIG)
@@ -105,7 +108,7 @@ def test_hosts_without_a_shared_disk_are_killed_resume_bitwise_and_export(cluste
         return cluster.start_pods("jaxdec", "train", *flags)
 
     pods = start("killed")
-    until(lambda: "step 60" in pods[0].output(), *pods)  # Step 40 is still being written.
+    until(lambda: "step 60" in pods[0].output(), *pods)  # Its checkpoint is being written.
     for pod in pods:
         pod.kill()
     output, _ = (pod.finish() for pod in start("killed"))

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import re
 import shutil
 import tempfile
 import threading
@@ -395,7 +396,8 @@ def _is_corruption(error: BaseException | None) -> bool:
 
 def _reason(error: BaseException) -> str:
     """Returns an error's message as one line of limited length."""
-    reason = " ".join(str(error).split())
+    # TensorStore appends long details, as [name='...'], which would crowd out the cause.
+    reason = re.split(r" \[[\w ]+='", " ".join(str(error).split()))[0]
     return reason if len(reason) <= 300 else f"{reason[:120]} … {reason[-160:]}"
 
 
