@@ -100,8 +100,10 @@ def test_asynchronous_workers_pass_the_value():
 
 def test_lookahead_trains_fast_and_slow_parameters():
     tx = optax.lookahead(optax.sgd(1.0), sync_period=3, slow_step_size=0.5)
-    result = fit(optax.LookaheadParams.init_synced(jnp.zeros(())), lambda p, x: p.fast, tx)
-    assert result.model == (-2.5, -1.5)
+    wrapped = optax.GradientTransformation(tx.init, lambda g, *rest: tx.update(g.fast, *rest))
+    model = optax.LookaheadParams.init_synced(jnp.zeros(()))
+    for each in (tx, optax.chain(optax.clip(1.0), tx), wrapped):
+        assert fit(model, lambda p, x: p.fast, each).model == (-2.5, -1.5)
     with pytest.raises(ConfigError, match=r"^optimizer=optax.lookahead needs.*LookaheadParams"):
         fit(PARAMS, squared, tx)
 

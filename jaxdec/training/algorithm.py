@@ -1,5 +1,6 @@
 """The algorithm of a run: the one that its config names, or a user's own optimizer."""
 
+import contextlib
 import dataclasses
 import functools
 import inspect
@@ -147,13 +148,16 @@ def _with_lookahead_support(
     """Gives `optax.lookahead` only the gradient of the fast parameters, as it expects."""
 
     def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
-        if isinstance(state, optax.LookaheadState):
-            if not isinstance(updates, optax.LookaheadParams):
-                raise ConfigError(
-                    "optimizer=optax.lookahead needs fast and slow parameters; pass model="
-                    "optax.LookaheadParams.init_synced(params), and use model.fast in the loss"
-                )
+        if isinstance(updates, optax.LookaheadParams):
+            # A user's wrapper may select that gradient itself.
+            with contextlib.suppress(AttributeError, TypeError, ValueError):
+                return tx.update(updates, state, params, **extra)
             updates = updates.fast
+        elif isinstance(state, optax.LookaheadState):
+            raise ConfigError(
+                "optimizer=optax.lookahead needs fast and slow parameters; pass model="
+                "optax.LookaheadParams.init_synced(params), and use model.fast in the loss"
+            )
         return tx.update(updates, state, params, **extra)
 
     return optax.GradientTransformationExtraArgs(tx.init, update)
