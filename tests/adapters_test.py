@@ -253,3 +253,9 @@ def test_a_result_can_be_pickled(make, call):
     np.testing.assert_array_equal(call(copy.model, X), expected)
     np.testing.assert_array_equal(call(copy.node(1), X), expected)
     assert copy.history == result.history
+
+
+def test_a_bound_linen_module_in_a_container_is_not_frozen_silently():
+    body = nn.Dense(2, use_bias=False).bind({"params": {"kernel": X}})
+    with pytest.warns(UserWarning, match="bound Linen module at body, whose weights stay constant"):
+        objective({"body": body, "head": X}, lambda m, x: (m["body"](x) @ m["head"]).sum(), X)

@@ -5,6 +5,7 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -124,7 +125,9 @@ def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter,
         else:
             frozen[name] = x
     if use is not None and not all(map(np.isscalar, leaves.values())):  # which is an error anyway
-        _warn_of_floats({name: x for name, x in constants.items() if name not in fields}, trainable)
+        _warn_of_constants(
+            {name: x for name, x in constants.items() if name not in fields}, trainable
+        )
         if trainable is None:
             equinox.warn_if_in_inference_mode(fields)
     key_types = {name: jax.random.key_impl(x) for name, x in state.items() if is_key(x)}
@@ -181,11 +184,17 @@ def _stored(x: jax.Array) -> jax.Array:
     return jax.random.key_data(x) if is_key(x) else x
 
 
-def _warn_of_floats(constants: dict[str, Any], trainable: Any) -> None:
+def _warn_of_constants(constants: dict[str, Any], trainable: Any) -> None:
     for name, x in constants.items():
         if isinstance(x, float | np.floating) and _is_selected(trainable, name, np.asarray(x)):
             warnings.warn(
                 f"model has {name}={x}, which is a number and not an array, so it stays constant; "
                 f"to train it, use jnp.asarray({x})",
+                stacklevel=2,
+            )
+        elif isinstance(x, nn.Module) and x.scope is not None:
+            warnings.warn(
+                f"model has a bound Linen module at {name}, whose weights stay constant inside a "
+                "container; to train them, put its variables there and call apply in the loss",
                 stacklevel=2,
             )
