@@ -76,6 +76,7 @@ def test_launch_starts_an_mpi_engine_and_saves_on_ctrl_c(cluster, tmp_path):
     launch = cluster.head.start("jaxdec", "launch", "--processes=2", *script)
     output = _interrupt(launch, tmp_path / "run", lambda: launch.send_signal(signal.SIGINT))
     assert "engine='async' needs MPI" in output
+    assert "ETA" not in output
 
 
 @pytest.mark.parametrize("engine", ["spmd", "host"])
@@ -85,6 +86,22 @@ def test_sigterm_to_the_mpi_launch_script_saves(engine, cluster, tmp_path):
     command = ROOT / "experiments" / "launch" / "mpirun.sh", tmp_path / "hosts", *script
     launch = cluster.head.start(*command, start_new_session=True)
     _interrupt(launch, tmp_path / "run", lambda: os.killpg(launch.pid, signal.SIGTERM))
+
+
+@pytest.mark.parametrize("launcher", ["job file", "jaxdec launch"])
+def test_mpi_processes_that_are_stopped_while_python_starts_are_retried(
+    launcher, cluster, tmp_path
+):
+    (tmp_path / "hosts").write_text("host0\nhost1\n")
+    (tmp_path / "jax.py").write_text("import time; print('importing'); time.sleep(60)")
+    command = {
+        "job file": (ROOT / "experiments" / "launch" / "mpirun.sh", "hosts"),
+        "jaxdec launch": ("jaxdec", "launch", "--processes=2", "--engine=host"),
+    }[launcher]
+    launch = cluster.head.start(*command, *_script(tmp_path), cwd=tmp_path)
+    until(lambda: launch.output().count("importing") == 2, launch)
+    launch.terminate()
+    launch.finish(75)
 
 
 PREEMPT_LAST_HOST = """

@@ -99,7 +99,8 @@ class Launcher:
             time.sleep(0.05)
         for reader in self._readers:
             reader.join()
-        return _exit_code(first, signal.SIGTERM)
+        # A process that was stopped before it had a handler can be retried too.
+        return RETRY if first == -signal.SIGTERM else _exit_code(first)
 
     def _copy(self, process: int, source: IO[str], target: IO[str]) -> None:
         for line in source:
@@ -122,12 +123,21 @@ def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None
         options.append("--allow-run-as-root")
     child = subprocess.Popen(
         [mpirun, *options, "--host", f"localhost:{processes}", "-n", str(processes), *command],
-        env=_environment(processes, devices),
+        # Tagged output would print each frame of a progress bar on a new line.
+        env=_environment(processes, devices) | {"TTY_COMPATIBLE": "0"},
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )
-    _on_stop_signals(lambda: child.send_signal(signal.SIGUSR1))  # See `signals.retry_on_sigterm`.
-    return _exit_code(child.wait(), signal.SIGUSR1)
+    stopped = threading.Event()
+
+    def stop() -> None:
+        stopped.set()
+        child.send_signal(signal.SIGUSR1)  # See `signals.retry_on_sigterm`.
+
+    _on_stop_signals(stop)
+    code = _exit_code(child.wait())
+    # Processes that were still starting die of the signal, which ULFM reports as success.
+    return RETRY if stopped.is_set() and (code == 0 or code > 128) else code
 
 
 def _on_stop_signals(stop: Callable[[], None]) -> None:
@@ -141,7 +151,6 @@ def _environment(processes: int, devices: int | None) -> dict[str, str]:
     return os.environ | cpus | {launchers.PROCESSES: str(processes), "PYTHONUNBUFFERED": "1"}
 
 
-def _exit_code(returncode: int, stop_signal: int) -> int:
-    """Returns a shell's exit code. A process stopped before it had a handler can be retried."""
-    code = returncode if returncode >= 0 else 128 - returncode
-    return RETRY if code == 128 + stop_signal else code
+def _exit_code(returncode: int) -> int:
+    """Returns the exit code as a shell reports it: 128 + N for death by signal N."""
+    return returncode if returncode >= 0 else 128 - returncode

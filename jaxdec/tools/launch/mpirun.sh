@@ -25,18 +25,20 @@ export JAXDEC_JOB_TOKEN
 
 # mpirun answers SIGTERM by killing its processes within a second. So it runs in its own process
 # group and gets SIGUSR1 instead, which it forwards: the processes save and exit with 75.
+# TTY_COMPATIBLE=0 turns off the progress bar, which tagged output would print line after line.
 set -m
 mpirun --with-ft ulfm --hostfile "$hostfile" --map-by "ppr:${PER_HOST:-1}:node" --bind-to none \
-  --tag-output ${JAXDEC_SERVICE_PORT:+-x JAXDEC_SERVICE_PORT} -x JAXDEC_JOB_TOKEN \
-  -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" </dev/null &
+  --tag-output -x TTY_COMPATIBLE=0 ${JAXDEC_SERVICE_PORT:+-x JAXDEC_SERVICE_PORT} \
+  -x JAXDEC_JOB_TOKEN -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" </dev/null &
 job=$!
 set +em
-trap 'kill -USR1 "$job" 2>/dev/null' TERM INT HUP USR1
+stopped=0
+trap 'stopped=1; kill -USR1 "$job" 2>/dev/null' TERM INT HUP USR1
 
 # A signal interrupts `wait`.
 while kill -0 "$job" 2>/dev/null; do wait "$job"; done
 wait "$job"
 code=$?
-# Processes that were still starting die of the signal, and can be started again too.
-[ "$code" -ne $((128 + $(kill -l USR1))) ] || code=75
+# Processes that were still starting die of the signal, which mpirun with ULFM reports as success.
+if ((stopped && (code == 0 || code > 128))); then code=75; fi
 exit "$code"
