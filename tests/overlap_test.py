@@ -278,3 +278,17 @@ def test_work_is_flops_or_the_bytes_that_take_longer():
         return jax.lax.scan(lambda carry, _: (carry @ a, None), a, length=7)
 
     assert total(loop, (n, n)) == 7 * 2 * n**3
+
+
+def test_unused_products_do_not_count_as_work_to_overlap():
+    step, tx = _step(parts=4)
+
+    def with_unused_pass(params, opt_state, x, *, phase):
+        functools.reduce(jnp.matmul, params, x)
+        return step(params, opt_state, x, phase=phase)
+
+    plain, padded = (
+        _shares_before(_per_device(overlap.interleave_collectives(each), tx, 0, local=1))
+        for each in (step, with_unused_pass)
+    )
+    assert padded == plain

@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
+from jax.interpreters import partial_eval
 
 from jaxdec.xla.equations import bytes_of, inputs_of, work_of
 
@@ -80,7 +81,9 @@ def _evaluate(
     edge: float | None,
     prepares_again: bool,
 ) -> list[Any]:
-    jaxpr = closed.jaxpr
+    # Unused work, such as the forward pass traced for a batch's weight, would overlap with nothing.
+    used = [True] * len(closed.jaxpr.outvars)
+    jaxpr, _ = partial_eval.dce_jaxpr(closed.jaxpr, used, instantiate=True)
     parts = _sort(jaxpr.eqns)
     if len(parts.links) < 2 or not any(parts.work):
         return core.jaxpr_as_fun(closed)(*arguments)
