@@ -2,7 +2,6 @@
 
 import contextlib
 import ctypes
-import importlib.util
 import os
 import pickle
 import signal
@@ -205,10 +204,9 @@ def connect(
     if SIZE not in environment or (size := number(environment, SIZE)) == 1:
         yield None
         return
-    if importlib.util.find_spec("mpi4py") is None:
-        raise HostsError(
-            "config.engine='async' or 'host' under mpirun needs mpi4py: pip install 'jaxdec[async]'"
-        )
+    _import_mpi4py(
+        "config.engine='async' or 'host' under mpirun needs mpi4py: pip install 'jaxdec[async]'"
+    )
     os.environ.update(TCP | os.environ)
     _start_mpi(size, timeout)
     from mpi4py import MPI
@@ -235,11 +233,10 @@ def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:
     Raises:
       HostsError: mpi4py is not installed.
     """
-    if importlib.util.find_spec("mpi4py") is None:
-        raise HostsError(
-            f"{COORDINATOR} is not set; pass -x {COORDINATOR}=HOST:PORT of the first host to "
-            "mpirun, or run pip install 'jaxdec[async]' to let MPI find it"
-        )
+    _import_mpi4py(
+        f"{COORDINATOR} is not set; pass -x {COORDINATOR}=HOST:PORT of the first host to "
+        "mpirun, or run pip install 'jaxdec[async]' to let MPI find it"
+    )
     started = _start_mpi(number(environment, SIZE), timeout)
     from mpi4py import MPI
 
@@ -249,11 +246,17 @@ def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:
     return address
 
 
+def _import_mpi4py(message: str) -> None:
+    """Imports mpi4py without starting MPI, or raises `HostsError(message)`."""
+    try:
+        import mpi4py
+    except ImportError as error:
+        raise HostsError(message) from error
+    mpi4py.rc(initialize=False, finalize=False)
+
+
 def _start_mpi(size: int, timeout: float) -> bool:
     """Starts MPI, which waits for all processes. Returns False if the program had started it."""
-    import mpi4py
-
-    mpi4py.rc(initialize=False, finalize=False)
     from mpi4py import MPI
 
     if MPI.Is_initialized():
