@@ -27,7 +27,7 @@ PAGES = {path.stem: path.read_text() for path in (README, *DOCS)}
 OTHERS = [ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *(ROOT / "experiments").rglob("*.md")]
 NAMED = re.compile(r"# (\w+\.py)\n")  # a block that begins so is a file
 # Pages whose commands run, one after another; those of the others are parsed.
-RUN = ["README", "your-model", pytest.param("configs", marks=pytest.mark.slow)]
+RUN = ["README", "your-model", "configs"]
 
 # Parses lines of one program, given as JSON, and checks their configs; data need not be there.
 PARSER = """
@@ -136,6 +136,7 @@ def test_commands_are_parsed(program, tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", RUN)
 def test_commands_run(page, tmp_path):
     _write_files(page, tmp_path)

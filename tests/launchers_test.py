@@ -93,6 +93,7 @@ def test_one_node_is_told_what_to_write(tmp_path):
         train_and_evaluate(config, tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_tasks_of_srun_do_not_train_alone_side_by_side(tmp_path):
     run = ["--config=quickstart", f"--workdir={tmp_path}/run", "--config.engine=async"]
     done = subprocess.run(

@@ -38,6 +38,7 @@ def path(tmp_path):
     return str(tmp_path / "config.py")
 
 
+@pytest.mark.slow
 def test_runs_together_are_the_runs_alone(path, tmp_path):
     runs = sweeps.read(path)
     assert sweeps.groups(runs, most=8) == [[0, 1, 2, 3], [4]]
