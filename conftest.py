@@ -49,11 +49,11 @@ def undrawn():
     Those of module fixtures are made before, plots included.
     """
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("jaxdec.training.plots.save_run", lambda *_: None)
+        patch.setattr("jaxdec.training.reporting.plots.save_run", lambda *_: None)
         yield patch
 
 
 @pytest.fixture
 def quick_retries(monkeypatch):
     """Retries failed reads without pausing."""
-    monkeypatch.setattr("jaxdec.training.checkpoint.RETRY_SECONDS", (0, 0, 0))
+    monkeypatch.setattr("jaxdec.training.checkpointing.checkpoint.RETRY_SECONDS", (0, 0, 0))

@@ -2,10 +2,10 @@
 
 Run: jaxdec train --config=default --workdir=DIR
 
-Fields and their meanings: jaxdec train --help, from jaxdec/training/defaults.py.
+Fields and their meanings: jaxdec train --help, from jaxdec/training/configuration/defaults.py.
 """
 
-from jaxdec.training.defaults import (
+from jaxdec.training.configuration.defaults import (
     ACCUMULATED_ADAM,
     ADAMS,
     ALLREDUCE_ADAM,

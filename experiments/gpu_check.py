@@ -34,8 +34,8 @@ from configs import default
 from experiments.throughput import simulated
 from jaxdec import models
 from jaxdec.training import build as runs
-from jaxdec.training import config as configs
-from tests import lifts, reference
+from jaxdec.training.configuration import factories
+from tests import execution_modes, reference
 
 STEPS = 20
 TOLERANCE = 1e-4  # of the largest entry, after 20 steps in float32
@@ -60,7 +60,7 @@ def deviations() -> dict[str, float]:
     A, b = reference.least_squares(n, noise=0.5)
     x0 = np.broadcast_to(np.random.default_rng(1).standard_normal(A.shape[-1]), (n, A.shape[-1]))
     found = {}
-    for key, (name, fields) in lifts.ALGORITHMS.items():
+    for key, (name, fields) in execution_modes.ALGORITHMS.items():
         # These two need a symmetric graph, and one on which they are stable.
         graph = "ring" if name in ("d2_dmsgd", "decentlam") else "one_peer_exponential"
         topology = jaxdec.topology.by_name(graph, n)
@@ -70,7 +70,7 @@ def deviations() -> dict[str, float]:
             topology, theirs["every"] = jaxdec.topology.with_mean(topology, every=6), 6
         tx = jaxdec.algorithms.by_name(name, jaxdec.Gossip(topology), learning_rate=1e-3, **ours)
         data = (A.astype(np.float32), b.astype(np.float32))
-        ours_at = lifts.run(tx, topology, "simulate", x0.astype(np.float32), data, STEPS)
+        ours_at = execution_modes.run(tx, topology, "simulate", x0.astype(np.float32), data, STEPS)
         gradient = reference.least_squares_gradient(A, b)
         expected = np.stack(
             reference.trajectory(
@@ -106,7 +106,7 @@ def build(fields: dict[str, Any]) -> runs.Run:
         | fields
     )
     run = runs.build(config, abstract=True)
-    model = models.take_apart(configs.make_model(config, run.dataset))
+    model = models.take_apart(factories.make_model(config, run.dataset))
     return dataclasses.replace(run, objective=dataclasses.replace(run.objective, pure=model))
 
 

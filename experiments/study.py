@@ -11,7 +11,7 @@ from matplotlib.axes import Axes
 from ml_collections import ConfigDict
 
 from jaxdec.tools import sweep
-from jaxdec.training.session import keep_compiled
+from jaxdec.training.run_context import keep_compiled
 
 
 class Cell(NamedTuple):

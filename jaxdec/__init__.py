@@ -3,11 +3,11 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from jaxdec import _moved
+from jaxdec._compat import imports as _imports
 
 __version__ = "0.1.0"
 
-_moved.install()
+_imports.install()
 
 __all__ = [
     "Gossip",
@@ -34,15 +34,15 @@ __all__ = [
 _MODULES = {
     "Gossip": "jaxdec.gossip",
     "Stateful": "jaxdec.models",
-    "Task": "jaxdec.training.task",
+    "Task": "jaxdec.training.tasks.task",
     "Topology": "jaxdec.topology",
-    "default_config": "jaxdec.training.defaults",
+    "default_config": "jaxdec.training.configuration.defaults",
     "each_node": "jaxdec.data.sources",
     "exchange": "jaxdec.gossip",
     "fit": "jaxdec.trainer",
     "initialize": "jaxdec.distributed.script",
-    "load": "jaxdec.training.reopen",
-    "load_arrays": "jaxdec.training.arrays",
+    "load": "jaxdec.training.results.loading",
+    "load_arrays": "jaxdec.training.results.arrays",
     "wire": "jaxdec.gossip",
 }
 
@@ -54,10 +54,10 @@ if TYPE_CHECKING:
     from jaxdec.models import Stateful
     from jaxdec.topology import Topology
     from jaxdec.trainer import fit
-    from jaxdec.training.arrays import load_arrays
-    from jaxdec.training.defaults import default_config
-    from jaxdec.training.reopen import load
-    from jaxdec.training.task import Task
+    from jaxdec.training.configuration.defaults import default_config
+    from jaxdec.training.results.arrays import load_arrays
+    from jaxdec.training.results.loading import load
+    from jaxdec.training.tasks.task import Task
 else:
 
     def __getattr__(name: str) -> Any:

@@ -13,12 +13,11 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
+from jaxdec._typing import PyTree
 from jaxdec.gossip.wire import sum_dtype
 from jaxdec.xla import device_order, replicated
-from jaxdec.xla.apart import Simulated
-from jaxdec.xla.lifted import Lifted, of_one_node
-
-PyTree = Any
+from jaxdec.xla.dispatch import Lifted, of_one_node
+from jaxdec.xla.per_node import Simulated
 
 MANUAL_AXES = ("node", "local")
 

@@ -18,23 +18,24 @@ from jaxdec import algorithms, engines, errors, storage
 from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training import alike, elastic, fingerprint, frozen, restore, validate, workdir
-from jaxdec.training import config as configs
+from jaxdec.training import consistency
 from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import Run, build
-from jaxdec.training.checkpoint import Checkpoints, InMemory, check_locks, is_saved
-from jaxdec.training.defaults import default_config
-from jaxdec.training.metrics import RunLog, read_records, summary_table, with_null
-from jaxdec.training.result import Result
-from jaxdec.training.screen import screen
-from jaxdec.training.session import (
+from jaxdec.training.checkpointing import fingerprint, frozen, restore, workdir
+from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, check_locks, is_saved
+from jaxdec.training.configuration import elastic, factories, validate
+from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.reporting.console import screen
+from jaxdec.training.reporting.metrics import RunLog, read_records, summary_table, with_null
+from jaxdec.training.results.result import Result
+from jaxdec.training.run_context import (
     RunContext,
     Sigterm,
     Trace,
     no_gc_of_existing_objects,
     wandb_board,
 )
-from jaxdec.training.task import OBJECTS, Task
+from jaxdec.training.tasks.task import OBJECTS, Task
 
 # Fields of a config that `fit` has arguments for.
 REPLACED = ("label_smoothing", "mode", "model", "task")
@@ -100,7 +101,9 @@ def fit(
         with script.training(config.engine, config.watchdog_seconds) as world:
             config = elastic.fit_to_job(config, world)
             make_run = functools.partial(build, config, task, own)
-            result = _result(_train(alike.built(config, make_run, world), folder, world), world)
+            result = _result(
+                _train(consistency.built(config, make_run, world), folder, world), world
+            )
     except ConfigError as error:
         raise ConfigError(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
     _release_memory()
@@ -173,7 +176,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
       CheckpointError: the checkpoint cannot be read.
     """
     folder = storage.path(folder)
-    run = frozen.restored(alike.build_alike(config), folder)
+    run = frozen.restored(consistency.build_alike(config), folder)
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
     if theirs != config.nodes and not config.elastic:
         raise ConfigError(f"--workdir={folder} is a run of config.nodes={theirs}; write it")
@@ -212,7 +215,7 @@ def train_and_evaluate(
         scores = evaluate_checkpoint(config, folder)
         _console(world).print(summary_table(scores))
         return scores
-    summary = _train(alike.build_alike(config, world), folder, world).summary
+    summary = _train(consistency.build_alike(config, world), folder, world).summary
     # Of a world, whoever writes has it: the first process may be lost by now.
     console = _console(None) if world is None else screen(quiet=not summary)
     console.print(summary_table(summary))
@@ -286,7 +289,7 @@ def _go_on(
     note = functools.partial(console.print, soft_wrap=True)
     note(
         f"{config.algorithm.name} on {run.topology.name}: {config.nodes} nodes, lift "
-        f"{configs.lift_of(config)}, {run.executables} executables, "
+        f"{factories.lift_of(config)}, {run.executables} executables, "
         f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters a node"
         + ("" if folder is None else f" → {folder}")
     )
@@ -324,7 +327,7 @@ def _go_on(
             return _Trained(run, {}, [], checkpoints)
     summary = _summary(run, measured, log, 1 if world is None else world.size)
     if folder is not None and not log.quiet:
-        from jaxdec.training import plots
+        from jaxdec.training.reporting import plots
 
         plots.save_run(folder / "plots", run.topology, log.history)
         workdir.write_json(folder / "summary.json", with_null(summary))
@@ -337,7 +340,7 @@ def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> d
         "algorithm": config.algorithm.name,
         "topology": config.topology.name,
         "nodes": config.nodes,
-        "lift": configs.lift_of(config),
+        "lift": factories.lift_of(config),
         "steps": config.steps,
         "seed": config.seed,
         **measured,

@@ -10,7 +10,7 @@ from absl.testing import flagsaver
 import jaxdec
 from jaxdec import cli
 from jaxdec.tools import usage
-from jaxdec.training import fields, recipes
+from jaxdec.training.configuration import fields, recipes
 
 
 @pytest.fixture

@@ -16,9 +16,8 @@ import time
 
 import pytest
 
-from tests import runs
+from tests import ROOT, runs
 
-ROOT = pathlib.Path(__file__).parent.parent
 HOME = "/run/home"
 NETWORK = "10.77.0"
 

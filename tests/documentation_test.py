@@ -17,10 +17,9 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 import jaxdec
 from configs import quickstart
 from jaxdec import algorithms, cli, data, models, topology
-from jaxdec.training import recipes, saved
-from tests import runs
+from jaxdec.training.configuration import recipes, serialization
+from tests import ROOT, runs
 
-ROOT = pathlib.Path(__file__).parent.parent
 README = ROOT / "README.md"
 DOCS = sorted((ROOT / "docs").glob("*.md"))
 PAGES = {path.stem: path.read_text() for path in (README, *DOCS)}
@@ -150,7 +149,7 @@ def test_commands_run(page, tmp_path):
 @pytest.mark.parametrize("page", [page for page in PAGES if _blocks(page, "console")])
 def test_errors_are_what_is_printed(page, tmp_path):
     (tmp_path / "q").mkdir()
-    config = json.dumps(saved.to_json(quickstart.get_config()))
+    config = json.dumps(serialization.to_json(quickstart.get_config()))
     (tmp_path / "q" / "config.json").write_text(config)
     for block in _blocks(page, "console"):
         command, expected = block.strip().split("\n")

@@ -16,8 +16,8 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools import data as command
 from jaxdec.tools.runtime import plan, profile
 from jaxdec.tools.simulator import clock
-from jaxdec.topology import table, text
-from jaxdec.training import contents
+from jaxdec.topology import array_files, text_files
+from jaxdec.training.configuration import file_digests
 
 GERMAN = "Größe\nFlüsse\n"
 ENCODINGS = {
@@ -34,17 +34,17 @@ ENCODINGS = {
 @pytest.mark.parametrize("name", ENCODINGS)
 def test_texts_are_decoded_by_what_they_begin_with(name, tmp_path):
     (tmp_path / "text").write_bytes(ENCODINGS[name])
-    assert text.read(tmp_path / "text").split() == GERMAN.split()
+    assert text_files.read(tmp_path / "text").split() == GERMAN.split()
     assert list(translation.lines(tmp_path / "text")) == GERMAN.split()
 
 
 def test_packed_texts_are_unpacked_or_refused(tmp_path):
     packed = gzip.compress(GERMAN.encode())
     (tmp_path / "text.gz").write_bytes(packed)
-    assert text.read(tmp_path / "text.gz") == GERMAN
+    assert text_files.read(tmp_path / "text.gz") == GERMAN
     (tmp_path / "text.gz").write_bytes(packed[:-12])
     with pytest.raises(ValueError, match=r"text.gz is truncated or corrupt .*; copy it again"):
-        text.read(tmp_path / "text.gz")
+        text_files.read(tmp_path / "text.gz")
 
 
 def test_a_code_page_is_named_and_not_guessed(tmp_path, capsys):
@@ -79,7 +79,7 @@ HALVES = [[0.5, 0.5], [0.25, 0.75]]
 )
 def test_tables_of_any_dialect(written, numbers, tmp_path):
     (tmp_path / "table.csv").write_text(written, encoding="utf-8", newline="")
-    np.testing.assert_array_equal(table.load(tmp_path / "table.csv"), numbers)
+    np.testing.assert_array_equal(array_files.load(tmp_path / "table.csv"), numbers)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_tables_of_any_dialect(written, numbers, tmp_path):
 def test_tables_that_are_none_are_one_line(written, message, tmp_path):
     (tmp_path / "table.csv").write_bytes(written.encode("latin-1"))
     with pytest.raises(ValueError, match=r"table\.csv") as error:
-        table.load(tmp_path / "table.csv")
+        array_files.load(tmp_path / "table.csv")
     assert message in str(error.value)
     assert "\n" not in str(error.value)
 
@@ -220,8 +220,8 @@ def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch):
 
 
 def test_digests_tell_whether_what_a_config_names_has_changed(tmp_path, monkeypatch):
-    monkeypatch.setattr(contents, "_WHOLE", 100)
-    monkeypatch.setattr(contents, "_PART", 2)
+    monkeypatch.setattr(file_digests, "_WHOLE", 100)
+    monkeypatch.setattr(file_digests, "_PART", 2)
     (tmp_path / "w.npy").write_bytes(b"matrices")
     for split in ("train", "test"):
         (tmp_path / f"{split}.bin").write_bytes(bytes(1000))
@@ -230,21 +230,21 @@ def test_digests_tell_whether_what_a_config_names_has_changed(tmp_path, monkeypa
         "clock": {"measured": None},
         "data": {"name": "tokens", "data_dir": str(tmp_path), "folder": "."},
     }
-    before = contents.digests(config)
+    before = file_digests.digests(config)
     assert list(before) == ["topology.matrices", "data.folder"]
-    assert contents.digests(config) == before
+    assert file_digests.digests(config) == before
     (tmp_path / "w.npy").write_bytes(b"Matrices")
     for place in (0, 500, 998):
         changed = bytearray(1000)
         changed[place : place + 30] = b"?" * 30
         (tmp_path / "test.bin").write_bytes(changed[:1000])
-        after = contents.digests(config)
+        after = file_digests.digests(config)
         assert all(before[field] != after[field] for field in before)
     (tmp_path / "jaxdec_stdlib").mkdir()
     (tmp_path / "jaxdec_stdlib" / "metadata.json").write_text("{}")
     prepared = {"data": {"name": "stdlib", "data_dir": str(tmp_path)}}
-    assert [path.name for path in contents.files(prepared)["data.name"]] == ["metadata.json"]
-    assert contents.files({}) == {}
+    assert [path.name for path in file_digests.files(prepared)["data.name"]] == ["metadata.json"]
+    assert file_digests.files({}) == {}
 
 
 def test_a_corpus_is_prepared_file_by_file(tmp_path):

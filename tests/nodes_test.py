@@ -9,17 +9,17 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 import jaxdec
-from tests import lifts
+from tests import execution_modes
 
 RING = jaxdec.Gossip(jaxdec.topology.ring(4))
 
 
-@pytest.mark.parametrize("lift", lifts.LIFTS)
+@pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_axes_are_prefix_trees_and_none_is_replicated(lift):
     def f(x, tree, shared):
         return {"sum": x + tree["a"].sum() + shared, "shared": shared * 2}
 
-    lifted = lifts.lift(
+    lifted = execution_modes.lift(
         f, lift, 4, in_axes=(0, {"a": 1}, None), out_axes={"sum": 0, "shared": None}
     )
     x, a = np.arange(4.0, dtype=np.float32), np.ones((3, 4), np.float32)
@@ -28,29 +28,29 @@ def test_axes_are_prefix_trees_and_none_is_replicated(lift):
     assert result["shared"] == 20
 
 
-@pytest.mark.parametrize("lift", lifts.LIFTS)
+@pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_axes_may_be_a_list(lift):
-    lifted = lifts.lift(lambda x, y: x + y, lift, 4, in_axes=[0, None])
+    lifted = execution_modes.lift(lambda x, y: x + y, lift, 4, in_axes=[0, None])
     np.testing.assert_allclose(lifted(np.arange(4.0), 1.0), np.arange(4) + 1)
 
 
 @pytest.mark.parametrize("axes", [{"in_axes": -1}, {"in_axes": (0, -2)}, {"out_axes": -1}], ids=str)
 def test_axes_from_the_end_are_refused_on_a_mesh(axes):
     with pytest.raises(ValueError, match=r"(in|out)_axes=.* counts from the end"):
-        lifts.lift(lambda x, y: x, "mesh", 4, **axes)
+        execution_modes.lift(lambda x, y: x, "mesh", 4, **axes)
 
 
-@pytest.mark.parametrize("lift", lifts.LIFTS)
+@pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_out_axes_place_the_node_axis(lift):
-    lifted = lifts.lift(lambda x: x, lift, 4, out_axes=1)
+    lifted = execution_modes.lift(lambda x: x, lift, 4, out_axes=1)
     x = np.arange(12, dtype=np.float32).reshape(4, 3)
     np.testing.assert_array_equal(lifted(x), x.T)
 
 
-@pytest.mark.parametrize("lift", lifts.LIFTS)
+@pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_the_state_is_donated_and_nothing_else(lift):
-    lifted = lifts.lift(lambda state, x: state + x, lift, 4, donate_argnums=0)
-    state, x = (lifts.placed(np.ones((4, 2), np.float32), lift, 4) for _ in range(2))
+    lifted = execution_modes.lift(lambda state, x: state + x, lift, 4, donate_argnums=0)
+    state, x = (execution_modes.placed(np.ones((4, 2), np.float32), lift, 4) for _ in range(2))
     result = lifted(state, x)
     assert state.is_deleted()
     assert not x.is_deleted()
@@ -68,7 +68,7 @@ def test_the_first_argument_is_donated_by_default():
         assert state.is_deleted()
 
 
-@pytest.mark.parametrize("lift", lifts.LIFTS)
+@pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_phase_is_static(lift):
     seen = []
 
@@ -76,7 +76,7 @@ def test_phase_is_static(lift):
         seen.append(phase)
         return x * phase
 
-    lifted = lifts.lift(f, lift, 2)
+    lifted = execution_modes.lift(f, lift, 2)
     for phase in (1, 2, 1, 2):
         np.testing.assert_array_equal(lifted(np.ones(2, np.float32), phase=phase), phase)
     assert seen == [1, 2]
@@ -89,10 +89,10 @@ def test_randomness_is_the_same_under_both_lifts():
 
     key = jax.random.key(0)
     draws = [
-        lifts.lift(draw, lift, 4, in_axes=(None, None))(key, 7)
+        execution_modes.lift(draw, lift, 4, in_axes=(None, None))(key, 7)
         if lift == "mesh"
         else jax.vmap(draw, in_axes=(None, None), axis_name="node", axis_size=4)(key, 7)
-        for lift in lifts.LIFTS
+        for lift in execution_modes.LIFTS
     ]
     np.testing.assert_array_equal(*draws)
     assert len(np.unique(draws[0])) == 12
@@ -149,16 +149,16 @@ def test_bad_meshes_are_named():
         jaxdec.nodes.on_mesh(lambda x: x, jax.make_mesh((2,), ("data",)))
 
 
-@pytest.mark.parametrize("lift", lifts.LIFTS)
+@pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_a_gradient_by_what_all_nodes_share_is_each_nodes_own(lift):
     def step(shared, x):
         loss, gradient = jax.value_and_grad(lambda w: jnp.sum(w["a"] * x) * w["b"])(shared)
         return loss, gradient, {"twice": 2 * shared["a"], "mean": jax.lax.pmean(loss, "node")}
 
-    lifted = lifts.lift(step, lift, 4, in_axes=(None, 0), out_axes=(0, 0, None))
+    lifted = execution_modes.lift(step, lift, 4, in_axes=(None, 0), out_axes=(0, 0, None))
     x = np.arange(8, dtype=np.float32).reshape(4, 2)
     shared = {"a": jnp.asarray([2.0, 3.0]), "b": jnp.asarray(2.0)}
-    loss, gradient, alike = lifted(shared, lifts.placed(x, lift, 4))
+    loss, gradient, alike = lifted(shared, execution_modes.placed(x, lift, 4))
     np.testing.assert_allclose(gradient["a"], 2 * x)
     np.testing.assert_allclose(gradient["b"], x @ [2, 3])
     np.testing.assert_allclose(alike["twice"], [4, 6])
@@ -169,7 +169,7 @@ def test_a_result_that_differs_by_node_is_not_taken_for_one_that_all_share():
     def gradient(w, x):
         return {"w": jax.grad(lambda w: w * x)(w)}
 
-    lifted = lifts.lift(gradient, "mesh", 4, in_axes=(None, 0), out_axes=None)
+    lifted = execution_modes.lift(gradient, "mesh", 4, in_axes=(None, 0), out_axes=None)
     with pytest.raises(ValueError, match=r"result\['w'\] differs by node.* write out_axes=0"):
         lifted(1.0, np.arange(4, dtype=np.float32))
 
@@ -182,9 +182,11 @@ def test_every_node_drops_units_of_its_own_and_the_same_under_both_lifts():
         return model(x), nnx.state(model)
 
     masks = []
-    for lift in lifts.LIFTS:
-        stacked = lifts.placed(jaxdec.nodes.stack(state, 4), lift, 4)
-        mask, after = lifts.lift(dropped, lift, 4)(stacked, lifts.placed(np.ones((4, 64)), lift, 4))
+    for lift in execution_modes.LIFTS:
+        stacked = execution_modes.placed(jaxdec.nodes.stack(state, 4), lift, 4)
+        mask, after = execution_modes.lift(dropped, lift, 4)(
+            stacked, execution_modes.placed(np.ones((4, 64)), lift, 4)
+        )
         masks.append(np.asarray(mask))
         one = jaxdec.nodes.mean(after)
         assert jax.tree.structure(one) == jax.tree.structure(state)
@@ -247,8 +249,8 @@ def test_single_device_code_means_the_same_on_a_mesh():
         clipped = lax.cond(total > 3, lambda: 3.0, lambda: total)
         return total, clipped, jax.grad(lambda constant: constant * total)(1.0)
 
-    x = lifts.placed(np.float32([[0, 1], [2, 3]]), "mesh", 2)
-    np.testing.assert_array_equal(lifts.lift(f, "mesh", 2)(x), [[1, 5], [1, 3], [1, 5]])
+    x = execution_modes.placed(np.float32([[0, 1], [2, 3]]), "mesh", 2)
+    np.testing.assert_array_equal(execution_modes.lift(f, "mesh", 2)(x), [[1, 5], [1, 3], [1, 5]])
 
 
 def _shift(x):

@@ -1,14 +1,14 @@
 """What the notebooks in colab/ are made of. `wheel_test.py` runs them."""
 
 import ast
-import pathlib
 
 import jupytext
 import pytest
 
 import jaxdec
+from tests import ROOT
 
-SCRIPTS = sorted((pathlib.Path(__file__).parent.parent / "colab").glob("*.py"))
+SCRIPTS = sorted((ROOT / "colab").glob("*.py"))
 
 
 def test_every_notebook_has_a_script():

@@ -15,7 +15,7 @@ from jaxdec.engines.asynchronous.replica import KINDS, Events
 from jaxdec.errors import ConfigError
 from jaxdec.tools.audit import hlo, targets
 from jaxdec.tools.runtime import profile, traces
-from tests.audit_test import GPU, TPU, TPU_LOOP
+from tests.tools.audit_test import GPU, TPU, TPU_LOOP
 
 quick = settings(
     derandomize=True,

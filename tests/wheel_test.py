@@ -10,9 +10,8 @@ import venv
 
 import pytest
 
-from tests import runs
+from tests import ROOT, runs
 
-ROOT = pathlib.Path(__file__).parent.parent
 NOTEBOOKS = sorted((ROOT / "colab").glob("*.ipynb"))
 IMPORTED = "import jaxdec; print(jaxdec.__file__)"
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")

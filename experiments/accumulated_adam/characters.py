@@ -18,12 +18,11 @@ import jaxdec
 from configs.small_batches import CHARACTERS, CONTEXT, initial, loss
 from experiments.study import Results
 from jaxdec import algorithms
+from jaxdec._typing import PyTree
 from jaxdec.data import stdlib
 
 TOGETHER = 4  # runs a program; more no longer fit a core's cache
 TESTED = 40_000  # windows of either half of the test files
-
-PyTree = Any
 
 
 class Text(NamedTuple):

@@ -18,6 +18,7 @@ import numpy as np
 
 from configs import default
 from jaxdec import topology
+from jaxdec._typing import PyTree
 from jaxdec.distributed import world
 from jaxdec.engines.asynchronous import engine, threads
 from jaxdec.engines.asynchronous.group import Group
@@ -39,7 +40,6 @@ from jaxdec.engines.host.exchange import Exchange, messages_of
 from jaxdec.topology import pairs as graph
 from jaxdec.training.build import build
 
-PyTree = Any
 WIDTH = 1000  # of a model whose rows are alike: one that is not was torn
 WARM = 2  # steps of the all-reduce that compile, and are not timed
 FEWEST = 4  # of it that are, however long they take

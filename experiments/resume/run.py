@@ -22,7 +22,7 @@ from rich.table import Table
 
 from configs import quickstart
 from jaxdec.training import build as runs
-from jaxdec.training.checkpoint import Checkpoints
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
 
 KILLS = 20
 FIELDS = {

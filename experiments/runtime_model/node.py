@@ -21,7 +21,7 @@ from jaxdec.tools.runtime.calibrate import of_processes
 from jaxdec.tools.runtime.host import Engine
 from jaxdec.tools.runtime.profile import Profile
 from jaxdec.training.build import build
-from jaxdec.training.session import keep_compiled
+from jaxdec.training.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
 FAST, CALIBRATED = 4000, 250  # megabits a second: while compiling, and calibrating

@@ -12,7 +12,7 @@ from jaxdec import topology as topologies
 from jaxdec.tools.runtime.model import step_seconds
 from jaxdec.tools.runtime.profile import ENGINES, Model, Profile, load
 from jaxdec.topology import Topology
-from jaxdec.training import config as configs
+from jaxdec.training.configuration import factories
 
 HERE = pathlib.Path(__file__).parent
 INPUTS, CLASSES = 64, 10  # of digits
@@ -55,6 +55,6 @@ def predict(cell: Cell, engine: str | None = None) -> float:
     if config.algorithm.name == "allreduce":
         topology, overlap = topologies.complete(cell.hosts), summing
     else:
-        topology, overlap = configs.make_topology(config), gossip if cell.overlaps else "none"
+        topology, overlap = factories.make_topology(config), gossip if cell.overlaps else "none"
     found = step_seconds(profile.work, profile.network, topology, overlap, steps=60, draws=24)
     return float(np.median(found))

@@ -18,7 +18,7 @@ import optax
 
 import jaxdec
 from experiments.study import markdown, read_lines, report, write_lines
-from jaxdec.xla.apart import IN_PLACE
+from jaxdec.xla.per_node import IN_PLACE
 
 HERE = pathlib.Path(__file__).parent
 ROUNDS = 7

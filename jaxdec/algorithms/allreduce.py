@@ -9,7 +9,7 @@ from jax import lax
 
 from jaxdec.algorithms import blocks
 from jaxdec.algorithms.blocks import Decay
-from jaxdec.gossip import Gossip, axis_size, wrappers
+from jaxdec.gossip import Gossip, axis_size, stack_inspection
 
 
 def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
@@ -33,7 +33,7 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
         **extra: Any,
     ) -> Any:
         del params, extra
-        wrappers.check_none_skips(gossip.axes)
+        stack_inspection.check_none_skips(gossip.axes)
         for axis in gossip.axes:
             axis_size(axis)
         if weight is None:

@@ -7,9 +7,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdec.gossip import Gossip, wire, wrappers
+from jaxdec._typing import PyTree
+from jaxdec.gossip import Gossip, stack_inspection, wire
 
-PyTree = Any
 Decay = Literal["all", "matrices"]
 Order = Literal["awc", "atc"]
 
@@ -96,7 +96,7 @@ def stepped(
     ) -> tuple[optax.Updates, SteppedState]:
         del extra
         need_params(name, params)
-        if phase is None or wrappers.completed_steps() is not None:
+        if phase is None or stack_inspection.completed_steps() is not None:
             phase = state.steps
         updates = jax.tree.map(lambda g, x: jnp.asarray(g, jnp.result_type(x)), updates, params)
         rate = learning_rate(state.steps) if callable(learning_rate) else learning_rate

@@ -6,7 +6,7 @@ import jax
 import optax
 
 from jaxdec.algorithms.accumulated import AccumulatedAdamState
-from jaxdec.gossip import Gossip, wrappers
+from jaxdec.gossip import Gossip, stack_inspection
 
 # States of optax that count every update; those of `apply_every` and others start again.
 COUNTING = (
@@ -47,7 +47,7 @@ def round_of(gossip: Gossip, phase: Any, state: optax.OptState) -> Any:
     rounds = len(gossip.topology.distinct_phases)
     if rounds == 1:
         return 0 if phase is None else phase
-    completed = wrappers.completed_steps()
+    completed = stack_inspection.completed_steps()
     if completed is not None:
         return completed
     if phase is not None:

@@ -28,8 +28,8 @@ from jaxdec.data.dataset import (
     NodeBatches,
     prefetched,
 )
-from jaxdec.data.outlines import OUTLINES
 from jaxdec.data.partition import split
+from jaxdec.data.placeholders import OUTLINES
 from jaxdec.data.prepared import root
 from jaxdec.data.translation import Translation
 from jaxdec.errors import DataError

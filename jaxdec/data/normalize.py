@@ -6,9 +6,9 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 
-PyTree = Any
 # (batch, train) → the names of the columns that the loss reads.
 ColumnsRead = Callable[[PyTree, bool], set[str]]
 

@@ -12,6 +12,7 @@ import grain
 import jax
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.data.dataset import (
     Batch,
     Batches,
@@ -23,8 +24,6 @@ from jaxdec.data.dataset import (
 )
 from jaxdec.data.normalize import Normalizer, is_container, is_table
 from jaxdec.errors import ConfigError
-
-PyTree = Any
 
 # Integers by which a partition can sort examples.
 LABELS = ("label", "labels")

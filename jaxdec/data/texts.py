@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 
 from jaxdec.errors import DataError
-from jaxdec.topology import text
+from jaxdec.topology import text_files
 
 # Large files are cut into sections, so that a corpus of one file has a test split too.
 _SECTIONS = 25
@@ -39,7 +39,7 @@ def sections(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarra
     for name, path in paths.items():
         pending = bytearray()
         try:
-            for line in _documents(path) if _suffix(path) == ".jsonl" else text.lines(path):
+            for line in _documents(path) if _suffix(path) == ".jsonl" else text_files.lines(path):
                 pending += line.encode(errors="replace")
                 while len(pending) >= 2 * size:
                     yield name, np.frombuffer(pending[:size], np.uint8)
@@ -52,11 +52,11 @@ def sections(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarra
 
 def _suffix(path: pathlib.Path) -> str:
     """Returns the extension of a file, not counting that of its compression."""
-    return (path.with_suffix("") if path.suffix in text.COMPRESSED else path).suffix.lower()
+    return (path.with_suffix("") if path.suffix in text_files.COMPRESSED else path).suffix.lower()
 
 
 def _documents(path: pathlib.Path) -> Iterator[str]:
-    for number, line in enumerate(text.lines(path), 1):
+    for number, line in enumerate(text_files.lines(path), 1):
         if not line.strip():
             continue
         try:

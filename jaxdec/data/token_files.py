@@ -10,7 +10,7 @@ from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.tokens import Shards, Windows
 from jaxdec.errors import DataError
-from jaxdec.topology import table
+from jaxdec.topology import array_files
 
 NAME = "tokens"
 NEEDS = "data.folder of train.bin and test.bin (or val.bin), or shards of them, with token ids"
@@ -93,7 +93,7 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
         head = file.read(_HEAD)
     if not head:
         return np.empty(0, _RAW)
-    if table.is_npy(path):
+    if array_files.is_npy(path):
         tokens = _noted(path)
     elif int.from_bytes(head[:4], "little") in _LLMC_MAGIC:
         tokens = _llmc(path, count=int.from_bytes(head[8:12], "little"))

@@ -22,7 +22,7 @@ import numpy as np
 
 from jaxdec.data import prepared, translation
 from jaxdec.errors import DataError
-from jaxdec.topology import text
+from jaxdec.topology import text_files as text
 
 NAME = "trans_de_en"
 NEEDS = "Debian's package trans-de-en, or --source=FILE of its dictionary; jaxdec[text]"

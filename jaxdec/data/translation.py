@@ -21,7 +21,7 @@ from jaxdec.data import prepared
 from jaxdec.data.buckets import BucketedNodeBatches
 from jaxdec.data.dataset import Dataset
 from jaxdec.errors import DataError
-from jaxdec.topology import text
+from jaxdec.topology import text_files as text
 
 PAD, UNKNOWN, BEGIN, END = range(4)
 SPLITS = ("train", "valid", "test")

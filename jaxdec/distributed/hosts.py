@@ -16,9 +16,9 @@ from jax.experimental import multihost_utils
 from orbax.checkpoint import multihost
 
 from jaxdec.distributed import gpus
+from jaxdec.distributed.control_sockets import GRACE, Watch, end_process, meet
 from jaxdec.distributed.launchers import Job, find
-from jaxdec.distributed.link import GRACE, Watch, end_process, meet
-from jaxdec.distributed.waiting import MainThread
+from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError
 
 __all__ = [

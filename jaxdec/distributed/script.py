@@ -13,7 +13,7 @@ from types import TracebackType
 import jax
 
 from jaxdec import errors
-from jaxdec.distributed import hosts, launchers, link, signals, startup
+from jaxdec.distributed import control_sockets, hosts, launchers, signals, startup
 from jaxdec.distributed.launchers import ENGINES, Job
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError, HostsError
@@ -56,7 +56,7 @@ class _Connection:
         if self._exit_code is not None:
             os._exit(self._exit_code)  # JAX's own exit handler would wait for the other processes.
         if self.world is not None:
-            self.world.tell(1, RuntimeError(link.EXITED_EARLY))
+            self.world.tell(1, RuntimeError(control_sockets.EXITED_EARLY))
         self.stack.close()
 
 

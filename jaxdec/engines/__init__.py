@@ -8,7 +8,7 @@ from ml_collections import ConfigDict
 
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
-from jaxdec.training.session import RunContext
+from jaxdec.training.run_context import RunContext
 
 MODULES = {"spmd": "spmd", "async": "asynchronous.trainer", "host": "host.trainer"}
 # What was measured, for the summary; nothing, of a process that does not write it.

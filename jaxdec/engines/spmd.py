@@ -6,8 +6,8 @@ import numpy as np
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError, TrainingInterruptedError
-from jaxdec.training.reporter import Reporter
-from jaxdec.training.session import RunContext
+from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.run_context import RunContext
 
 
 def train(session: RunContext, world: World | None) -> dict[str, float]:

@@ -1,8 +1,8 @@
 """Averaging with neighbours: W x − x by `lax.ppermute`, as it is or compressed."""
 
-from jaxdec.gossip.delivered import Delivered
 from jaxdec.gossip.gossip import Gossip, PyTree
 from jaxdec.gossip.permute import axis_size, difference, exchange
+from jaxdec.gossip.precomputed import Delivered
 from jaxdec.gossip.wire import all_reduce_bytes
 
 __all__ = [

@@ -1,17 +1,16 @@
 """What gossip asks of its arguments, before anything is compiled."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
 
-from jaxdec.gossip import wrappers
+from jaxdec._typing import PyTree
+from jaxdec.gossip import stack_inspection
 from jaxdec.gossip.permute import axis_size
 
 if TYPE_CHECKING:
     from jaxdec.gossip.gossip import Gossip
-
-PyTree = Any
 
 
 def check_tree(gossip: "Gossip", tree: PyTree) -> None:
@@ -29,7 +28,7 @@ def check_tree(gossip: "Gossip", tree: PyTree) -> None:
             )
     if not any(gossip.topology.rounds):  # nobody talks, and no axis is needed
         return
-    wrappers.check_none_skips(gossip.axes)
+    stack_inspection.check_none_skips(gossip.axes)
     for axis, size in zip(gossip.axes, (gossip.between.n, gossip.topology.local), strict=False):
         if axis_size(axis) != size:
             raise ValueError(

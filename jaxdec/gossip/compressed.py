@@ -1,17 +1,16 @@
 """Rounds whose messages are compressed, and say so: for algorithms that make up for the error."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import jax
 
+from jaxdec._typing import PyTree
 from jaxdec.gossip import wire
+from jaxdec.gossip.packing import by_shard, map_leaves
 from jaxdec.gossip.permute import links_of, mixed_messages
-from jaxdec.gossip.pieces import by_shard, map_leaves
 
 if TYPE_CHECKING:
     from jaxdec.gossip.gossip import Gossip
-
-PyTree = Any
 
 
 def mix(

@@ -5,20 +5,18 @@ device) and under `jax.shard_map` (one node a device) alike.
 """
 
 import dataclasses
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 from jax.typing import DTypeLike
 
+from jaxdec._typing import PyTree
 from jaxdec.gossip import checks, compressed, hierarchical, overlapped, wire
+from jaxdec.gossip.packing import by_shard, map_leaves, pack
 from jaxdec.gossip.permute import Links, links_of, mixed_messages
 from jaxdec.gossip.phases import switch
-from jaxdec.gossip.pieces import by_shard, map_leaves, pack
 from jaxdec.topology import Topology
-
-PyTree = Any
 
 
 @jax.tree_util.register_static
@@ -72,7 +70,7 @@ class Gossip:
     parts: int = 1
     by_permutes: bool = False
 
-    def __post_init__(self):
+    def __post_init__(self) -> None:
         if self.wire_dtype is not None:
             wire.wire_format(self.wire_dtype)
         if self.local_axis is not None and self.topology.outer is None:

@@ -1,20 +1,19 @@
 """Models that are mixed in place while gradients are taken, one part after another."""
 
 import functools
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
+from jaxdec._typing import PyTree
 from jaxdec.gossip import hierarchical
+from jaxdec.gossip.packing import keys_of, parts_of, replaced
 from jaxdec.gossip.permute import Links
-from jaxdec.gossip.pieces import keys_of, parts_of, replaced
 
 if TYPE_CHECKING:
     from jaxdec.gossip.gossip import Gossip
-
-PyTree = Any
 
 
 def mix(

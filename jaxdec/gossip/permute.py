@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -12,8 +12,6 @@ from jax.experimental.xla_metadata import set_xla_metadata
 
 from jaxdec.gossip.wire import Format
 from jaxdec.topology.core import Round
-
-PyTree = Any
 
 
 def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:

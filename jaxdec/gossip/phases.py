@@ -2,19 +2,18 @@
 
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxdec.xla import lifted
+from jaxdec._typing import PyTree
+from jaxdec.xla import dispatch
 
 if TYPE_CHECKING:
     from jaxdec.gossip.gossip import Gossip
-
-PyTree = Any
 
 
 def switch(
@@ -26,7 +25,7 @@ def switch(
     if len(distinct) == 1:
         return round_(distinct[0], *operands)
     if isinstance(phase, int | np.integer):
-        lifted.meet(topology)
+        dispatch.meet(topology)
         return round_(topology.phase(phase), *operands)
     if gossip.axis_name not in jax.sharding.get_abstract_mesh().manual_axes:
         # Of a phase that each node holds, `vmap` would compute every round and select.

@@ -7,9 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jaxdec._typing import PyTree
 from jaxdec.models.pure import Pure
-
-PyTree = Any
 
 
 def with_master_weights(pure: Pure) -> Pure:

@@ -9,11 +9,10 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters import container, flax_linen, flax_nnx, pytree
 from jaxdec.models.adapters.base import Adapter, Use, as_filter, is_array
-
-PyTree = Any
 
 
 class Pure(NamedTuple):

@@ -6,9 +6,8 @@ import jax
 from flax import nnx
 from jax.sharding import PartitionSpec
 
+from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import by_name, name_of
-
-PyTree = Any
 
 STYLES = ("fsdp", "tensor")
 AXIS = "model"

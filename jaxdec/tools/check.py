@@ -29,10 +29,10 @@ from rich.table import Table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.tools import command
-from jaxdec.training import alike
 from jaxdec.training import build as runs
+from jaxdec.training import consistency as alike
 from jaxdec.training.placement import Placement
-from jaxdec.training.screen import screen
+from jaxdec.training.reporting.console import screen
 from jaxdec.xla import compiler
 
 Exchange = Callable[[jax.Array], jax.Array]

@@ -20,7 +20,8 @@ from jaxdec.distributed import hosts, startup
 from jaxdec.distributed.world import World
 from jaxdec.errors import EXIT_CODES, ConfigError, exit_code
 from jaxdec.tools import usage
-from jaxdec.training import recipes, saved, task
+from jaxdec.training.configuration import recipes, serialization
+from jaxdec.training.tasks import task
 from jaxdec.xla import platforms
 
 CONFIG = config_flags.DEFINE_config_file("config", None, "The run, a file or the name of a recipe.")
@@ -62,7 +63,7 @@ def parse(
         named = [_with_name(arg) for arg in argv if not UNSET.fullmatch(arg)]
         rest = flags.FLAGS(_with_file(named))
         if CONFIG.value is not None:
-            saved.complete(CONFIG.value)  # a file that could not be loaded complains here
+            serialization.complete(CONFIG.value)  # a file that could not be loaded complains here
             path = config_flags.get_config_filename(flags.FLAGS["config"])
             task.record_file(CONFIG.value, path.partition(":")[0])
             for field in unset:

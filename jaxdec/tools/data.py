@@ -23,7 +23,7 @@ from jaxdec.data import (
     wmt14,
 )
 from jaxdec.errors import DataError
-from jaxdec.training.screen import screen
+from jaxdec.training.reporting.console import screen
 
 
 class Preparable(Protocol):

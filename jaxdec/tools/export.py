@@ -12,8 +12,8 @@ import orbax.checkpoint as ocp
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.pure import arrays
-from jaxdec.training.checkpoint import named, retried
-from jaxdec.training.reopen import load
+from jaxdec.training.checkpointing.checkpoint import named, retried
+from jaxdec.training.results.loading import load
 
 
 def export(workdir: storage.PathLike, out: storage.PathLike) -> int:

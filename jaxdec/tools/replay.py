@@ -5,23 +5,21 @@ Run: jaxdec replay TRACE, of a workdir; exits with 1 where models differ.
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import jax
 from rich.progress import track
 
 from jaxdec import storage
+from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous import build, shardings
 from jaxdec.engines.asynchronous.replica import Event, Model, ModelCopy, Replica, Snapshot
 from jaxdec.engines.asynchronous.trace import Mark, Trace, config_of, digest, load
 from jaxdec.errors import ConfigError
-from jaxdec.training import frozen, restore
 from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
-from jaxdec.training.screen import screen
-from jaxdec.training.task import announce_stored_code
-
-PyTree = Any
+from jaxdec.training.checkpointing import frozen, restore
+from jaxdec.training.reporting.console import screen
+from jaxdec.training.tasks.task import announce_stored_code
 
 
 class Replay:

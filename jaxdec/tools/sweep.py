@@ -28,15 +28,15 @@ from rich.table import Table
 
 from jaxdec import data, nodes, storage
 from jaxdec.errors import ConfigError
-from jaxdec.training import config as configs
-from jaxdec.training import recipes, saved, task, validate
 from jaxdec.training.build import build
-from jaxdec.training.metrics import WEIGHTS, weighted_mean
-from jaxdec.training.screen import screen
-from jaxdec.training.session import keep_compiled
+from jaxdec.training.checkpointing.workdir import locked, write_whole
+from jaxdec.training.configuration import factories, recipes, serialization, validate
+from jaxdec.training.reporting.console import screen
+from jaxdec.training.reporting.metrics import WEIGHTS, weighted_mean
+from jaxdec.training.run_context import keep_compiled
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
-from jaxdec.training.workdir import locked, write_whole
+from jaxdec.training.tasks import task
 
 Overrides = dict[str, Any]
 
@@ -89,7 +89,7 @@ def configured(
     for overrides in added:
         try:
             config = get_config().lock()
-            saved.complete(config)
+            serialization.complete(config)
             if path is not None:
                 task.record_file(config, path)
             config.update_from_flattened_dict(overrides)
@@ -118,7 +118,7 @@ def groups(runs: Sequence[tuple[Overrides, ConfigDict]], most: int) -> list[list
     for index, (_, config) in enumerate(runs):
         common = json.loads(config.to_json())
         common["algorithm"]["learning_rate"] = None
-        if configs.batch_shapes(config) == 1:
+        if factories.batch_shapes(config) == 1:
             common["seed"] = None
         alike.setdefault(json.dumps(common, sort_keys=True), []).append(index)
     return [
@@ -157,8 +157,8 @@ class AlikeRuns:
             *,
             phase: int,
         ) -> Any:
-            shape = configs.make_schedule(self._config, peak=1.0)
-            tx = configs.make_algorithm(self._config, run.gossip, lambda t: rate * shape(t))
+            shape = factories.make_schedule(self._config, peak=1.0)
+            tx = factories.make_algorithm(self._config, run.gossip, lambda t: rate * shape(t))
             accumulate = self._config.accumulate
             node_step = make_node_step(
                 run.objective,
@@ -304,7 +304,7 @@ def _results(members: list[ConfigDict]) -> list[dict[str, Any]]:
 
 
 def _key(config: ConfigDict) -> str:
-    fields = saved.identity(config)
+    fields = serialization.identity(config)
     del fields["lift"]
     return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:16]
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from jaxdec import trainer
 from jaxdec.tools import command
-from jaxdec.training.session import keep_compiled
+from jaxdec.training.run_context import keep_compiled
 
 
 def main(_: Sequence[str]) -> None:

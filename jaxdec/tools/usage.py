@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from ml_collections import ConfigDict
 
-from jaxdec.training import fields, recipes
+from jaxdec.training.configuration import fields, recipes
 
 
 def show(doc: str) -> None:

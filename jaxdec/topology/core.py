@@ -57,7 +57,7 @@ class Topology:
     means: frozenset[int] = frozenset()
     mean_every: int | None = None
 
-    def __post_init__(self):
+    def __post_init__(self) -> None:
         # An exchange in which everybody receives nothing is none.
         nobody = tuple(range(self.n))
         rounds = tuple(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdec.topology import table
+from jaxdec.topology import array_files
 from jaxdec.topology.core import (
     Exchange,
     Round,
@@ -228,12 +228,12 @@ def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Pa
     """
     if isinstance(matrices, str | pathlib.Path):
         try:
-            loaded = table.load(matrices, square=True)
+            loaded = array_files.load(matrices, square=True)
         except ValueError as error:
             raise ValueError(f"from_matrices: matrices={str(matrices)!r}: {error}") from error
     else:
         if hasattr(matrices, "axes"):  # a DataFrame
-            table.check_labels("from_matrices: the DataFrame", *map(list, matrices.axes))
+            array_files.check_labels("from_matrices: the DataFrame", *map(list, matrices.axes))
         loaded = np.asarray(matrices, np.float64)
     if loaded.ndim not in (2, 3):
         raise ValueError(f"from_matrices: shape {loaded.shape} must be [n, n] or [period, n, n]")

@@ -1,1 +1,1 @@
-"""Runs: what a config says, with its defaults and meanings."""
+"""The parts of a training run that all engines share."""

@@ -16,15 +16,15 @@ from jax.extend import core
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms
+from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.training import config as configs
-from jaxdec.training.layout import Layout, layouts
-from jaxdec.training.objective import WEIGHT, Objective
-from jaxdec.xla.equations import axis_names, inner_of
+from jaxdec.training.configuration import factories
+from jaxdec.training.optimizer_layout import Layout, layouts
+from jaxdec.training.tasks.objective import WEIGHT, Objective
+from jaxdec.xla.jaxprs import axis_names, inner_of
 from jaxdec.xla.overlap import COLLECTIVES, SUMS
 
-PyTree = Any
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
 
 # The keywords that an optimizer may need beside `phase` and `key`, fewest first.
@@ -52,7 +52,7 @@ class Algorithm:
     ) -> optax.GradientTransformationExtraArgs:
         """The transform; an optimizer of the user's has its own schedule."""
         if self.own is None:
-            return configs.make_algorithm(self.config, gossip, schedule)
+            return factories.make_algorithm(self.config, gossip, schedule)
         if self.layout is None:
             return _as_transform(self.own(gossip))
         if gossip.specs is not None:
@@ -106,7 +106,7 @@ def algorithm_for(
     Raises:
       ConfigError: The optimizer accepts none of them, or needs what the engine cannot give.
     """
-    may_average_gradients = config.algorithm.name in ("allreduce", configs.OWN)
+    may_average_gradients = config.algorithm.name in ("allreduce", factories.OWN)
     weighted = [(WEIGHT,), ()] if may_average_gradients and WEIGHT in objective.metrics else [()]
     if own is None:
         return Algorithm(config, extra_args=weighted[0])
@@ -183,13 +183,13 @@ def own_algorithm(
                 " or a function of the gossip: optimizer=lambda gossip: ..."
             )
         inner = functools.partial(algorithms.decentralize, optimizer)
-        return configs.DECENTRALIZED, functools.partial(inner, order=order or "awc")
+        return factories.DECENTRALIZED, functools.partial(inner, order=order or "awc")
     if not callable(optimizer):
         raise ConfigError(
             f"optimizer={optimizer!r} is none; write an optax transform such as optax.adamw(1e-3), "
             "the name of an algorithm, or a function from a gossip to a transform"
         )
-    return configs.OWN, optimizer
+    return factories.OWN, optimizer
 
 
 def _gossips(tx: optax.GradientTransformation) -> bool:

@@ -19,21 +19,20 @@ from jaxdec.models import sharding
 from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology
-from jaxdec.training import config as configs
-from jaxdec.training import saved, validate
 from jaxdec.training.algorithm import Algorithm, algorithm_for
+from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.evaluate import Evaluation
-from jaxdec.training.inputs import columns_read
-from jaxdec.training.named import make_task
-from jaxdec.training.objective import MeshObjective, Objective, objective
 from jaxdec.training.placement import REPLICATED, Placement
-from jaxdec.training.screen import screen
+from jaxdec.training.reporting.console import screen
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import Overlapped, make_node_step
-from jaxdec.training.task import Task, load
+from jaxdec.training.tasks.builtin import make_task
+from jaxdec.training.tasks.objective import MeshObjective, Objective, objective
+from jaxdec.training.tasks.task import Task, load
+from jaxdec.training.tasks.used_columns import columns_read
 from jaxdec.xla import compiler, overlap
-from jaxdec.xla.apart import Simulated
-from jaxdec.xla.lifted import Lifted
+from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.per_node import Simulated
 
 # Labels that Adam's second moment remembers: with fewer it costs accuracy.
 FEW = 2000
@@ -84,13 +83,13 @@ class Run:
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
         objective = MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
         overlapped, unrolled_ends = None, False
-        if configs.overlaps_gradient(self.config, self.topology, platform):
+        if factories.overlaps_gradient(self.config, self.topology, platform):
             replaces_params = self.config.algorithm.name in algorithms.ON_MIXED
             overlapped = Overlapped(self.gossip, self.algorithm, replaces_params, interleave)
         elif self.placement.mesh is not None:
             # A loop is one thing to the compiler: no transfer starts or ends inside it.
             is_chained = self.config.algorithm.name != "allreduce" and by_host
-            unrolled_ends = is_chained or configs.waits_for_gradient(self.config)
+            unrolled_ends = is_chained or factories.waits_for_gradient(self.config)
         step = make_node_step(
             objective,
             self.tx,
@@ -223,7 +222,7 @@ class Run:
 
     def node_batches(self, of_nodes: Sequence[int] | None, steps: int | None = None) -> Any:
         """The training batches of some nodes, None: of all; for some steps, None: of the run."""
-        return configs.make_batches(self.config, self.dataset, self.parts, of_nodes, steps)
+        return factories.make_batches(self.config, self.dataset, self.parts, of_nodes, steps)
 
 
 class TrainStep:
@@ -280,18 +279,18 @@ def build(
     Raises:
       ConfigError: it cannot run.
     """
-    saved.complete(config)
+    serialization.complete(config)
     validate.validate(config, abstract=abstract, devices=devices)
     task, dataset = _task_and_data(config, task, abstract=abstract)
-    topology = configs.make_topology(config)
+    topology = factories.make_topology(config)
     placement = _place(config, topology, devices)
-    parts = configs.make_partition(config, dataset)
+    parts = factories.make_partition(config, dataset)
     made = _objective(config, task, dataset, parts, placement.own[:1])
     if isinstance(dataset, sources.UserData):
         rows = config.batch_size // config.nodes
         dataset.normalizer.set_columns_read(functools.partial(columns_read, made, rows))
-    specs = configs.make_specs(config, task.model, made.pure.params)
-    gossip = configs.make_gossip(config, topology, placement.platform, specs, made.pure.bytes)
+    specs = factories.make_specs(config, task.model, made.pure.params)
+    gossip = factories.make_gossip(config, topology, placement.platform, specs, made.pure.bytes)
     return Run(
         config=config,
         task=task,
@@ -301,7 +300,7 @@ def build(
         topology=topology,
         gossip=gossip,
         algorithm=algorithm_for(config, optimizer, made, gossip),
-        phases=configs.phases(config, topology),
+        phases=factories.phases(config, topology),
         placement=placement,
     )
 
@@ -309,7 +308,7 @@ def build(
 def model_of(config: ConfigDict) -> tuple[str, Pure]:
     """The model of a config, and its name; of one that is named, without its data and arrays."""
     task, dataset = _task_and_data(config, None, abstract=True)
-    parts = configs.make_partition(config, dataset)
+    parts = factories.make_partition(config, dataset)
     return _name(config, task), _objective(config, task, dataset, parts, [0]).pure
 
 
@@ -321,7 +320,7 @@ def _task_and_data(
     config: ConfigDict, task: Task | None, *, abstract: bool
 ) -> tuple[Task, data.Dataset | sources.UserData]:
     if task is None and config.task.file is None:
-        dataset = configs.make_dataset(config, abstract=abstract)
+        dataset = factories.make_dataset(config, abstract=abstract)
         return make_task(config, dataset, abstract=abstract), dataset
     task = load(config) if task is None else task
     console = screen(quiet=jax.process_index() > 0)
@@ -340,7 +339,7 @@ def _objective(
     parts: Sequence[np.ndarray],
     nodes: Sequence[int],
 ) -> Objective:
-    batch = configs.make_batches(config, dataset, parts, nodes).abstract()
+    batch = factories.make_batches(config, dataset, parts, nodes).abstract()
     made = objective(task.model, task.loss, batch, seed=config.seed, trainable=task.trainable)
     if made.spans_nodes:
         validate.check_node_axis(config)
@@ -350,13 +349,13 @@ def _objective(
 def _place(
     config: ConfigDict, topology: Topology, devices: Sequence[jax.Device] | None
 ) -> Placement:
-    if configs.lift_of(config) == "simulate":
+    if factories.lift_of(config) == "simulate":
         placement = Placement(config.nodes, vmapped=config.vmapped)
         options = compiler.options(placement.platform)
         return dataclasses.replace(placement, compiler_options=options)
-    mesh = nodes.make_mesh(**configs.mesh_sizes(config), devices=devices)
-    placement = Placement(config.nodes, mesh, configs.batch_axes(config))
-    options = configs.compiler_options(config, topology, placement.platform)
+    mesh = nodes.make_mesh(**factories.mesh_sizes(config), devices=devices)
+    placement = Placement(config.nodes, mesh, factories.batch_axes(config))
+    options = factories.compiler_options(config, topology, placement.platform)
     placement = dataclasses.replace(placement, compiler_options=options)
     if config.compiler_options is not None:
         _check_options(config.compiler_options, placement)

@@ -8,11 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec import nodes
-from jaxdec.training.metrics import weighted_mean
-from jaxdec.training.objective import REPORTED, WEIGHT, Objective
+from jaxdec._typing import PyTree
 from jaxdec.training.placement import Placement
-
-PyTree = Any
+from jaxdec.training.reporting.metrics import weighted_mean
+from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Objective
 
 
 class Evaluation:

@@ -12,11 +12,10 @@ from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdec import nodes
+from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
 from jaxdec.xla import compiler
-from jaxdec.xla.lifted import Lifted
-
-PyTree = Any
+from jaxdec.xla.dispatch import Lifted
 
 REPLICATED = PartitionSpec()
 

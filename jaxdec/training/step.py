@@ -8,13 +8,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jaxdec._typing import PyTree
 from jaxdec.gossip import Delivered, Gossip
-from jaxdec.training.config import MAX_UNROLLED_MICROBATCHES
-from jaxdec.training.objective import REPORTED, WEIGHT, Metrics, Objective
+from jaxdec.training.configuration.factories import MAX_UNROLLED_MICROBATCHES
 from jaxdec.training.state import TrainState
+from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Metrics, Objective
 from jaxdec.xla.overlap import after
-
-PyTree = Any
 
 # The entry of a gradient's metrics with the minimized value, which may differ from "loss".
 VALUE = "__value__"

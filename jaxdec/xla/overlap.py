@@ -17,7 +17,7 @@ import numpy as np
 from jax.extend import core
 from jax.interpreters import partial_eval
 
-from jaxdec.xla.equations import bytes_of, inputs_of, work_of
+from jaxdec.xla.jaxprs import bytes_of, inputs_of, work_of
 
 SUMS = frozenset(("psum", "psum_invariant"))
 COLLECTIVES = SUMS | {"all_gather", "all_to_all", "ppermute", "reduce_scatter"}

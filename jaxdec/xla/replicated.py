@@ -11,9 +11,9 @@ from typing import Any
 import jax
 from jax.extend import core
 
-from jaxdec.xla.equations import axis_names
+from jaxdec._typing import PyTree
+from jaxdec.xla.jaxprs import axis_names
 
-PyTree = Any
 Axes = frozenset[str]  # the mesh axes along which a value differs
 
 # Collectives whose result is the same along their axes, and those whose result is not.

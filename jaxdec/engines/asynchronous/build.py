@@ -10,18 +10,18 @@ import optax
 from ml_collections import ConfigDict
 
 from jaxdec import data, topology
+from jaxdec._typing import PyTree
 from jaxdec.data import sources
 from jaxdec.engines.asynchronous import shardings
 from jaxdec.engines.asynchronous.pairing import PairwiseAverage
 from jaxdec.engines.asynchronous.replica import Model, Replica, Update
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.gossip import Gossip
-from jaxdec.training import config as configs
 from jaxdec.training.build import Run
+from jaxdec.training.configuration import factories
 from jaxdec.training.state import TrainState
 from jaxdec.training.step import VALUE, make_gradient
 
-PyTree = Any
 # (worker, model, batch, number) → (metrics, gradient, batch statistics).
 GradientFn = Callable[[int, Model, data.Batch, int], tuple[PyTree, PyTree, PyTree]]
 
@@ -65,7 +65,7 @@ def _needs_value(run: Run) -> bool:
 def make_update_fn(run: Run) -> Update:
     """The update function of a worker: the run's algorithm on a graph without edges."""
     alone = Gossip(topology.isolated(run.config.nodes))
-    shared = configs.make_schedule(run.config)
+    shared = factories.make_schedule(run.config)
     is_shared = run.config.asynchronous.schedule == "global"
 
     @jax.jit

@@ -24,11 +24,11 @@ import jax
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
+from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.messages import ASK, MODEL, NAP, REPLY, Messages
 from jaxdec.engines.asynchronous.worker import POLL
 from jaxdec.errors import PeerLostError
 
-PyTree = Any
 T = TypeVar("T")
 CHUNK = 1 << 26  # bytes of a model in a message, at most
 LONGEST = 2e-3  # seconds between two looks at what came

@@ -2,15 +2,13 @@
 
 import dataclasses
 import functools
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.gossip import difference, wire
-
-PyTree = Any
 
 
 @dataclasses.dataclass(frozen=True)

@@ -19,7 +19,7 @@ from jaxdec.engines.asynchronous.trainer import compile_ahead, make_worker
 from jaxdec.engines.asynchronous.worker import LAST_CUT, POLL, Cuts, GradientRecord
 from jaxdec.errors import LeaderFailedError, TrainingInterruptedError
 from jaxdec.topology import pairs as graph
-from jaxdec.training.session import RunContext
+from jaxdec.training.run_context import RunContext
 
 
 def train(session: RunContext, world: World) -> dict[str, Any] | None:

@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.pairing import PLAIN, PairwiseAverage
 from jaxdec.errors import NotFiniteError
-from jaxdec.training.config import UPDATES
+from jaxdec.training.configuration.factories import UPDATES
 
-PyTree = Any
 # (gradient, optimizer state, parameters, step) → (parameters, optimizer state).
 Update = Callable[[PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
 

@@ -13,9 +13,10 @@ from jaxdec.engines.asynchronous.replica import KINDS, Cut, Events
 from jaxdec.engines.asynchronous.trace import Mark, Trace, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
-from jaxdec.training import reporter, saved
-from jaxdec.training.metrics import check_finite, means_by_worker
-from jaxdec.training.session import RunContext
+from jaxdec.training.configuration import serialization
+from jaxdec.training.reporting import reporter
+from jaxdec.training.reporting.metrics import check_finite, means_by_worker
+from jaxdec.training.run_context import RunContext
 
 
 class AsyncReporter:
@@ -156,7 +157,7 @@ class AsyncReporter:
         ]
         cut = next(iter(parts.values())).events[-1].number
         self._marks.append(Mark(step, cut, hashes))
-        config = saved.to_json(self._config)
+        config = serialization.to_json(self._config)
         lost = sorted(self._group.lost)
         trace = Trace(config, self._start, self._first, self._events, self._marks, lost)
         if self._session.folder is not None:

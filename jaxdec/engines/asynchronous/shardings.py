@@ -1,15 +1,13 @@
 """The shardings of workers: on one device each, or on several that share a worker's batches."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from jaxdec import nodes
-
-PyTree = Any
+from jaxdec._typing import PyTree
 
 
 def on(device: jax.Device) -> Sharding:

@@ -2,15 +2,13 @@
 
 import queue
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 
+from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.engines.asynchronous.worker import POLL
 from jaxdec.errors import PeerLostError
-
-PyTree = Any
 
 
 class Request:

@@ -14,7 +14,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.engines.asynchronous.replica import Events, Model
-from jaxdec.training import saved
+from jaxdec.training.configuration import serialization
 
 
 @dataclasses.dataclass(frozen=True)
@@ -94,7 +94,7 @@ def config_of(trace: Trace) -> ConfigDict:
     Raises:
       ValueError: a newer version wrote it.
     """
-    return ConfigDict(saved.read(trace.config))
+    return ConfigDict(serialization.read(trace.config))
 
 
 def digest(model: Model) -> str:

@@ -21,7 +21,7 @@ from jaxdec.engines.asynchronous.worker import (
     Worker,
 )
 from jaxdec.topology import pairs as graph
-from jaxdec.training.session import RunContext
+from jaxdec.training.run_context import RunContext
 
 # Seconds that a neighbour may take to answer.
 DEADLINE = 60.0

@@ -4,16 +4,16 @@ import dataclasses
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import jax
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Cut, Model, Replica, Snapshot
 from jaxdec.errors import NotFiniteError, PeerLostError
 
-PyTree = Any
 # (model, batch, number of the gradient) → (metrics, gradient, batch statistics).
 Gradient = Callable[[Model, PyTree, int], tuple[PyTree, PyTree, PyTree]]
 # Seconds after which a thread looks whether the run has ended.
@@ -194,7 +194,7 @@ class Worker:
     rejoin: Callable[[Exception], None] = _raise
     seed: int = 0
 
-    def __post_init__(self):
+    def __post_init__(self) -> None:
         self.computed = threading.Event()  # set at the end of `compute`
         self.settled = threading.Event()  # set once it asks no more
         self._gradients = threading.Semaphore(0)  # applied, and not yet followed by an exchange

@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-PyTree = Any
+from jaxdec._typing import PyTree
+
 BYTES = 1 << 20  # of a bucket, at least; leaves are not cut
 
 

@@ -12,6 +12,7 @@ import optax
 from jax.typing import ArrayLike
 
 from jaxdec import topology
+from jaxdec._typing import PyTree
 from jaxdec.algorithms.allreduce import divided_by_weight
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.buckets import Buckets
@@ -19,10 +20,8 @@ from jaxdec.engines.host.compression import Compressor
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds, Weight
 from jaxdec.gossip import Delivered, difference, wire
-from jaxdec.training import config as configs
 from jaxdec.training.build import Run
-
-PyTree = Any
+from jaxdec.training.configuration import factories
 
 
 class Stepper(Protocol):
@@ -196,7 +195,7 @@ class GossipStepper:
             mixed = self._deltas(leaves, own, theirs, weights)
         deltas = [delta.astype(x.dtype) for delta, x in zip(mixed, leaves, strict=True)]
         delivered = _delivered(self._run, structure.unflatten(deltas))
-        tx = configs.make_algorithm(self._config, delivered)
+        tx = factories.make_algorithm(self._config, delivered)
         updates, state = tx.update(structure.unflatten(gradient), state, part, phase=0)
         part = optax.apply_updates(part, updates)
         return jax.tree.leaves((state, part)), self._make_message(part, step + 1, number, is_mean)
@@ -261,7 +260,7 @@ class AllReduceStepper:
             )
             for total, part in zip(sums, self._buckets.split(params), strict=True)
         ]
-        tx = configs.make_algorithm(self._run.config, _delivered(self._run))
+        tx = factories.make_algorithm(self._run.config, _delivered(self._run))
         updates, opt_state = tx.update(buckets.join(parts), opt_state, params, phase=0)
         return optax.apply_updates(params, updates), opt_state
 

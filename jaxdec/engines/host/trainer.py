@@ -12,9 +12,9 @@ from jaxdec.engines.host import steps
 from jaxdec.engines.host.exchange import Exchange, messages_of
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.build import Run
-from jaxdec.training.objective import WEIGHT
-from jaxdec.training.reporter import Reporter
-from jaxdec.training.session import RunContext
+from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.run_context import RunContext
+from jaxdec.training.tasks.objective import WEIGHT
 
 
 def train(session: RunContext, world: World) -> dict[str, Any] | None:

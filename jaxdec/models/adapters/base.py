@@ -10,9 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 
-PyTree = Any
 # Calls a model as a training step does, and returns the explicit state that the loss returned, or
 # None. Adapters only trace it.
 Use = Callable[[Any], Any]

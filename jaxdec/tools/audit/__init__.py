@@ -21,8 +21,8 @@ from jaxdec.tools.audit import hlo
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology
-from jaxdec.training import config as configs
 from jaxdec.training.build import Run, build
+from jaxdec.training.configuration import factories
 from jaxdec.xla.compiler import Options
 
 # Without a device, kernels cannot be timed against each other.
@@ -114,7 +114,7 @@ def _build(config: ConfigDict, target: Target) -> Run:
             f"config.engine={config.engine!r} has no step over all devices to compile; write "
             "--config.engine=spmd"
         )
-    each = math.prod(configs.mesh_sizes(config).values()) // config.nodes
+    each = math.prod(factories.mesh_sizes(config).values()) // config.nodes
     nodes, rest = divmod(len(target.devices), each)
     if config.nodes != nodes or rest:
         remedy = "a config.mesh whose data × model divides that"

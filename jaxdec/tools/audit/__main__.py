@@ -11,7 +11,7 @@ from absl import flags
 
 from jaxdec.tools import command
 from jaxdec.tools.audit import audit, report, targets
-from jaxdec.training.screen import screen
+from jaxdec.training.reporting.console import screen
 
 TARGET = flags.DEFINE_string("target", None, "The machine to compile for.")
 JSON = flags.DEFINE_string("json", None, "File for all that was found.")

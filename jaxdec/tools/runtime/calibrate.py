@@ -25,13 +25,13 @@ from jaxdec.engines.host.exchange import messages_of
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
 from jaxdec.tools.audit.targets import rate
-from jaxdec.tools.runtime import fits, host, spmd, traces
-from jaxdec.tools.runtime.fits import Line, Point
+from jaxdec.tools.runtime import fitting, host, spmd, traces
+from jaxdec.tools.runtime.fitting import Line, Point
 from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Calibration, Model, Profile
-from jaxdec.training import alike
+from jaxdec.training import consistency
 from jaxdec.training.build import Run, build
-from jaxdec.training.screen import screen
+from jaxdec.training.reporting.console import screen
 
 OUT = flags.DEFINE_string("out", None, "File for the profile.")
 LINK = flags.DEFINE_string("link", None, "Rate that a NIC is said to have, such as 25Gbit/s.")
@@ -133,9 +133,9 @@ def _profile(
     buckets: int = 1,
 ) -> Profile:
     """Fit a profile to seconds of gradients and of updates, [nodes, steps], and of transfers."""
-    gradients, error = fits.compute(compute)
-    link, lines = fits.link(between, bandwidth) if between else (Link(bandwidth or 0.0), {})
-    link_inside, lines_inside = fits.link(inside) if inside else (None, {})
+    gradients, error = fitting.compute(compute)
+    link, lines = fitting.link(between, bandwidth) if between else (Link(bandwidth or 0.0), {})
+    link_inside, lines_inside = fitting.link(inside) if inside else (None, {})
     sizes = [point.size for point in (*between, *inside)] or [run.model.bytes]
     nodes = max((point.nodes for point in (*between, *inside)), default=1)
     calibration = Calibration(
@@ -192,10 +192,10 @@ def calibrate(
     config.wire_compression = False  # what it saves is not the links'
     if config.engine != "host":
         config.engine, config.lift = "spmd", "mesh" if jax.process_count() > 1 else "simulate"
-        return of_devices(alike.built(config, lambda: build(config)), bandwidth, trace)
+        return of_devices(consistency.built(config, lambda: build(config)), bandwidth, trace)
     if world is None:
         raise ConfigError("config.engine='host' is a node a process; start this with mpirun")
-    run = alike.built(config, lambda: build(config), world)
+    run = consistency.built(config, lambda: build(config), world)
     return of_processes(messages_of(world), run, bandwidth)
 
 

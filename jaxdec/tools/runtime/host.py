@@ -17,7 +17,7 @@ from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.steps import stepper
 from jaxdec.topology import Topology
 from jaxdec.training.build import Run
-from jaxdec.training.session import no_gc_of_existing_objects
+from jaxdec.training.run_context import no_gc_of_existing_objects
 
 T = TypeVar("T")
 

@@ -16,9 +16,9 @@ from jaxdec.tools.runtime.model import Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
-from jaxdec.training import config as configs
 from jaxdec.training.build import model_of
-from jaxdec.training.validate import instability
+from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.validate import instability
 
 ALL_REDUCE = "all-reduce"
 GRAPHS = (
@@ -228,7 +228,7 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
     config = config.copy_and_resolve_references()
     config.nodes = nodes
     try:
-        own = configs.make_topology(config)
+        own = factories.make_topology(config)
     except ConfigError as error:
         raise ConfigError(f"--nodes={nodes}: {error}; or write other nodes") from error
     yield own

@@ -20,9 +20,9 @@ from jaxdec.tools import command
 from jaxdec.tools.runtime import report
 from jaxdec.tools.runtime.options import load_of, options
 from jaxdec.tools.runtime.profile import ENGINES, load
-from jaxdec.topology import text
-from jaxdec.training import config as configs
-from jaxdec.training.screen import screen
+from jaxdec.topology import text_files
+from jaxdec.training.configuration import factories
+from jaxdec.training.reporting.console import screen
 
 PROFILE = flags.DEFINE_string("profile", None, "The machine and the model, a JSON file.")
 NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes; the config's by default.")
@@ -69,7 +69,7 @@ def hidden(path: pathlib.Path) -> float:
       ConfigError: the file is no audit's.
     """
     try:
-        phases = json.loads(text.read(path))["phases"]
+        phases = json.loads(text_files.read(path))["phases"]
         return float(min(phase["flops_in_flight_share"] for phase in phases))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(
@@ -109,7 +109,7 @@ def main(_: Sequence[str]) -> None:
             config = config.copy_and_resolve_references()
             config.nodes = nodes[-1]
             overlap = ENGINES[profile.engine][1 if sent.waits else 0]
-            drawn = report.picture(profile, configs.make_topology(config), overlap)
+            drawn = report.picture(profile, factories.make_topology(config), overlap)
             drawn.savefig(picture, dpi=150)
 
 

@@ -26,7 +26,7 @@ from jaxdec.tools.audit.targets import rate
 from jaxdec.tools.runtime.compute import DISTRIBUTIONS, Compute
 from jaxdec.tools.runtime.model import Work
 from jaxdec.tools.runtime.network import ALL_REDUCES, Link, Network
-from jaxdec.topology import text
+from jaxdec.topology import text_files as text
 
 VERSION = 1
 

@@ -11,7 +11,7 @@ from jaxdec import nodes
 from jaxdec.engines.asynchronous import build
 from jaxdec.engines.asynchronous.replica import Model
 from jaxdec.gossip import exchange
-from jaxdec.tools.runtime.fits import Point
+from jaxdec.tools.runtime.fitting import Point
 from jaxdec.training.build import Run
 
 IN_A_ROW = 5  # transfers of a program: its start is shared

@@ -11,7 +11,7 @@ import numpy as np
 
 from jaxdec.errors import ConfigError
 from jaxdec.tools.audit.hlo import COLLECTIVES
-from jaxdec.topology import text
+from jaxdec.topology import text_files
 
 _COLLECTIVE = re.compile("|".join(COLLECTIVES))
 
@@ -34,7 +34,7 @@ def step_seconds(folder: pathlib.Path) -> np.ndarray:
             f"--trace={folder} holds no trace; write one with --config.profile_steps=20"
         )
     try:
-        found = _executions(json.loads(text.read(traces[-1]))["traceEvents"])
+        found = _executions(json.loads(text_files.read(traces[-1]))["traceEvents"])
         if not all(np.isfinite(seconds).all() for seconds in found.values()):
             raise ValueError("a time is no number")
     except (AttributeError, KeyError, OSError, OverflowError, TypeError, ValueError) as error:

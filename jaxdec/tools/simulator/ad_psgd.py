@@ -7,15 +7,15 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.replica import Model, Replica, Snapshot
 from jaxdec.engines.asynchronous.worker import Tickets
 from jaxdec.tools.simulator.clock import Clock, GradientTimes, NicQueues
 
-PyTree = Any
 # (worker, model, number of the gradient) → (metrics, gradient, batch statistics).
 Gradient = Callable[[int, Model, int], tuple[PyTree, PyTree, PyTree]]
 

@@ -6,8 +6,8 @@ from jaxdec import algorithms
 from jaxdec.errors import ConfigError
 from jaxdec.tools.simulator import clock
 from jaxdec.topology import pairs as graph
-from jaxdec.training.config import GOSSIPED_ONCE, as_config_error, make_topology
-from jaxdec.training.validate import check_choice
+from jaxdec.training.configuration.factories import GOSSIPED_ONCE, as_config_error, make_topology
+from jaxdec.training.configuration.validate import check_choice
 
 
 def check_clock(config: ConfigDict) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 
 from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.network import Network
-from jaxdec.topology import table
+from jaxdec.topology import array_files
 
 METHODS = ("ad_psgd", "allreduce", "dpsgd", "parameter_server")
 SERVER = -1  # the number that stands for the parameter server, on a host of its own
@@ -114,7 +114,7 @@ def measured(path: str | os.PathLike[str]) -> np.ndarray:
       ValueError: it cannot be read, or holds what no time is.
     """
     try:
-        found = np.atleast_1d(np.squeeze(table.load(path))).astype(np.float64)
+        found = np.atleast_1d(np.squeeze(array_files.load(path))).astype(np.float64)
     except ValueError as error:
         raise ValueError(f"{path} holds no seconds: {error}") from error
     if found.ndim != 1 or not found.size or not np.all(np.isfinite(found) & (found > 0)):

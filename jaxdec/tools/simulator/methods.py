@@ -10,6 +10,7 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms
+from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous import build, shardings
 from jaxdec.engines.asynchronous.replica import Model, Replica
 from jaxdec.tools.runtime.compute import Compute
@@ -26,12 +27,11 @@ from jaxdec.tools.simulator.baselines import ParameterServer, allreduce_ends, dp
 from jaxdec.tools.simulator.clock import GradientTimes, NicQueues, measured
 from jaxdec.tools.simulator.statistics import gap, mixing, odds
 from jaxdec.topology import pairs as graph
-from jaxdec.training import config as configs
 from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
+from jaxdec.training.configuration import factories
 from jaxdec.training.state import TrainState
 
-PyTree = Any
 Metrics = dict[str, float]
 
 
@@ -94,7 +94,7 @@ def make(config: ConfigDict, run: Run | None) -> Method:
 
     if name == "parameter_server":
         return Method(cluster, ParameterServer(cluster, replicas[0], gradient, total), state)
-    asks, mode = graph.pairs(configs.make_topology(config)).asks, config.asynchronous.mode
+    asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
     events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
     return Method(cluster, events, state, asks)
 
@@ -146,7 +146,7 @@ class _Steps:
             self._ends = allreduce_ends(cluster, config.steps, config.clock.bucket_bytes)
         else:
             waits = algorithms.waits_for_gradient(config.algorithm.name, config.algorithm.order)
-            topology = configs.make_topology(config)
+            topology = factories.make_topology(config)
             self._ends = dpsgd_ends(cluster, topology, config.steps, waits)
 
     def __iter__(self) -> Iterator[Applied]:

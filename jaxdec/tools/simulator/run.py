@@ -15,11 +15,13 @@ from jaxdec.tools.simulator.check import check_clock
 from jaxdec.tools.simulator.clock import PRESETS
 from jaxdec.tools.simulator.methods import Method
 from jaxdec.tools.simulator.statistics import Throughput
-from jaxdec.training import plots, validate, workdir
 from jaxdec.training.build import Run, build
-from jaxdec.training.metrics import RunLog, check_finite, summary_table
-from jaxdec.training.reporter import due
-from jaxdec.training.screen import screen
+from jaxdec.training.checkpointing import workdir
+from jaxdec.training.configuration import validate
+from jaxdec.training.reporting import plots
+from jaxdec.training.reporting.console import screen
+from jaxdec.training.reporting.metrics import RunLog, check_finite, summary_table
+from jaxdec.training.reporting.reporter import due
 
 
 def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:

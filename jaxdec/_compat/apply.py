@@ -1,0 +1,205 @@
+"""Steps and evaluations of `apply(params, statistics, inputs, key=)` on labelled inputs.
+
+For loops of one's own around `models.functional`. A task has any loss; its steps are in
+`jaxdec.training.step`.
+"""
+
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+
+from jaxdec._typing import PyTree
+from jaxdec.data import Batch, Examples
+from jaxdec.gossip import Gossip
+from jaxdec.models import Functional
+from jaxdec.models.pure import Pure
+from jaxdec.training import evaluate, step
+from jaxdec.training.placement import Placement
+from jaxdec.training.state import TrainState
+from jaxdec.training.tasks.classification import make_loss
+from jaxdec.training.tasks.objective import Objective, as_objective
+
+Apply = Callable[..., tuple[jax.Array, Any]]
+Mix = step.Mix
+
+
+def objective_of(apply: Apply, label_smoothing: float = 0.0, dtypes: PyTree = None) -> Objective:
+    """The cross-entropy of what a function makes of inputs."""
+
+    def call(
+        f: Callable[[Any], Any],
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+        key: Any,
+        train: bool,
+    ) -> tuple[Any, PyTree]:
+        del frozen
+        changed = [statistics]
+
+        def model(inputs: Any) -> jax.Array:
+            keys = {"key": key} if train else {}
+            outputs, after = apply(params, statistics, inputs, **keys)
+            changed.append(after)
+            return outputs
+
+        return f(model), changed[-1]
+
+    pure = Pure({}, {}, {}, dtypes, call, lambda params, statistics, frozen: params)
+    metric: Any = jax.ShapeDtypeStruct((), np.float32)
+    return Objective(
+        pure,
+        as_objective(make_loss(label_smoothing)),
+        dict.fromkeys(("loss", "accuracy", "weight"), metric),
+    )
+
+
+def make_gradient(
+    apply: Apply,
+    *,
+    label_smoothing: float = 0.0,
+    accumulate: int = 1,
+    unrolled_ends: bool = False,
+) -> Callable[..., Any]:
+    """The gradient of one node's loss on its batch, the mean over labels.
+
+    Args:
+      apply: of `models.functional`.
+      label_smoothing: of the loss.
+      accumulate: equal parts that a batch is taken in.
+      unrolled_ends: see `step.make_gradient`.
+
+    Returns:
+      (params, statistics, batch, key) → (loss, accuracy, gradient), statistics.
+    """
+    gradient = step.make_gradient(
+        objective_of(apply, label_smoothing), accumulate=accumulate, unrolled_ends=unrolled_ends
+    )
+
+    def of_labels(params: PyTree, statistics: PyTree, batch: Batch, key: jax.Array) -> Any:
+        (metrics, grads), statistics, _ = gradient(params, statistics, {}, batch, key)
+        return (metrics["loss"], metrics["accuracy"], grads), statistics
+
+    return of_labels
+
+
+def make_gradient_beside(
+    apply: Apply,
+    *,
+    dtypes: PyTree,
+    label_smoothing: float = 0.0,
+    accumulate: int = 1,
+    spread: step.Interleave,
+) -> Callable[..., Any]:
+    """`make_gradient` beside which W X takes the place of X, see `step.make_gradient`."""
+    gradient = step.make_gradient(
+        objective_of(apply, label_smoothing, dtypes), accumulate=accumulate, interleave=spread
+    )
+
+    def of_labels(
+        params: PyTree, statistics: PyTree, batch: Batch, key: jax.Array, mix: Mix
+    ) -> Any:
+        (metrics, grads), statistics, mixed = gradient(params, statistics, {}, batch, key, mix)
+        return (metrics["loss"], metrics["accuracy"], grads), statistics, mixed
+
+    return of_labels
+
+
+def make_node_step(
+    apply: Apply,
+    tx: optax.GradientTransformationExtraArgs,
+    *,
+    label_smoothing: float = 0.0,
+    **settings: Any,
+) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
+    """One node's training step: (state, batch, phase=) → (state, metrics). Lift it with `nodes`.
+
+    Args:
+      apply: of `models.functional`.
+      tx: the algorithm.
+      label_smoothing: of the loss.
+      **settings: of `step.make_node_step`: accumulate, seed, axes, unrolled_ends.
+    """
+    node_step = step.make_node_step(objective_of(apply, label_smoothing), tx, **settings)
+    return functools.partial(_of_labels, node_step)
+
+
+def make_node_step_beside(
+    model: Functional,
+    gossip: Gossip,
+    algorithm: Callable[[Gossip], optax.GradientTransformationExtraArgs],
+    *,
+    on_mixed: bool,
+    label_smoothing: float,
+    accumulate: int,
+    seed: int,
+    spread: step.Interleave,
+) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
+    """`make_node_step`, the model mixed in place while the gradient is computed.
+
+    Args:
+      model: of one node.
+      gossip: see `step.Overlapped`.
+      algorithm: likewise.
+      on_mixed: likewise, `replaces_params`.
+      label_smoothing: of the loss.
+      accumulate: of `step.make_node_step`.
+      seed: likewise.
+      spread: see `step.Overlapped`.
+    """
+    node_step = step.make_node_step(
+        objective_of(model.apply, label_smoothing, model.dtypes),
+        algorithm(gossip),
+        accumulate=accumulate,
+        seed=seed,
+        axes=gossip.axes,
+        overlapped=step.Overlapped(gossip, algorithm, on_mixed, spread),
+    )
+    return functools.partial(_of_labels, node_step)
+
+
+def _of_labels(node_step: step.NodeStep, state: TrainState, batch: Batch, *, phase: int) -> Any:
+    """A step of a model that has no frozen parameters."""
+    return node_step(state, batch, {}, phase=phase)
+
+
+class Evaluation(evaluate.Evaluation):
+    """Evaluates stacked parameters and batch statistics on a split, see `evaluate.Evaluation`.
+
+    Args:
+      apply: of `models.functional`.
+      placement: of the nodes.
+      examples: the split to evaluate on.
+      batch_size: examples at a time.
+      recalibration: training batches, without a node axis; none: the mean of the statistics.
+    """
+
+    def __init__(
+        self,
+        apply: Apply,
+        placement: Placement,
+        examples: Examples,
+        batch_size: int,
+        recalibration: Iterable[Batch] = (),
+    ):
+        batches = list(chunks(examples, min(batch_size, len(examples))))
+        super().__init__(objective_of(apply), placement, batches, recalibration)
+
+
+def chunks(examples: Examples, size: int) -> Iterator[Batch]:
+    """A split in order, in batches of one size; the last is filled up with labels of −1.
+
+    >>> from jaxdec.data import load
+    >>> [batch["labels"].shape for batch in chunks(load("digits").test, 200)]
+    [(200,), (200,)]
+    """
+    for first in range(0, len(examples), size):
+        positions = np.arange(first, first + size)
+        batch = examples.take(np.minimum(positions, len(examples) - 1))
+        batch["labels"] = np.array(batch["labels"])
+        batch["labels"][positions >= len(examples)] = -1
+        yield batch

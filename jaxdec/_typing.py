@@ -1,0 +1,6 @@
+"""Type aliases shared by the whole package."""
+
+from typing import Any, TypeAlias
+
+PyTree: TypeAlias = Any
+"""A nested container of arrays. Type checkers cannot express its structure."""

@@ -1,0 +1,419 @@
+"""Sockets between process 0 and each other one, over which processes meet and notice a lost one.
+
+A device that waits for a lost peer waits for ever, and JAX's own service says who is lost late and
+with a stack trace. So each process keeps a connection of its own with process 0, which tells the
+others: a process that dies closes it at once, and one that is stuck falls silent. Where all wait
+for one another, in a collective that hangs, process 0 ends them.
+"""
+
+import contextlib
+import dataclasses
+import json
+import math
+import os
+import selectors
+import socket
+import socketserver
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import NoReturn
+
+from jaxdec.distributed import handshake, launchers
+from jaxdec.distributed.handshake import Message
+from jaxdec.distributed.watchdog import MainThread
+from jaxdec.errors import HostsError, PeerTimeoutError
+
+# A process that fails says so; the others may be about to fail alike, with a reason of their own.
+GRACE = 2.0
+# Seconds for an answer: when their time is over, process 0 knows who is missing.
+ANSWER = 5.0
+# A collective hangs when all have waited for so many times the seconds that one may be silent.
+HANGS = 10
+EXITED_EARLY = "its program ended while the others were training; call fit on every process"
+
+
+@dataclasses.dataclass
+class Peer:
+    """The process at the other end of a wire."""
+
+    wire: socket.socket
+    name: str  # process, pid and host
+    step: int = 0  # steps it had taken when it was heard last
+    waits: float = 0.0  # seconds that it had waited for others then
+    heard: float = dataclasses.field(default_factory=time.monotonic)
+    unread: bytes = b""
+    is_exiting: bool = False  # Its program has ended, and it waits for the others.
+
+    def __str__(self) -> str:
+        return f"{self.name}, step {self.step})"
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether the peer is on another host."""
+        here, there = self.wire.getsockname()[0], self.wire.getpeername()[0]
+        return here != there and not there.removeprefix("::ffff:").startswith("127.")
+
+    def send(self, message: Message) -> None:
+        """Send a message; a peer that is gone is noticed where it is listened to."""
+        try:
+            self.wire.sendall(json.dumps(message).encode() + b"\n")
+        except OSError:
+            return
+
+    def receive(self) -> list[Message] | None:
+        """The messages that have come; None: the other end is closed."""
+        try:
+            data = self.wire.recv(1 << 16)
+        except TimeoutError:
+            return []
+        except OSError:
+            return None
+        *lines, self.unread = (self.unread + data).split(b"\n")
+        self.heard = time.monotonic()
+        return [json.loads(line) for line in lines] if data else None
+
+    def wait(self, deadline: float) -> Message | None:
+        """The next message; None: the other end is closed, or the time is over."""
+        while (left := deadline - time.monotonic()) > 0:
+            self.wire.settimeout(left)
+            messages = self.receive()
+            if messages is None:
+                return None
+            if messages:
+                return messages[0]
+        return None
+
+
+class Watch:
+    """Ends this process when one of its peers is gone; a thread.
+
+    Args:
+      peers: of process 0 all others, of these process 0.
+      seconds: without a message of a peer until it is taken for lost.
+      end: is called with the reason; instead of it, ends the process with exit code 1.
+      main: the thread that trains; None: whether it hangs is not looked at.
+      leads: whether this is process 0.
+
+    Attributes:
+      seconds: The current limit of a peer's silence.
+      needs_peers: Whether this process is doing work that all its peers must join.
+      is_exiting: Whether the program of this process has ended.
+    """
+
+    def __init__(
+        self,
+        peers: list[Peer],
+        seconds: float,
+        end: Callable[[str], None] | None = None,
+        main: MainThread | None = None,
+        *,
+        leads: bool = False,
+    ) -> None:
+        self._met = peers
+        self._peers = list(peers)
+        self.seconds = seconds
+        self._end = end or end_process
+        self._main, self._leads, self._waits = main, leads, 0.0
+        self._step = 0
+        self.needs_peers = self.is_exiting = False
+        self._deserted: float | None = None  # Since when a needed peer has been exiting.
+        self._failure: tuple[float, str] | None = None  # of a peer: when to end for it, and why
+        self._selector = selectors.DefaultSelector()
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def step(self, step: int) -> None:
+        """Record the step of this process."""
+        self._step = step
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether a peer has failed, and this process is about to end."""
+        return self._failure is not None
+
+    def stop(self, failure: str | None = None) -> None:
+        """Stop watching, and tell the peers that this process ends well, or why it fails."""
+        self._stopped.set()
+        self._thread.join()
+        for peer in self._peers:
+            peer.send({"ended": failure, "step": self._step})
+        self._selector.close()
+        for peer in self._met:
+            peer.wire.close()
+
+    def _run(self) -> None:
+        interval = min(1.0, self.seconds / 4)
+        for peer in self._peers:
+            peer.wire.settimeout(interval)
+            peer.heard = time.monotonic()
+            self._selector.register(peer.wire, selectors.EVENT_READ, peer)
+        while not self._stopped.wait(interval / 4):
+            if self._main is not None:
+                self._end_what_hangs(self._main)
+            for peer in self._peers:
+                peer.send({"step": self._step, "waits": self._waits, "exiting": self.is_exiting})
+            for key, _ in self._selector.select(interval / 2):
+                self._listen(key.data)
+            now = time.monotonic()
+            for peer in self._peers:
+                if now - peer.heard > self.seconds:
+                    self.abort(
+                        f"{peer} gave no sign for {self.seconds:g} s: it is stuck, or its host "
+                        "is gone"
+                    )
+            if self._failure is not None and now > self._failure[0]:
+                self.abort(self._failure[1])
+            self._end_if_deserted(now)
+
+    def _end_if_deserted(self, now: float) -> None:
+        exiting = [peer for peer in self._peers if peer.is_exiting]
+        if not (exiting and self.needs_peers):
+            self._deserted = None
+        elif self._deserted is None:
+            self._deserted = now
+        elif now - self._deserted > self.seconds:  # It may only have been the first to finish.
+            self.abort(f"{exiting[0]} failed: {EXITED_EARLY}")
+
+    def _end_what_hangs(self, main: MainThread) -> None:
+        self._waits, asked = main.waits(), main.terminated()
+        borne = max(self.seconds, 2 * main.longest)  # steps may take long
+        if min(self._waits, asked) > borne:
+            self.abort(
+                f"SIGTERM came to process {os.getpid()} on {socket.gethostname()}, which could not "
+                f"save: it has waited for others for {self._waits:.0f} s at step {self._step}"
+            )
+        everyone = [self._waits, *(peer.waits for peer in self._peers)]
+        if self._leads and min(everyone) > HANGS * borne:
+            self.abort(
+                f"all processes have waited for one another for {min(everyone):.0f} s at step "
+                f"{self._step}: a collective hangs"
+            )
+
+    def _listen(self, peer: Peer) -> None:
+        messages = peer.receive()
+        if messages is None:
+            self.abort(f"{peer} died")
+            return
+        for message in messages:
+            peer.step = message.get("step", peer.step)
+            peer.waits = message.get("waits", 0.0)
+            peer.is_exiting = message.get("exiting", False)
+            if "lost" in message:
+                self.abort(message["lost"])
+            elif "ended" in message:
+                self._peers.remove(peer)
+                self._selector.unregister(peer.wire)
+                if message["ended"] is not None:
+                    reason = f"{peer} failed: {message['ended']}"
+                    self._failure = (time.monotonic() + GRACE, reason)
+                return
+
+    def abort(self, reason: str) -> None:
+        """Ends this process and its peers, which all report `reason`."""
+        for peer in self._peers:
+            peer.send({"lost": reason})
+        self._stopped.set()
+        self._end(reason)
+
+
+def end_process(reason: str) -> NoReturn:
+    """Print the reason and end with exit code 1, whatever the other threads wait for."""
+    print(
+        f"error: {reason}; the same command continues from the newest checkpoint",
+        file=sys.stderr,
+        flush=True,
+    )
+    os._exit(1)
+
+
+def meet(
+    coordinator: str,
+    processes: int,
+    process: int,
+    timeout: float,
+    token: str = "",
+    service_port: int | None = None,
+) -> tuple[list[Peer], str]:
+    """Meets the other processes at the address of process 0. The arguments are those of a `Job`.
+
+    Returns:
+      The peers to watch, and the address for JAX's own service to meet at.
+
+    Raises:
+      PeerTimeoutError: Not all processes arrived within `timeout` seconds.
+      HostsError: A port cannot be used, or process 0 refused this process.
+    """
+    host, _, port = coordinator.rpartition(":")
+    if not host or not port.isdigit() or not 0 < int(port) < 65536:
+        raise HostsError(f"--coordinator={coordinator} must be HOST:PORT of process 0")
+    if service_port is not None and (not 0 < service_port < 65536 or service_port == int(port)):
+        raise HostsError(
+            f"--service_port={service_port} must be a port from 1 to 65535 other than that of "
+            f"--coordinator={coordinator}"
+        )
+    deadline = time.monotonic() + timeout
+    hello = {
+        "processes": processes,
+        "process": process,
+        "name": f"process {process} (pid {os.getpid()} on {socket.gethostname()}",
+    }
+    with contextlib.ExitStack() as opened:
+        if process == 0:
+            # Reserved from the start, and released just before JAX's service takes it.
+            with _listening(f"--service_port={service_port}", service_port or 0) as reserved:
+                service = reserved.getsockname()[1]
+                peers = _gather(coordinator, int(port), processes, token, deadline, opened)
+            for peer in peers:
+                peer.send({"service": service, "name": hello["name"]})
+            opened.pop_all()
+            return peers, f"127.0.0.1:{service}"
+        host = host.strip("[]")
+        peer = Peer(_reach(coordinator, host, int(port), deadline, opened), "process 0")
+        answer = _join(coordinator, peer, hello, token, deadline + ANSWER)
+        peer.name = answer["name"]
+        opened.pop_all()
+        return [peer], _relay((host, answer["service"]), time.monotonic() + timeout)
+
+
+def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: float) -> Message:
+    """Greets process 0, and returns its answer once all processes have arrived."""
+    answer = None
+    with contextlib.suppress(OSError, ValueError):
+        peer.wire.settimeout(deadline - time.monotonic())
+        if not handshake.greet(peer.wire, token, hello):
+            # It may be an earlier attempt of this job, so a restart can help.
+            raise PeerTimeoutError(
+                f"--coordinator={coordinator} belongs to another job; use another port, or give "
+                f"all processes of this job the same workdir or the same {launchers.TOKEN}"
+            )
+        answer = peer.wait(deadline)
+    if answer is None:
+        raise PeerTimeoutError(
+            f"process 0 at --coordinator={coordinator} did not start the run in time; it has "
+            "ended, still waits for others, or is another program"
+        )
+    if "late" in answer:
+        raise PeerTimeoutError(answer["late"])
+    if "refused" in answer:
+        raise HostsError(answer["refused"])
+    return answer
+
+
+def _gather(
+    coordinator: str,
+    port: int,
+    processes: int,
+    token: str,
+    deadline: float,
+    opened: contextlib.ExitStack,
+) -> list[Peer]:
+    """Waits for the other processes. One that does not fit is refused, and the wait goes on."""
+    found: dict[int, Peer] = {}
+    hint = "check that it runs with the same --coordinator, or raise --connect_timeout"
+    with (
+        _listening(f"--coordinator={coordinator}", port) as server,
+        contextlib.closing(handshake.accept(server, token, deadline)) as arrivals,
+    ):
+        while missing := sorted(set(range(1, processes)) - found.keys()):
+            if (arrival := next(arrivals, None)) is None:
+                reason = (
+                    f"process {', '.join(map(str, missing))} of {processes} did not come to "
+                    f"--coordinator={coordinator} in time; {hint}"
+                )
+                for peer in found.values():
+                    peer.send({"late": reason})
+                raise PeerTimeoutError(reason)
+            wire, theirs = arrival
+            peer = Peer(opened.enter_context(wire), str(theirs.get("name")))
+            if theirs.get("processes") != processes:
+                hint = (
+                    f"{peer.name}) came with --processes={theirs.get('processes')}, and process 0 "
+                    f"has --processes={processes}; use the same number everywhere"
+                )
+            elif theirs.get("process") not in missing:
+                hint = f"--process={theirs.get('process')} came twice, from {peer.name}) too"
+            else:
+                found[theirs["process"]] = peer
+                continue
+            peer.send({"refused": hint})
+            wire.close()
+    return [found[process] for process in sorted(found)]
+
+
+def _listening(flag: str, port: int) -> socket.socket:
+    dual = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if dual else socket.AF_INET
+    try:
+        return socket.create_server(("", port), family=family, dualstack_ipv6=dual)
+    except OSError as error:
+        raise HostsError(
+            f"process 0 cannot listen at {flag} ({error.strerror}); write another port"
+        ) from error
+
+
+def _reach(
+    coordinator: str, host: str, port: int, deadline: float, opened: contextlib.ExitStack
+) -> socket.socket:
+    while True:
+        left = deadline - time.monotonic()
+        try:
+            wire = socket.create_connection((host, port), timeout=max(left, 0.1))
+            return opened.enter_context(wire)
+        except OSError as error:
+            if left <= 0.2:
+                raise PeerTimeoutError(
+                    f"nobody answers at --coordinator={coordinator} ({error}); write the "
+                    "HOST:PORT of process 0, and see that it runs"
+                ) from error
+            time.sleep(0.2)
+
+
+class _Relay(socketserver.BaseRequestHandler):
+    """Passes on what JAX's client says to its service, and never that the service is gone.
+
+    At the end of the service, the client would abort this process with a stack trace, before
+    anyone could say what happened.
+    """
+
+    upstream: tuple[str, int]
+    deadline: float  # For the first connection. After that, the watchdog reports a lost process 0.
+
+    def handle(self) -> None:
+        service = self._reach()
+        threading.Thread(target=self._answer, args=(service,), daemon=True).start()
+        with service, contextlib.suppress(OSError):
+            while data := self.request.recv(1 << 16):
+                with contextlib.suppress(OSError):
+                    service.sendall(data)
+
+    def _reach(self) -> socket.socket:
+        while True:
+            try:
+                service = socket.create_connection(self.upstream, timeout=ANSWER)
+            except OSError as error:  # the service does not listen yet
+                if time.monotonic() > self.deadline:
+                    end_process(
+                        f"port {self.upstream[1]} of process 0 cannot be reached ({error}); set "
+                        "--service_port to a port that the firewall allows"
+                    )
+                time.sleep(0.1)
+            else:
+                service.settimeout(None)
+                type(self).deadline = math.inf
+                return service
+
+    def _answer(self, service: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := service.recv(1 << 16):
+                self.request.sendall(data)
+
+
+def _relay(upstream: tuple[str, int], deadline: float) -> str:
+    handler = type("Relay", (_Relay,), {"upstream": upstream, "deadline": deadline})
+    server = socketserver.ThreadingTCPServer(("127.0.0.1", 0), handler)
+    server.daemon_threads = True
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return f"127.0.0.1:{server.server_address[1]}"

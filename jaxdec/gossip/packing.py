@@ -1,0 +1,104 @@
+"""Trees in the pieces in which they travel: leaves, parts of leaves, and several in a row."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from jaxdec._typing import PyTree
+
+
+def map_leaves(
+    f: Callable[[jax.Array, jax.Array | None], Any], tree: PyTree, key: jax.Array | None
+) -> PyTree:
+    """f(leaf, its own key) of every leaf."""
+    leaves, structure = jax.tree.flatten(tree)
+    return jax.tree.unflatten(structure, map(f, leaves, keys_of(key, len(leaves))))
+
+
+def keys_of(key: jax.Array | None, leaves: int) -> list[jax.Array | None]:
+    """A key for each leaf, or None."""
+    return [None if key is None else jax.random.fold_in(key, i) for i in range(leaves)]
+
+
+def parts_of(
+    leaves: Sequence[jax.Array], parts: int, *, cuts_leaves: bool
+) -> list[list[tuple[int, int, int]]]:
+    """About equally large parts, each of (leaf, i, n): the i-th of n pieces of a leaf."""
+    sizes = [x.size * x.dtype.itemsize for x in leaves]
+    share = max(1.0, sum(sizes) / parts)
+    found: dict[int, list[tuple[int, int, int]]] = {}
+    end = 0.0
+    for index, size in enumerate(sizes):
+        cuts = max(1, round(size / share)) if cuts_leaves else 1
+        part = -1
+        for i in range(cuts):
+            part = max(part + 1, int((end + size / cuts / 2) / share))
+            end += size / cuts
+            found.setdefault(part, []).append((index, i, cuts))
+    return [found[part] for part in sorted(found)]
+
+
+def replaced(
+    x: jax.Array,
+    f: Callable[[jax.Array], jax.Array],
+    i: int | jax.Array,
+    pieces: int,
+) -> jax.Array:
+    """x, of which f of the i-th of equally long pieces takes the place of that."""
+    if pieces == 1:
+        return f(x)
+    row, size = x.reshape(-1), -(-x.size // pieces)
+    start = jnp.minimum(i * size, x.size - size)
+    own = lax.dynamic_slice_in_dim(row, start, size)
+    new = f(own)
+    if x.size % pieces:  # the last piece begins in the one before
+        new = jnp.where(start + jnp.arange(size) < i * size, own, new)
+    return lax.dynamic_update_slice_in_dim(row, new, start, axis=0).reshape(x.shape)
+
+
+def pack(tree: PyTree, buckets: int) -> tuple[list[jax.Array], Callable[..., PyTree]]:
+    """Leaves of a dtype in a row, cut where a bucket is full, and what takes results apart."""
+    leaves, structure = jax.tree.flatten(tree)
+    share = sum(x.size * x.dtype.itemsize for x in leaves) / buckets
+    members: list[list[int]] = []
+    filled = 0.0
+    for dtype in dict.fromkeys(x.dtype for x in leaves):
+        filled = share
+        for i in (i for i, x in enumerate(leaves) if x.dtype == dtype):
+            if filled >= share:
+                members.append([])
+                filled = 0.0
+            members[-1].append(i)
+            filled += leaves[i].size * dtype.itemsize
+    packed = [jnp.concatenate([leaves[i].reshape(-1) for i in bucket]) for bucket in members]
+
+    def unpack(results: list[jax.Array]) -> PyTree:
+        found = list(leaves)
+        for bucket, result in zip(members, results, strict=True):
+            ends = np.cumsum([leaves[i].size for i in bucket])[:-1].tolist()
+            for i, part in zip(bucket, jnp.split(result, ends), strict=True):
+                found[i] = part.reshape(leaves[i].shape)
+        return jax.tree.unflatten(structure, found)
+
+    return packed, unpack
+
+
+def by_shard(f: Callable[..., PyTree], specs: PyTree, out_specs: PyTree) -> Callable[..., PyTree]:
+    """f(tree, key), with each model shard taken where it lies.
+
+    Args:
+      f: of a tree and a key.
+      specs: the PartitionSpec of each leaf.
+      out_specs: likewise, of the results.
+    """
+    axes = {axis for spec in jax.tree.leaves(specs) for axis in _axes_of(spec)}
+    in_specs = (specs, jax.sharding.PartitionSpec())
+    return jax.shard_map(f, in_specs=in_specs, out_specs=out_specs, axis_names=axes)
+
+
+def _axes_of(spec: jax.sharding.PartitionSpec) -> list[str]:
+    return [axis for part in spec if part for axis in ((part,) if isinstance(part, str) else part)]

@@ -1,0 +1,170 @@
+"""Reads an array from a .npy or .mat file, or from text as spreadsheets and people write it."""
+
+import csv
+import os
+import pathlib
+import re
+import zlib
+
+import numpy as np
+
+from jaxdec.topology import text_files
+
+_NUMBER = re.compile(r"[-+]?[\d.,]+([eE][-+]?\d+)?")
+_COMMA = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")  # 0,25
+# What no heading has: a cell that begins as a number, or is missing; or decimals.
+_VALUE = re.compile(
+    r"""(^|[;,\t])[\s"']*([-+]?[.,]?\d|([-?]*|#.*|n/?a|nan|none|null|[-+]?inf)[\s"']*($|[;,\t]))|\d[.,]\d""",
+    re.IGNORECASE,
+)
+_COMMENT = re.compile(r"#(?!DIV/0|N/A|NAME\?|NULL|NUM!|REF!|VALUE!).*")  # no error of a spreadsheet
+
+
+def load(path: str | os.PathLike[str], *, square: bool = False) -> np.ndarray:
+    """Returns the array in a .npy or .mat file, or in a text: float64 [rows, columns].
+
+    A text has its numbers between semicolons, tabs, spaces or commas; where they are not between
+    commas, these may stand for points. What follows a # is left out, and so are headings.
+
+    Args:
+      path: the file.
+      square: whether a text holds a square matrix. Its row and column labels are then dropped.
+
+    Raises:
+      ValueError: it cannot be read, holds no numbers, or such as may be read in two ways.
+    """
+    path = pathlib.Path(path).expanduser()
+    try:
+        if is_npy(path):
+            return _array(path)
+        if _begins(path, (b"MATLAB 5.0", b"MATLAB 7.3")):
+            return _matlab(path)
+        if not _begins(path, b"PK"):
+            return _numbers(path, square)
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror or error}") from error
+    raise ValueError(f"{path} is an archive, as .npz and .xlsx are; save one array, .npy or .csv")
+
+
+def is_npy(path: pathlib.Path) -> bool:
+    """Whether a file is what `numpy.save` writes, whatever its name."""
+    return _begins(path, b"\x93NUMPY")
+
+
+def _begins(path: pathlib.Path, mark: bytes | tuple[bytes, ...]) -> bool:
+    with open(path, "rb") as file:
+        return file.read(16).startswith(mark)
+
+
+def _array(path: pathlib.Path) -> np.ndarray:
+    try:
+        found = np.load(path, allow_pickle=False)
+    except (EOFError, MemoryError, ValueError) as error:
+        reason = " ".join(str(error).split())
+        raise ValueError(f"{path} is no whole .npy of numbers ({reason}); save it again") from error
+    if found.dtype.kind not in "fiub":
+        raise ValueError(f"{path} holds {found.dtype}, and not real numbers; save these")
+    return found
+
+
+def _matlab(path: pathlib.Path) -> np.ndarray:
+    """Returns the only array in a .mat file. A stack W(:, :, k) becomes W[k]."""
+    import scipy.io
+    import scipy.sparse
+
+    remedy = "save it with save('W.mat', 'W', '-v7')"
+    unreadable = (scipy.io.matlab.MatReadError, NotImplementedError, zlib.error)
+    try:
+        variables = scipy.io.loadmat(path)
+    except (*unreadable, IndexError, TypeError, ValueError) as error:
+        raise ValueError(f"{path} is damaged or in MATLAB's v7.3 format; {remedy}") from error
+    arrays = {
+        name: x.toarray() if scipy.sparse.issparse(x) else x
+        for name, x in variables.items()
+        if not name.startswith("__") and x.dtype.kind in "fiub" and x.shape != (1, 1)
+    }
+    if len(arrays) != 1:
+        raise ValueError(f"{path} must hold one real array, and has {list(arrays)}; {remedy}")
+    (array,) = arrays.values()
+    is_stack = array.ndim == 3 and array.shape[0] == array.shape[1]
+    return np.moveaxis(array, 2, 0) if is_stack else array
+
+
+def _numbers(path: pathlib.Path, square: bool) -> np.ndarray:
+    whole = enumerate(text_files.read(path).splitlines(), 1)
+    stripped = ((number, _COMMENT.sub("", line).strip().rstrip(";, \t")) for number, line in whole)
+    body = [(number, line) for number, line in stripped if line]
+    heading = ""
+    while body and not _VALUE.search(body[0][1]):
+        _, heading = body.pop(0)
+    if not body:
+        raise ValueError(f"{path} holds no numbers")
+    separator = _separator(path, body)
+    grid = [_cells(line, separator) for _, line in body]
+    if square:
+        grid = _without_labels(path, grid, _cells(heading, separator))
+    rows: list[list[float]] = []
+    for (number, line), cells in zip(body[-len(grid) :], grid, strict=True):
+        try:
+            rows.append([float(cell.replace(",", ".")) for cell in cells])
+        except ValueError as error:
+            raise ValueError(f"{path}, line {number}: {line[:60]!r} are no numbers") from error
+        if len(cells) != len(rows[0]):
+            raise ValueError(
+                f"{path}, line {number} has {len(cells)} numbers, and the first {len(rows[0])}"
+            )
+    return np.array(rows)
+
+
+def _cells(line: str, separator: str | None) -> list[str]:
+    words = line if separator else " ".join(line.split())
+    (cells,) = csv.reader([words], delimiter=separator or " ", skipinitialspace=True)
+    return [cell.strip() for cell in cells]
+
+
+def _without_labels(
+    path: pathlib.Path, grid: list[list[str]], header: list[str]
+) -> list[list[str]]:
+    """Drops a first row or column of labels, as pandas writes them, if a square then remains."""
+    n, width = len(grid) - 1, len(grid[-1])
+    has_corner = len(grid[0]) == n or not _NUMBER.fullmatch(grid[0][0])
+    if n > 1 and width in (n, n + 1) and has_corner and _are_labels(grid[0][-n:]):
+        header, *grid = grid
+    index = [row[0] for row in grid]
+    if width != len(grid) + 1 or not _are_labels(index):
+        return grid
+    check_labels(str(path), index, header[-len(grid) :])
+    return [row[1:] for row in grid]
+
+
+def _are_labels(cells: list[str]) -> bool:
+    """Returns whether cells are distinct names or integers."""
+    are_names = all(
+        re.fullmatch(r"\d+([.,]0*)?", cell) or not _NUMBER.fullmatch(cell) for cell in cells
+    )
+    return are_names and len(set(cells)) == len(cells)
+
+
+def check_labels(name: str, rows: list[str], columns: list[str]) -> None:
+    """Raises ValueError if the rows and columns of a matrix list its nodes in different orders."""
+    if rows != columns and set(rows) == set(columns):
+        raise ValueError(
+            f"{name} has rows {rows[:8]} and columns {columns[:8]}; put both in the same order"
+        )
+
+
+def _separator(path: pathlib.Path, body: list[tuple[int, str]]) -> str | None:
+    """What stands between numbers; None: spaces or tabs."""
+    if any(";" in line for _, line in body):
+        return ";"
+    if not any("," in line for _, line in body):
+        return None
+    if any(not _COMMA.fullmatch(word) for _, line in body for word in line.split() if "," in word):
+        return ","
+    if any(len(line.split()) > 1 for _, line in body):
+        return None
+    number, line = next((number, line) for number, line in body if "," in line)
+    raise ValueError(
+        f"{path}, line {number}: {line!r} may be one number or two; write "
+        f"{line.replace(',', '.')} or {line.replace(',', ';')}"
+    )

@@ -1,0 +1,1 @@
+"""Workdirs and checkpoints: saving, resuming and restoring runs."""

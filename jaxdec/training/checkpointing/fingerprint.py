@@ -1,0 +1,224 @@
+"""Checks that a workdir is resumed with the model, loss, optimizer and data that began it."""
+
+import importlib.metadata
+import json
+import os
+import platform
+import textwrap
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec import storage
+from jaxdec.data import digests, sources
+from jaxdec.data.normalize import columns
+from jaxdec.distributed import hosts
+from jaxdec.distributed.world import World
+from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.training import consistency
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import probes, workdir
+from jaxdec.training.checkpointing.checkpoint import is_saved, named
+from jaxdec.training.configuration import factories
+
+FILE = "fingerprint.json"
+Fingerprint = dict[str, Any]
+
+# Relative tolerances of the probes: in the same environment, in another one, and with 16-bit types.
+_TOLERANCE, _OTHER_ENVIRONMENT, _LOW_PRECISION = 1e-5, 2e-3, 3e-2
+_SHOWN = 3  # changes that an error lists
+_SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
+
+
+def check_or_record(run: Run, folder: storage.Path, world: World | None, *, finished: bool) -> None:
+    """Compares a user's task with the workdir's fingerprint, and records it if it will train.
+
+    All processes call this. A workdir without a checkpoint has no result, and accepts any task.
+
+    Raises:
+      ConfigError: the task differs from the one that wrote the checkpoints.
+      CheckpointError: the fingerprint cannot be read or written.
+    """
+    dataset = run.dataset
+    if not isinstance(dataset, sources.UserData) or (finished and not run.config.check_workdir):
+        return
+    processes = world or hosts
+    before = processes.on_process_0(lambda: _read(run, folder), CheckpointError)
+    if finished and before is None:
+        return
+    own = run.placement.own if world is None else [world.rank]
+    local = dataset.named_sources(own, run.config.batch_size // run.config.nodes)
+    reports = processes.gather(json.dumps(_describe_data(run, local, before)))
+
+    def decide() -> None:
+        data: dict[str, Any] = {}
+        changes = []
+        for described, changed in map(json.loads, reports):
+            data |= described
+            changes += changed
+        now = {"nodes": run.config.nodes, "data": data, **_describe_model(run)}
+        if before is not None:
+            _refuse(folder, changes + _model_changes(before, now))
+        now |= _probe(run, next(iter(local.values())), before)
+        if before is not None:
+            _refuse(folder, _probe_changes(before, now))
+            if run.config.restore is None and not digests.same_digest(
+                before["weights"], now["weights"]
+            ):
+                _warn(f"{folder} began with other initial weights; its saved weights are used")
+            now = before | {"nodes": now["nodes"], "data": data}
+        if not finished and (before is None or before["nodes"] != now["nodes"]):
+            with named(f"writing {folder / FILE}"):
+                workdir.write_whole(folder / FILE, json.dumps(now))
+
+    processes.on_process_0(decide, ConfigError)
+
+
+def _read(run: Run, folder: storage.Path) -> Fingerprint | None:
+    """Returns the fingerprint to compare with, or None if there is nothing to compare."""
+    if not run.config.check_workdir or not is_saved(folder):
+        return None
+    content = workdir.read_if_exists(folder / FILE)
+    if content is None:
+        print(f"{folder} has no {FILE}, so its loss, optimizer and data are not checked")
+        return None
+    try:
+        return json.loads(content)
+    except ValueError as error:
+        raise CheckpointError(f"{folder / FILE} is damaged ({error}); remove it") from error
+
+
+def _refuse(folder: storage.Path, changes: list[str]) -> None:
+    if changes := list(dict.fromkeys(changes)):
+        more = f" and {len(changes) - _SHOWN} more" if len(changes) > _SHOWN else ""
+        raise ConfigError(
+            f"--workdir={folder} holds another experiment; changed: {', '.join(changes[:_SHOWN])}"
+            f"{more}; use another --workdir, or config.check_workdir=False to accept the saved run"
+        )
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, stacklevel=2)
+
+
+def _describe_data(
+    run: Run, local: dict[str, Any], before: Fingerprint | None
+) -> tuple[dict[str, Any], list[str]]:
+    """Returns descriptions of this process's data sources, and how they have changed."""
+    described = {name: digests.describe(source) for name, source in local.items()}
+    if before is None:
+        return described, []
+    if "train" in described and "train" not in before["data"]:
+        return described, ["train (no longer each_node)"]
+    if "train(0)" in described and "train" in before["data"]:
+        return described, ["train (now each_node)"]
+    changes = []
+    for name, source in local.items():
+        if (old := before["data"].get(name)) is None:
+            continue
+        # Resizing a run changes the data of each node, and possibly the number of batches.
+        is_divided = name.startswith("train(") or isinstance(source, sources.Stream)
+        if is_divided and before["nodes"] != run.config.nodes:
+            old = old | {"length": None, "digests": {}}
+        changes += digests.changes(name, old, described[name], source)
+    return described, changes
+
+
+def _describe_model(run: Run) -> Fingerprint:
+    weights = jax.tree.leaves((run.model.params, run.model.frozen))
+    numeric = (x for x in weights if not jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key))
+    some = [np.asarray(x).flat[:: 1 + x.size // _SAMPLED_WEIGHTS].real for x in numeric]
+    return {
+        "parameters": [list(x.shape) for x in jax.tree.leaves(run.model.params)],
+        "weights": digests.digest(np.concatenate([x.astype(float) for x in some])),
+    }
+
+
+def _model_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
+    same = before["parameters"] == now["parameters"]
+    return [] if same else ["model (the number or shapes of its trained parameters)"]
+
+
+def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
+    """Probes the loss and a user's optimizer; the config describes a named one completely."""
+    config = run.config
+    sample = digests.sample(train, 1 if before else _SAMPLED_EXAMPLES)
+    if before is None:
+        parts = config.accumulate * factories.devices_of_batch(config)
+        rows = {name: x.shape[1] // parts for name, x in columns(run.abstract_batch()).items()}
+        batch = probes.describe_batch(sample, rows)
+    else:
+        batch = before["batch"]
+    found = {"loss or model": _attempt(probes.probe_loss, run.objective, sample, batch)}
+    if run.algorithm.own is not None:
+        arguments = run.algorithm, run.model.params, config.steps
+        found["optimizer"] = _attempt(probes.probe_optimizer, *arguments)
+    return {"batch": batch, "probes": found, "software": _software(), "hardware": _hardware()}
+
+
+def _attempt(probe: Callable[..., probes.Probe], *arguments: Any) -> probes.Probe:
+    """Runs a probe. A correct program may reject synthetic inputs or need several devices."""
+    try:
+        with jax.debug_nans(False), jax.debug_infs(False):
+            return probe(*arguments)
+    except Exception as error:
+        return {"error": textwrap.shorten(f"{type(error).__name__}: {error}", 200)}
+
+
+def _software() -> list[Any]:
+    """Returns what may change the random numbers of an unchanged program."""
+    versions = map(importlib.metadata.version, ("jax", "jaxlib", "flax", "optax"))
+    settings = (getattr(jax.config, name) for name in consistency.SETTINGS)
+    return [*versions, *settings]
+
+
+def _hardware() -> list[Any]:
+    """Returns what else may change the rounding of an unchanged program."""
+    devices = jax.local_devices()
+    return [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
+
+
+def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
+    upgraded = before["software"] != now["software"]
+    moved = upgraded or before["hardware"] != now["hardware"]
+    changes = []
+    for name, new in now["probes"].items():
+        old = before["probes"][name]
+        if error := old.get("error") or new.get("error"):
+            _warn(f"the {name} cannot be compared with that of the workdir: {error}")
+            continue
+        differing = _differing(old, new, moved)
+        if differing and upgraded and old["random"] and new["random"]:
+            _warn(
+                f"the {name} differs from that of the workdir, possibly only because this JAX "
+                "version or setting draws other random numbers; the saved run is used"
+            )
+        elif differing:
+            changes.append(f"{name} ({differing[0]})")
+        elif not new["finite"]:
+            _warn(f"the {name} is not finite on synthetic inputs, so a change would go unnoticed")
+    return changes
+
+
+def _differing(old: probes.Probe, new: probes.Probe, moved: bool) -> list[str]:
+    """Returns the names of the values in which two probes disagree."""
+    if old["values"].keys() != new["values"].keys():
+        return sorted(old["values"].keys() ^ new["values"].keys())
+    # Accelerators choose kernels by timing them, so their rounding varies between restarts.
+    rounds_differently = moved or jax.default_backend() != "cpu"
+    rtol = _OTHER_ENVIRONMENT if rounds_differently else _TOLERANCE
+    is_noisy = old["low_precision"] and rounds_differently
+    differing = []
+    for name, values in old["values"].items():
+        if is_noisy and name.startswith("metric"):  # an accuracy can jump
+            continue
+        # Updates and metrics may be differences of larger numbers.
+        atol = 1e-6 * np.abs(np.nan_to_num(values)).max() if moved else 0
+        atol += 1e-6 if name.startswith("metric") else 0
+        tolerances = _LOW_PRECISION if is_noisy else rtol, atol
+        if not np.allclose(new["values"][name], values, *tolerances, equal_nan=True):
+            differing.append(name)
+    return differing

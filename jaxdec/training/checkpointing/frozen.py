@@ -1,0 +1,75 @@
+"""The parameters that a run does not train: written once to its folder, and read from there."""
+
+import dataclasses
+from typing import Any
+
+import jax
+import orbax.checkpoint as ocp
+
+from jaxdec import storage
+from jaxdec._typing import PyTree
+from jaxdec.distributed import hosts
+from jaxdec.errors import CheckpointError
+from jaxdec.models.adapters.base import is_key
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import migration
+from jaxdec.training.checkpointing.checkpoint import (
+    FROZEN,
+    has_frozen,
+    is_saved,
+    named,
+    read_frozen,
+)
+
+FOLDER = FROZEN
+
+
+def save(run: Run, folder: storage.Path) -> None:
+    """Writes the frozen parameters unless a checkpoint relies on them. All JAX processes call it.
+
+    Raises:
+      CheckpointError: they cannot be written.
+    """
+    path = storage.absolute(folder / FOLDER)
+    if not jax.tree.leaves(run.model.frozen):
+        return
+    if not hosts.on_process_0(lambda: has_frozen(folder) and is_saved(folder), CheckpointError):
+        with named(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
+            checkpointer.save(path, run.placement.replicate(run.model.frozen), force=True)
+
+
+def read(like: PyTree, folder: storage.Path) -> PyTree:
+    """Those of a folder; a model made anew may have others.
+
+    Args:
+      like: of the same model, or None; what is given where the folder has none.
+      folder: of the run.
+
+    Raises:
+      CheckpointError: they cannot be read.
+    """
+    stored = read_frozen(folder)
+    if stored is None:
+        return like
+    if like is None:
+        return jax.device_put(stored)
+    arrays = migration.named_leaves(stored)
+
+    def restore(name: str, x: Any) -> Any:
+        if name not in arrays or arrays[name].shape != migration.stored_shape(x):
+            raise CheckpointError(
+                f"{folder / FOLDER} has no {name} of shape {x.shape}; use the model and the "
+                "trainable filter of that run"
+            )
+        if is_key(x):
+            return jax.random.wrap_key_data(arrays[name], impl=jax.random.key_impl(x))
+        found = arrays[name].astype(x.dtype, copy=False)
+        return jax.device_put(found) if isinstance(x, jax.Array) else found
+
+    return migration.map_named(restore, like)
+
+
+def restored(run: Run, folder: storage.Path) -> Run:
+    """The run with those of its folder."""
+    pure = run.model._replace(frozen=read(run.model.frozen, folder))
+    return dataclasses.replace(run, objective=dataclasses.replace(run.objective, pure=pure))

@@ -1,0 +1,74 @@
+"""Matches the arrays of a checkpoint to a run's state by name, whichever version wrote them.
+
+Version 0.1.0 nested the optimizer state of pytrees differently, saved sown values, and counted the
+batch statistics of some NNX models among the parameters, trained or frozen.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+
+from jaxdec._typing import PyTree
+from jaxdec.models.adapters.base import by_name, is_key
+
+Named = Mapping[str, Any]
+
+
+def named_leaves(tree: PyTree) -> dict[str, Any]:
+    """Returns the leaves in order, by dotted names that do not depend on the types of containers.
+
+    >>> named_leaves({"a": [{"value": 1}]}) == named_leaves({"a.0": 1})
+    True
+    """
+    return {name.removesuffix(".value"): x for name, x in by_name(tree).items()}
+
+
+def map_named(f: Callable[[str, Any], Any], tree: PyTree) -> PyTree:
+    """Applies `f(name, leaf)` to each of the `named_leaves`."""
+    leaves = [f(name, x) for name, x in named_leaves(tree).items()]
+    return jax.tree.unflatten(jax.tree.structure(tree), leaves)
+
+
+def stored_shape(x: Any) -> tuple[int, ...]:
+    """Returns the shape with which an array is saved. PRNG keys are saved as their integers."""
+    return tuple((jax.eval_shape(jax.random.key_data, x) if is_key(x) else x).shape)
+
+
+def upgraded(saved: Named, wanted: Named, frozen: Callable[[], Named]) -> dict[str, Any]:
+    """Returns the leaves of a saved state under the names that they have today.
+
+    Args:
+      saved: The `named_leaves` of the saved state.
+      wanted: Those of the state that is to be restored.
+      frozen: Returns the run's frozen arrays, stacked over nodes. It is only called if needed.
+
+    >>> saved = {"params.mean": 1, "opt_state.mu.mean": 2, "statistics.losses.0": 3}
+    >>> upgraded(saved, {"statistics.mean": None}, dict)
+    {'statistics.mean': 1}
+    """
+    missing = {
+        name.removeprefix("statistics.")
+        for name in wanted.keys() - saved.keys()
+        if name.startswith("statistics.")
+    }
+    moved = {name: saved[f"params.{name}"] for name in missing if f"params.{name}" in saved}
+    if len(moved) < len(missing):
+        moved |= {name: x for name, x in frozen().items() if name in missing}
+    endings = tuple(f".{name}" for name in moved)
+    kept = {
+        name: x
+        for name, x in saved.items()
+        if name in wanted or not (name.startswith("statistics.") or name.endswith(endings))
+    }
+    return kept | {f"statistics.{name}": x for name, x in moved.items()}
+
+
+def difference(saved: Named, wanted: Named) -> str | None:
+    """Describes the first stacked array whose shape on one node differs, or returns None."""
+    theirs, ours = ({n: stored_shape(x)[1:] for n, x in each.items()} for each in (saved, wanted))
+    for name in {**ours, **theirs}:
+        if theirs.get(name) != ours.get(name):
+            there, here = theirs.get(name, "missing"), ours.get(name, "missing")
+            return f"{name.removeprefix('params.')} is {there} there and {here} here"
+    return None

@@ -1,0 +1,1 @@
+"""Config fields, their validation, and the objects that they describe."""

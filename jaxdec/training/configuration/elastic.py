@@ -1,0 +1,40 @@
+"""Adapts a config with `elastic=True` to the size of the job that runs it."""
+
+import jax
+from ml_collections import ConfigDict
+
+from jaxdec.distributed.world import World
+from jaxdec.training.configuration import factories
+
+
+def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
+    """Returns an elastic config with as many nodes as the job has room for.
+
+    Simulated nodes do not depend on the hardware, so their number stays as it is. A config that is
+    not elastic is returned unchanged.
+    """
+    if not config.get("elastic"):  # A config from an earlier version may not be completed yet.
+        return config
+    if world is not None:
+        return with_nodes(config, world.size)
+    if config.engine != "spmd" or config.lift == "simulate":
+        return config
+    sizes = factories.mesh_sizes(config)
+    nodes = jax.device_count() // (sizes["data"] * sizes["model"])
+    return with_nodes(config, nodes) if nodes and jax.device_count() > 1 else config
+
+
+def with_nodes(config: ConfigDict, nodes: int) -> ConfigDict:
+    """Returns a config for `nodes` nodes, with the nearest global batch size that they can share.
+
+    >>> import jaxdec
+    >>> [with_nodes(jaxdec.default_config(), nodes).batch_size for nodes in (4, 6)]
+    [128, 126]
+    """
+    if nodes == config.nodes:
+        return config
+    shares = nodes * max(1, config.accumulate) * factories.devices_of_batch(config)
+    resized = config.copy_and_resolve_references()
+    resized.nodes, resized.mesh.node = nodes, None
+    resized.batch_size = max(1, round(config.batch_size / shares)) * shares
+    return resized

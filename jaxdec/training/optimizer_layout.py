@@ -1,0 +1,108 @@
+"""Shows a user's optimizer the parameters in the structure of the user's model.
+
+A run stores parameters in its own tree, but optax masks and labels are written for the tree of the
+user's own training loop.
+"""
+
+import contextlib
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import optax
+
+from jaxdec._typing import PyTree
+from jaxdec.models.adapters.base import Arrays, by_name, name_of
+from jaxdec.models.pure import Pure
+
+
+@dataclasses.dataclass(frozen=True)
+class _Slot:
+    """Stands for one leaf of the stored parameters."""
+
+    index: int
+    name: str
+
+
+class Layout:
+    """Converts between the stored parameters and another tree of the same arrays.
+
+    Args:
+      stored: The stored parameters, as slots.
+      shown: The other tree, with the same slots.
+    """
+
+    def __init__(self, stored: PyTree, shown: PyTree):
+        self._stored: Any = jax.tree.structure(stored)
+        self._shown: Any = jax.tree.structure(shown)
+        self._slots = dict(jax.tree.leaves_with_path(shown))
+
+    def show(self, tree: PyTree) -> PyTree:
+        """Returns a tree like the stored parameters in the user's structure."""
+        leaves = jax.tree.leaves(tree)
+        return self._shown.unflatten([leaves[slot.index] for slot in self._slots.values()])
+
+    def store(self, tree: PyTree) -> PyTree:
+        """The inverse of `show`."""
+        indices = (slot.index for slot in self._slots.values())
+        leaves = dict(zip(indices, self._shown.flatten_up_to(tree), strict=True))
+        return self._stored.unflatten([leaves[i] for i in range(len(leaves))])
+
+    def wrap(
+        self, tx: optax.GradientTransformationExtraArgs
+    ) -> optax.GradientTransformationExtraArgs:
+        """Returns a transform of stored parameters that calls `tx` with the user's structure.
+
+        Its state is a flat dict of arrays, so it can be saved and sent without the user's classes.
+        """
+        if self._shown == self._stored:
+            return tx
+
+        def init(params: PyTree) -> dict[str, jax.Array]:
+            return self._flat(tx.init(self.show(params)))
+
+        def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> Any:
+            params = self.show(params)
+            like = jax.eval_shape(tx.init, params)
+            names = list(self._flat(like))
+            state = jax.tree.unflatten(jax.tree.structure(like), [state[name] for name in names])
+            if "grad" in extra:
+                extra["grad"] = self.show(extra["grad"])
+            if value_fn := extra.get("value_fn"):
+                extra["value_fn"] = lambda params: value_fn(self.store(params))
+            updates, state = tx.update(self.show(updates), state, params, **extra)
+            return self.store(updates), dict(zip(names, jax.tree.leaves(state), strict=True))
+
+        return optax.GradientTransformationExtraArgs(init, update)
+
+    def _flat(self, state: optax.OptState) -> dict[str, Any]:
+        """Names the leaves of a state. One that belongs to a parameter ends in its stored name."""
+        flat = {}
+        for path, x in jax.tree.leaves_with_path(state):
+            start = next((i for i in range(len(path) + 1) if path[i:] in self._slots), None)
+            if start is not None:
+                path = (*path[:start], jax.tree_util.DictKey(self._slots[path[start:]].name))
+            flat[name_of(path)] = x
+        return flat
+
+
+def layouts(pure: Pure) -> Iterator[Layout]:
+    """Yields the distinct layouts of a model's parameters, the most usual first.
+
+    Everything in the model that is not trained appears as None, as after `equinox.filter`.
+    """
+    assert pure.adapter is not None
+    slots = [_Slot(i, name) for i, name in enumerate(by_name(pure.params))]
+    stored = jax.tree.unflatten(jax.tree.structure(pure.params), slots)
+    seen = []
+    # A pytree class that converts its leaves to arrays cannot hold slots, and so no mask either.
+    with contextlib.suppress(AssertionError, AttributeError, TypeError, ValueError):
+        for tree in pure.adapter.layouts(Arrays(stored, pure.statistics, pure.frozen)):
+            shown = jax.tree.map(lambda x: x if isinstance(x, _Slot) else None, tree)
+            leaves, structure = jax.tree.flatten(shown)
+            if sorted(leaves, key=lambda slot: slot.index) == slots and structure not in seen:
+                seen.append(structure)
+                yield Layout(stored, shown)
+    if jax.tree.structure(stored) not in seen:
+        yield Layout(stored, stored)

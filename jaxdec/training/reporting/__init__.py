@@ -1,0 +1,1 @@
+"""Metrics, progress output and plots."""

@@ -1,0 +1,421 @@
+"""Where a run's numbers go: JSON lines, TensorBoard, a progress bar with ETA, and tables."""
+
+import contextlib
+import json
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from rich.console import Console
+from rich.progress import (
+    BarColumn,
+    MofNCompleteColumn,
+    Progress,
+    TextColumn,
+    TimeElapsedColumn,
+    TimeRemainingColumn,
+)
+from rich.table import Table
+
+from jaxdec import storage
+from jaxdec.errors import TrainingDivergedError
+from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
+from jaxdec.training.placement import Placement
+from jaxdec.training.tasks.objective import WEIGHT
+
+WEIGHTS = f"train/{WEIGHT}_nodes"  # among the metrics of a step; it is not recorded
+SHOWN = {
+    "train/loss": "loss",
+    "eval/accuracy": "test acc",
+    "consensus_distance": "consensus",
+    "examples_per_second": "ex/s",
+}
+SHOWN_SCORES = 3  # most of a task's test scores on the progress bar
+
+
+class StepClock:
+    """Steps a second, once each round is compiled; what is paused for is left out.
+
+    A run of no more steps than rounds is timed with its compilation.
+
+    Args:
+      skip: steps that may compile.
+    """
+
+    def __init__(self, skip: int):
+        self._skip = skip
+        self._all = 0
+        self._start = self._resumed = time.perf_counter()
+        self._running = False
+        self._counted = 0
+        self._seconds = 0.0
+        self._lap = (0, 0.0)
+
+    def step(self) -> None:
+        """Count a step."""
+        self._all += 1
+        if self._running:
+            self._counted += 1
+        elif self._all > self._skip:
+            self._running, self._resumed = True, time.perf_counter()
+
+    def pause(self) -> None:
+        """Stop the clock until the step after the next begins."""
+        if self._running:
+            self._seconds += time.perf_counter() - self._resumed
+        self._running = False
+
+    def lap(self) -> float:
+        """Steps a second since the last lap; where none was timed, since the start."""
+        counted, seconds = self._lap
+        self._lap = (self._counted, self._seconds)
+        if self._counted == counted:
+            return self.steps_per_second
+        return (self._counted - counted) / (self._seconds - seconds)
+
+    @property
+    def steps_per_second(self) -> float:
+        if self._counted:
+            return self._counted / self._seconds
+        return self._all / (time.perf_counter() - self._start)
+
+
+class Window:
+    """Training metrics by node of the steps since the last record.
+
+    Args:
+      placement: of the nodes; each process adds those of its own.
+      entries: of the steps before, as `entries` had them then.
+    """
+
+    def __init__(self, placement: Placement, entries: Sequence[dict[str, list[float]]] = ()):
+        self._placement = placement
+        self._entries = list(entries)
+        self._own: list[dict[str, np.ndarray]] = []
+
+    def add(self, metrics: Mapping[str, jax.Array]) -> None:
+        """Wait for the metrics of a step, [nodes] each."""
+        self._own.append({k: self._placement.fetch_own(v) for k, v in metrics.items()})
+
+    def extend(self, entries: Iterable[dict[str, list[float]]]) -> None:
+        """Add steps, as `entries` gives them."""
+        self._entries.extend(entries)
+
+    def entries(self) -> list[dict[str, list[float]]]:
+        """A step each, of all nodes, as JSON; a collective where there are several processes."""
+        if self._own:
+            names = sorted(self._own[0])
+            rows = np.array([[step[name] for name in names] for step in self._own])
+            rows = self._placement.gather_own(np.moveaxis(rows, 2, 0))  # [nodes, steps, names]
+            self._entries += [
+                {name: rows[:, step, i].tolist() for i, name in enumerate(names)}
+                for step in range(rows.shape[1])
+            ]
+            self._own = []
+        return list(self._entries)
+
+    def clear(self) -> None:
+        """Forget all steps: they were recorded."""
+        self._entries = []
+
+
+def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, list[float]]]:
+    """The metrics of the newest of `taken` steps, all of them finite.
+
+    Raises:
+      TrainingDivergedError: one is not.
+    """
+    for step, entry in enumerate(entries, taken - len(entries) + 1):
+        for what in ("loss", "gradient_norm"):
+            bad = np.flatnonzero(~np.isfinite(entry[f"train/{what}_nodes"]))
+            if len(bad):
+                raise diverged(what, f"node {', '.join(map(str, bad))}", f"step {step}")
+    return entries
+
+
+def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
+    """Check a loss and the norm of its gradient.
+
+    Raises:
+      TrainingDivergedError: one is not finite.
+    """
+    for what in ("loss", "gradient_norm"):
+        if not np.isfinite(metrics[what]):
+            raise diverged(what, whose, when)
+
+
+def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
+    """Returns the weighted mean, ignoring values of weight 0. It is NaN if no others remain.
+
+    >>> float(weighted_mean([1.0, 5.0, np.nan], [3, 1, 0]))
+    2.0
+    """
+    values, weights = np.broadcast_arrays(np.asarray(values, float), np.asarray(weights, float))
+    with np.errstate(invalid="ignore"):
+        return np.where(weights == 0, 0, weights * values).sum(axis) / weights.sum(axis)
+
+
+def means_by_worker(
+    workers: Sequence[int], metrics: Sequence[Mapping[str, Any]], count: int
+) -> dict[str, Any]:
+    """Means over gradients, and over those of each worker; None of one that took none.
+
+    Args:
+      workers: that took the gradients.
+      metrics: of each gradient.
+      count: of all workers.
+
+    >>> means_by_worker([0, 0, 2], [{"loss": 1.0}, {"loss": 2.0}, {"loss": 6.0}], 3)
+    {'train/loss': 3.0, 'train/loss_nodes': [1.5, None, 6.0]}
+    """
+    found: dict[str, Any] = {}
+    of = np.array(workers)
+    of_batches = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
+    for name in (name for name in metrics[0] if name != WEIGHT):
+        values = np.array([float(each[name]) for each in metrics])
+        weights = np.ones(len(of)) if name == "gradient_norm" else of_batches
+        found[f"train/{name}"] = float(weighted_mean(values, weights))
+        found[f"train/{name}_nodes"] = [
+            float(weighted_mean(values[of == worker], weights[of == worker]))
+            if worker in of
+            else None
+            for worker in range(count)
+        ]
+    return found
+
+
+def diverged(what: str, whose: str, when: str) -> TrainingDivergedError:
+    """The error that says so."""
+    return TrainingDivergedError(
+        f"the {what.replace('_', ' ')} of {whose} is not finite at {when}; lower "
+        "config.algorithm.learning_rate, or warm up for longer; the checkpoints before it are kept"
+    )
+
+
+class RunLog:
+    """Writes one run's metrics; a context manager.
+
+    Args:
+      folder: gets metrics.jsonl and TensorBoard events; None: nothing is written.
+      steps: of the whole run, for the progress bar.
+      start: steps taken before; metrics.jsonl is cut back to them, and goes on from there.
+      console: where the bar goes; a bar on a terminal, a line an evaluation elsewhere.
+      board: a further place for scalars: (record) → None.
+      quiet: write nothing: another process does, until `take_over`.
+
+    Attributes:
+      history: every record so far, for the plots.
+      quiet: as it is now.
+    """
+
+    def __init__(
+        self,
+        folder: storage.Path | None,
+        steps: int,
+        console: Console,
+        start: int = 0,
+        board: Callable[[dict[str, Any]], None] | None = None,
+        quiet: bool = False,
+    ):
+        self._folder = folder
+        self._console = console
+        self._board = board
+        self.quiet = quiet
+        self.history: list[dict[str, Any]] = []
+        self._outputs = contextlib.ExitStack()
+        self._open(start)
+        self._latest: dict[str, float] = {}
+        self._progress = Progress(
+            TextColumn("training"),
+            BarColumn(bar_width=None),
+            MofNCompleteColumn(),
+            TextColumn("{task.fields[metrics]}"),
+            TimeElapsedColumn(),
+            TextColumn("ETA"),
+            TimeRemainingColumn(),
+            console=console,
+            disable=quiet or not console.is_terminal,
+        )
+        self._task = self._progress.add_task("training", total=steps, completed=start, metrics="")
+
+    def _open(self, start: int) -> None:
+        if self._folder is None:
+            return
+        every = read_records(self._folder)
+        self.history = [record for record in every if record["step"] <= start]
+        if self.quiet:
+            return
+        self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
+        path = self._mirror.folder / "metrics.jsonl"
+        write_whole(path, "".join(json.dumps(with_null(record)) + "\n" for record in self.history))
+        self._file = self._outputs.enter_context(path.open("a"))
+        from tensorboardX import SummaryWriter  # takes a while where there is PyTorch
+
+        # TensorBoard leaves out what older files say of later steps.
+        purged = start + 1 if self.history or every else None
+        self._events = SummaryWriter(str(self._mirror.folder), purge_step=purged)
+        self._outputs.callback(self._events.close)
+
+    def flush(self) -> None:
+        """Uploads the records to a workdir in a bucket, so that no checkpoint is ahead of them."""
+        if self._writes:
+            self._events.flush()
+            self._mirror.upload()
+
+    def take_over(self, start: int) -> None:
+        """Write from now on, after `start` steps: the process that did so is gone."""
+        self.quiet = self._console.quiet = False
+        self._open(start)
+
+    def __enter__(self) -> "RunLog":
+        self._progress.start()
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        self._progress.stop()
+        self._outputs.close()
+
+    @property
+    def _writes(self) -> bool:
+        return self._folder is not None and not self.quiet
+
+    def advance(self) -> None:
+        """Count a step on the progress bar."""
+        self._progress.advance(self._task)
+
+    def training(
+        self, step: int, window: Sequence[Mapping[str, Any]], examples_per_second: float
+    ) -> None:
+        """Record the mean over the steps of a window, after `step` steps.
+
+        Args:
+          step: steps taken.
+          window: a step each: "train/…_nodes" → [nodes]; recorded beside their mean over nodes.
+          examples_per_second: over all nodes, since the last record.
+        """
+        metrics: dict[str, Any] = {}
+        # Steps from a checkpoint of version 0.1.0 have no weights.
+        is_weighted = all(WEIGHTS in entry for entry in window)
+        of_batches = [entry[WEIGHTS] for entry in window] if is_weighted else 1
+        for name in sorted(window[0].keys() - {WEIGHTS}):
+            values = [entry[name] for entry in window]
+            weights = 1 if name == "train/gradient_norm_nodes" else of_batches
+            metrics[name.removesuffix("_nodes")] = weighted_mean(values, weights)
+            metrics[name] = weighted_mean(values, weights, axis=0)
+        self.record(step, metrics | {"examples_per_second": examples_per_second})
+
+    def note(self, message: str) -> None:
+        """Say what is worth knowing, or went wrong and was borne."""
+        self._console.print(message, soft_wrap=True, markup=False)
+
+    def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """Record an evaluation after `step` steps: scalars, or one number a node."""
+        self.record(step, metrics)
+        if not (self.quiet or self._console.is_terminal):
+            self._console.print(f"step {step}  {self._shown()}", soft_wrap=True, markup=False)
+
+    def record(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """Record what is known after `step` steps: scalars, or one a node, or None of it."""
+        record: dict[str, Any] = {"step": step}
+        for name, value in metrics.items():
+            value = np.asarray(value, np.float64)
+            found = value.astype(object)
+            found[np.isnan(value)] = None  # JSON has no NaN
+            record[name] = found.tolist()
+        record = with_nan(record)
+        self.history.append(record)
+        if self._writes:
+            self._file.write(json.dumps(with_null(record)) + "\n")
+            self._file.flush()
+            self._draw(record)
+        if self._board is not None:
+            self._board(record)
+        labels = SHOWN | dict(_scores(record)[:SHOWN_SCORES])
+        self._latest |= {label: record[name] for name, label in labels.items() if name in record}
+        self._progress.update(self._task, metrics=self._shown())
+
+    def _draw(self, record: Mapping[str, Any]) -> None:
+        for name, value in record.items():
+            if isinstance(value, list):
+                for node, entry in enumerate(value):
+                    if entry is not None:
+                        self._events.add_scalar(f"{name}/{node}", entry, record["step"])
+            elif name != "step" and not np.isnan(value):
+                self._events.add_scalar(name, value, record["step"])
+
+    def has_evaluation(self, step: int) -> bool:
+        """Returns whether an evaluation after `step` steps is recorded."""
+        return any(each["step"] == step and "consensus_distance" in each for each in self.history)
+
+    def last_evaluation(self) -> dict[str, Any]:
+        """The newest record of an evaluation, without its step."""
+        record = next(record for record in reversed(self.history) if "consensus_distance" in record)
+        return {name: value for name, value in record.items() if name != "step"}
+
+    def _shown(self) -> str:
+        return "  ".join(f"{label} {value:.4g}" for label, value in self._latest.items())
+
+
+def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Test scores of a record that a task has beside the usual, and what they are called."""
+    names = [name for name in record if name.startswith("eval/") and not name.endswith("_nodes")]
+    if len(names) > 1:
+        names.remove("eval/loss")  # the others say more
+    return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
+
+
+def with_null(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Replaces the scalars of a record that are NaN by None, because JSON has no NaN."""
+    return {name: None if isinstance(x, float) and np.isnan(x) else x for name, x in record.items()}
+
+
+def with_nan(record: Mapping[str, Any]) -> dict[str, Any]:
+    """The inverse of `with_null`."""
+    return {name: np.nan if x is None else x for name, x in record.items()}
+
+
+def read_records(folder: storage.Path) -> list[dict[str, Any]]:
+    """The records of a run's metrics.jsonl, without lines that are none, such as one cut short.
+
+    >>> read_records(storage.path("no such folder"))
+    []
+    """
+    content = read_if_exists(folder / "metrics.jsonl") or b""
+    records = []
+    for line in content.decode("utf-8", "replace").splitlines():
+        try:
+            record = json.loads(line)
+        except json.JSONDecodeError:
+            continue
+        if isinstance(record, dict) and isinstance(record.get("step"), int):
+            records.append(with_nan(record))
+    return records
+
+
+def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]]:
+    """Regroups records by metric.
+
+    >>> history_of([{"step": 10, "train/loss": 2.0}, {"step": 20, "train/loss": 1.0}])
+    {'train/loss': {10: 2.0, 20: 1.0}}
+    """
+    history: dict[str, dict[int, Any]] = {}
+    for record in records:
+        for name, value in record.items():
+            if name != "step":
+                history.setdefault(name, {})[record["step"]] = value
+    return history
+
+
+def summary_table(summary: Mapping[str, Any]) -> Table:
+    """A run's summary.json as a terminal table."""
+    table = Table(show_header=False, title="summary", title_justify="left")
+    for name, value in summary.items():
+        if isinstance(value, list):
+            known = [x for x in value if x is not None] or [np.nan]
+            value = f"{min(known):.4g} … {max(known):.4g} over {len(value)} nodes"
+        elif isinstance(value, float):
+            value = f"{value:,.4g}" if abs(value) < 1e5 else f"{value:,.0f}"
+        table.add_row(name, str(value))
+    return table

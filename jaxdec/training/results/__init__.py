@@ -1,0 +1,1 @@
+"""The result of a run, in memory or loaded from its workdir."""

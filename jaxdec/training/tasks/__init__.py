@@ -1,0 +1,1 @@
+"""Tasks: the model, loss and data of a run."""

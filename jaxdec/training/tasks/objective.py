@@ -1,0 +1,242 @@
+"""The objective of a task: what one node minimizes, as a pure function of arrays."""
+
+import dataclasses
+import functools
+import inspect
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+
+from jaxdec._typing import PyTree
+from jaxdec.errors import ConfigError
+from jaxdec.models.pure import Pure, take_apart
+from jaxdec.xla import meshless
+
+Metrics = dict[str, jax.Array]
+
+# The metric that weighs a batch among others, and is not reported.
+WEIGHT = "weight"
+REPORTED = "loss"
+# The entry of the metrics in which `as_objective` passes on the state that a loss returned.
+_STATE = "__state__"
+
+
+@dataclasses.dataclass(frozen=True)
+class Objective:
+    """A model and its loss.
+
+    Attributes:
+      pure: the model, taken apart.
+      loss: (model, batch, key, train) → (what is minimized, metrics): a scalar, and a dict of them
+        with "loss", what is reported.
+      metrics: shapes and dtypes of those in training.
+      spans_nodes: Whether the model or loss uses the axis "node", as synchronized BatchNorm does.
+    """
+
+    pure: Pure
+    loss: Callable[..., tuple[jax.Array, Metrics]]
+    metrics: Mapping[str, jax.ShapeDtypeStruct]
+    spans_nodes: bool = False
+
+    def __call__(
+        self,
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+        batch: PyTree,
+        key: jax.Array | None,
+        *,
+        train: bool,
+    ) -> tuple[jax.Array, Metrics, PyTree]:
+        """What is minimized on one node's batch, metrics, and the batch statistics after it."""
+
+        def of_model(model: Any) -> tuple[jax.Array, Metrics]:
+            return self.loss(model, batch, key, train)
+
+        def compute() -> tuple[jax.Array, Metrics, PyTree]:
+            (value, metrics), after = self.pure.call(
+                of_model, params, statistics, frozen, key, train
+            )
+            returned = metrics.pop(_STATE, None)
+            if train and self.pure.adapter is not None:
+                after = self.pure.adapter.with_returned_state(returned, after)
+            return value, metrics, after
+
+        return _with_node_axis(compute) if self.spans_nodes else compute()
+
+
+@dataclasses.dataclass(frozen=True)
+class MeshObjective(Objective):
+    """An objective for `nodes.on_mesh`, whose model and loss see a single device.
+
+    Attributes:
+      gathers: Whether sharded parameters are gathered where the model uses them, as in FSDP.
+        Otherwise the compiler shards the activations like the parameters, and moves those.
+    """
+
+    gathers: bool = False
+
+    def __call__(
+        self,
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+        batch: PyTree,
+        key: jax.Array | None,
+        *,
+        train: bool,
+    ) -> tuple[jax.Array, Metrics, PyTree]:
+        if self.gathers:
+            params = jax.lax.with_sharding_constraint(params, jax.sharding.PartitionSpec())
+        single_device = functools.partial(super().__call__, train=train)
+        return meshless.call(single_device, params, statistics, frozen, batch, key)
+
+
+def _with_node_axis(f: Callable[[], Any]) -> Any:
+    """Calls `f`. Where there is no axis "node", as for the mean model, it gets one of size 1."""
+    try:
+        jax.lax.axis_size("node")
+    except NameError:
+        return jax.tree.map(lambda x: x[0], jax.vmap(f, axis_name="node", axis_size=1)())
+    return f()
+
+
+def objective(
+    model: Any, loss: Callable[..., Any], batch: PyTree, *, seed: int = 0, trainable: Any = None
+) -> Objective:
+    """The objective of a model and a loss, once both are known to fit.
+
+    Args:
+      model: an NNX or a Linen module, or a pytree of arrays.
+      loss: (model, batch) → a scalar, (a scalar, metrics) or (a scalar, metrics, state); it
+        may take `key` and `train`, too.
+      batch: one node's, or its shapes: what a Linen module is initialized with.
+      seed: of that initialization.
+      trainable: see `take_apart`.
+
+    Raises:
+      ConfigError: nothing can be trained, or the loss is no scalar.
+
+    >>> line = {"slope": jnp.zeros(())}
+    >>> def loss(model, batch):
+    ...     return jnp.mean((model["slope"] * batch["x"] - batch["y"]) ** 2)
+    >>> batch = {"x": jnp.ones(3), "y": 2 * jnp.ones(3)}
+    >>> found = objective(line, loss, batch)
+    >>> value, metrics, _ = found(found.pure.params, {}, {}, batch, None, train=True)
+    >>> float(value)
+    4.0
+    """
+    trace = functools.partial(_traced, model, as_objective(loss), batch, seed, trainable)
+    try:
+        return trace(spans_nodes=False)
+    except NameError as error:
+        unbound = re.search(r"unbound axis name: ([^\s.]+)", str(error))
+        if unbound is None:
+            raise
+        if unbound[1] != "node":
+            raise ConfigError(
+                f"model or loss uses axis_name={unbound[1]!r}, which is not defined; use "
+                "axis_name='node' to average over all nodes, or None for each node's own batch "
+                f"(in Equinox, call the model under jax.vmap(..., axis_name={unbound[1]!r}))"
+            ) from error
+    return trace(spans_nodes=True)
+
+
+def _traced(
+    model: Any,
+    loss: Callable[..., Any],
+    batch: PyTree,
+    seed: int,
+    trainable: Any,
+    *,
+    spans_nodes: bool,
+) -> Objective:
+    """Splits the model, and traces the loss to learn its metrics."""
+
+    def use(model: Any) -> PyTree:
+        zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), batch)
+        return loss(model, zeros, jax.random.key(seed), True)[1].get(_STATE)
+
+    def initialize(key: jax.Array) -> PyTree:
+        init = functools.partial(nn.init(use, model, mutable=True), {"params": key})
+        return _with_node_axis(init) if spans_nodes else init()
+
+    if isinstance(model, nn.Module) and model.scope is None:
+        model = model, jax.jit(initialize)(jax.random.key(seed))
+    pure = take_apart(model, trainable, use)
+    found = Objective(pure, loss, {}, spans_nodes)
+    given = pure.params, pure.statistics, pure.frozen, batch, jax.random.key(0)
+    _, metrics, after = jax.eval_shape(functools.partial(found, train=True), *given)
+    statistics = _like_after_a_step(pure.statistics, after)
+    return Objective(pure._replace(statistics=statistics), loss, metrics, spans_nodes)
+
+
+def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:
+    """Casts the initial state to the dtypes that a step returns, so that it compiles only once."""
+    dtypes = {path: x.dtype for path, x in jax.tree.leaves_with_path(after)}
+
+    def cast(path: Any, x: Any) -> Any:
+        dtype = dtypes.get(path, x.dtype)
+        return x if x.dtype == dtype else x.astype(dtype)
+
+    return jax.tree.map_with_path(cast, statistics)
+
+
+def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Metrics]]:
+    """A loss as `Objective` has it."""
+    taken = inspect.signature(loss).parameters
+    name = getattr(loss, "__name__", type(loss).__name__)
+
+    def called(
+        model: Any, batch: PyTree, key: jax.Array | None, train: bool
+    ) -> tuple[jax.Array, Metrics]:
+        offered = {"key": key, "train": train}
+        keywords = {field: value for field, value in offered.items() if field in taken}
+        try:
+            found = loss(model, batch, **keywords)
+        except (LookupError, TypeError, ValueError) as error:
+            given = jax.tree.map(lambda x: f"{jnp.result_type(x)}{list(jnp.shape(x))}", batch)
+            error.add_note(f"loss={name} was given the batch {given}, built as `train` is.")
+            raise
+        found = found if isinstance(found, tuple) else (found, {})
+        if len(found) not in (2, 3):
+            raise ConfigError(
+                f"loss={name} returned {len(found)} values; return loss, (loss, metrics) or (loss, "
+                "metrics, new_state)"
+            )
+        value, metrics, *state = found
+        if not isinstance(metrics, Mapping):
+            raise ConfigError(
+                f"loss={name} returned {type(metrics).__name__} beside its value; write a dict of "
+                'metrics: return loss, {"accuracy": ...}; explicit state comes third'
+            )
+        every = {REPORTED: value, **metrics}
+        for what, x in {"its value": value, **every}.items():
+            if isinstance(x, Mapping):
+                raise ConfigError(
+                    f"loss={name} returned a dict as {what}; use a flat dict of scalar metrics, "
+                    "and return explicit state third: return loss, metrics, new_state"
+                )
+            if jnp.shape(x) != ():
+                raise ConfigError(
+                    f"loss={name} returned {what} of shape {jnp.shape(x)}, and a scalar is needed; "
+                    "take the mean over the batch: .mean()"
+                )
+        if not jnp.issubdtype(jnp.result_type(value), jnp.floating):
+            raise ConfigError(
+                f"loss={name} returned {jnp.result_type(value)}, which has no gradient; write a "
+                "float"
+            )
+        scalars = {what: _floating(x) for what, x in every.items()}
+        return value, scalars | ({_STATE: state[0]} if state else {})
+
+    return called
+
+
+def _floating(x: Any) -> jax.Array:
+    """In float32 at least."""
+    return jnp.asarray(x, jnp.promote_types(jnp.result_type(x), jnp.float32))

@@ -1,0 +1,31 @@
+"""Finds out which columns of a batch a loss reads."""
+
+from typing import Any
+
+import jax
+from jax.interpreters import partial_eval
+
+from jaxdec.data.dataset import Batch, abstract_batch
+from jaxdec.data.normalize import columns
+from jaxdec.training.tasks.objective import Objective
+
+
+def columns_read(objective: Objective, rows: int, batch: Batch, train: bool) -> set[str]:
+    """Returns the columns that affect the loss, its metrics or the model's state.
+
+    Args:
+      objective: the model and its loss, which are traced and not run.
+      rows: the number of examples to trace with.
+      batch: examples that provide the structure and the shapes.
+      train: whether to trace training or evaluation.
+    """
+
+    def outputs(batch: Batch, *model: Any) -> Any:
+        params, statistics, frozen = model
+        return objective(params, statistics, frozen, batch, jax.random.key(0), train=train)
+
+    pure = objective.pure
+    model = pure.params, pure.statistics, pure.frozen
+    jaxpr = jax.make_jaxpr(outputs)(abstract_batch(batch, rows), *model).jaxpr
+    _, used = partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    return {column for column, is_used in zip(columns(batch), used, strict=False) if is_used}

@@ -1,0 +1,146 @@
+"""Workdirs of earlier versions: every command that reads one goes on with it."""
+
+import json
+import pathlib
+import runpy
+import shutil
+
+import numpy as np
+import pytest
+from ml_collections.config_dict import placeholder
+
+import jaxdec
+from jaxdec.errors import ConfigError
+from jaxdec.tools import export, replay, sweep
+from jaxdec.trainer import train_and_evaluate
+from jaxdec.training.configuration import serialization
+from tests import ROOT, runs
+
+FORMATS = sorted((ROOT / "tests" / "workdirs").glob("format_*"))
+# On other processors, and by other versions of XLA, sums are rounded otherwise.
+ROUNDED = {"rtol": 1e-3, "atol": 1e-5}
+
+
+@pytest.fixture(params=FORMATS, ids=lambda path: path.name)
+def mine(request, tmp_path, monkeypatch):
+    """The config of the old runs, with copies of their workdirs in the current folder."""
+    shutil.copytree(request.param, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    return runpy.run_path("mine.py")["get_config"]()
+
+
+@pytest.fixture
+def later(monkeypatch):
+    """A later version, which has two fields more."""
+
+    def default_config():
+        config = jaxdec.default_config()
+        config.turbo = False
+        config.algorithm.extra = placeholder(float)
+        return config
+
+    monkeypatch.setattr(serialization, "default_config", default_config)
+
+
+def _scores(summary):
+    names = ("eval/loss", "eval/accuracy", "eval/loss_nodes", "consensus_distance")
+    return np.hstack([summary[name] for name in names if name in summary])
+
+
+def test_an_interrupted_run_continues_to_where_it_would_have_ended(mine):
+    summary = train_and_evaluate(mine, "interrupted")
+    expected = runs.summary(pathlib.Path("finished"))
+    np.testing.assert_allclose(_scores(summary), _scores(expected), **ROUNDED)
+    ours, theirs = (runs.records(pathlib.Path(name)) for name in ("interrupted", "finished"))
+    assert [record["step"] for record in ours] == [record["step"] for record in theirs]
+    for left, right in zip(ours, theirs, strict=True):
+        assert left.keys() == right.keys()
+        for name in left:
+            np.testing.assert_allclose(left[name], right[name], **ROUNDED)
+
+
+@pytest.mark.usefixtures("later")
+def test_a_finished_run_is_left_as_it_is(mine):
+    before = {path: path.stat().st_mtime_ns for path in pathlib.Path("finished").rglob("*")}
+    summary = train_and_evaluate(mine, "finished")
+    assert summary == json.loads(pathlib.Path("finished/summary.json").read_text())
+    assert {path: path.stat().st_mtime_ns for path in pathlib.Path("finished").rglob("*")} == before
+    mine.seed = 1
+    with pytest.raises(ConfigError, match=r"holds another run, with seed: 0 against 1; write"):
+        train_and_evaluate(mine, "finished")
+
+
+def test_it_is_evaluated(mine):
+    mine.mode = "evaluate"
+    scores = train_and_evaluate(mine, "finished")
+    assert scores["step"] == 20
+    expected = runs.summary(pathlib.Path("finished"))
+    np.testing.assert_allclose(_scores(scores), _scores(expected), **ROUNDED)
+
+
+def test_another_run_starts_from_it(mine, capsys):
+    mine.update({"restore": "finished", "steps": 24, "nodes": 4, "eval_every": 24})
+    assert train_and_evaluate(mine, "new")["steps"] == 24
+    assert "starting at step 20 from finished" in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("mine", "later")
+def test_it_is_exported(capsys):
+    assert export.main(["finished", "model"]) == 0
+    assert capsys.readouterr().out == "the mean model of step 20 is in model\n"
+
+
+@pytest.mark.usefixtures("mine", "later")
+def test_its_trace_is_replayed(capsys):
+    # To the bit only where it was written; elsewhere the first checkpoint may differ.
+    assert replay.main(["replay", "asynchronous/trace_00000000.npz"]) in (0, 1)
+    said = capsys.readouterr()
+    assert "equal to the bit" in said.out or "is not what it was in the run" in said.out
+
+
+@pytest.mark.usefixtures("mine", "later")
+def test_its_sweep_has_nothing_left_to_do(monkeypatch):
+    monkeypatch.setattr(sweep, "AlikeRuns", None)
+    before = pathlib.Path("sweep/results.jsonl").read_text()
+    lines = sweep.sweep(sweep.read("mine.py"), pathlib.Path("sweep"))
+    assert [json.loads(line) for line in before.splitlines()] == lines
+    assert pathlib.Path("sweep/results.jsonl").read_text() == before
+
+
+def test_a_later_field_means_what_runs_did_before_it(monkeypatch, later):
+    old = jaxdec.default_config()
+    assert serialization.read(json.loads(old.to_json()))["algorithm"]["extra"] is None
+    monkeypatch.setitem(serialization.BEFORE, "algorithm.extra", 0.25)
+    assert serialization.read(json.loads(old.to_json()))["algorithm"]["extra"] == 0.25
+    assert serialization.read(json.loads(old.to_json()))["turbo"] is False
+    serialization.complete(old.lock())
+    assert (old.turbo, old.algorithm.extra) == (False, 0.25)
+    assert old.is_locked
+    assert serialization.identity(old) == serialization.identity(jaxdec.default_config())
+    old.algorithm.extra = 0.5
+    assert serialization.identity(old)["algorithm"]["extra"] == 0.5
+
+
+def test_no_field_was_ever_removed():
+    assert set(serialization._before()) >= serialization.FORMAT_1
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"turbo": True}, "--workdir=new cannot be read: its config has turbo=True, a field of a "),
+        ({"jaxdec": {"format": 99}}, "its config has format 99, of a newer jaxdec; install that"),
+    ],
+    ids=("field", "format"),
+)
+def test_a_run_of_a_newer_version_is_refused(change, message, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    config = jaxdec.default_config()
+    config.epochs = 2  # one's own fields are no newer version's
+    content = serialization.to_json(config)
+    assert serialization.read(content)["epochs"] == 2
+    pathlib.Path("new").mkdir()
+    pathlib.Path("new/config.json").write_text(json.dumps(content | change))
+    with pytest.raises(ConfigError, match=message):
+        train_and_evaluate(config, "new")
+    assert export.main(["new", "model"]) == 2

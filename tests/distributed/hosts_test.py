@@ -1,0 +1,548 @@
+"""Two processes are one run: they meet, save and end together, or say which is to blame."""
+
+import contextlib
+import itertools
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import jax
+import numpy as np
+import pytest
+
+from configs import quickstart
+from jaxdec.distributed import control_sockets
+from jaxdec.distributed.control_sockets import Watch, meet
+from jaxdec.distributed.hosts import Job, find
+from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
+from jaxdec.tools.runtime.profile import load
+from jaxdec.trainer import train_and_evaluate
+from jaxdec.training.build import build
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.configuration.factories import lift_of
+from jaxdec.training.configuration.validate import validate
+from jaxdec.training.reporting.metrics import RunLog
+from tests import ROOT, runs
+from tests.cluster import Cluster
+
+FIELDS = {
+    "steps": 80,
+    "log_every": 5,
+    "eval_every": 40,
+    "checkpoint_every": 30,
+    "batch_size": 32,
+    "model.hidden": (16,),
+    "topology.name": "ring",
+    "algorithm.learning_rate": 3e-3,
+    "watchdog_seconds": 20.0,
+}
+
+
+def _config(**fields):
+    config = quickstart.get_config()
+    config.update_from_flattened_dict(FIELDS | fields)
+    return config
+
+
+def _free_port():
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return free.getsockname()[1]
+
+
+def _environment(devices=4):
+    return os.environ | {
+        "JAX_PLATFORMS": "cpu",
+        "JAX_NUM_CPU_DEVICES": str(devices),
+        "JAX_COMPILATION_CACHE_DIR": str(ROOT / ".pytest_cache" / "xla"),
+        "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0.1",
+    }
+
+
+class _Pair:
+    """Two hosts × four devices of a run, or of another program with a config."""
+
+    def __init__(self, folder, module="jaxdec", output="workdir", **fields):
+        address = "--coordinator=host0:9999"
+        flags = [f"--config.{key}={value}" for key, value in (FIELDS | fields).items()]
+        run = ["--config=configs/quickstart.py", f"--{output}={folder}", *flags]
+        self.folder = folder
+        self._cluster = Cluster(shared=[folder.parent])
+        self.processes = [
+            host.start(
+                *[sys.executable, "-m", module, *run, address, "--processes=2", f"--process={i}"],
+                cwd=ROOT,
+                env={"JAX_NUM_CPU_DEVICES": "4"},
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
+            )
+            for i, host in enumerate(self._cluster.hosts)
+        ]
+
+    def wait_for_records(self, count=1):
+        """Wait until metrics.jsonl has so many."""
+        path = self.folder / "metrics.jsonl"
+        deadline = time.monotonic() + runs.HANGS
+        while not path.exists() or path.read_text().count("\n") < count:
+            assert time.monotonic() < deadline
+            assert all(process.poll() is None for process in self.processes), self.end()
+            time.sleep(0.01)
+
+    def end(self, timeout=runs.HANGS):
+        """Exit codes and error lines of both."""
+        ends = []
+        for process in self.processes:
+            try:
+                _, errors = process.communicate(timeout=timeout)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                _, errors = process.communicate()
+                errors += "timed out"
+            ends.append((process.returncode, errors))
+        self._cluster.close()
+        return ends
+
+
+def _params(folder):
+    manager = Checkpoints(folder, read_only=True)._manager
+    assert manager.latest_step() == FIELDS["steps"]
+    here = jax.device_put(0, jax.devices()[0]).sharding
+    like = build(_config()).initial_state()
+    like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=here), like)
+    restored, _ = Checkpoints(folder, read_only=True).restore(FIELDS["steps"], like)
+    return jax.tree.leaves(restored)
+
+
+def _assert_same_end(folder, other):
+    ours, theirs = runs.records(folder), runs.records(other)
+    assert [sorted(record) for record in ours] == [sorted(record) for record in theirs]
+    for left, right in zip(ours, theirs, strict=True):
+        for key, value in left.items():
+            np.testing.assert_allclose(value, right[key], rtol=1e-6, atol=1e-6, err_msg=key)
+    for left, right in zip(_params(folder), _params(other), strict=True):
+        np.testing.assert_allclose(left, right, rtol=1e-6, atol=1e-6)
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory):
+    """The run, uninterrupted, in one process with eight devices."""
+    folder = tmp_path_factory.mktemp("alone")
+    train_and_evaluate(_config(), folder)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def killed(tmp_path_factory):
+    """Two processes with four devices each; the first is killed. What the second says to that."""
+    pair = _Pair(tmp_path_factory.mktemp("together") / "run")
+    pair.wait_for_records()
+    pair.processes[0].kill()
+    start = time.monotonic()
+    _, (code, error) = pair.end()
+    return pair, code, error, time.monotonic() - start
+
+
+@pytest.fixture(scope="module")
+def together(killed):
+    """The same command again."""
+    pair = _Pair(killed[0].folder)
+    assert pair.end() == [(0, ""), (0, "")]
+    return pair.folder
+
+
+@pytest.mark.slow
+def test_a_death_brings_the_others_down_and_is_named(killed):
+    pair, code, error, seconds = killed
+    assert seconds < FIELDS["watchdog_seconds"]
+    victim = f"process 0 (pid {pair.processes[0].pid} on host0, step "
+    assert error.startswith(f"error: {victim}")
+    assert error.endswith(") died; the same command continues from the newest checkpoint\n")
+    assert error.count("\n") == code == 1
+
+
+@pytest.mark.slow
+def test_two_processes_are_the_same_run_as_one(alone, together):
+    _assert_same_end(together, alone)
+    ours, theirs = runs.summary(together), runs.summary(alone)
+    assert (ours.pop("processes"), theirs.pop("processes")) == (2, 1)
+    assert ours.keys() == theirs.keys()
+    assert ours["eval/loss"] == pytest.approx(theirs["eval/loss"], rel=1e-6)
+    for name in ("loss", "consensus_distance", "topology"):
+        assert (together / "plots" / f"{name}.png").exists()
+    assert len(list(together.glob("events.out.tfevents.*"))) == 2  # it was started twice
+    assert not list(together.rglob("*.partial"))
+
+
+@pytest.mark.slow
+def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatch):
+    """Each hands it over by SIGTERM; of the two, one gets it, and both save and end."""
+    count = itertools.count(1)
+    advance = RunLog.advance
+
+    def advance_or_terminate(log):
+        if next(count) == 8:
+            os.kill(os.getpid(), signal.SIGTERM)
+        advance(log)
+
+    monkeypatch.setattr(RunLog, "advance", advance_or_terminate)
+    with pytest.raises(TrainingInterruptedError):
+        train_and_evaluate(_config(), tmp_path)
+    monkeypatch.undo()
+    assert Checkpoints(tmp_path, read_only=True).latest_step() == 8
+
+    pair = _Pair(tmp_path)
+    pair.wait_for_records(2)  # of steps 5 and 10
+    pair.processes[1].send_signal(signal.SIGTERM)
+    (first, first_error), (second, second_error) = pair.end()
+    assert (first, second) == (75, 75), (first_error, second_error)
+    assert first_error == second_error
+    step = Checkpoints(tmp_path, read_only=True).latest_step()
+    assert 8 < step < FIELDS["steps"]
+    assert f"SIGTERM at step {step}; the state is saved" in first_error
+
+    train_and_evaluate(_config(), tmp_path)
+    _assert_same_end(tmp_path, alone)
+
+
+@pytest.mark.slow
+def test_a_stopped_process_brings_the_others_down(tmp_path):
+    pair = _Pair(tmp_path / "run", steps=100_000, watchdog_seconds=4.0)
+    pair.wait_for_records()
+    victim = pair.processes[1]
+    victim.send_signal(signal.SIGSTOP)
+    start = time.monotonic()
+    code = pair.processes[0].wait(timeout=runs.HANGS)
+    assert 3 < time.monotonic() - start < 8
+    victim.kill()
+    (_, error), _ = pair.end()
+    assert code == 1
+    assert error.count("\n") == 1, error
+    assert f"process 1 (pid {victim.pid} on host1, step " in error
+    assert "gave no sign for 4 s: it is stuck, or its host is gone" in error
+
+
+@pytest.mark.slow
+def test_a_process_that_raises_gives_the_others_its_reason(tmp_path):
+    (tmp_path / "metrics.partial").mkdir()  # process 0 cannot write its log; process 1 has none
+    (first, own), (second, theirs) = _Pair(tmp_path).end()
+    assert (first, second) == (1, 1)
+    assert "metrics.partial" in own
+    assert "error: process 0 (pid" in theirs
+    assert "failed: [Errno 21] Is a directory" in theirs
+    assert (own.count("\n"), theirs.count("\n")) == (1, 1)
+
+
+FAILS_LATER = """
+import sys, time
+from jaxdec.distributed import hosts
+from jaxdec.errors import ConfigError
+from jaxdec.tools import command
+
+process = int(sys.argv[2])
+with command.failures(), hosts.connect(hosts.Job(sys.argv[1], 2, process), 60, 20):
+    time.sleep(process)
+    raise ConfigError("config.seed differs")
+"""
+
+
+def test_who_knows_a_reason_of_its_own_ends_with_it(tmp_path):
+    """Though another process, which failed alike, has said so a second before."""
+    (tmp_path / "fails.py").write_text(FAILS_LATER)
+    address = f"127.0.0.1:{_free_port()}"
+    processes = [
+        subprocess.Popen(
+            [sys.executable, tmp_path / "fails.py", address, str(i)],
+            env=_environment(devices=1),
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for i in range(2)
+    ]
+    ends = [process.communicate(timeout=runs.HANGS)[1] for process in processes]
+    assert ends == ["error: config.seed differs\n"] * 2
+    assert [process.returncode for process in processes] == [2, 2]
+
+
+@pytest.mark.slow
+def test_links_between_processes_are_calibrated(tmp_path):
+    ends = _Pair(tmp_path / "profile.json", "jaxdec.runtime.calibrate", "out").end()
+    assert [code for code, _ in ends] == [0, 0], ends
+    profile = load(tmp_path / "profile.json")
+    assert (profile.engine, profile.devices, profile.calibration.nodes) == ("serial", 4, (8, 8))
+    assert min(profile.between.bandwidth, profile.inside.bandwidth) > 1e6
+
+
+@pytest.mark.slow
+def test_two_processes_start_from_half_the_nodes(tmp_path):
+    four = {"nodes": 4, "steps": 20, "lift": "simulate"}
+    source = train_and_evaluate(_config(**four), tmp_path / "four")
+    pair = _Pair(
+        tmp_path / "eight",
+        steps=24,
+        restore=tmp_path / "four",
+        **{"algorithm.learning_rate": 0.0},
+    )
+    assert [code for code, _ in pair.end()] == [0, 0]
+    summary = runs.summary(tmp_path / "eight")
+    assert summary["nodes"] == 8
+    assert summary["eval/loss"] == pytest.approx(source["eval/loss"], rel=1e-6)
+
+
+def _gather(*calls):
+    """Call all at once; their results or errors."""
+    outcomes = [None] * len(calls)
+
+    def call(i):
+        try:
+            outcomes[i] = meet(*calls[i])
+        except HostsError as error:
+            outcomes[i] = str(error)
+
+    threads = [threading.Thread(target=call, args=(i,)) for i in range(len(calls))]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+    return outcomes
+
+
+@contextlib.contextmanager
+def _wires(n):
+    """The peers of n processes that have met, all in this one."""
+    address = f"127.0.0.1:{_free_port()}"
+    outcomes = _gather(*[(address, n, i, 10) for i in range(n)])
+    peers = [found for found, _ in outcomes]
+    yield peers
+    for peer in itertools.chain(*peers):
+        peer.wire.close()
+
+
+@pytest.mark.parametrize(
+    ("intruder", "message"),
+    [
+        ((2, 1, 10, "theirs"), "belongs to another job"),
+        ((3, 1, 10, "ours"), "came with --processes=3, and process 0 has --processes=2"),
+    ],
+)
+def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, message):
+    address = f"127.0.0.1:{_free_port()}"
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(meet, address, 2, 0, 10, "ours")
+        with pytest.raises(HostsError, match=message):
+            meet(address, *intruder)
+        (coordinator,), _ = meet(address, 2, 1, 10, "ours")
+        (peer,), _ = first.result()
+    with coordinator.wire, peer.wire:
+        assert peer.wire.getpeername()[1] == coordinator.wire.getsockname()[1]
+
+
+def test_a_duplicate_index_is_named_by_all():
+    address = f"127.0.0.1:{_free_port()}"
+    outcomes = _gather((address, 3, 0, 2), (address, 3, 1, 2), (address, 3, 1, 2))
+    assert all("--process=1 came twice" in outcome for outcome in outcomes)
+
+
+def test_a_process_that_does_not_come_is_named():
+    address = f"127.0.0.1:{_free_port()}"
+    outcomes = _gather((address, 3, 0, 1.5), (address, 3, 2, 1.5))
+    assert all("process 1 of 3 did not come" in outcome for outcome in outcomes)
+
+
+def test_stray_connections_neither_join_nor_delay_the_run():
+    port = _free_port()
+    unsigned = b'{"processes": 2, "process": 1, "name": "x"}\n'
+    greetings = [b"GET / HTTP/1.1\n", b"[]\n", b"\xff\n", b"[" * 3000 + b"\n", b"x" * 9000]
+    greetings += [unsigned, b'{"lost": "stop"}\n', b'{"proof": "\\ud800"}\n', b"{", b"", b"", b""]
+    with ThreadPoolExecutor() as pool, contextlib.ExitStack() as strays:
+        first = pool.submit(meet, f"127.0.0.1:{port}", 2, 0, 10)
+        for greeting in greetings:
+            strays.enter_context(_connected(port)).sendall(greeting)
+        (coordinator,), _ = meet(f"127.0.0.1:{port}", 2, 1, 10)
+        (peer,), _ = first.result()
+    with coordinator.wire, peer.wire:
+        assert peer.name.startswith(f"process 1 (pid {os.getpid()}")
+
+
+def _connected(port):
+    for _ in range(50):
+        try:
+            return socket.create_connection(("127.0.0.1", port))
+        except OSError:
+            time.sleep(0.05)
+    raise AssertionError("nobody listens")
+
+
+@pytest.mark.parametrize(
+    ("coordinator", "process", "message"),
+    [
+        ("127.0.0.1", 0, "must be HOST:PORT"),
+        ("127.0.0.1:port", 1, "must be HOST:PORT"),
+        ("127.0.0.1:{port}", 1, "nobody answers at --coordinator=127.0.0.1:"),
+        ("no.such.host.invalid:9999", 1, "nobody answers at --coordinator=no.such.host"),
+    ],
+)
+def test_a_wrong_coordinator_is_named_in_time(coordinator, process, message):
+    start = time.monotonic()
+    with pytest.raises(HostsError, match=message):
+        meet(coordinator.format(port=_free_port()), 2, process, 1)
+    assert time.monotonic() - start < 5
+
+
+def test_a_port_in_use_is_named(monkeypatch):
+    monkeypatch.setattr(control_sockets, "ANSWER", 0.5)
+    with socket.create_server(("", 0)) as other:
+        address = f"127.0.0.1:{other.getsockname()[1]}"
+        with pytest.raises(HostsError, match=r"cannot listen at .*in use.*write another port"):
+            meet(address, 2, 0, 5)
+        with pytest.raises(HostsError, match=r"cannot listen at --service_port=.*in use"):
+            meet(f"127.0.0.1:{_free_port()}", 2, 0, 5, service_port=other.getsockname()[1])
+        with pytest.raises(HostsError, match="is another program"):
+            meet(address, 2, 1, 0.5)
+
+
+def _until(condition, seconds=10):
+    deadline = time.monotonic() + seconds
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(0.01)
+    assert condition()
+
+
+def test_all_are_told_of_a_death_that_one_sees():
+    """Process 2 has a wire with process 0 only."""
+    with _wires(3) as peers:
+        reasons = {0: [], 2: []}
+        watches = [Watch(peers[i], 30, reasons[i].append) for i in (0, 2)]
+        peers[1][0].send({"step": 7})
+        time.sleep(0.3)
+        peers[1][0].wire.close()
+        _until(lambda: all(reasons.values()))
+        for watch in watches:
+            watch.stop()
+        assert reasons[0] == reasons[2]
+        assert "process 1 (pid" in reasons[0][0]
+        assert reasons[0][0].endswith("step 7) died")
+
+
+def test_silence_is_noticed_on_both_sides_and_beats_prevent_it():
+    with _wires(3) as peers:
+        reasons = {0: [], 1: []}
+        watches = [Watch(peers[i], 1, reasons[i].append) for i in (0, 1)]
+        start = time.monotonic()
+        _until(lambda: all(reasons.values()))
+        assert 0.9 < time.monotonic() - start < 4
+        for watch in watches:
+            watch.stop()
+        assert "process 2" in reasons[0][0]
+        assert reasons[1] == reasons[0]
+    with _wires(2) as peers:
+        reasons = []
+        watches = [Watch(each, 1, reasons.append) for each in peers]
+        time.sleep(3)
+        assert reasons == []
+        for watch in watches:
+            watch.stop()
+
+
+@pytest.mark.parametrize(("failure", "expected"), [(None, []), ("no space", ["failed: no space"])])
+def test_an_end_is_no_death_and_a_failure_has_a_reason(failure, expected):
+    with _wires(2) as peers:
+        reasons = []
+        first, second = Watch(peers[0], 1, reasons.append), Watch(peers[1], 1, print)
+        second.stop(failure)
+        peers[1][0].wire.close()
+        time.sleep(3)
+        first.stop()
+        assert [reason.split(") ")[-1] for reason in reasons] == expected
+
+
+SLURM = {
+    "SLURM_JOB_ID": "4100",
+    "SLURM_STEP_NUM_TASKS": "4",
+    "SLURM_PROCID": "2",
+    "SLURM_STEP_NODELIST": "gpu-[007-009,12],big",
+}
+OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "1"}
+ADDRESS = {"JAX_COORDINATOR_ADDRESS": "pod-0:9999"}
+INDEX = {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "JOB_COMPLETION_INDEX": "3"}
+
+
+@pytest.mark.parametrize(
+    ("given", "environment", "job"),
+    [
+        (Job(), {}, None),
+        (Job(), ADDRESS, None),
+        (Job("a:1", 1, 0), {}, None),
+        (Job("a:1", 2, 1), {}, Job("a:1", 2, 1)),
+        (Job(), SLURM, Job("gpu-007:61444", 4, 2)),
+        (Job(), SLURM | {"SLURM_STEP_NODELIST": "big,gpu[1-2]"}, Job("big:61444", 4, 2)),
+        (Job(), SLURM | {"SLURM_STEP_NUM_TASKS": "1"}, None),
+        (Job(), SLURM | ADDRESS, Job("pod-0:9999", 4, 2)),
+        (Job("a:1"), SLURM | ADDRESS, Job("a:1", 4, 2)),
+        (Job("a:1"), OPEN_MPI, Job("a:1", 2, 1)),
+        (Job(), OPEN_MPI | ADDRESS, Job("pod-0:9999", 2, 1)),
+        (Job(), {"OMPI_COMM_WORLD_SIZE": "1", "OMPI_COMM_WORLD_RANK": "0"}, None),
+        (Job(processes=4), INDEX | ADDRESS, Job("pod-0:9999", 4, 3)),
+        (Job(), INDEX, None),
+        (Job(), INDEX | ADDRESS | {"JAXDEC_PROCESSES": "4"}, Job("pod-0:9999", 4, 3)),
+        (Job(), SLURM | {"JAXDEC_PROCESSES": "1"}, None),
+        (Job(), SLURM | {"SLURM_STEP_ID": "1"}, Job("gpu-007:61701", 4, 2)),
+        (Job(), OPEN_MPI | {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, Job("127.0.0.1:61440", 2, 1)),
+    ],
+)
+def test_flags_and_clusters_make_a_job(given, environment, job):
+    assert find(given, environment) == job
+
+
+@pytest.mark.parametrize(
+    ("given", "environment", "message"),
+    [
+        (Job(processes=2), {}, "--coordinator=HOST:PORT, --process=I missing"),
+        (Job(process=0), {}, "--coordinator=HOST:PORT, --processes=N missing"),
+        (Job("a:1"), {}, "--processes=N, --process=I missing"),
+        (Job("a:1", 2, 2), {}, r"--process=2 must be in \[0, --processes\) = \[0, 2\)"),
+        (Job("a:1", 0, 0), {}, r"--process=0 must be in"),
+        (Job(), OPEN_MPI, "--coordinator=HOST:PORT missing"),
+        (Job(processes=4), INDEX, "--coordinator=HOST:PORT missing"),
+    ],
+)
+def test_half_a_job_is_refused(given, environment, message):
+    with pytest.raises(HostsError, match=message):
+        find(given, environment)
+
+
+def test_a_command_that_meets_nobody_exits_for_a_retry_with_one_line(tmp_path):
+    run = ["--config=configs/quickstart.py", f"--workdir={tmp_path}/run"]
+    job = [f"--coordinator=127.0.0.1:{_free_port()}", "--processes=2", "--process=1"]
+    done = runs.call("train", *run, *job, "--connect_timeout=1")
+    assert done.returncode == 75
+    assert "error: nobody answers at --coordinator=127.0.0.1" in done.stderr
+    assert done.stderr.count("\n") == 1
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("fields", "devices", "message"),
+    [
+        ({"lift": "simulate"}, [4, 4], "lift='simulate' is one process's, and this run has 2"),
+        ({"mesh.data": 2}, [4, 4], "config.nodes=8 take 2 devices each.*write config.nodes=4"),
+        ({"nodes": 4}, [4, 4], "config.nodes=4 take 1 .* 2 processes have 4 each.*nodes=8"),
+        ({"nodes": 16}, [4, 4], "config.nodes=16 .*write config.nodes=8"),
+        ({}, [6, 2], "the 2 processes have 6, 2 devices; give each as many"),
+    ],
+)
+def test_nodes_that_do_not_spread_over_processes_are_refused(fields, devices, message, monkeypatch):
+    class Device:
+        def __init__(self, process_index):
+            self.process_index = process_index
+
+    found = [Device(i) for i, count in enumerate(devices) for _ in range(count)]
+    monkeypatch.setattr(jax, "process_count", lambda: len(devices))
+    monkeypatch.setattr(jax, "devices", lambda: found)
+    monkeypatch.setattr(jax, "device_count", lambda: len(found))
+    with pytest.raises(ConfigError, match=message):
+        validate(_config(**fields))
+    assert lift_of(_config(nodes=16)) == "mesh"

@@ -1,0 +1,195 @@
+"""A collective that hangs ends, and so does who waits in one and is asked to end."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+import jax
+import jax.numpy as jnp
+import pytest
+
+from jaxdec.distributed.control_sockets import Watch
+from jaxdec.distributed.watchdog import MainThread
+from tests import ROOT, runs
+from tests.distributed.hosts_test import _environment, _free_port, _Pair, _until, _wires
+
+
+class Waiting:
+    """A main thread that has waited for so long, and was asked to end so long ago."""
+
+    def __init__(self, waits, asked=0.0, longest=0.0):
+        self.waits, self.terminated, self.longest = lambda: waits, lambda: asked, longest
+
+
+def _reasons(mains, seconds=1.0, until=1.5):
+    """Why each of some processes ends."""
+    with _wires(len(mains)) as peers:
+        reasons = [[] for _ in mains]
+        watches = [
+            Watch(peers[i], seconds, reasons[i].append, main, leads=i == 0)
+            for i, main in enumerate(mains)
+        ]
+        start = time.monotonic()
+        while time.monotonic() - start < until and not all(reasons):
+            time.sleep(0.01)
+        for watch in watches:
+            watch.stop()
+        return [each[:1] for each in reasons]  # the first would have ended it
+
+
+def test_all_end_where_all_wait():
+    reasons = _reasons([Waiting(20), Waiting(30), Waiting(11)], until=10)
+    assert reasons[0] == reasons[1] == reasons[2]
+    expected = "all processes have waited for one another for 11 s at step 0: a collective hangs"
+    assert reasons[0] == [expected]
+
+
+@pytest.mark.parametrize(
+    "mains",
+    [
+        [Waiting(20), Waiting(0), Waiting(20)],  # one compiles
+        [Waiting(9), Waiting(9)],
+        [Waiting(20, longest=2), Waiting(20)],  # steps take long
+        [Waiting(20), Waiting(0, asked=20)],  # SIGTERM is heard
+        [Waiting(0.5, asked=20), Waiting(0)],
+    ],
+)
+def test_nobody_ends_while_one_goes_on(mains):
+    assert _reasons(mains) == [[]] * len(mains)
+
+
+def test_who_waits_and_is_asked_to_end_does():
+    first, second = _reasons([Waiting(0), Waiting(2, asked=2)], until=10)
+    assert first == second
+    assert f"SIGTERM came to process {os.getpid()} on {socket.gethostname()}" in first[0]
+
+
+def _look(main, seconds):
+    """The longest wait that another thread sees meanwhile."""
+    found, stop = [0.0], threading.Event()
+
+    def look():
+        while not stop.wait(0.02):
+            found.append(main.waits())
+
+    thread = threading.Thread(target=look)
+    thread.start()
+    seconds()
+    stop.set()
+    thread.join()
+    return max(found)
+
+
+def test_waits_are_told_from_work():
+    main, done = MainThread(), threading.Event()
+    threading.Timer(0.6, done.set).start()
+    assert _look(main, done.wait) < 0.3  # for another thread of its own
+    assert 0.4 < _look(main, lambda: time.sleep(0.6)) < 1.5
+
+    def compute():
+        end = time.monotonic() + 0.6
+        while time.monotonic() < end:
+            pass
+
+    assert _look(main, compute) < 0.3
+    assert main.longest > 0.4
+
+
+def test_a_compilation_is_no_wait(monkeypatch):
+    """It may leave the main thread without work, as a collective does."""
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: 1.0)
+    new = time.time() % 1  # to no cache
+
+    def long(x):
+        for i in range(60):
+            x = jnp.sin(x @ x) + i * new
+        return x
+
+    traced = jax.jit(long).lower(jnp.ones((32, 32)))
+    main, start = MainThread(), time.monotonic()
+    waited = _look(main, traced.compile)
+    assert waited < max(0.2, (time.monotonic() - start) / 4)
+
+
+def test_signals_are_heard_where_python_hears_none():
+    main = MainThread()
+    heard = []
+    before = signal.signal(signal.SIGTERM, lambda *_: heard.append(1))
+    try:
+        with main.hearing():
+            assert main.terminated() == 0
+            os.kill(os.getpid(), signal.SIGTERM)
+            _until(lambda: main.terminated() > 0)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert heard == [1]
+
+
+def test_a_signal_that_wakes_a_thread_says_nothing_of_how_long_steps_take():
+    main = MainThread()
+    before = signal.signal(signal.SIGTERM, lambda *_: None)
+    asking = threading.Timer(0.6, os.kill, (os.getpid(), signal.SIGTERM))
+    try:
+        with main.hearing():
+            asking.start()
+            assert _look(main, lambda: time.sleep(1)) > 0.4
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert main.longest < 0.3
+
+
+WRITES = """
+import sys, time
+from jaxdec import hosts
+address, process, seconds = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+with hosts.connect(hosts.Job(address, 2, process), 60, 20.0):
+    hosts.on_process_0(lambda: print("both are here", flush=True), ValueError)
+    time.sleep(seconds * (process == 0))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_who_has_ended_waits_for_process_0_while_it_lives(is_killed):
+    address = f"127.0.0.1:{_free_port()}"
+    first, second = (
+        subprocess.Popen(
+            [sys.executable, "-c", WRITES, address, str(i), "100" if is_killed else "5"],
+            cwd=ROOT,
+            env=_environment(1),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for i in range(2)
+    )
+    assert first.stdout.readline() == "both are here\n"
+    time.sleep(2)
+    assert second.poll() is None
+    if is_killed:
+        first.kill()
+    _, error = second.communicate(timeout=runs.HANGS)
+    first.communicate(timeout=runs.HANGS)
+    assert second.returncode == is_killed
+    assert (f"process 0 (pid {first.pid} on" in error) == is_killed
+    assert error.count("\n") == is_killed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("asked", [False, True])
+def test_a_run_that_hangs_ends(asked, tmp_path):
+    """Both wait: one in a collective, the other one elsewhere."""
+    pair = _Pair(tmp_path / "run", "tests.programs.hangs", steps=1000, watchdog_seconds=5.0)
+    pair.wait_for_records()
+    if asked:
+        time.sleep(1)
+        pair.processes[0].send_signal(signal.SIGTERM)
+    (first, own), (second, theirs) = pair.end(60)
+    assert (first, second) == (1, 1), (own, theirs)
+    assert own == theirs
+    assert ("SIGTERM came to process" if asked else "a collective hangs") in own
+    assert own.count("\n") == 1

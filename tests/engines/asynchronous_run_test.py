@@ -1,0 +1,361 @@
+"""Asynchronous runs from a config: what they write, how they go on, and that they replay."""
+
+import functools
+import itertools
+import json
+import os
+import signal
+import time
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdec
+from configs import quickstart
+from jaxdec import models
+from jaxdec.engines.asynchronous import build, engine, shardings, trace
+from jaxdec.engines.asynchronous.group import Group
+from jaxdec.engines.asynchronous.replica import Event, Events
+from jaxdec.engines.asynchronous.worker import Cuts, Tickets
+from jaxdec.errors import ConfigError, TrainingDivergedError, TrainingInterruptedError
+from jaxdec.tools import replay
+from jaxdec.topology import pairs as graph
+from jaxdec.trainer import evaluate_checkpoint, train_and_evaluate
+from jaxdec.training.build import build as build_run
+from jaxdec.training.configuration.validate import validate
+from jaxdec.training.reporting.metrics import RunLog
+from tests import runs
+from tests.engines.asynchronous_test import _replicas, _sums, _workers
+
+pytestmark = pytest.mark.usefixtures("undrawn")
+
+WORKERS, STEPS = 4, 60
+
+
+def _config(**overrides):
+    config = quickstart.get_config()
+    config.update_from_flattened_dict(
+        {
+            "engine": "async",
+            "nodes": WORKERS,
+            "steps": STEPS,
+            "topology.name": "ring",
+            "topology.symmetric": None,
+            "model.hidden": (16,),
+            "algorithm.learning_rate": 0.05,
+            "eval_every": 20,
+            "checkpoint_every": 25,
+        }
+        | overrides
+    )
+    return config
+
+
+SGD = {"algorithm.name": "dmsgd", "algorithm.learning_rate": 0.2, "algorithm.b1": None}
+SGD |= {"algorithm.b2": None, "algorithm.window": None, "algorithm.decay": None}
+
+
+def _replay(folder, capsys):
+    (*_, last) = sorted(folder.glob("trace_*.npz"))
+    code = replay.main(["replay", str(last)])
+    return code, capsys.readouterr()
+
+
+@pytest.mark.parametrize(
+    ("overrides", "entry"),
+    [({}, 4), (SGD | {"wire_dtype": "bfloat16"}, 2)],
+    ids=["accumulated_adamw", "dmsgd-bfloat16"],
+)
+def test_a_run_writes_what_others_do_and_replays(overrides, entry, tmp_path, capsys, undrawn):
+    undrawn.undo()
+    config = _config(**overrides)
+    summary = train_and_evaluate(config, tmp_path)
+    assert {"metrics.jsonl", "summary.json", "plots", "checkpoints", "config.json"} <= {
+        path.name for path in tmp_path.iterdir()
+    }
+    assert summary["eval/accuracy"] > 0.8
+    assert summary["workers"] == WORKERS == len(summary["steps_per_second_workers"])
+    assert 0 < summary["staleness_mean"] <= summary["staleness_max"]
+    sent = 2 * summary["exchanges"] * entry * (64 * 16 + 16 + 16 * 10 + 10)
+    np.testing.assert_allclose(summary["bytes_sent_per_node_per_step"], sent / WORKERS / STEPS)
+    found = trace.load(tmp_path / "trace_00000000.npz")
+    taken = [sum(event.kind == "apply" for event in own) for own in found.events]
+    assert sum(taken) == WORKERS * STEPS
+    averages = sum(event.kind == "average" for own in found.events for event in own)
+    assert averages == 2 * summary["exchanges"]
+    assert summary["workers_lost"] == 0
+    train = [line for line in runs.records(tmp_path) if "train/loss" in line]
+    assert [line["step"] for line in train] == list(range(10, STEPS + 1, 10))
+    assert train[-1]["train/loss"] < 0.6 * train[0]["train/loss"]
+    assert "NaN" not in (tmp_path / "metrics.jsonl").read_text()
+    assert train_and_evaluate(config, tmp_path) == json.loads(
+        (tmp_path / "summary.json").read_text()
+    )  # finished
+    code, printed = _replay(tmp_path, capsys)
+    assert code == 0
+    assert f"equal to the bit: {WORKERS} workers, {WORKERS * STEPS} gradients" in printed.out
+
+
+def test_a_replay_names_the_first_difference(tmp_path, capsys):
+    train_and_evaluate(_config(steps=20, log_every=5), tmp_path)
+    path = tmp_path / "trace_00000000.npz"
+    found = trace.load(path)
+    found.marks[-1].hashes[2] = "0"
+    found.save(tmp_path)
+    code, printed = _replay(tmp_path, capsys)
+    assert code == 1
+    assert "the model of worker 2 is not what it was" in printed.out
+    steps = found.events[1].steps
+    last = max(i for i, event in enumerate(found.events[1]) if event.kind == "apply")
+    steps[last] += 1000  # another learning rate
+    found.save(tmp_path)
+    code, printed = _replay(tmp_path, capsys)
+    assert code == 1
+    assert "worker 1" in printed.out
+    path.write_bytes(b"nothing")
+    code, printed = _replay(tmp_path, capsys)
+    assert code == 2
+    assert "is no trace of an asynchronous run" in printed.err
+
+
+@pytest.mark.slow
+def test_sigterm_saves_and_the_same_call_continues(tmp_path, capsys, monkeypatch):
+    evaluation = RunLog.evaluation
+
+    def terminated(log, step, metrics):
+        evaluation(log, step, metrics)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    monkeypatch.setattr(RunLog, "evaluation", terminated)
+    with pytest.raises(TrainingInterruptedError, match="the same command continues"):
+        train_and_evaluate(_config(steps=400), tmp_path)
+    monkeypatch.undo()
+    summary = train_and_evaluate(_config(steps=400), tmp_path)
+    legs = [trace.load(path) for path in sorted(tmp_path.glob("trace_*.npz"))]
+    assert len(legs) == 2
+    assert legs[0].start == 0 < legs[1].start < 400
+    applied = [[sum(e.kind == "apply" for e in own) for own in leg.events] for leg in legs]
+    assert legs[1].gradients == applied[0]
+    assert np.sum(applied) == 400 * WORKERS
+    averages = sum(e.kind == "average" for leg in legs for own in leg.events for e in own)
+    assert summary["exchanges"] == averages / 2
+    steps = [line["step"] for line in runs.records(tmp_path) if "train/loss" in line]
+    assert steps == sorted(set(steps))
+    assert _replay(tmp_path, capsys)[0] == 0
+
+
+@pytest.mark.slow
+def test_a_run_that_failed_goes_on_from_a_consistent_cut(tmp_path, capsys, monkeypatch):
+    """The trace's legs meet at the cut, which lies before the end of the first."""
+    evaluation = RunLog.evaluation
+
+    def failing(log, step, metrics):
+        evaluation(log, step, metrics)
+        if list((tmp_path / "checkpoints").glob("[0-9]*")):
+            raise OSError("no room")
+
+    monkeypatch.setattr(RunLog, "evaluation", failing)
+    config = _config(steps=4000, eval_every=10, checkpoint_every=5)
+    with pytest.raises(OSError, match="no room"):
+        train_and_evaluate(config, tmp_path)
+    monkeypatch.undo()
+    (first,) = (trace.load(path) for path in tmp_path.glob("trace_*.npz"))
+    monkeypatch.setattr(RunLog, "evaluation", _once_terminated(evaluation))
+    with pytest.raises(TrainingInterruptedError):
+        train_and_evaluate(config, tmp_path)
+    second = trace.load(max(tmp_path.glob("trace_*.npz")))
+    assert second.start in [mark.step for mark in first.marks[:-1]]
+    assert sum(second.gradients) < sum(e.kind == "apply" for own in first.events for e in own)
+    assert _replay(tmp_path, capsys)[0] == 0
+
+
+@pytest.mark.slow
+def test_devices_that_share_a_worker_give_its_gradient_and_replay(tmp_path, capsys, monkeypatch):
+    monkeypatch.setitem(models.NAMES, "small_norm", runs.SmallNorm)
+    fields = {"model.name": "small_norm", "model.hidden": None, "accumulate": 2}
+    found = []
+    for shared in (1, 2):
+        config = _config(**fields, **{"mesh.data": shared})
+        run = build_run(config)
+        (*_, sharding) = shardings.worker_shardings(jax.devices(), shared)
+        state = run.initial_state()
+        replica = build.replica(
+            run, build.make_update_fn(run), state, worker=3, gradients=0, sharding=sharding
+        )
+        _, grads, statistics = build.make_gradient_fn(run)(
+            3, replica.model, build.first_batch(run), 0
+        )
+        assert {x.sharding for x in jax.tree.leaves((grads, statistics))} == {sharding}
+        assert sharding.device_set == set(jax.devices()[-shared:])
+        found.append(jax.device_get((grads, statistics)))
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-6), *found)
+    assert train_and_evaluate(config, tmp_path)["eval/accuracy"] > 0.8
+    assert _replay(tmp_path, capsys)[0] == 0
+
+
+def test_a_worker_that_fails_goes_on_from_a_neighbours_model(tmp_path, capsys, monkeypatch):
+    """Each of them, time and again, amid cuts; one that fails twice at once ends the run."""
+    make, failed = build.make_gradient_fn, set()
+
+    def failing(run, again=False):
+        succeeds = make(run)
+
+        def gradient_fn(worker, model, batch, number):
+            if number % 7 == 5 + worker % 2 and (again or (worker, number) not in failed):
+                failed.add((worker, number))
+                raise OSError("the disk is away")
+            return succeeds(worker, model, batch, number)
+
+        return gradient_fn
+
+    monkeypatch.setattr(build, "make_gradient_fn", failing)
+    summary = train_and_evaluate(_config(eval_every=2), tmp_path / "well")
+    assert summary["eval/accuracy"] > 0.8
+    joined = len(failed)
+    said = " ".join(capsys.readouterr().out.split())
+    assert "worker 1 failed, and begins again from the model of worker 0: OSError(" in said
+    monkeypatch.setattr(build, "make_gradient_fn", functools.partial(failing, again=True))
+    with pytest.raises(OSError, match="the disk is away"):
+        train_and_evaluate(_config(), tmp_path / "ill")
+    monkeypatch.undo()
+    (leg,) = (trace.load(path) for path in (tmp_path / "well").glob("trace_*.npz"))
+    assert sum(event.kind == "join" for own in leg.events for event in own) == joined > 8
+    assert _replay(tmp_path / "well", capsys)[0] == 0
+
+
+def _once_terminated(evaluation):
+    def terminated(log, step, metrics):
+        evaluation(log, step, metrics)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    return terminated
+
+
+def test_cuts_keep_the_sum_while_workers_exchange():
+    """Pure gossip: whatever is under way, the models of a cut have the sum of all at the start."""
+    rng = np.random.default_rng(0)
+    replicas = _replicas(6, optax.sgd(0.0))
+    group = Group(graph.pairs(jaxdec.topology.complete_bipartite(6)))
+    cuts = Cuts(group)
+    before, found = _sums(replicas), []
+    delays = [itertools.cycle(rng.exponential(1e-3, 100).tolist()) for _ in replicas]
+
+    def watch():
+        if (parts := cuts.take()) is not None:
+            found.append(list(parts.values()))
+        cuts.ask()
+
+    workers = _workers(
+        replicas,
+        group,
+        hold=lambda worker: time.sleep(next(delays[worker])),
+        cuts=cuts,
+    )
+    for worker in workers:
+        worker.endpoint = _Slow(worker.endpoint, rng.exponential(2e-3, 100).tolist())
+    engine.run(workers, Tickets(3000), watch)
+    assert len(found) > 10
+    amid, events = 0, [Events() for _ in replicas]
+    for parts in found:
+        trees = [part.model.params for part in parts]
+        total = jax.tree.map(lambda *x: np.sum(np.asarray(x, np.float64), axis=0), *trees)
+        jax.tree.map(
+            functools.partial(np.testing.assert_allclose, rtol=0, atol=2e-6 * 6 * 4), before, total
+        )
+        for own, part in zip(events, parts, strict=True):
+            own.extend(part.events)
+        kinds = [[event.kind for event in own] for own in events]
+        amid += any(own.count("snapshot") > own.count("average") for own in kinds)
+        assert [own[-1] for own in events] == [Event("cut", events[0][-1].number)] * 6
+        assert [part.gradients for part in parts] == [own.count("apply") for own in kinds]
+    assert amid > 0  # some cuts were made within an exchange
+
+
+class _Slow:
+    """An endpoint whose models are a while under way."""
+
+    def __init__(self, endpoint, delays):
+        self._endpoint, self._delays = endpoint, itertools.cycle(delays)
+
+    def ask(self, *args):
+        time.sleep(next(self._delays))
+        answer = self._endpoint.ask(*args)
+        time.sleep(next(self._delays))
+        return answer
+
+    def tend(self):
+        return self._endpoint.tend()
+
+    def next_request(self):
+        request = self._endpoint.next_request()
+        time.sleep(next(self._delays))
+        return request
+
+
+def test_a_slow_worker_takes_fewer_gradients_and_batch_statistics_stay_with_workers(
+    tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setitem(models.NAMES, "small_norm", runs.SmallNorm)
+    fields = {"model.name": "small_norm", "model.hidden": None}
+    config = _config(**fields, **{"asynchronous.slow_factor": 100.0, "asynchronous.mode": "strict"})
+    summary = train_and_evaluate(config, tmp_path)
+    slow, *others = summary["steps_per_second_workers"]
+    assert slow < 0.3 * min(others)
+    assert summary["eval/accuracy"] > 0.8
+    assert _replay(tmp_path, capsys)[0] == 0
+    scores = evaluate_checkpoint(config, tmp_path)
+    assert scores["step"] == STEPS
+    assert scores["eval/loss"] == pytest.approx(summary["eval/loss"])
+
+
+@pytest.mark.parametrize(("schedule", "step"), [("global", 3), ("local", 0)])
+def test_the_learning_rate_goes_by_the_step_of_all_workers_or_by_ones_own(schedule, step):
+    """The first gradient of a worker, applied at step 3 of all."""
+    fields = {"schedule.name": "steps", "schedule.boundaries": (1, 2, 3)}
+    fields |= {"schedule.warmup_steps": 0}
+    run = build_run(_config(**SGD, **fields, **{"asynchronous.schedule": schedule}))
+    state, (sharding, *_) = run.initial_state(), shardings.worker_shardings(jax.local_devices())
+    replica = build.replica(
+        run, build.make_update_fn(run), state, worker=0, gradients=0, sharding=sharding
+    )
+    before, _, statistics = replica.model
+    replica.apply(jax.tree.map(jnp.ones_like, before), statistics, number=0, step=3)
+    change = jax.tree.map(lambda x, y: x - y, before, replica.model.params)
+    rate = SGD["algorithm.learning_rate"] * 0.1**step
+    jax.tree.map(lambda x: np.testing.assert_allclose(x, rate, rtol=1e-2), change)
+
+
+def test_divergence_is_named_and_ends_all(tmp_path):
+    config = _config(**SGD | {"algorithm.learning_rate": 1e20})
+    with pytest.raises(TrainingDivergedError, match=r"of worker \d is not finite at its gradient"):
+        train_and_evaluate(config, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        ({"nodes": 5, "batch_size": 80}, "odd cycle"),
+        ({"topology.name": "complete"}, "odd cycle"),
+        ({"nodes": 1, "topology.name": "complete"}, "two workers at least; write nodes=2"),
+        ({"engine": "mpi"}, "config.engine='mpi' is unknown"),
+        ({"asynchronous.mode": "eager"}, "config.asynchronous.mode='eager' is unknown"),
+        ({"asynchronous.schedule": "own"}, "config.asynchronous.schedule='own' is unknown"),
+        ({"asynchronous.slow_factor": 0.5}, "slow_factor=0.5 must be 1 or more"),
+        ({"algorithm.order": "atc"}, "config.algorithm.order='atc' is not for config.engine"),
+        ({"wire_dtype": "bf16"}, "wire_dtype='bf16' is not a wire format"),
+        ({"mesh.local": 2}, "mesh.local"),
+        ({"mesh.model": 2}, "config.mesh.model=2 is not for config.engine='async'; write 1"),
+        ({"mesh.data": 16}, "16 devices share .* and 8 are here; write 8 or fewer, or .*=16"),
+        ({"topology.mean_every": 4}, "config.topology.mean_every=4 is not for"),
+        (
+            SGD | {"algorithm.name": "decentlam"},
+            "config.algorithm.name='decentlam' is no worker's own, .* write one of accumulated_",
+        ),
+    ],
+)
+def test_bad_configs_are_refused(overrides, message):
+    with pytest.raises(ConfigError, match=message):
+        validate(_config(**overrides))

@@ -1,0 +1,338 @@
+"""engine="host": a node a process, in lock step, equal to all nodes in one program."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from jaxdec import load_arrays, nodes, topology
+from jaxdec.engines.host import buckets
+from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.steps import GossipStepper
+from jaxdec.errors import ConfigError
+from jaxdec.trainer import train_and_evaluate
+from jaxdec.training import build as run
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from tests import runs
+from tests.engines.mpi_test import MPIRUN, OPTIONS, TOLERANT, process_of, wait_for_records
+from tests.programs import host_exchanges, host_runs, host_weights
+
+pytest.importorskip("mpi4py")
+
+
+@pytest.fixture
+def start():
+    """Starts mpirun, and leaves nothing of it behind."""
+    started = []
+
+    def starting(processes, *command):
+        mpirun = [MPIRUN, *OPTIONS, *TOLERANT, "-n", str(processes)]
+        started.append(
+            subprocess.Popen(
+                [*mpirun, sys.executable, "-m", *command],
+                env=os.environ | {"JAX_NUM_CPU_DEVICES": "1"},
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+            )
+        )
+        return started[-1]
+
+    yield starting
+    for each in started:
+        if each.poll() is None:
+            each.terminate()  # mpirun ends its processes then
+            each.communicate()
+
+
+def trainer(folder, *flags):
+    return (
+        *("jaxdec", "--config=configs/quickstart.py", f"--workdir={folder}"),
+        *("--config.engine=host", "--config.model.hidden=(16,)", "--config.nodes=2", *flags),
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", host_runs.RUNS)
+def test_it_is_equal_to_one_program(name, tmp_path, start):
+    """Parameters and optimizer states after twenty steps."""
+    together, alone = tmp_path / "together", tmp_path / "alone"
+    running = start(host_runs.NODES, "tests.programs.host_runs", str(together), name)
+    out, err = running.communicate(timeout=runs.HANGS)
+    assert running.returncode == 0, out + err
+    config = host_runs.config_of(name, "spmd")
+    config.lift = "simulate"
+    train_and_evaluate(config, alone)
+    like = run.build(config).initial_state()
+    ours, theirs = (
+        Checkpoints(folder, read_only=True).restore(host_runs.STEPS, like)[0]
+        for folder in (together, alone)
+    )
+    for (path, x), y in zip(
+        jax.tree_util.tree_leaves_with_path(ours), jax.tree.leaves(theirs), strict=True
+    ):
+        where = jax.tree_util.keystr(path)
+        distance = np.linalg.norm(np.subtract(x, y))
+        # Moments, small beside the gradients they sum, differ by 1.5e-6 on some CPUs.
+        rounding = 5e-6 if "opt_state" in where else 1e-6
+        assert distance <= rounding * np.linalg.norm(y), where
+    for own, other in zip(runs.records(together), runs.records(alone), strict=True):
+        assert own.keys() == other.keys()
+        for field in own.keys() & {"train/loss_nodes", "eval/loss_nodes", "eval/loss"}:
+            np.testing.assert_allclose(own[field], other[field], rtol=1e-5)
+    sent, other = (
+        runs.summary(folder)["bytes_sent_per_node_per_step"] for folder in (together, alone)
+    )
+    share = 1 if name == "all-reduce" else pytest.approx(0.845, abs=0.005)  # compressed
+    assert sent / other == share
+
+
+@pytest.mark.slow
+def test_all_reduce_and_its_metrics_are_weighted(tmp_path, start):
+    running = start(2, "tests.programs.host_weights", str(tmp_path))
+    out, err = running.communicate(timeout=runs.HANGS)
+    assert running.returncode == 0, out + err
+    found, (y, counts) = load_arrays(tmp_path), host_weights.DATA.values()
+    assert found.params["value"] == pytest.approx(np.average(y, weights=counts))
+    assert found.history["train/loss"][1] == pytest.approx(np.average(y**2, weights=counts))
+
+
+def test_buckets_arrive_and_sums_are_equal_to_the_bit(tmp_path, start):
+    """On three nodes, so that shards differ in size; one bucket has less than one entry each."""
+    n = 3
+    running = start(n, "tests.programs.host_exchanges", str(tmp_path))
+    out, err = running.communicate(timeout=runs.HANGS)
+    assert running.returncode == 0, out + err
+    heard = [np.load(tmp_path / f"{node}.npz") for node in range(n)]
+    graph = host_exchanges.graph(n)
+    for step in range(host_exchanges.STEPS):
+        sent = [host_exchanges.sent(node, step) for node in range(n)]
+        for number in range(len(host_exchanges.SIZES)):
+            found = [each[f"{step} {number}"] for each in heard]
+            messages = np.stack([each[number] for each in sent])
+            for node in range(n):
+                if graph.is_mean(step):
+                    np.testing.assert_array_equal(found[node], found[0])
+                    np.testing.assert_allclose(found[node][0], messages.sum(axis=0), atol=1e-6)
+                else:
+                    sources = [route.source for route in Rounds(graph, node).routes(step)]
+                    np.testing.assert_array_equal(found[node], messages[sources])
+
+
+@pytest.mark.slow
+def test_a_run_is_stopped_and_continues_as_if_it_had_not_been(tmp_path, start):
+    flags = ("--config.steps=400", "--config.eval_every=100")
+    stopped = start(2, *trainer(tmp_path / "a", *flags))
+    wait_for_records(tmp_path / "a", 5)
+    os.kill(process_of(tmp_path / "a", 1), signal.SIGTERM)
+    out, err = stopped.communicate(timeout=runs.HANGS)
+    assert stopped.returncode == 75, out + err
+    assert err.count("the state is saved, and the same command continues") == 2
+    for folder in ("a", "b"):
+        again = start(2, *trainer(tmp_path / folder, *flags))
+        out, err = again.communicate(timeout=runs.HANGS)
+        assert again.returncode == 0, out + err
+    ours, theirs = (
+        [runs.untimed(record) for record in runs.records(tmp_path / folder)] for folder in "ab"
+    )
+    assert ours == theirs
+
+
+@pytest.mark.slow
+def test_a_lost_process_ends_the_run_and_says_so(tmp_path, start):
+    running = start(2, *trainer(tmp_path, "--config.steps=1000000"))
+    wait_for_records(tmp_path, 3)
+    os.kill(process_of(tmp_path, 1), signal.SIGKILL)
+    out, err = running.communicate(timeout=30)
+    assert running.returncode != 0, out + err
+    assert "worker 1 is gone, and in lock step nobody can go on without" in err, out + err
+
+
+class Shelf:
+    """Exchanges of all nodes, in one process."""
+
+    def __init__(self, graph):
+        self.graph, self.messages = graph, {}
+
+    def of(self, node):
+        return Place(self, node)
+
+
+class Place:
+    """One node's side of a shelf, as an `Exchange`."""
+
+    def __init__(self, shelf, node):
+        self._shelf, self._node = shelf, node
+
+    def start(self, step, number, message):
+        self._shelf.messages[self._node, step, number] = np.array(message)
+        return step, number
+
+    def get(self, arrived):
+        step, number = arrived
+        graph, messages = self._shelf.graph, self._shelf.messages
+        if graph.is_mean(step):
+            return [sum(messages[node, step, number] for node in range(graph.n))]
+        return [
+            messages[route.source, step, number]
+            for route in Rounds(graph, self._node).routes(step)
+            if route.source is not None
+        ]
+
+
+# Messages of each format, irregular weights, idle nodes, exact means, a norm over all buckets.
+LOCKSTEP = {
+    "accumulated Adam": {"algorithm.clip_norm": 0.5, "algorithm.decay": "matrices"},
+    "Adam on a star, int8": {
+        "algorithm.name": "decentralized_adamw",
+        "topology.name": "star",
+        "wire_dtype": "int8",
+    },
+    "momentum with means, bfloat16": {
+        "algorithm.name": "awc_dmsgd",
+        "topology.mean_every": 3,
+        "wire_dtype": "bfloat16",
+        "wire_compression": True,
+    },
+    "SGD in matchings of five, means, int8": {
+        "nodes": 5,
+        "batch_size": 5,
+        "algorithm.name": "dsgd",
+        "algorithm.order": "awc",
+        "topology.name": "random_matching",
+        "topology.mean_every": 2,
+        "wire_dtype": "int8",
+        "wire_compression": True,
+    },
+    "DecentLaM": {
+        "algorithm.name": "decentlam",
+        "algorithm.order": "awc",
+        "algorithm.momentum": 0.8,
+        "topology.name": "one_peer_ring",
+    },
+}
+
+
+LONG = ("Adam on a star, int8", "SGD in matchings of five, means, int8")  # many programs
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.slow if name in LONG else ()) for name in LOCKSTEP],
+)
+def test_every_algorithm_is_equal_to_its_lift(name, monkeypatch):
+    monkeypatch.setattr(buckets, "members", lambda leaves, least: [(0,), (1, 2, 3), (4, 5)])
+    config = host_runs.config_of("accumulated Adam", "host")
+    config.algorithm.clip_norm = config.algorithm.decay = None
+    config.model.hidden = (16, 8)
+    config.update_from_flattened_dict(LOCKSTEP[name])
+    built = run.build(config)
+    n, shelf = config.nodes, Shelf(built.topology)
+    spread = nodes.stack(built.model.params, n)
+    params = jax.tree.map(lambda x: x + np.random.default_rng(1).normal(size=x.shape), spread)
+    params = jax.tree.map(lambda x: x.astype("float32"), params)
+    opt_state = nodes.simulate(built.tx.init, donate_argnums=())(params)
+    steppers = [
+        GossipStepper(built, i, *jax.tree.map(lambda x, i=i: x[i], (params, opt_state)))
+        for i in range(n)
+    ]
+    for i, stepper in enumerate(steppers):
+        stepper.begin(shelf.of(i), 0)
+
+    def update(grads, opt_state, params, step, *, phase):
+        key = jax.random.fold_in(jax.random.fold_in(jax.random.key(config.seed), step), n)
+        updates, opt_state = built.tx.update(grads, opt_state, params, phase=phase, key=key)
+        return optax.apply_updates(params, updates), opt_state
+
+    lifted = nodes.simulate(update, in_axes=(0, 0, 0, None), donate_argnums=())
+    for step in range(7):
+        grads = jax.tree.map(lambda x: jnp.sin(3 * x), params)
+        for i, stepper in enumerate(steppers):
+            stepper.take(step, jax.tree.map(lambda x, i=i: x[i], grads))
+        phase = built.topology.phase(step)
+        params, opt_state = lifted(grads, opt_state, params, step, phase=phase)
+    for i, stepper in enumerate(steppers):
+        ours = stepper.params, stepper.opt_state
+        theirs = jax.tree.map(lambda x, i=i: x[i], (params, opt_state))
+        assert jax.tree.structure(ours) == jax.tree.structure(theirs)
+        for x, y in zip(jax.tree.leaves(ours), jax.tree.leaves(theirs), strict=True):
+            np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-5)
+
+
+def test_the_parts_of_a_state_are_stepped_as_the_whole():
+    params = {"a": np.ones(3), "b": {"c": np.full(2, 2.0), "d": np.zeros((2, 2))}}
+    grads = jax.tree.map(lambda x: x + 1.5, params)
+    tx = optax.adamw(0.1)
+    state = tx.init(params)
+    updates, after = tx.update(grads, state, params)
+    parted = buckets.Buckets(params, least=8)
+    assert parted.members == [(0,), (1,), (2,)]
+    found = [
+        tx.update(g, s, p)
+        for g, s, p in zip(
+            parted.split(grads), parted.split_state(tx, state), parted.split(params), strict=True
+        )
+    ]
+    ours = buckets.join([each for each, _ in found]), buckets.join([each for _, each in found])
+    for x, y in zip(jax.tree.leaves(ours), jax.tree.leaves((updates, after)), strict=True):
+        np.testing.assert_array_equal(x, y)
+
+
+@pytest.mark.parametrize(
+    "graph",
+    [
+        topology.star(5),
+        topology.random_matching(5, period=3, seed=1),
+        topology.alternating_exponential_ring(8, local=2),
+        topology.exponential(6),
+    ],
+    ids=lambda graph: graph.name,
+)
+def test_parts_of_a_round_make_its_matrix(graph):
+    for step in range(graph.period):
+        matrix = np.zeros((graph.n, graph.n))
+        for node in range(graph.n):
+            parts = Rounds(graph, node).routes(step)
+            for part in parts:
+                if part.source is not None:
+                    matrix[node, part.source] += part.weight[1]
+                    (back,) = [
+                        each
+                        for each in Rounds(graph, part.source).routes(step)
+                        if each.tag == part.tag
+                    ]
+                    assert node in back.targets
+            matrix[node, node] += 1 - matrix[node].sum()
+        np.testing.assert_allclose(matrix, graph.matrix(step), atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"algorithm.name": "dmsgd"}, "config.algorithm.name='dmsgd' with order=None sends what"),
+        ({"algorithm.order": "atc"}, "with order='atc' sends what waits for the gradient"),
+        ({"mesh.data": 2}, "config.mesh.data=2 is not for config.engine='host'"),
+        (
+            {"engine": "spmd", "wire_compression": True},
+            "config.wire_compression=True is not for config.engine='spmd'",
+        ),
+        (
+            {"algorithm.name": "allreduce", "wire_compression": True},
+            "config.wire_compression=True is for models, and algorithm 'allreduce' sends sums",
+        ),
+        ({}, "start it with mpirun -n 4"),
+    ],
+)
+def test_bad_input(tmp_path, fields, message):
+    config = host_runs.config_of("accumulated Adam", "host")
+    config.update_from_flattened_dict({"algorithm.decay": None} | fields)
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        train_and_evaluate(config, tmp_path / "run")
+    assert not (tmp_path / "run").exists()

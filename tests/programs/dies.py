@@ -1,0 +1,26 @@
+"""Trains while worker 1 is killed, raises or sleeps, as the variable HOW says."""
+
+import os
+import signal
+import time
+
+from jaxdec import __main__
+from jaxdec.distributed import world
+from jaxdec.training import consistency
+
+build = consistency.build
+
+
+def dying(config):
+    if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
+        if os.environ["HOW"] == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        if os.environ["HOW"] == "raise":
+            raise OSError("no disk")
+        time.sleep(8)
+    return build(config)
+
+
+if __name__ == "__main__":
+    consistency.build, world.PATIENCE = dying, 2.0
+    __main__.start()

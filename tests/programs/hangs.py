@@ -1,0 +1,20 @@
+"""Trains until process 1 hangs at step 10."""
+
+import sys
+
+from jaxdec import __main__
+from jaxdec.distributed import control_sockets, hosts
+from jaxdec.engines import spmd
+
+
+def report_step(step):
+    hosts.report_step(step)
+    if step == 10 and "--process=1" in sys.argv:
+        hosts.multihost.get_jax_distributed_client().blocking_key_value_get("never", 10**9)
+
+
+if __name__ == "__main__":
+    control_sockets.HANGS = 3
+    names = {"any_process": staticmethod(hosts.any_process), "report_step": report_step}
+    spmd.hosts = type("Hosts", (), names)
+    __main__.start()

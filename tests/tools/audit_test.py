@@ -1,0 +1,583 @@
+"""The audit: what it reads of compiled programs, by hand; and that gossip is hidden."""
+
+import dataclasses
+import importlib.util
+import json
+import subprocess
+import sys
+import types
+
+import jax
+import jax.numpy as jnp
+import pytest
+from jax.sharding import NamedSharding, PartitionSpec
+
+from configs import quickstart, stdlib_gpt
+from jaxdec import nodes
+from jaxdec.errors import ConfigError
+from jaxdec.tools import command
+from jaxdec.tools.audit import audit, hlo, report, targets
+from jaxdec.tools.audit.schedule import Operation, Schedule, Transfer, predict, read
+from jaxdec.training.configuration import factories
+from jaxdec.xla import compiler
+
+# A step of a GPU of two hosts of two: all leaves in one permute, two products beside it, a loop of
+# three products, and an all-reduce in another loop.
+GPU = """HloModule step, is_scheduled=true, num_partitions=4
+
+%sum (a: f32[], b: f32[]) -> f32[] {
+  %a = f32[] parameter(0)
+  %b = f32[] parameter(1)
+  ROOT %add = f32[] add(%a, %b)
+}
+
+%wrapped (p: f32[4,8]) -> f32[4,4] {
+  %p = f32[4,8]{1,0} parameter(0)
+  ROOT %dot.1 = f32[4,4]{1,0} dot(%p, %p), lhs_contracting_dims={1}, rhs_contracting_dims={1}
+}
+
+%body (t: (s32[], f32[4,8])) -> (s32[], f32[4,8]) {
+  %t = (s32[], f32[4,8]{1,0}) parameter(0)
+  %e = f32[4,8]{1,0} get-tuple-element(%t), index=1
+  %fusion.1 = f32[4,4]{1,0} fusion(%e), kind=kCustom, calls=%wrapped
+  ROOT %r = (s32[], f32[4,8]{1,0}) tuple(%t, %e)
+}
+
+%talks (u: (s32[], f32[10])) -> (s32[], f32[10]) {
+  %u = (s32[], f32[10]{0}) parameter(0)
+  %v = f32[10]{0} get-tuple-element(%u), index=1
+  %all-reduce.1 = f32[10]{0} all-reduce(%v), replica_groups=[2,2]<=[4], to_apply=%sum
+  ROOT %s = (s32[], f32[10]{0}) tuple(%u, %all-reduce.1)
+}
+
+%always (w: (s32[], f32[4,8])) -> pred[] {
+  %w = (s32[], f32[4,8]{1,0}) parameter(0)
+  ROOT %c = pred[] constant(true)
+}
+
+ENTRY %main (x: f32[4,8], y: bf16[10], z: (s32[], f32[10])) -> f32[4,8] {
+  %x = f32[4,8]{1,0} parameter(0), metadata={op_name="a, calls=%no"}
+  %y = bf16[10]{0} parameter(1)
+  %z = (s32[], f32[10]{0}) parameter(2)
+  %start = ((f32[4,8]{1,0}, /*index=1*/bf16[10]{0}), (f32[4,8]{1,0}, bf16[10]{0})) \
+collective-permute-start(%x, %y), channel_id=1, source_target_pairs={{0,2},{2,0},{1,3},{3,1}}
+  %gemm = (f32[4,4]{1,0}, s8[1000]{0}) custom-call(%x, %x), \
+custom_call_target="__cublas$lt$matmul", backend_config={"gemm_backend_config":\
+{"dot_dimension_numbers":{"lhs_contracting_dimensions":["1"],"rhs_contracting_dimensions":["1"]}}}
+  %i = (s32[], f32[4,8]{1,0}) tuple(%x, %x)
+  %while.1 = (s32[], f32[4,8]{1,0}) while(%i), condition=%always, body=%body, \
+backend_config={"known_trip_count":{"n":"3"}}
+  %done = (f32[4,8]{1,0}, bf16[10]{0}) collective-permute-done(%start)
+  %while.2 = (s32[], f32[10]{0}) while(%z), condition=%always, body=%talks, \
+backend_config={"known_trip_count":{"n":"2"}}
+  ROOT %last = f32[4,8]{1,0} get-tuple-element(%done), index=0
+}
+"""
+# A TPU's batched product: a convolution over a dilated batch. And a strided one with padding.
+TPU = """HloModule step, is_scheduled=true
+
+ENTRY %main (x: bf16[8,1024,64], y: bf16[8,64,512], z: f32[2,9,5,3]) -> f32[2,5,5,7] {
+  %x = bf16[8,1024,64]{2,1,0:T(8,128)(2,1)} parameter(0)
+  %y = bf16[8,64,512]{2,1,0:T(8,128)(2,1)S(1)} parameter(1)
+  %z = f32[2,9,5,3]{3,2,1,0:T(8,128)} parameter(2)
+  %k = f32[3,3,3,7]{3,2,1,0} constant({...})
+  %batched = f32[8,1024,512]{2,1,0:T(8,128)} convolution(%x, %y), \
+window={size=8 stride=7 lhs_dilate=8}, dim_labels=0bf_0io->0bf, operand_precision={default,default}
+  ROOT %padded = f32[2,5,5,7]{3,2,1,0} convolution(%z, %k), \
+window={size=3x3 stride=2x1 pad=1_1x1_1}, dim_labels=b01f_01io->b01f
+}
+"""
+# Its loops, whose trips only the condition tells.
+TPU_LOOP = """HloModule step, is_scheduled=true
+
+%counts (i: (s32[], f32[4,4])) -> pred[] {
+  %bound = s32[]{:T(128)} constant(3)
+  %i = (s32[]{:T(128)}, f32[4,4]{1,0:T(4,128)}) parameter(0)
+  %counter = s32[]{:T(128)} get-tuple-element(%i), index=0
+  ROOT %lt = pred[]{:T(512)} compare(%counter, %bound), direction=LT, backend_config={"flags":[]}
+}
+
+%body (j: (s32[], f32[4,4])) -> (s32[], f32[4,4]) {
+  %j = (s32[]{:T(128)}, f32[4,4]{1,0:T(4,128)}) parameter(0)
+  %n = s32[]{:T(128)} get-tuple-element(%j), index=0
+  %x = f32[4,4]{1,0:T(4,128)} get-tuple-element(%j), index=1
+  %xx = f32[4,4]{1,0:T(4,128)} dot(%x, %x), lhs_contracting_dims={1}, rhs_contracting_dims={0}
+  ROOT %both = (s32[]{:T(128)}, f32[4,4]{1,0:T(4,128)}) tuple(%n, %xx)
+}
+
+ENTRY %main (z: (s32[], f32[4,4])) -> (s32[], f32[4,4]) {
+  %z = (s32[]{:T(128)}, f32[4,4]{1,0:T(4,128)}) parameter(0)
+  ROOT %while = (s32[]{:T(128)}, f32[4,4]{1,0:T(4,128)}) while(%z), condition=%counts, body=%body
+}
+"""
+CHIP = targets.Chip(flops=100.0, memory_rate=1e3, link_rate=1e9, network_rate=10.0, latency=0.5)
+
+
+def test_a_gpus_module_is_read():
+    module = hlo.Module(GPU)
+    scheduled = list(module.scheduled())
+    flops = {each.name: module.flops(name, each) for name, each in scheduled}
+    assert flops["gemm"] == 2 * 4 * 4 * 8
+    assert flops["while.1"] == 3 * 2 * 4 * 4 * 8
+    assert sum(flops.values()) == 4 * 256
+    kinds = [kind for _, each in scheduled if (kind := module.collective(each))]
+    assert kinds == ["collective-permute", "all-reduce", "all-reduce"]
+    start = module.computations["main"]["start"]
+    assert sum(array.bytes for array in module.read("main", start)) == 4 * 8 * 4 + 10 * 2
+    assert hlo.groups_of(start, 4) == [[0, 2], [2, 0], [1, 3], [3, 1]]
+    assert hlo.groups_of(module.computations["talks"]["all-reduce.1"], 4) == [[0, 1], [2, 3]]
+
+
+def test_a_tpus_convolutions_are_counted_without_padding():
+    module = hlo.Module(TPU)
+    found = {each.name: module.flops(name, each) for name, each in module.scheduled()}
+    assert found["batched"] == 2 * 8 * 1024 * 512 * 64
+    rows, columns = 2 + 3 + 3 + 3 + 2, 2 + 3 + 3 + 3 + 2
+    assert found["padded"] == 2 * 2 * 7 * 3 * rows * columns
+
+
+def test_a_tpus_loop_runs_as_often_as_its_condition_lets_it():
+    module = hlo.Module(TPU_LOOP)
+    *_, (name, loop) = module.scheduled()
+    assert module.trips(loop) == 3
+    assert module.flops(name, loop) == 3 * 2 * 4**3
+
+
+def test_a_loops_operations_take_their_time_one_after_another():
+    """Three turns of a product, 1.28 s, and a sum, 0.192 s."""
+    last = "ROOT %both = (s32[]{:T(128)}, f32[4,4]{1,0:T(4,128)}) tuple(%n, %xx)"
+    assert last in TPU_LOOP
+    text = TPU_LOOP.replace(
+        last, f"%sum = f32[4,4]{{1,0:T(4,128)}} add(%xx, %x)\n  {last.replace('%xx', '%sum')}"
+    )
+    schedule = read(hlo.Module(text), nodes.make_mesh(node=1), hosts=[0])
+    assert predict(schedule, CHIP).step_s == pytest.approx(3 * (1.28 + 0.192))
+
+
+def test_a_librarys_convolution_is_the_forward_one_it_derives():
+    line = (
+        "%x = f32[2,4,4,3]{3,2,1,0} parameter(0)\n  %y = f32[2,4,4,7]{3,2,1,0} parameter(1)\n"
+        "  ROOT %g = (f32[3,3,3,7]{3,2,1,0}, u8[0]{0}) custom-call(%x, %y), window={size=3x3 "
+        'pad=1_1x1_1}, dim_labels=b01f_01io->b01f, custom_call_target="__cudnn$convBackwardFilter"'
+    )
+    module = hlo.Module(
+        f"HloModule m, is_scheduled=true\n\nENTRY %main (x: f32[]) -> f32[] {{\n  {line}\n}}"
+    )
+    found = sum(module.flops(name, each) for name, each in module.scheduled())
+    assert found == 2 * 2 * 3 * 7 * (2 + 3 + 3 + 2) ** 2
+
+
+def test_of_what_a_fusion_slices_the_slices_are_read():
+    module = hlo.Module("""HloModule m, is_scheduled=true
+
+%taken (p: f32[100], q: f32[10], i: s32[]) -> f32[10] {
+  %q = f32[10]{0} parameter(1)
+  %i = s32[] parameter(2)
+  %p = f32[100]{0} parameter(0)
+  %b = f32[100]{0} bitcast(%p)
+  %s = f32[10]{0} slice(%b), slice={[0:10]}
+  %d = f32[10]{0} dynamic-slice(%p, %i), dynamic_slice_sizes={10}
+  %a = f32[10]{0} add(%s, %q)
+  ROOT %r = f32[10]{0} add(%a, %d)
+}
+
+ENTRY %main (x: f32[100], y: f32[10], k: s32[]) -> f32[10] {
+  %x = f32[100]{0} parameter(0)
+  %y = f32[10]{0} parameter(1)
+  %k = s32[] parameter(2)
+  ROOT %f = f32[10]{0} fusion(%x, %y, %k), kind=kLoop, calls=%taken
+}
+""")
+    assert module.bytes_read("main", module.computations["main"]["f"]) == 4 * (2 * 10 + 10 + 1)
+
+
+def test_of_what_is_updated_in_place_the_updates_are_written():
+    """As a TPU packs a model: leaf by leaf into a flat array."""
+    module = hlo.Module("""HloModule m, is_scheduled=true
+
+%packs (p: f32[100], q: f32[2,5], r: f32[7]) -> (f32[100], f32[7]) {
+  %p = f32[100]{0} parameter(0)
+  %q = f32[2,5]{1,0} parameter(1)
+  %flat = f32[10]{0} bitcast(%q)
+  %at = s32[] constant(20)
+  %first = f32[100]{0} dynamic-update-slice(%p, %flat, %at)
+  %r = f32[7]{0} parameter(2)
+  %second = f32[100]{0} dynamic-update-slice(%first, %r, %at)
+  %negated = f32[7]{0} negate(%r)
+  ROOT %both = (f32[100]{0}, f32[7]{0}) tuple(%second, %negated)
+}
+
+%adds (p: f32[100], q: f32[10], i: s32[]) -> f32[100] {
+  %p = f32[100]{0} parameter(0)
+  %q = f32[10]{0} parameter(1)
+  %i = s32[] parameter(2)
+  %new = f32[100]{0} dynamic-update-slice(%p, %q, %i)
+  ROOT %sum = f32[100]{0} add(%new, %p)
+}
+
+ENTRY %main (x: f32[100], y: f32[2,5], z: f32[7], k: s32[]) -> f32[100] {
+  %x = f32[100]{0} parameter(0)
+  %y = f32[2,5]{1,0} parameter(1)
+  %z = f32[7]{0} parameter(2)
+  %k = s32[] parameter(3)
+  %f = (f32[100]{0}, f32[7]{0}) fusion(%x, %y, %z), kind=kLoop, calls=%packs
+  %part = f32[10]{0} dynamic-slice(%x, %k), dynamic_slice_sizes={10}
+  %alone = f32[100]{0} dynamic-update-slice(%x, %part, %k)
+  ROOT %g = f32[100]{0} fusion(%alone, %part, %k), kind=kLoop, calls=%adds
+}
+""")
+    lines = module.computations["main"]
+    moved = {
+        name: (module.bytes_read("main", lines[name]), module.bytes_written("main", lines[name]))
+        for name in ("f", "part", "alone", "g")
+    }
+    assert moved == {
+        "f": (4 * (10 + 7), 4 * (10 + 7 + 7)),
+        "part": (4 * 10, 4 * 10),
+        "alone": (4 * (10 + 1), 4 * 10),
+        "g": (4 * (100 + 10 + 1), 4 * 100),
+    }
+
+
+def test_what_is_not_scheduled_is_refused():
+    with pytest.raises(ValueError, match="not the text of a scheduled module: 'HloModule x'"):
+        hlo.Module("HloModule x\n")
+
+
+def test_a_schedule_is_read():
+    schedule = read(hlo.Module(GPU), nodes.make_mesh(node=2, model=2), hosts=[0, 0, 1, 1])
+    permute, *reduces = schedule.transfers
+    assert (permute.kind, permute.axes, permute.bytes) == ("collective-permute", ("node",), 148)
+    assert (permute.device_bytes, permute.host_bytes) == (148, 2 * 148)
+    assert [each.axes for each in reduces] == [("model",)] * 2
+    assert [each.host_bytes for each in reduces] == [0.0] * 2
+    assert [each.device_bytes for each in reduces] == [40.0] * 2
+    assert schedule.gossip == [permute]
+    assert schedule.share_in_flight([permute]) == 1.0
+    assert schedule.share_in_flight(reduces) == 0.0
+    assert schedule.spans_all_products([permute])
+    assert not schedule.spans_all_products(reduces)
+
+
+def _transfer(start, done, host_bytes=20.0, axes=("node",)):
+    return Transfer("collective-permute", axes, 20, 20.0, host_bytes, start, done)
+
+
+@pytest.mark.parametrize(
+    ("transfers", "step", "exposed"),
+    [
+        ([], 3.0, 0.0),
+        ([_transfer(0, 5)], 3.0, 0.0),  # 2.5 s beside 3 s
+        ([_transfer(3, 5)], 4.5, 1.5),  # beside the last second
+        ([_transfer(3, 3)], 5.5, 2.5),  # one operation, beside nothing
+        ([_transfer(0, 5), _transfer(1, 6)], 5.0, 2.0),  # they share a link
+        ([_transfer(3, 3, axes=("model",))], 5.5, 0.0),
+        ([_transfer(0, 5), _transfer(1, 6, host_bytes=0.0)], 3.0, 0.0),  # inside hosts, at once
+    ],
+)
+def test_a_replay_takes_the_time_worked_out_by_hand(transfers, step, exposed):
+    none = Operation()
+    operations = [none, none, Operation(200.0), none, Operation(50.0, 1e3), none, none]
+    found = predict(Schedule(operations, transfers), CHIP)
+    assert (found.step_s, found.exposed_s) == pytest.approx((step, exposed))
+    assert found.compute_s == pytest.approx(3.0)
+    assert sum(span.seconds for span in found.spans if span.lane == "compute") == pytest.approx(3)
+
+
+def test_a_step_of_a_cpu_mesh_is_what_it_must_be():
+    config = quickstart.get_config()
+    config.model.hidden = (32,)
+    found = audit(config, targets.find("cpu:8"))
+    assert sorted(found.phases) == [0, 1, 2]
+    size = 4 * (64 * 32 + 32 + 32 * 10 + 10)
+    batch = config.batch_size // 8
+    for phase, compiled in found.phases.items():
+        entry = report.to_json(found)["phases"][phase]
+        assert entry["counts"]["other"] == {}
+        assert set(entry["counts"]["gossip"]) == {"collective-permute"}
+        assert entry["gossip_bytes"] == entry["host_bytes"] == entry["least_host_bytes"] == size
+        # The first layer's input has no gradient.
+        products = sum(operation.flops for operation in compiled.schedule.operations)
+        assert products == 2 * batch * (2 * 64 * 32 + 3 * 32 * 10)
+        assert entry["exposed_gossip_bytes"] == size  # XLA on CPU does not overlap
+        assert entry["predicted"]["exposed_s"] > 0
+    assert set(report.to_json(found)["allreduce"]["counts"]["gossip"]) == {"all-reduce"}
+    assert report.timeline(found).axes[0].get_title(loc="left") == "phase 0"
+
+
+def test_hosts_that_gossip_as_one_send_one_model():
+    config = quickstart.get_config()
+    config.topology.name = "alternating_exponential_ring"
+    config.topology.local = config.mesh.local = 4
+    config.model.hidden = (32,)
+    eight = targets.find("cpu:8")
+    target = dataclasses.replace(eight, hosts=(0,) * 4 + (1,) * 4)
+    found = report.to_json(audit(config, target))["phases"]
+    size = 4 * (64 * 32 + 32 + 32 * 10 + 10)
+    # Leaves are padded to a multiple of the replicas that share them.
+    merging = [entry for entry in found if entry["least_host_bytes"]]
+    assert [entry["least_host_bytes"] for entry in merging] == [size]
+    for entry in merging:
+        assert entry["host_bytes"] == pytest.approx(size, rel=2e-3)
+        assert set(entry["counts"]["gossip"]) == {
+            "reduce-scatter",
+            "collective-permute",
+            "all-gather",
+        }
+
+
+def _options(config):
+    return factories.compiler_options(config, factories.make_topology(config), "gpu")
+
+
+@pytest.mark.parametrize(
+    ("name", "order", "in_flight"),
+    [
+        ("accumulated_adamw", None, 2),
+        ("accumulated_adamw", "atc", 32),
+        ("allreduce", None, 2),
+        ("awc_dmsgd", None, 2),
+        ("decentlam", None, 32),
+        ("decentlam", "awc", 2),
+        ("dmsgd", None, 32),
+    ],
+)
+def test_gossip_that_waits_for_the_gradient_travels_in_groups(name, order, in_flight):
+    config = quickstart.get_config()
+    config.algorithm.update({"name": name, "order": order})
+    limit = "xla_gpu_experimental_parallel_collective_overlap_limit"
+    assert _options(config)[limit] == in_flight
+    config.compiler_options = f"{limit}=1"
+    assert _options(config)[limit] == 1
+
+
+def test_what_devices_of_a_node_send_each_other_takes_no_turn_from_gossip():
+    config = quickstart.get_config()
+    limit = "xla_gpu_experimental_parallel_collective_overlap_limit"
+    found = []
+    for axis, size in (("data", 1), ("data", 2), ("model", 2)):
+        config.mesh.update({"data": 1, "model": 1} | {axis: size})
+        found.append(_options(config)[limit])
+    assert found == [2, 32, 32]
+
+
+@pytest.mark.parametrize(
+    ("graph", "fields", "in_flight"),
+    [
+        ("ring", {}, 2),
+        ("exponential", {}, 32),
+        ("complete", {}, 2),  # an exact mean, one transfer
+        ("alternating_exponential_ring", {"topology.local": 4}, 32),
+        ("alternating_exponential_ring", {"topology.local": 4, "mesh.local": 4}, 2),
+        ("exponential", {"algorithm.name": "allreduce"}, 2),
+    ],
+)
+def test_as_many_neighbours_as_there_are_send_at_once(graph, fields, in_flight):
+    config = quickstart.get_config()
+    config.update_from_flattened_dict({"topology.name": graph} | fields)
+    limit = "xla_gpu_experimental_parallel_collective_overlap_limit"
+    assert _options(config)[limit] == in_flight
+
+
+def test_only_a_chain_between_hosts_is_gathered_whole():
+    """Devices that share a model gather it where it is used, not all of it at once."""
+    config = quickstart.get_config()
+    whole = "xla_gpu_all_gather_combine_threshold_bytes"
+    found = []
+    for local, model in ((1, 1), (2, 1), (1, 2), (2, 2)):
+        config.mesh.update({"local": local, "model": model})
+        found.append(whole in _options(config))
+    assert found == [False, True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_grouped"),
+    [
+        ({"topology.name": "one_peer_exponential"}, True),
+        ({"topology.name": "exponential"}, True),
+        (
+            {"topology.name": "alternating_exponential_ring", "topology.local": 2},
+            False,
+        ),  # some rest
+        ({"topology.name": "one_peer_exponential", "mesh.data": 2}, False),
+        ({"algorithm.name": "allreduce"}, False),
+    ],
+)
+def test_gpus_have_groups_for_those_that_exchange_where_all_do(fields, is_grouped):
+    """XLA would wait for ever for a device that sits a round out."""
+    config = quickstart.get_config()
+    config.update_from_flattened_dict(fields)
+    found = _options(config)
+    (option,) = compiler.IF_IN_GROUPS["gpu"]
+    assert (option in found) is is_grouped
+    jax.jit(lambda x: x + 1, compiler_options={option: True})(1.0)  # XLA knows it
+
+
+AER = {"topology.name": "alternating_exponential_ring", "topology.local": 2}
+
+
+@pytest.mark.parametrize(
+    ("fields", "parts", "is_beside"),
+    [
+        ({}, 3, True),
+        ({"topology.name": "exponential"}, 9, True),
+        ({"topology.name": "exponential", "wire_dtype": "int8"}, 9, True),
+        ({"topology.name": "exponential", "accumulate": 2}, 9, True),
+        ({"topology.name": "exponential", "accumulate": 4}, 4, True),
+        ({"topology.name": "exponential", "accumulate": 4, "wire_dtype": "int8"}, 1, False),
+        ({"topology.name": "exponential", "accumulate": 32}, 1, True),
+        ({"topology.name": "exponential", "mesh.model": 8}, 3, True),
+        ({"topology.name": "exponential", "mesh.model": 8, "accumulate": 4}, 1, False),
+        ({"topology.name": "complete"}, 1, True),
+        ({"algorithm.order": "atc"}, 1, False),
+        (AER | {"mesh.local": 2}, 1, True),
+    ],
+    ids=str,
+)
+def test_a_model_travels_so_that_little_is_held(fields, parts, is_beside):
+    config = quickstart.get_config()
+    config.lift = "mesh"
+    config.update_from_flattened_dict(fields)
+    topology = factories.make_topology(config)
+    assert factories.make_gossip(config, topology, "gpu", size=500e6).parts == parts
+    assert factories.make_gossip(config, topology, "gpu", size=1e6).parts == 1
+    assert factories.make_gossip(config, topology, "cpu", size=500e6).parts == 1
+    assert factories.overlaps_gradient(config, topology, "gpu") == is_beside
+    assert not factories.overlaps_gradient(config, topology, "cpu")
+
+
+CHOCO = {"name": "choco", "compressor": "top_k", "keep": 0.1, "consensus_rate": 0.4}
+
+
+@pytest.mark.parametrize("fields", [{"wire_dtype": "int8"}, {"algorithm": CHOCO}], ids=str)
+def test_what_is_compressed_leaves_a_host_so(fields):
+    """Rounding at random takes loops, which XLA on CPU calls."""
+    config = quickstart.get_config()
+    config.topology.name = "ring"
+    config.model.hidden = (16,)
+    config.update(fields)
+    (entry,) = report.to_json(audit(config, targets.find("cpu:8")))["phases"]
+    assert entry["host_bytes"] == pytest.approx(entry["least_host_bytes"])
+    assert entry["host_bytes"] < 0.3 * 2 * 4 * (64 * 16 + 16 + 16 * 10 + 10)
+
+
+def test_devices_that_share_a_replica_are_no_gossip():
+    config = quickstart.get_config()
+    config.nodes = 4
+    config.mesh.data = 2
+    config.model.hidden = (32,)
+    entry = report.to_json(audit(config, targets.find("cpu:8")))["phases"][0]
+    assert set(entry["counts"]["other"]) == {"all-reduce"}
+    axes = {each["axis"] for each in entry["collectives"]}
+    assert axes == {"node", "data"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("style", ["fsdp", "tensor"])
+def test_devices_that_share_parameters_gossip_a_part_each(style):
+    config = stdlib_gpt.get_config()
+    fields = {"layers": 1, "heads": 4, "width": 32}
+    config.update_from_flattened_dict({f"model.{name}": value for name, value in fields.items()})
+    config.update({"nodes": 2, "batch_size": 16, "mesh": {"model": 4}, "model_parallel": style})
+    config.data.context = 16
+    entry = report.to_json(audit(config, targets.find("cpu:8")))["phases"][0]
+    model = 4 * (256 * 32 + 12 * 32**2)
+    rest = 4 * (16 * 32 + (3 + 1 + 4 + 1 + 2 * 3) * 32)
+    assert entry["counts"]["gossip"].keys() == {"collective-permute"}
+    assert model / 4 < entry["gossip_bytes"] < model / 4 + rest
+    others = entry["counts"]["other"]
+    if style == "fsdp":  # split parameters are gathered, and no activation, which is larger
+        assert others.keys() == {"all-gather", "all-reduce"}
+        gathered = [each["bytes"] for each in entry["collectives"] if each["kind"] == "all-gather"]
+        assert max(gathered) == 4 * (256 * 32) / 4
+    else:
+        assert others["all-reduce"] > 0
+    by_axis = {each["axis"] for each in entry["collectives"] if each["kind"] in others}
+    assert by_axis == {"model"}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(importlib.util.find_spec("libtpu") is None, reason="audit-tpu is not installed")
+def test_gossip_is_hidden_on_a_tpu(tmp_path):
+    """As the compiler schedules it; in so small a model the packing comes beside products."""
+    done = subprocess.run(
+        [
+            *(sys.executable, "-m", "jaxdec.audit", "--config=configs/quickstart.py"),
+            *("--target=tpu:v5e:2x4", f"--json={tmp_path / 'audit.json'}"),
+            *("--config.model.hidden=(256,256)", f"--timeline={tmp_path / 'audit.png'}"),
+        ],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    found = json.loads((tmp_path / "audit.json").read_text())
+    assert len(found["phases"]) == 3
+    for entry in found["phases"]:
+        assert entry["counts"]["gossip"].keys() == {"collective-permute"}
+        assert entry["exposed_gossip_bytes"] == 0
+        assert entry["flops_in_flight_share"] > 0.5
+    assert (tmp_path / "audit.png").stat().st_size > 1000
+
+
+@pytest.mark.parametrize(
+    ("target", "message"),
+    [
+        ("gpu", "is unknown; write cuda:h100:HOSTSxDEVICES"),
+        ("cpu:0", "is unknown; write"),
+        ("cuda:h10:2x8", "no cuda 'h10' is known; did you mean h100"),
+        ("cuda:h100:two", "'two' is no shape; write one such as 2x8"),
+        ("cuda:h100:2x2x2", "write cuda:h100:HOSTSxDEVICES"),
+        ("cpu:64", "JAX was started with 8 CPU devices; set JAX_NUM_CPU_DEVICES=64"),
+    ],
+)
+def test_bad_targets_are_named(target, message):
+    with pytest.raises(ConfigError, match=message):
+        targets.find(target)
+
+
+@pytest.mark.parametrize(
+    ("target", "extra"), [("cuda:h100:2x8", "audit-cuda"), ("tpu:v5e:4x4", "audit-tpu")]
+)
+def test_a_missing_plug_in_is_named_with_its_extra(target, extra, monkeypatch):
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
+    with pytest.raises(ConfigError, match=rf"not installed; pip install 'jaxdec\[{extra}\]'"):
+        targets.find(target)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"mesh.data": 2}, "take 2 devices each, .* has 8; write --config.nodes=4"),
+        ({"mesh.model": 3}, "take 3 devices each, .* has 8; write a config.mesh whose"),
+        ({"engine": "host"}, "config.engine='host' has no step .* write --config.engine=spmd"),
+        ({"compiler_options": "xla_nope=1"}, "No such compile option: 'xla_nope'; write options"),
+    ],
+)
+def test_what_cannot_be_compiled_for_a_target_is_named(fields, message):
+    config = quickstart.get_config()
+    config.update_from_flattened_dict(fields)
+    with pytest.raises(ConfigError, match=message):
+        audit(config, targets.find("cpu:8"))
+
+
+@pytest.mark.parametrize(
+    ("name", "suffix", "message"),
+    [
+        ("missing/audit.json", "", "No such file or directory; write another"),
+        ("", "", "Is a directory; write another"),
+        ("audit.txt", ".png", "write a name that ends in .png"),
+    ],
+)
+def test_a_file_that_cannot_be_written_is_named_before_compiling(name, suffix, message, tmp_path):
+    flag = types.SimpleNamespace(name="out", value=str(tmp_path / name))
+    with pytest.raises(ConfigError, match=message):
+        command.output(flag, suffix)
+
+
+def test_a_sharded_batch_keeps_its_rows():
+    mesh = nodes.make_mesh(node=2, data=2, devices=jax.devices()[:4])
+    x = jnp.arange(16.0).reshape(2, 8)
+    placed = jax.device_put(x, NamedSharding(mesh, PartitionSpec("node", "data")))
+    total = nodes.on_mesh(lambda x: x.sum(), mesh, donate_argnums=())(placed)
+    assert total.tolist() == [28.0, 92.0]

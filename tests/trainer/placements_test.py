@@ -1,0 +1,94 @@
+"""Every feature trains in every placement as it does simulated, or is a documented error."""
+
+import contextlib
+import pickle
+import re
+from unittest import mock
+
+import jax
+import numpy as np
+import pytest
+
+import jaxdec
+from jaxdec.engines.asynchronous import trace
+from jaxdec.tools import replay
+from jaxdec.training.algorithm import own_algorithm
+from jaxdec.training.build import build
+from tests.cluster import ROOT, Cluster
+from tests.programs import placements
+
+pytestmark = pytest.mark.slow
+
+
+def _documented_errors():
+    """Returns the start of the message for each (feature, engine) that docs/hosts.md lists."""
+    text = (ROOT / "docs" / "hosts.md").read_text()
+    rows = re.findall(r"^\| ([\w ]+) \| `(host|async)` \| `(.+?)` \|", text, flags=re.MULTILINE)
+    return {(feature, engine): message for feature, engine, message in rows}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("placements")
+    jaxdec.fit(**placements.arguments(nodes=4, lift="simulate", workdir=folder / "source"))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def simulated(folder):
+    with contextlib.chdir(folder), mock.patch("jaxdec.training.reporting.plots.save_run"):
+        return placements.train_all("simulated")
+
+
+def _train_on_hosts(folder, placement):
+    with Cluster(shared=[folder]) as cluster:
+        cluster.environment["JAX_NUM_CPU_DEVICES"] = "2"
+        cluster.mpirun(
+            "python", "-m", "tests.programs.placements", folder, placement, cwd=ROOT
+        ).finish()
+    first, second = (pickle.loads(path.read_bytes()) for path in folder.glob(f"{placement}.*"))
+    np.testing.assert_equal(first, second)  # Every process gets the result.
+    return first
+
+
+def _assert_close(found, expected, feature):
+    assert isinstance(found, dict), (feature, found)
+    for left, right in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
+        np.testing.assert_allclose(left, right, rtol=1e-5, atol=1e-5, err_msg=feature)
+
+
+def _assert_replays(found, feature, folder):
+    assert isinstance(found, dict), (feature, found)
+    given = placements.arguments(**placements.FEATURES[feature]())
+    if "workdir" in given:  # Without a workdir there is no trace.
+        assert found["losses"][0] < given["loss"](given["model"], given["test"])
+        return
+    workdir = folder / "async" / feature
+    (segment,) = map(trace.load, workdir.glob("trace_*.npz"))
+    task = jaxdec.Task(
+        given["model"], given["loss"], given["train"], trainable=given.get("trainable")
+    )
+    optimizer = given["optimizer"]
+    own = None if isinstance(optimizer, str) else own_algorithm(optimizer, None)[1]
+    assert replay.differences(build(trace.config_of(segment), task, own), [segment]) == [], feature
+    saved = jaxdec.load(workdir, model=given["model"])
+    np.testing.assert_equal(found["models"][1], placements.weights(saved.node(0)))
+
+
+@pytest.mark.usefixtures("undrawn")
+@pytest.mark.parametrize("placement", ["mesh", "two hosts", "host", "async"])
+def test_features_combine_with_placements(placement, folder, simulated, monkeypatch):
+    monkeypatch.chdir(folder)
+    is_local = placement == "mesh"
+    found = placements.train_all(placement) if is_local else _train_on_hosts(folder, placement)
+    errors = _documented_errors()
+    for feature in placements.FEATURES:
+        if (feature, placement) in errors:
+            assert found[feature].startswith(errors[feature, placement])
+        elif placement == "async":
+            _assert_replays(found[feature], feature, folder)
+        else:
+            _assert_close(found[feature], simulated[feature], feature)
+    if placement == "two hosts":
+        alone = placements.outcome(nodes=1, topology="complete")
+        _assert_close(found["one node"], alone, "a node that spans both hosts")

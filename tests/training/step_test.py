@@ -1,0 +1,97 @@
+"""A node's gradient, beside which its model is mixed."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+from jaxdec.run import make_node_step, make_node_step_beside
+
+import jaxdec
+from jaxdec import algorithms, models, nodes
+from jaxdec._compat import apply
+from jaxdec.models.gpt import Gpt
+from jaxdec.training.state import TrainState
+from jaxdec.training.step import make_gradient
+from jaxdec.training.tasks.objective import objective
+
+
+@pytest.mark.parametrize("accumulate", [1, 2, 4])
+def test_beside_a_model_in_the_air_the_gradient_is_the_same(accumulate):
+    """Of layers that compute in bfloat16, with parameters and sums in float32."""
+    gpt = Gpt((6,), 11, layers=1, heads=2, width=16, dtype="bfloat16", rngs=nnx.Rngs(0))
+    model = models.functional(gpt)
+    tokens = np.random.default_rng(0).integers(-1, 11, (8, 6)).astype(np.int32)
+    batch = {"inputs": np.maximum(tokens, 0), "labels": tokens}
+    given = model.params, model.statistics, batch, jax.random.key(0)
+    fields = {"label_smoothing": 0.1, "accumulate": accumulate}
+
+    def mix(params, i, pieces):
+        return jax.tree.map(lambda x: x + (i + 1) / pieces, params)
+
+    beside = apply.make_gradient_beside(
+        model.apply, dtypes=model.dtypes, spread=lambda step: step, **fields
+    )
+    found, _, mixed = jax.jit(lambda *given: beside(*given, mix))(*given)
+    expected, _ = jax.jit(apply.make_gradient(model.apply, **fields))(*given)
+    for ours, theirs in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
+        assert ours.dtype == jnp.float32
+        np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6)
+    pieces = accumulate if accumulate > 2 else 1
+    moved = sum(i + 1 for i in range(pieces)) / pieces
+    for ours, before in zip(*map(jax.tree.leaves, (mixed, model.params)), strict=True):
+        np.testing.assert_allclose(ours, before + moved, rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("mixes", [False, True])
+def test_small_gradients_of_bfloat16_parameters_add_up(mixes):
+    """In bfloat16 the sum of 512 parts would stop at a half."""
+
+    def loss(model, batch):
+        return (model["w"] * batch).mean()
+
+    batch = jnp.ones(512, jnp.bfloat16)
+    made = objective({"w": jnp.ones((), jnp.bfloat16)}, loss, batch)
+    gradient = make_gradient(made, accumulate=512)
+    given = made.pure.params, made.pure.statistics, made.pure.frozen, batch, jax.random.key(0)
+    (_, grads), _, _ = jax.jit(lambda *given: gradient(*given, _unmixed if mixes else None))(*given)
+    assert (grads["w"], grads["w"].dtype) == (1, jnp.bfloat16)
+
+
+def _unmixed(params, i, pieces):
+    return params
+
+
+def test_a_step_overlapped_by_hand_as_in_version_0_1():
+    """The function that 0.1 had in `jaxdec.run`, beside the one that gossips after the gradient."""
+    gpt = Gpt((6,), 11, layers=1, heads=2, width=16, rngs=nnx.Rngs(0))
+    model, gossip = models.functional(gpt), jaxdec.Gossip(jaxdec.topology.ring(4))
+    algorithm = functools.partial(algorithms.awc_dmsgd, learning_rate=0.1)
+    tokens = np.random.default_rng(0).integers(0, 11, (4, 2, 6)).astype(np.int32)
+    batch = {"inputs": tokens, "labels": tokens}
+    params = jax.tree.map(lambda x: jnp.stack([x, 2 * x, x, 3 * x]), model.params)
+
+    def run(node_step):
+        lifted = nodes.simulate(
+            lambda params, batch: (
+                node_step(
+                    TrainState(
+                        jnp.int32(0), params, model.statistics, algorithm(gossip).init(params)
+                    ),
+                    batch,
+                    phase=0,
+                )[0].params
+            ),
+            donate_argnums=(),
+        )
+        return lifted(params, batch)
+
+    fields = {"label_smoothing": 0.0, "accumulate": 1, "seed": 0}
+    beside = make_node_step_beside(
+        model, gossip, algorithm, on_mixed=False, spread=lambda step: step, **fields
+    )
+    after = make_node_step(model.apply, algorithm(gossip), **fields)
+    for ours, theirs in zip(*map(jax.tree.leaves, (run(beside), run(after))), strict=True):
+        np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6)
