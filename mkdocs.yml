@@ -61,18 +61,19 @@ nav:
       - Topologies: topologies.md
       - Configs and recipes: configs.md
       - Data and models: data.md
-      - Files of a run: files.md
+      - Workdirs: files.md
       - Troubleshooting: troubleshooting.md
   - Many machines:
       - Many devices and hosts: hosts.md
       - Launching: launch.md
       - Asynchronous workers and slow links: asynchronous.md
-      - Is gossip hidden?: overlap.md
-      - Does it pay?: pays.md
+      - Checking overlap: overlap.md
+      - Predicting the speed-up: pays.md
   - Reference:
       - API: api.md
       - Design: design.md
       - Contributing: CONTRIBUTING.md
-      - Changes: CHANGELOG.md
+      - Changelog: CHANGELOG.md
+      - Bibliography: bibliography.md
   - Evidence:
       - The papers' claims: experiments/CLAIMS.md

@@ -16,13 +16,13 @@
 # %% [markdown]
 # # Any optimizer, decentralized
 #
-# `jaxdec.fit` is built from four parts, and each works alone in a loop of your own:
+# `jaxdec.fit` is built from four parts, which you can also use in your own training loop:
 #
 # 1. a **topology**: who averages with whom, at each step;
 # 2. a **`Gossip`** over it, which does the averaging;
 # 3. **`decentralize`**, which lets any optax optimizer gossip;
-# 4. a **lift**, which runs what you wrote for one node on all of them: `nodes.simulate` on one
-#    device, `nodes.on_mesh` with one node on each.
+# 4. an **execution mode**, which runs a per-node function on all nodes: `nodes.simulate` on one
+#    device, or `nodes.on_mesh` with one node per device.
 
 # %%
 SOURCE = "jaxdec"  # @param {type:"string"}
@@ -46,16 +46,15 @@ import optax
 
 import jaxdec
 
-jax.config.update("jax_num_cpu_devices", 8)  # so that a CPU can stand for eight devices
-jax.config.update("jax_enable_x64", True)  # so that a wrong algorithm cannot pass for rounding
+jax.config.update("jax_num_cpu_devices", 8)  # emulate eight devices on the CPU
+jax.config.update("jax_enable_x64", True)  # float64 separates mistakes from rounding errors
 
 # %% [markdown]
-# ## Gossip is a product with a matrix
+# ## Gossip is a matrix product
 #
-# Stack the nodes' models as rows of X. A step of gossip is then W X: row i of W has the weights
-# that node i gives to what it holds and receives. On this graph each node hears from one other a
-# step. Node 0 starts with a one, all others with a zero: after three steps each node has the mean,
-# 1/8.
+# Stack the nodes' models as the rows of X. One gossip step computes W X, where node i gives weight
+# W[i, j] to the model of node j. On this graph, each node receives from one other node per step.
+# Below, node 0 starts at 1 and the others at 0. After three steps, every node holds the mean, 1/8.
 
 # %%
 topology = jaxdec.topology.one_peer_exponential(8)
@@ -68,18 +67,18 @@ for t, axes in enumerate(panels[:3]):
     held.append(topology.matrix(t) @ held[-1])
 for t, values in enumerate(held):
     panels[3].plot(values, marker="o", label=f"after {t} steps")
-panels[3].set(title="What each node holds", xlabel="node", ylabel="value")
-panels[3].legend(fontsize="small")
+panels[3].set(title="Value on each node", xlabel="node", ylabel="value")
+panels[3].legend(fontsize="small", loc="upper left", bbox_to_anchor=(1, 1))
 plt.show()
 
 # %% [markdown]
 # ## A loop of your own
 #
-# Node i has its own least squares, f_i(x) = ½‖A_i x − b_i‖². All look for the x that is best for
-# the sum. `node_step` is written for one node, without a node axis. `phase` tells `tx` which round
-# of the graph it is; each round is compiled once.
+# Node i has its own least-squares loss, f_i(x) = ½‖A_i x − b_i‖², and together the nodes minimize
+# the sum. `node_step` is written for a single node, without a node axis. `phase` selects the round
+# of the graph, and each round is compiled once.
 #
-# The same function runs on one device or with a node on each, and gives the same numbers.
+# The same function runs simulated on one device or on a mesh, with the same results.
 
 # %%
 rng = np.random.default_rng(0)
@@ -89,12 +88,12 @@ best = np.linalg.lstsq(A.reshape(-1, 4), b.reshape(-1), rcond=None)[0]
 
 
 def train(tx, topology, steps, lift=jaxdec.nodes.simulate, put=jnp.asarray):
-    """The nodes' models after each step, [steps, 8, 4]."""
+    """Returns all nodes' models after each step, with shape [steps, 8, 4]."""
 
     def node_step(state, A, b, *, phase):
-        x, memory = state
-        updates, memory = tx.update(A.T @ (A @ x - b), memory, x, phase=phase)
-        return optax.apply_updates(x, updates), memory
+        x, opt_state = state
+        updates, opt_state = tx.update(A.T @ (A @ x - b), opt_state, x, phase=phase)
+        return optax.apply_updates(x, updates), opt_state
 
     step = lift(node_step)
     x = jnp.zeros((8, 4))
@@ -109,7 +108,7 @@ def train(tx, topology, steps, lift=jaxdec.nodes.simulate, put=jnp.asarray):
 adam = jaxdec.algorithms.decentralize(optax.adam(0.03), jaxdec.Gossip(topology))
 simulated = train(adam, topology, steps=300)
 
-mesh = jaxdec.nodes.make_mesh(node=8, devices=jax.devices("cpu"))  # yours: GPUs, TPUs, many hosts
+mesh = jaxdec.nodes.make_mesh(node=8, devices=jax.devices("cpu"))  # or GPUs, TPUs, many hosts
 lift = functools.partial(jaxdec.nodes.on_mesh, mesh=mesh)
 on_mesh = train(adam, topology, 300, lift, functools.partial(jaxdec.nodes.shard, mesh=mesh))
 print("largest difference between the two:", np.abs(simulated - on_mesh).max())
@@ -117,8 +116,9 @@ print("largest difference between the two:", np.abs(simulated - on_mesh).max())
 # %% [markdown]
 # ## An algorithm of your own
 #
-# An algorithm is a function from a gossip to an optax transform. `gossip(x, phase)` gives W x − x.
-# This one is known as EXTRA. It adds what changed since the last step:
+# An algorithm is a function that takes a `Gossip` and returns an optax transform. `gossip(x,
+# phase)` returns W x − x. As an example we implement EXTRA, which corrects each step with the
+# previous iterate X₋ and gradient G₋:
 #
 # X⁺ = X + W X − ½ (X₋ + W X₋) − γ (G − G₋)
 #
@@ -151,12 +151,12 @@ for t in range(300):
     G = np.einsum("nri,nr->ni", A, np.einsum("nri,ni->nr", A, X) - b)
     X, half, old = X + W @ X - half - 0.1 * (G - old), (X + W @ X) / 2, G
     np.testing.assert_allclose(ours[t], X, atol=1e-12)
-print("every step is the one of NumPy")
+print("every step matches NumPy")
 
 # %% [markdown]
-# The nodes' data differ, so that each pulls towards its own optimum. At a constant learning rate
-# SGD and Adam stop where these pulls and gossip balance, beside the optimum. EXTRA's correction
-# takes the pull away: what is left is rounding.
+# The data are non-IID, so each node's gradient points towards its own optimum. With a constant
+# learning rate, SGD and Adam stall near the global optimum, where gossip balances these gradients.
+# EXTRA removes that bias and converges up to rounding error.
 
 # %%
 sgd = jaxdec.algorithms.decentralize(optax.sgd(0.1), jaxdec.Gossip(ring))
@@ -166,17 +166,18 @@ figure, axes = plt.subplots(figsize=(7, 3.8), layout="constrained")
 for name, models in runs.items():
     axes.semilogy(np.linalg.norm(models - best, axis=-1).mean(axis=1), label=name)
 axes.set(title="How far the nodes are from the optimum", xlabel="step", ylabel="mean of ‖x_i − x*‖")
-axes.legend()
+figure.legend(loc="outside lower center", ncols=2)
 plt.show()
 
 # %% [markdown]
-# ## Give it to `fit`
+# ## Use it with `fit`
 #
-# `jaxdec.fit` takes the same function. It brings data, evaluation and checkpoints, and any model.
+# `jaxdec.fit` accepts the same function as its optimizer, and adds data loading, evaluation and
+# checkpoints for any model.
 
 
 # %%
-def loss(x, batch):  # of one node
+def loss(x, batch):
     return ((batch["A"] @ x - batch["b"]) ** 2).sum() / 2
 
 

@@ -14,13 +14,12 @@
 # ---
 
 # %% [markdown]
-# # Momentum's bias on unequal data
+# # Momentum bias on non-IID data
 #
-# Each node has data of its own, and so an optimum of its own. Gossip holds the nodes together, but
-# not quite at the optimum of all: what is left is the **bias** of decentralized SGD. Plain
-# momentum makes it much larger. This notebook shows the bias, says where it comes from, and
-# removes what momentum adds with the algorithm DecentLaM ([arXiv
-# 2104.11981](https://arxiv.org/abs/2104.11981)).
+# With non-IID data, each node has a different optimum. Gossip keeps the nodes close together, but
+# they converge to points slightly off the global optimum. This error is the **bias** of
+# decentralized SGD, and momentum makes it much larger. This notebook explains why, and removes the
+# extra bias with DecentLaM ([arXiv 2104.11981](https://arxiv.org/abs/2104.11981)).
 
 # %%
 SOURCE = "jaxdec"  # @param {type:"string"}
@@ -36,9 +35,9 @@ if importlib.util.find_spec("jaxdec") is None:
 # %% [markdown]
 # ## Eight nodes that disagree
 #
-# Node i has least squares in two parameters, f_i(x) = ½‖A_i x − b_i‖², so that we can look at the
-# plane. Each takes its full gradient: there is no noise, and all that is left in the end is bias.
-# The three algorithms have the same learning rate on the same ring of eight nodes.
+# Node i has a least-squares loss f_i(x) = ½‖A_i x − b_i‖² with two parameters, so we can plot its
+# model. Nodes use full gradients, so any remaining error is bias and not noise. All three
+# algorithms use the same learning rate on a ring of eight nodes.
 
 # %%
 import jax
@@ -51,9 +50,9 @@ import jaxdec
 
 jax.config.update("jax_enable_x64", True)
 rng = np.random.default_rng(0)
-wanted_by_node = np.array([1.0, 1.0]) + rng.normal(size=(8, 2))
+local_optima = np.array([1.0, 1.0]) + rng.normal(size=(8, 2))
 A = rng.normal(size=(8, 20, 2))
-b = np.einsum("nri,ni->nr", A, wanted_by_node)
+b = np.einsum("nri,ni->nr", A, local_optima)
 best = np.linalg.lstsq(A.reshape(-1, 2), b.reshape(-1), rcond=None)[0]
 
 ring = jaxdec.topology.ring(8)
@@ -61,14 +60,14 @@ gossip = jaxdec.Gossip(ring)
 
 
 def train(tx, steps=1500):
-    """The nodes' models after each step, [8, steps, 2]."""
+    """Returns all nodes' models after each step, with shape [8, steps, 2]."""
 
-    def run(A, b):  # one node, from its first step to its last
+    def run(A, b):  # the whole training run of one node
         def step(carry, _):
-            x, memory = carry
-            updates, memory = tx.update(A.T @ (A @ x - b), memory, x, phase=0)
+            x, opt_state = carry
+            updates, opt_state = tx.update(A.T @ (A @ x - b), opt_state, x, phase=0)
             x = optax.apply_updates(x, updates)
-            return (x, memory), x
+            return (x, opt_state), x
 
         x = jnp.zeros(2)
         return jax.lax.scan(step, (x, tx.init(x)), length=steps)[1]
@@ -84,15 +83,15 @@ runs = {
 }
 
 # %% [markdown]
-# ## Fast, or right?
+# ## Speed and accuracy
 #
-# Momentum is faster than SGD, and stops eight times as far from the optimum. DecentLaM is as fast,
-# and stops where SGD does.
+# Momentum SGD converges faster than SGD, but ends eight times further from the optimum. DecentLaM
+# has the speed of momentum SGD and the accuracy of SGD.
 
 
 # %%
 def distance(models):
-    """From the optimum of all: the mean over nodes."""
+    """Returns the distance from the global optimum, averaged over nodes."""
     return np.linalg.norm(models - best, axis=-1).mean(axis=0)
 
 
@@ -100,40 +99,40 @@ figure, axes = plt.subplots(figsize=(7, 3.8), layout="constrained")
 for name, models in runs.items():
     axes.semilogy(distance(models), label=f"{name}: ends at {distance(models)[-1]:.4f}")
 axes.set(title="How far the nodes are from the optimum", xlabel="step", ylabel="mean of ‖x_i − x*‖")
-axes.legend()
+figure.legend(loc="outside lower center", ncols=2)
 plt.show()
 
 # %% [markdown]
-# ## Where the nodes come to rest
+# ## Where the nodes converge
 #
-# Left: what each node wants, and what is best for all. Right, on a finer scale: with momentum SGD
-# nodes lean towards what they and their neighbours want. At rest a gradient G has become a step of
-# G + βG + β²G + … = G/(1 − β): each node pulls ten times as hard at β = 0.9, and gossip pulls back
-# as before.
+# The left panel shows each node's local optimum and the global optimum. The right panel zooms in
+# on the final models. With momentum SGD, nodes are shifted towards their own and their neighbours'
+# optima. At the fixed point, momentum turns a gradient G into a step of G + βG + β²G + … = G/(1 −
+# β). At β = 0.9 the gradient is thus ten times stronger, while gossip is unchanged.
 
 # %%
 figure, (left, right) = plt.subplots(1, 2, figsize=(10, 4.4), layout="constrained")
-left.scatter(*wanted_by_node.T, color="gray", label="best for one node")
+left.scatter(*local_optima.T, color="gray", label="local optimum")
 for color, size, (name, models) in zip(("C0", "C1", "C2"), (90, 30, 30), runs.items(), strict=True):
     right.scatter(*models[:, -1].T, s=size, color=color, label=name)
 for node in range(8):
-    for axes, places in ((left, wanted_by_node), (right, runs["momentum SGD (dmsgd)"][:, -1])):
+    for axes, places in ((left, local_optima), (right, runs["momentum SGD (dmsgd)"][:, -1])):
         axes.annotate(str(node), places[node], textcoords="offset points", xytext=(5, 5))
 for axes in (left, right):
-    axes.scatter(*best, marker="*", s=200, color="black", label="best for all")
+    axes.scatter(*best, marker="*", s=200, color="black", label="global optimum")
     axes.set(xlabel="first parameter", ylabel="second parameter")
     axes.margins(0.12)
-    axes.legend(loc="upper left")
-left.set_title("What the nodes want")
-right.set_title("Where they come to rest")
+    axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.15), ncols=2)
+left.set_title("Optima")
+right.set_title("Final models")
 plt.show()
 
 # %% [markdown]
 # ## The more momentum, the more bias
 #
-# `dmsgd` keeps momentum of the gradient: m ← βm + G; X⁺ = W(X − γm). DecentLaM keeps momentum of
-# the whole step, gossip included: v ← βv + X − W(X − γG); X⁺ = X − v. At rest v = 0, so that X =
-# W(X − γG). That is where SGD without momentum rests, whatever β is.
+# `dmsgd` applies momentum to the gradient: m ← βm + G; X⁺ = W(X − γm). DecentLaM applies it to the
+# whole step, including gossip: v ← βv + X − W(X − γG); X⁺ = X − v. At the fixed point v = 0, so X
+# = W(X − γG). That is the fixed point of SGD without momentum, for any β.
 
 # %%
 momenta = [0, 0.5, 0.8, 0.9, 0.95]
@@ -142,17 +141,22 @@ for color, name in (("C1", "dmsgd"), ("C2", "decentlam")):
     make = getattr(jaxdec.algorithms, name)
     ends = [distance(train(make(gossip, RATE, momentum=beta), 6000))[-1] for beta in momenta]
     axes.plot([1 / (1 - beta) for beta in momenta], ends, "o-", color=color, label=name)
-axes.set(title="Where the nodes stop", xlabel="1 / (1 − β)", ylabel="mean of ‖x_i − x*‖", ylim=0)
-axes.legend()
+axes.set(
+    title="Final distance from the optimum",
+    xlabel="1 / (1 − β)",
+    ylabel="mean of ‖x_i − x*‖",
+    ylim=0,
+)
+figure.legend(loc="outside lower center", ncols=2)
 plt.show()
 
 # %% [markdown]
 # ## When to use it
 #
-# Take DecentLaM for momentum SGD with large batches or with other data on each node. With small
-# batches the gradients' noise hides the bias. It needs a graph on which it is stable: at β = 0.9 a
-# `ring` or `symmetric_exponential`. `jaxdec.fit` refuses others before it trains, and says what to
-# take. There you write `jaxdec.fit(..., optimizer="decentlam", topology="ring",
+# Use DecentLaM for momentum SGD with large batches or non-IID data. With small batches, gradient
+# noise dominates the bias. DecentLaM is stable only on some graphs, such as `ring` and
+# `symmetric_exponential` at β = 0.9. `jaxdec.fit` rejects unstable graphs and names an
+# alternative. To use it, call `jaxdec.fit(..., optimizer="decentlam", topology="ring",
 # algorithm={"learning_rate": 0.1})`.
 
 # %%

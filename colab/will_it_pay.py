@@ -14,12 +14,12 @@
 # ---
 
 # %% [markdown]
-# # Will it pay on my cluster?
+# # Will gossip be faster on my cluster?
 #
-# Gossip saves what an all-reduce cannot hide behind the computing. On fast links that is little,
-# on slow ones more than half of a step. Two commands say how much for your model and your
-# machines, before you rent them. `jaxdec audit` compiles the step and reads what the compiler
-# hides. `jaxdec plan` predicts the time of a step on each graph. Neither trains anything.
+# Gossip saves the part of an all-reduce that cannot overlap with computation. That is little on
+# fast links, and more than half of a step on slow ones. Two commands estimate it for your model
+# and hardware, without training. `jaxdec audit` compiles the step and reports how much
+# communication overlaps. `jaxdec plan` predicts the step time for each topology.
 
 # %%
 SOURCE = "jaxdec"  # @param {type:"string"}
@@ -35,9 +35,9 @@ if importlib.util.find_spec("jaxdec") is None:
 # %% [markdown]
 # ## Your task, in a file
 #
-# Commands read a config: `get_config` sets fields, `task` gives the model, the loss and the data.
-# Only shapes matter here, so that the data are zeros. `jaxdec train --config=mine.py
-# --workdir=run` would train it.
+# Both commands read a config file, in which `get_config` sets the fields and `task` returns the
+# model, loss and data. Only shapes matter here, so the data are zeros. `jaxdec train
+# --config=mine.py --workdir=run` would train the same file.
 
 # %%
 # %%writefile mine.py
@@ -69,7 +69,7 @@ class Mine(nnx.Module):
         return x
 
 
-def loss(model, batch):  # of one node
+def loss(model, batch):
     logits = model(batch["x"])
     return optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"]).mean()
 
@@ -80,18 +80,17 @@ def task(config):
 
 
 # %% [markdown]
-# ## Audit: what does a step hide?
+# ## Audit: how much communication overlaps?
 #
-# `--target=cpu:8` stands for eight hosts with a CPU each, and works everywhere. For two hosts with
-# eight H100s each write `--target=cuda:h100:2x8`: it needs `pip install 'jaxdec[audit-cuda]'`, but
-# no GPU.
+# `--target=cpu:8` describes eight hosts with one CPU each, and works on any machine. For two hosts
+# with eight H100s each, use `--target=cuda:h100:2x8`. That needs `pip install
+# 'jaxdec[audit-cuda]'`, but no GPU.
 
 # %% language="bash"
 # COLUMNS=110 jaxdec audit --config=mine.py --target=cpu:8 --link=10Gbit/s
 
 # %% [markdown]
-# How to read it: there is a row for each round of the graph, and one for the same step with an
-# all-reduce.
+# The table has one row per round of the graph, and one for the same step with all-reduce.
 #
 # - **MB a host**: what leaves a host in a step. Gossip sends the model once, an all-reduce
 #   nearly twice.
@@ -101,9 +100,9 @@ def task(config):
 #
 # ## Plan: how long is a step?
 #
-# A profile has your machines in a few numbers. The one to measure is `mean`: the seconds that one
-# device takes for a gradient on its part of the batch. `std` says how much that varies, as a share
-# of it.
+# A profile describes your hardware. The most important figure is `mean`, the seconds that one
+# device needs for the gradient of its local batch. `std` is the relative standard deviation of
+# that time.
 
 # %%
 import json
@@ -111,11 +110,11 @@ import json
 profile = {
     "version": 1,
     "machine": "8 hosts with a GPU each, 10 Gbit/s",
-    "engine": "spmd",  # transfers run beside the computing, as on GPUs and TPUs
+    "engine": "spmd",  # transfers overlap with computation, as on GPUs and TPUs
     "model": {
-        "name": "Mine",  # its class
+        "name": "Mine",  # the model's class name
         "bytes": 4 * 4 * (2048 * 2048 + 2048),  # four layers in float32
-        "buckets": 4,  # parts in which it travels
+        "buckets": 4,  # the number of chunks in which it is sent
     },
     "compute": {"mean": 0.06, "std": 0.05},
     "between": {"bandwidth": "10Gbit/s", "latency": 5e-5},
@@ -127,15 +126,15 @@ with open("cluster.json", "w") as file:
 # COLUMNS=110 jaxdec plan --config=mine.py --profile=cluster.json --png=plan.png
 
 # %% [markdown]
-# How to read it: the best is first, and the last lines say why.
+# The best option comes first, and the last lines explain the ranking.
 #
 # - **speed-up** is over all-reduce; below 1, a graph is slower. Graphs of many neighbours are.
 # - **left** is what a step leaves of the nodes' disagreement. Options about as fast as the first
 #   are ordered by it. Here the first three are equal: take `one_peer_exponential`, the simplest.
 #
-# The picture asks the same for other links (to the right: faster) and for nodes whose speed varies
-# more (upwards). Darker is a larger speed-up. On fast links an all-reduce hides as well; on very
-# slow ones gossip waits too.
+# The plot shows the speed-up for other bandwidths (horizontal) and for more variable gradient
+# times (vertical). Darker means a larger speed-up. On fast links all-reduce also overlaps fully,
+# and on very slow links gossip has to wait too.
 
 # %%
 from IPython.display import Image
@@ -143,12 +142,12 @@ from IPython.display import Image
 Image("plan.png", width=700)
 
 # %% [markdown]
-# ## The rule behind it
+# ## A rule of thumb
 #
-# Compare two times: that of a gradient, and that of sending the model once. Here they are 60 ms
-# and 67 MB / 10 Gbit/s = 54 ms, so that gossip hides and an all-reduce, which sends nearly twice
-# as much beside the backward pass alone, does not. If sending takes a tenth of the gradient's
-# time, both hide: stay with all-reduce, which is a little more accurate at equal steps.
+# Compare the time of a gradient with the time to send the model once. Here they are 60 ms and 67
+# MB / 10 Gbit/s = 54 ms, so gossip overlaps fully. All-reduce does not, because it sends nearly
+# twice as much and can overlap only with the backward pass. If sending takes a tenth of the
+# gradient time, both overlap. In that case keep all-reduce, which is slightly more accurate after
+# the same number of steps.
 #
-# Then measure: `jaxdec calibrate --config=mine.py --out=cluster.json` on your hosts writes the
-# profile.
+# To measure a profile, run `jaxdec calibrate --config=mine.py --out=cluster.json` on your hosts.

@@ -36,9 +36,9 @@ if importlib.util.find_spec("jaxdec") is None:
 # %% [markdown]
 # ## Data, model and loss
 #
-# The task: which of three spirals is a point on? The plane is cut like a cake, and each node has
-# the points of one slice. In place of this cell, bring your own: arrays, a Flax, Equinox or Haiku
-# model, and a loss of one node's model on one batch.
+# The task is to predict which of three spirals a point lies on. The plane is divided into eight
+# sectors and each node gets the points of one, so the data are non-IID. You can replace this cell
+# with your own arrays, a Flax, Equinox or Haiku model, and a loss function.
 
 # %%
 import jax
@@ -76,7 +76,7 @@ first, second = nnx.Linear(2, 64, rngs=rngs), nnx.Linear(64, 64, rngs=rngs)
 model = nnx.Sequential(first, nnx.relu, second, nnx.relu, nnx.Linear(64, 3, rngs=rngs))
 
 
-def loss(model, batch):  # of one node
+def loss(model, batch):
     logits = model(batch["x"])
     losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
     return losses.mean(), {"accuracy": (logits.argmax(-1) == batch["label"]).mean()}
@@ -85,10 +85,10 @@ def loss(model, batch):  # of one node
 # %% [markdown]
 # ## Train with gossip, and without
 #
-# `topology` says who averages with whom. On the graph `one_peer_exponential` a node hears from one
-# other node a step: first from its neighbour, then from two away, then from four away, and again.
-# On the graph `isolated` it hears from nobody. That is of no use but to compare, so `fit` wants to
-# be told that you mean it.
+# `topology` selects which nodes average with each other. On `one_peer_exponential`, a node
+# receives one model per step, from the nodes at distance 1, 2 and 4 in turn. On `isolated`, it
+# receives nothing. Isolated nodes never agree, so `fit` requires `allow_unstable=True` for this
+# baseline.
 
 
 # %%
@@ -96,12 +96,12 @@ def train(topology, **fields):
     return jaxdec.fit(
         model,
         loss,
-        train=jaxdec.each_node(load),  # or a dict of arrays, which fit shares out
+        train=jaxdec.each_node(load),  # or a dict of arrays, which fit splits over nodes
         test=test,
         optimizer=optax.adam(optax.cosine_decay_schedule(1e-2, 300)),  # any optax optimizer
         topology=topology,
         nodes=NODES,
-        batch_size=128,  # of all nodes together
+        batch_size=128,  # the global batch size
         steps=300,
         eval_every=50,
         **fields,
@@ -112,9 +112,9 @@ gossip = train("one_peer_exponential")
 alone = train("isolated", allow_unstable=True)
 
 # %% [markdown]
-# Left: with gossip every node learns all of the plane, alone only its slice. Right: alone, the
-# models drift apart. With gossip they stay close, and the last steps, which are small, bring them
-# together.
+# The left panel shows that with gossip every node learns the whole plane, while an isolated node
+# learns only its sector. The right panel shows that isolated models drift apart. With gossip they
+# stay close, and they converge as the learning rate decays.
 
 # %%
 figure, (left, right) = plt.subplots(1, 2, figsize=(10, 3.6), layout="constrained")
@@ -130,10 +130,10 @@ plt.show()
 # %% [markdown]
 # ## Every node's model, and the mean
 #
-# `result.node(i)` is the model of node i, `result.model` the mean of all: the one to keep. Both
-# are modules like the one that you gave. The background is what a model answers there; dots are
-# the examples that the node had. Alone, a node guesses outside its slice. With gossip it has
-# learned the spirals from dots that it never saw.
+# `result.node(i)` is the model of node i, and `result.model` is the mean model, which you would
+# normally keep. Both have the type of the model that you passed. Below, the background shows a
+# model's predictions, and the dots are its training examples. With gossip, a node classifies
+# regions from which it never saw an example.
 
 # %%
 line = np.linspace(-1.1, 1.1, 150, dtype=np.float32)

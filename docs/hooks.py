@@ -1,4 +1,4 @@
-"""Puts the README, the studies and what they link to into the site, beside the pages of docs/."""
+"""MkDocs hooks that add the README, the studies and the files they link to to the site."""
 
 import pathlib
 import re
@@ -10,7 +10,7 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 ROOT = pathlib.Path(__file__).parent.parent
-START = "start.md"  # the README, whose own name would be the index
+START = "start.md"  # Under its own name, the README would replace the index.
 OTHERS = (
     *("CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "colab/*.ipynb", "configs/*.py"),
     *("experiments/**/*.md", "experiments/**/*.png"),
@@ -18,7 +18,7 @@ OTHERS = (
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the files outside docs/."""
+    """Adds the files from outside docs/."""
     files.append(File.generated(config, START, abs_src_path=str(ROOT / "README.md")))
     for path in sorted(path for pattern in OTHERS for path in ROOT.glob(pattern)):
         name = path.relative_to(ROOT).as_posix()
@@ -27,17 +27,17 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
-    """Turn links between docs/ and the repository's root into links inside the site."""
+    """Rewrites links between docs/ and the repository root as links within the site."""
     if "/" in page.file.src_uri:
         return re.sub(r"\]\(((?:\.\./)+)docs/", r"](\1", markdown)
     return re.sub(r"\]\((\.\./|docs/)", "](", markdown).replace("](README.md)", f"]({START})")
 
 
 class Doctests(griffe.Extension):
-    """Shows the doctests of docstrings as programs, not as quotations."""
+    """Renders doctests as code. Markdown would treat ">>>" as a block quote."""
 
     def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
-        """Fence them."""
+        """Wraps each doctest of `obj` in a code fence."""
         if obj.docstring is not None:
             block = re.compile(r"^>>> .*?(?=\n\n|\Z)", flags=re.DOTALL | re.MULTILINE)
             obj.docstring.value = block.sub(r"```pycon\n\g<0>\n```", obj.docstring.value)

@@ -1,4 +1,4 @@
-"""The command `jaxdec`: a program for each of its words, imported when it is called."""
+"""The `jaxdec` command line. A subcommand's module is imported only when it runs."""
 
 import ast
 import contextlib
@@ -15,28 +15,32 @@ from jaxdec.xla import platforms
 
 
 class Command(NamedTuple):
-    """A program of the package."""
+    """A subcommand: its entry point and its one-line description."""
 
     module: str
-    function: str  # takes its flags from the command line; `start`, where --config is one
+    function: str  # Reads sys.argv. It is named `start` if the command takes config flags.
     summary: str
 
 
 COMMANDS = {
-    "train": Command("jaxdec.tools.train", "start", "train by a config; resume or evaluate a run"),
+    "train": Command("jaxdec.tools.train", "start", "train, resume or evaluate a run"),
     "launch": Command(
         "jaxdec.tools.launch.command", "main", "start several processes, or print a job file"
     ),
     "check": Command("jaxdec.tools.check", "start", "test the links between the hosts of a job"),
-    "sweep": Command("jaxdec.tools.sweep", "main", "do all runs that a config's sweep(add) lists"),
+    "sweep": Command("jaxdec.tools.sweep", "main", "run a config's hyperparameter sweep"),
     "audit": Command(
-        "jaxdec.tools.audit.__main__", "start", "compile a step: is its gossip hidden?"
+        "jaxdec.tools.audit.__main__", "start", "check overlap and memory for a target platform"
     ),
-    "plan": Command("jaxdec.tools.runtime.plan", "start", "rank topologies by the time of a step"),
-    "calibrate": Command("jaxdec.tools.runtime.calibrate", "start", "measure a machine, for plan"),
-    "simulate": Command("jaxdec.tools.simulate", "start", "train on a virtual clock"),
-    "replay": Command("jaxdec.tools.replay", "start", "do an asynchronous run again"),
-    "data": Command("jaxdec.tools.data", "main", "list data sets, and prepare them"),
+    "plan": Command("jaxdec.tools.runtime.plan", "start", "rank topologies by predicted step time"),
+    "calibrate": Command(
+        "jaxdec.tools.runtime.calibrate", "start", "measure compute and network speed for plan"
+    ),
+    "simulate": Command(
+        "jaxdec.tools.simulate", "start", "train with simulated slow workers and links"
+    ),
+    "replay": Command("jaxdec.tools.replay", "start", "replay an asynchronous run from its trace"),
+    "data": Command("jaxdec.tools.data", "main", "list and prepare datasets"),
     "export": Command(
         "jaxdec.tools.export", "main", "write a run's mean model as a Flax checkpoint"
     ),
@@ -44,7 +48,7 @@ COMMANDS = {
 
 
 def main() -> int | None:
-    """Run a command. Returns 2, after one line on stderr, where there is none of that name."""
+    """Runs the subcommand in sys.argv and returns its exit code, or 2 if it is unknown."""
     name, *words = sys.argv[1:] or ["--help"]
     if name in ("--help", "-h"):
         print(overview())
@@ -73,7 +77,7 @@ def main() -> int | None:
 
 
 def overview() -> str:
-    """Every command, a line each."""
+    """Returns the text of `jaxdec --help`."""
     lines = [f"  {name:<11}{command.summary}" for name, command in COMMANDS.items()]
     return "\n".join(
         [
@@ -83,19 +87,19 @@ def overview() -> str:
             "",
             *lines,
             "",
-            "jaxdec COMMAND --help says more; jaxdec train --help has all recipes and fields.",
+            "See jaxdec COMMAND --help. jaxdec train --help lists all recipes and config fields.",
         ]
     )
 
 
 def _remedy(name: str) -> str:
     if name.startswith("-"):
-        return f"lacks its command; write one before it, such as jaxdec train {name}"
-    return f"is no command; {errors.suggestion(name, COMMANDS)}"
+        return f"has no command; add one, as in jaxdec train {name}"
+    return f"is not a command; {errors.suggestion(name, COMMANDS)}"
 
 
 def _docstring(module: str) -> str:
-    """Of a module that is not imported: it would import JAX."""
+    """Reads a module's docstring without importing the module, which would import JAX."""
     spec = importlib.util.find_spec(module)
     assert spec is not None
     assert spec.origin is not None

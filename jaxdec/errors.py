@@ -1,4 +1,4 @@
-"""Every exception, with its exit code; and the names that users write, looked up."""
+"""Exceptions, their exit codes, and name lookup with helpful error messages."""
 
 import difflib
 import inspect
@@ -9,7 +9,7 @@ Factory = TypeVar("Factory", bound=Callable[..., Any])
 
 
 def suggestion(name: object, choices: Iterable[str]) -> str:
-    """The closest choice and the full list, as the end of an error message.
+    """Returns a "did you mean" hint and the list of choices, for an error message.
 
     >>> suggestion("rnig", ["ring", "star"])
     'did you mean ring? choices: ring, star'
@@ -22,17 +22,17 @@ def suggestion(name: object, choices: Iterable[str]) -> str:
 def lookup(
     kind: str, table: Mapping[str, Factory], name: str, fields: Collection[str], given: int
 ) -> Factory:
-    """The factory called `name`, once every field is one of its parameters.
+    """Returns the factory called `name`, after checking that it accepts `fields`.
 
     Args:
-      kind: what the table holds, as the error should call it ("topology", "algorithm", ...).
-      table: factories by name.
-      name: the wanted one.
-      fields: keyword arguments the caller is about to pass.
-      given: number of leading parameters that the caller fills positionally.
+      kind: The config group that errors name, such as "topology" or "algorithm".
+      table: The factories by name.
+      name: The name to look up.
+      fields: The keyword arguments that the caller will pass.
+      given: The number of leading parameters that the caller passes positionally.
 
     Raises:
-      ValueError: the name is unknown, the factory lacks a field, or needs another one.
+      ValueError: If the name is unknown, a field is not accepted, or a required one is missing.
     """
     if name not in table:
         raise ValueError(f"{kind}.name={name!r} is unknown; {suggestion(name, table)}")
@@ -56,11 +56,11 @@ def lookup(
 
 
 class ConfigError(ValueError):
-    """A config or an argument that cannot run; it names the field, the value and the remedy."""
+    """A config field or argument is invalid. The message names the value and the remedy."""
 
 
 class DataError(ValueError):
-    """A data set that cannot be prepared or read; the message names it, its folder, the remedy."""
+    """A dataset cannot be prepared or read."""
 
 
 class CheckpointError(RuntimeError):
@@ -76,21 +76,21 @@ class TrainingDivergedError(RuntimeError):
 
 
 class TrainingInterruptedError(RuntimeError):
-    """SIGTERM came, and the state was saved."""
+    """Training stopped on SIGTERM after saving a checkpoint."""
 
     def __init__(self, step: int):
         self.step = step
         super().__init__(
-            f"SIGTERM at step {step}; the state is saved, and the same command continues"
+            f"SIGTERM at step {step}; the state is saved; run the same command to resume"
         )
 
 
 class HostsError(RuntimeError):
-    """The processes of a run do not find each other."""
+    """The processes of a run could not connect to each other."""
 
 
 class PeerTimeoutError(HostsError):
-    """Another process was not there in time. Starting the job again may succeed."""
+    """Another process did not connect in time. Restarting the job may help."""
 
 
 class PeerLostError(RuntimeError):
@@ -98,15 +98,15 @@ class PeerLostError(RuntimeError):
 
 
 class LeaderFailedError(RuntimeError):
-    """The process that writes for all could not go on."""
+    """The leader, which is the process that writes the run's outputs, has failed."""
 
 
 class LeftBehindError(RuntimeError):
-    """The other processes went on without this one."""
+    """The other processes declared this one lost and continued without it."""
 
 
 class NotFiniteError(RuntimeError):
-    """A neighbour's model holds a NaN or an infinity, and is not averaged in."""
+    """A neighbour's model contains NaN or infinity, so it was not averaged."""
 
 
 RETRY = 75  # EX_TEMPFAIL: the exit code after which a scheduler should restart the job.

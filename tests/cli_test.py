@@ -57,8 +57,8 @@ def test_every_command_is_listed_with_a_line(command):
 @pytest.mark.parametrize(
     ("word", "message"),
     [
-        ("trian", "error: jaxdec trian is no command; did you mean train? choices: audit, "),
-        ("--config=a", "error: jaxdec --config=a lacks its command; write one before it, such as "),
+        ("trian", "error: jaxdec trian is not a command; did you mean train? choices: audit, "),
+        ("--config=a", "error: jaxdec --config=a has no command; add one, as in "),
     ],
 )
 def test_an_unknown_command_is_one_line(word, message, command):
@@ -129,7 +129,7 @@ def test_commands_start_as_their_modules_do(command, tmp_path):
     assert command("sweep", "--config=quickstart", f"--workdir={tmp_path}") == (
         2,
         "",
-        f"error: --config={recipes.find('quickstart')} has no sweep(add); write one beside "
+        f"error: --config={recipes.find('quickstart')} has no sweep(add); define it next to "
         "get_config\n",
     )
 

@@ -1,4 +1,6 @@
-"""`Compute` and `Network` of version 0.1's clock, which took numbers in place of the two models."""
+"""The simulator's `Compute` and `Network` classes with their original numeric arguments."""
+
+from typing import Any
 
 from jaxdec.tools.runtime import compute, network
 from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
@@ -7,16 +9,32 @@ INFINITE = float("inf")
 
 
 class Compute(GradientTimes):
-    """Gradient times, by their mean and their standard deviation / mean."""
+    """Samples gradient times with a given mean and relative standard deviation."""
 
-    def __init__(self, workers, seconds=1.0, spread=0.0, measured=None, *args, **more):
+    def __init__(
+        self,
+        workers: int,
+        seconds: float = 1.0,
+        spread: float = 0.0,
+        measured: Any = None,
+        *args: Any,
+        **more: Any,
+    ):
         distribution = compute.Compute(seconds, spread)
         super().__init__(workers, distribution if measured is None else measured, *args, **more)
 
 
 class Network(NicQueues):
-    """Queues at NICs, by their latency and their bandwidth."""
+    """Simulates the queues of network interfaces with a given latency and bandwidth."""
 
-    def __init__(self, workers, latency=0.0, bandwidth=INFINITE, workers_per_host=1, *args, **more):
+    def __init__(
+        self,
+        workers: int,
+        latency: float = 0.0,
+        bandwidth: float = INFINITE,
+        workers_per_host: int = 1,
+        *args: Any,
+        **more: Any,
+    ):
         between, inside = (network.Link(rate, latency) for rate in (bandwidth, INFINITE))
         super().__init__(workers, network.Network(between, inside, workers_per_host), *args, **more)

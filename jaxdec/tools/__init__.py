@@ -1,1 +1,1 @@
-"""Programs that use runs; no run uses them."""
+"""The implementations of the `jaxdec` subcommands."""

@@ -30,7 +30,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.tools import command
 from jaxdec.training import build as runs
-from jaxdec.training import consistency as alike
+from jaxdec.training import consistency
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting.console import screen
 from jaxdec.xla import compiler
@@ -39,7 +39,7 @@ Exchange = Callable[[jax.Array], jax.Array]
 
 
 def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
-    """Each distinct exchange of the rounds: in words → from whom each node receives."""
+    """Returns {label: the source of each node} for every distinct exchange in the topology."""
     found: dict[tuple[int, ...], str] = {}
     if run.config.algorithm.name == "allreduce":
         return {}
@@ -53,7 +53,7 @@ def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
 def links(
     found: Sequence[tuple[int, ...]], process_of: Sequence[int]
 ) -> dict[tuple[int, int], tuple[int, ...]]:
-    """For each two processes, an exchange of all pairs of nodes between them that one round has.
+    """Returns, for each pair of processes, the largest exchange that uses only their link.
 
     >>> links([(3, 0, 1, 2)], process_of=[0, 0, 1, 1])
     {(0, 0): (0, 0, 2, 3), (0, 1): (0, 1, 1, 3), (1, 0): (3, 1, 2, 3), (1, 1): (0, 1, 2, 2)}
@@ -71,15 +71,17 @@ def links(
 
 
 def slow_links(speed: dict[tuple[int, int], float], share: float) -> Iterator[str]:
-    """The links far below the median of their kind: inside a process, or between two.
+    """Yields a message for each link that is slower than `share` times the median speed.
+
+    Links within a process and links between processes have separate medians.
 
     >>> list(slow_links({(0, 1): 10.0, (1, 2): 9.0, (2, 0): 1.0, (0, 0): 99.0}, share=0.5))
     ['process 2 → 0 is slow: 1.00 GB/s, and the median between processes is 9.00']
     """
     for inside, kind in ((True, "inside a process"), (False, "between processes")):
-        alike = {link: s for link, s in speed.items() if (link[0] == link[1]) == inside}
-        for (a, b), s in alike.items():
-            median = float(np.median(list(alike.values())))
+        similar = {link: s for link, s in speed.items() if (link[0] == link[1]) == inside}
+        for (a, b), s in similar.items():
+            median = float(np.median(list(similar.values())))
             if s < share * median:
                 yield (
                     f"process {a} → {b} is slow: {s:.2f} GB/s, and the median {kind} is "
@@ -92,25 +94,25 @@ def _moved(source: tuple[int, ...]) -> int:
 
 
 class Check:
-    """Measures; all processes call the same methods in the same order."""
+    """Runs the measurements. All processes must call the same methods in the same order."""
 
     def __init__(self, placement: Placement, sizes: Sequence[int], repeats: int):
         self._placement = placement
-        self._sizes = sizes  # bytes a node
+        self._sizes = sizes  # bytes per node
         self._repeats = repeats
         self.problems: list[str] = []
 
     def collective(
         self, name: str, f: Exchange, expected: Callable[[np.ndarray], np.ndarray]
     ) -> list[float]:
-        """Check a collective, and time it: seconds by size, of the slowest process."""
+        """Verifies a collective, and returns the slowest process's seconds for each size."""
         placement = self._placement
         lifted = placement.lift(f, donate_argnums=())
         numbers = np.arange(placement.n, dtype=np.float32)[:, np.newaxis] + 1
         found = placement.fetch(lifted(placement.put(numbers)))
         wrong = np.flatnonzero(~np.isclose(found, expected(numbers), rtol=1e-6).all(axis=1))
         if len(wrong):
-            self.problems.append(f"{name} brings node {', '.join(map(str, wrong))} wrong numbers")
+            self.problems.append(f"{name} gave wrong values on node {', '.join(map(str, wrong))}")
         return [self._seconds(lifted, size) for size in self._sizes]
 
     def _seconds(self, lifted: Exchange, size: int) -> float:
@@ -125,7 +127,7 @@ class Check:
         return self._slowest(min(times))
 
     def step(self, run: runs.Run, steps: int) -> float:
-        """Seconds a training step takes; the median, of the slowest process."""
+        """Returns the median training step time of the slowest process, in seconds."""
         state, train_step, batches = run.initial_state(), run.train_step(), run.batches()
         times: list[float] = []
         for t in range(len(run.phases) + steps):
@@ -150,7 +152,7 @@ class Check:
 
 
 def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, slow: float) -> int:
-    """Check the pod for a config, and print what was found; the exit code."""
+    """Tests the links that `config` uses, prints the results, and returns the exit code."""
     console = screen(quiet=jax.process_index() != 0)
     if config.engine != "spmd":
         raise ConfigError(
@@ -159,7 +161,7 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
         )
     config.lift = "mesh"
     config.steps = max(config.steps, steps + config.max_executables)
-    run = alike.build_alike(config)
+    run = consistency.build_alike(config)
     config = run.config
     mesh = run.placement.mesh
     assert mesh is not None
@@ -232,7 +234,7 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
 
 
 def _isolated(config: ConfigDict) -> ConfigDict:
-    """The config without gossip; an algorithm that has no other all-reduces all the same."""
+    """Returns a copy of `config` without gossip. Global averages remain."""
     config = config.copy_and_resolve_references()
     config.allow_unstable = True
     config.mesh.update({"node": None, "local": 1})
@@ -261,7 +263,7 @@ def main(_: Sequence[str]) -> None:
 
 
 def start() -> None:
-    """Runs the check by the flags of the command line."""
+    """Parses the command line and runs the check."""
     # Defined here, because a program that imports this module may have flags of these names.
     flags.DEFINE_list("sizes", ["64", "1024", "16384", "65536"], "Message sizes in KiB.")
     flags.DEFINE_integer("repeats", 10, "Timings per size; the best counts.", lower_bound=1)

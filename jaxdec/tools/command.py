@@ -1,4 +1,4 @@
-"""The flags of commands that take --config, and their errors in one line."""
+"""Flag parsing and error reporting for the commands that take --config."""
 
 import functools
 import os
@@ -24,13 +24,13 @@ from jaxdec.training.configuration import recipes, serialization
 from jaxdec.training.tasks import task
 from jaxdec.xla import platforms
 
-CONFIG = config_flags.DEFINE_config_file("config", None, "The run, a file or the name of a recipe.")
+CONFIG = config_flags.DEFINE_config_file("config", None, "A config file or a recipe name.")
 WORKDIR = flags.DEFINE_string("workdir", None, "Folder for the run's outputs.")
-COORDINATOR = flags.DEFINE_string("coordinator", None, "HOST:PORT of process 0, of several.")
+COORDINATOR = flags.DEFINE_string("coordinator", None, "HOST:PORT of process 0.")
 PROCESSES = flags.DEFINE_integer("processes", None, "Number of processes of the run.")
-PROCESS = flags.DEFINE_integer("process", None, "Which of them this is.")
+PROCESS = flags.DEFINE_integer("process", None, "Index of this process.")
 SERVICE_PORT = flags.DEFINE_integer("service_port", None, "Port of JAX's service on process 0.")
-TIMEOUT = flags.DEFINE_integer("connect_timeout", 300, "Seconds for processes to meet.")
+TIMEOUT = flags.DEFINE_integer("connect_timeout", 300, "Seconds to wait for the other processes.")
 
 UNSET = re.compile(r"--?config\.([\w.]+)=None")
 
@@ -40,9 +40,9 @@ def start(
     doc: str,
     required: Sequence[flags.FlagHolder] = (CONFIG, WORKDIR),
 ) -> None:
-    """Run a program with the flags of the command line, see `parse`."""
+    """Parses the command line with `parse`, and calls `main`."""
     platforms.choose()
-    # What libraries say of what becomes our own error.
+    # Silence library logs, because we report failures ourselves.
     logging.set_verbosity(logging.FATAL)
     sys.unraisablehook = functools.partial(_unraisable, sys.unraisablehook)
     app.run(main, flags_parser=lambda argv: parse(argv, doc, required))
@@ -51,9 +51,9 @@ def start(
 def parse(
     argv: Sequence[str], doc: str, required: Sequence[flags.FlagHolder] = (CONFIG, WORKDIR)
 ) -> list[str]:
-    """Parse the flags; errors are printed in one line.
+    """Parses the flags, and exits with a one-line error if they are invalid.
 
-    Beyond what ml_collections can, `--config.field=None` unsets a field.
+    In addition to the syntax of ml_collections, `--config.field=None` unsets a field.
     """
     if {"--help", "-help", "-h"} & set(argv):
         usage.show(doc)
@@ -63,32 +63,32 @@ def parse(
         named = [_with_name(arg) for arg in argv if not UNSET.fullmatch(arg)]
         rest = flags.FLAGS(_with_file(named))
         if CONFIG.value is not None:
-            serialization.complete(CONFIG.value)  # a file that could not be loaded complains here
+            serialization.complete(CONFIG.value)  # Raises if the file could not be loaded.
             path = config_flags.get_config_filename(flags.FLAGS["config"])
             task.record_file(CONFIG.value, path.partition(":")[0])
             for field in unset:
                 _unset(CONFIG.value, field)
-    except (AttributeError, KeyError) as error:  # ml_collections, of a field that is not there
+    except (AttributeError, KeyError) as error:  # ml_collections raises these for unknown fields.
         text = str(error).replace("\\n", "; ").replace("\\", "").replace("'", "").strip('"')
         _fail(f"config has no field {text}")
     except Exception as error:
         _fail(" ".join(str(error).split()))
     for flag in required:
         if not flag.value:
-            _fail(f"--{flag.name} is missing; write --{flag.name}=...")
+            _fail(f"--{flag.name} is missing; pass --{flag.name}=...")
     if len(rest) > 1:
-        _fail(f"unknown argument {rest[1]!r}; flags are written --name=value")
+        _fail(f"unknown argument {rest[1]!r}; flags have the form --name=value")
     return rest
 
 
 def _with_name(arg: str) -> str:
-    """An argument that gives a group of fields its name, such as --config.topology=ring."""
+    """Expands shorthand such as --config.topology=ring to --config.topology.name=ring."""
     found = re.fullmatch(r"(--?config\.(?:algorithm|data|model|schedule|topology))=(\w+)", arg)
     return arg if found is None else f"{found[1]}.name={found[2]}"
 
 
 def _with_file(argv: list[str]) -> list[str]:
-    """The arguments, with the file of a recipe in place of its name."""
+    """Replaces a recipe name after --config with the path of its file."""
     for index, arg in enumerate(argv):
         flag, equals, name = arg.partition("=")
         if flag in ("--config", "-config") and equals:
@@ -99,23 +99,23 @@ def _with_file(argv: list[str]) -> list[str]:
 
 
 def _unset(fields: ConfigDict, path: str) -> None:
-    """Set a field to None, if it is a placeholder: others always have a value."""
+    """Sets an optional field to None. Raises ValueError for a required field."""
     *groups, name = path.split(".")
     for group in groups:
         fields = fields[group]
     before = fields[name]
     if not isinstance(dict(fields.items(preserve_field_references=True))[name], FieldReference):
-        raise ValueError(f"--config.{path}=None: this field needs a value; {before!r} was one")
+        raise ValueError(f"--config.{path}=None: this field needs a value, such as {before!r}")
     fields[name] = None
 
 
 def workdir() -> storage.Path:
-    """The folder that --workdir names; "~" is the home folder, which no shell puts in after "="."""
+    """Returns the path in --workdir, expanding "~" because shells do not after "="."""
     return storage.path(str(WORKDIR.value))
 
 
 def job() -> hosts.Job:
-    """The job that the flags describe, of a run of several processes."""
+    """Returns the multi-process job that the flags describe."""
     name = pathlib.PurePath(WORKDIR.value or "").name  # Hosts may mount it at different paths.
     return hosts.Job(COORDINATOR.value, PROCESSES.value, PROCESS.value, SERVICE_PORT.value, name)
 
@@ -133,32 +133,32 @@ def connected(engine: str) -> Iterator[World | None]:
 
 
 def output(flag: flags.FlagHolder[str | None], suffix: str = "") -> pathlib.Path | None:
-    """The file that a flag names; that it can be written is known before the work for it.
+    """Returns the output path in `flag`, checking up front that it is writable.
 
     Raises:
-      ConfigError: it cannot.
+      ConfigError: If the file cannot be written or has the wrong suffix.
     """
     if flag.value is None:
         return None
     if not flag.value.endswith(suffix):
-        raise ConfigError(f"--{flag.name}={flag.value}: write a name that ends in {suffix}")
+        raise ConfigError(f"--{flag.name}={flag.value}: use a name that ends in {suffix}")
     path = storage.local_path(flag.value, f"--{flag.name}")
     try:
         path.open("a").close()
     except OSError as error:
-        raise ConfigError(f"--{flag.name}={path}: {error.strerror}; write another") from error
+        raise ConfigError(f"--{flag.name}={path}: {error.strerror}; choose another path") from error
     return path
 
 
 @contextmanager
 def failures() -> Iterator[None]:
-    """Exit with one line on stderr, and the code of its kind, for what users can mend."""
+    """Turns expected errors into one line on stderr and the matching exit code."""
     try:
         yield
     except tuple(EXIT_CODES) as error:
         _fail(error, exit_code(error))
     except OSError as error:
-        _fail(f"{error}; make room or give permission, and the same command continues", 1)
+        _fail(f"{error}; free disk space or fix the permissions, then rerun to resume", 1)
     except Exception as error:
         if not jax.distributed.is_initialized():
             raise
@@ -169,15 +169,15 @@ def failures() -> Iterator[None]:
 def _unraisable(
     hook: Callable[["sys.UnraisableHookArgs"], object], unraisable: "sys.UnraisableHookArgs"
 ) -> None:
-    """Of a checkpoint that fails, other writes end after Orbax has closed its event loop."""
+    """Hides the "Event loop is closed" errors that Orbax emits after a failed checkpoint."""
     if str(unraisable.exc_value) != "Event loop is closed":
         hook(unraisable)
 
 
 def _fail(message: object, code: int = 2) -> NoReturn:
-    warnings.simplefilter("ignore")  # of what the failure left undone, as the interpreter ends
+    warnings.simplefilter("ignore")  # Unfinished work would warn at interpreter shutdown.
     print(f"error: {message}", file=sys.stderr, flush=True)
     if jax.distributed.is_initialized() and code != 75:
         sys.stdout.flush()
-        os._exit(code)  # at its usual end, JAX would wait for the other processes
+        os._exit(code)  # A normal exit would make JAX wait for the other processes.
     sys.exit(code)

@@ -1,6 +1,7 @@
-"""Repeat an asynchronous run from its trace, on one device: the same models to the bit.
+"""Replay an asynchronous run from its trace, and check that the models are bitwise equal.
 
-Run: jaxdec replay TRACE, of a workdir; exits with 1 where models differ.
+Run: jaxdec replay TRACE, where TRACE is a trace_*.npz file in a workdir. The exit code is 1 if the
+models differ.
 """
 
 import sys
@@ -25,13 +26,13 @@ from jaxdec.training.tasks.task import announce_stored_code
 class Replay:
     """Repeats the events of a run on fresh replicas.
 
-    Each worker's events are done in their order; an average waits for the neighbour's snapshot,
-    and who joins for the model that is lent. That is all that the order between workers decides.
+    Each worker's events run in their recorded order. Workers depend on each other in two ways: an
+    average needs the neighbour's snapshot, and a rejoining worker needs a neighbour's model.
 
     Args:
-      replicas: one a worker, as the run began; they are changed.
-      events: of each worker's replica.
-      gradient: (worker, model, number) → (gradient, batch statistics), as the run took it.
+      replicas: Each worker's replica at the start of the run. They are updated in place.
+      events: Each worker's recorded events.
+      gradient: Maps (worker, model, gradient number) to the gradient and batch statistics.
     """
 
     def __init__(
@@ -48,10 +49,10 @@ class Replay:
         self._position = [0] * len(replicas)
 
     def until(self, ends: Sequence[int]) -> None:
-        """Repeat the events of each worker up to a number, but for those done before.
+        """Continues the replay until worker i has completed `ends[i]` events.
 
         Raises:
-          ValueError: they are not closed: one waits for what is not among them.
+          ValueError: If an event depends on one that lies beyond those limits.
         """
         moved = True
         while moved:
@@ -67,7 +68,7 @@ class Replay:
             if self._position[worker] < end:
                 event = self._events[worker][self._position[worker]]
                 raise ValueError(
-                    f"worker {worker}: {event} has no counterpart; the trace is cut short"
+                    f"worker {worker}: {event} has no counterpart; the trace is truncated"
                 )
 
     def _do(self, worker: int, event: Event) -> bool:
@@ -101,30 +102,30 @@ class Replay:
         return True
 
     def _ended(self, exchange: int) -> None:
-        """Forget the snapshots of an exchange once both of its ends are done with it."""
+        """Frees the snapshots of an exchange once both workers have finished it."""
         if exchange in self._half_ended:
             del self._sent[exchange]
         self._half_ended ^= {exchange}
 
 
 def marks_of(trace: Trace, until: int | None) -> list[Mark]:
-    """The marks of a leg, up to the checkpoint where the next leg began."""
+    """Returns the trace's model checksums up to step `until`, from which the run was resumed."""
     if until is None:
         return trace.marks
     found = [i for i, mark in enumerate(trace.marks) if mark.step == until]
     if not found:
         raise ValueError(
             f"the trace from step {trace.start} holds no checkpoint of step {until}, where the run "
-            "went on; a file of its legs is missing"
+            "was resumed; a trace file is missing from the workdir"
         )
     return trace.marks[: found[-1] + 1]
 
 
 def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
-    """Replay the legs of a run, one after another; returns the first differences, or none.
+    """Replays one trace per run segment in order, and describes the first mismatches, if any.
 
     Raises:
-      ValueError: they do not hold all that happened.
+      ValueError: If the traces are incomplete.
     """
     for leg in legs:
         if len(leg.gradients) != run.config.nodes:
@@ -134,8 +135,8 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
             )
         if leg.lost:
             raise ValueError(
-                f"the trace from step {leg.start} cannot be replayed: what the lost workers "
-                f"{', '.join(map(str, leg.lost))} did is not known to the end"
+                f"the trace from step {leg.start} cannot be replayed: the last events of the lost workers "
+                f"{', '.join(map(str, leg.lost))} were not recorded"
             )
     if run.config.restore is None:
         state = run.initial_state()
@@ -149,7 +150,7 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree]:
         return gradient_fn(worker, model, next(batches[worker]), number)[1:]
 
-    # As many devices as a worker had: of fewer, sums over a batch have another order.
+    # Use as many devices as a worker had, so that sums over a batch have the same order.
     sharding = shardings.worker_shardings(jax.local_devices(), run.config.mesh.data)[0]
     ends = [leg.start for leg in legs[1:]]
     for leg, end in zip(legs, [*ends, None], strict=True):
@@ -161,7 +162,7 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
         for mark in track(marks_of(leg, end), f"from step {leg.start}", transient=True):
             replay.until([_end(events, mark.cut) for events in leg.events])
             found = [
-                f"at step {mark.step}: the model of worker {worker} is not what it was in the run"
+                f"at step {mark.step}: the model of worker {worker} differs from the recorded one"
                 for worker, replica in enumerate(replicas)
                 if digest(replica.model) != mark.hashes[worker]
             ]
@@ -172,14 +173,14 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
 
 
 def _end(events: Sequence[Event], cut: int) -> int:
-    """The number of events up to a cut, it included."""
+    """Returns the number of events up to and including the snapshot numbered `cut`."""
     return next(
         i + 1 for i, event in enumerate(events) if event.kind == "cut" and event.number == cut
     )
 
 
 def main(argv: Sequence[str]) -> int:
-    """Replay the run that a trace belongs to, up to it; 0: equal, 1: not, 2: it is no trace."""
+    """Replays a run up to the given trace. Returns 0 if equal, 1 if not, and 2 on bad input."""
     console = screen()
     if len(argv) != 2 or "--help" in argv:
         console.print(str(__doc__))
@@ -200,12 +201,12 @@ def main(argv: Sequence[str]) -> int:
     if found:
         print(*found, sep="\n")
         return 1
-    print(f"equal to the bit: {len(last.gradients)} workers, {gradients} gradients")
+    print(f"bitwise equal: {len(last.gradients)} workers, {gradients} gradients")
     return 0
 
 
 def start() -> int:
-    """Replay by the arguments of the command line."""
+    """Replays the trace named on the command line."""
     return main(sys.argv)
 
 

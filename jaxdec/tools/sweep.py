@@ -59,7 +59,7 @@ def read(path: str) -> list[tuple[Overrides, ConfigDict]]:
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     if not hasattr(module, "sweep"):
-        raise ConfigError(f"--config={path} has no sweep(add); write one beside get_config")
+        raise ConfigError(f"--config={path} has no sweep(add); define it next to get_config")
     found: list[tuple[Overrides, ConfigDict]] = []
 
     def add(*arguments: str, **overrides: Any) -> None:

@@ -5,7 +5,7 @@ from rich.table import Table
 
 
 def titled(title: str, caption: str | None = None) -> Table:
-    """A table without lines between its columns."""
+    """Returns an empty table with a title and no lines between its columns."""
     return Table(
         title=title,
         title_justify="left",

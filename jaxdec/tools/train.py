@@ -1,4 +1,4 @@
-"""Train by a config: jaxdec train --config=configs/NAME.py --workdir=DIR [--config.FIELD=VALUE].
+"""Train from a config: jaxdec train --config=configs/NAME.py --workdir=DIR [--config.FIELD=VALUE].
 
 --config takes a file or the name of a recipe. --workdir takes a folder or a gs:// URL that belongs
 to this run: the same command resumes it, and --config.mode=evaluate evaluates its newest
@@ -29,5 +29,5 @@ def main(_: Sequence[str]) -> None:
 
 
 def start() -> None:
-    """Trains by the flags of the command line."""
+    """Parses the command line and trains."""
     command.start(main, str(__doc__))

@@ -1,4 +1,4 @@
-"""The text of --help, of every command that takes --config."""
+"""The --help text of the commands that take --config."""
 
 import pydoc
 import shutil
@@ -11,16 +11,16 @@ from jaxdec.training.configuration import fields, recipes
 
 
 def show(doc: str) -> None:
-    """Print a command's own text, then recipes and fields; on a terminal, page by page."""
+    """Prints the help text, through a pager on a terminal."""
     pydoc.pager(text(doc, width=min(shutil.get_terminal_size().columns, 120)))
 
 
 def text(doc: str, width: int = 80) -> str:
-    """What --help says.
+    """Returns the help text: the command's description, the recipes and the config fields.
 
     Args:
-      doc: the command's own text.
-      width: of the terminal, in characters.
+      doc: The command's description.
+      width: The terminal width in characters.
     """
     titles = [(name, recipes.title(path)) for name, path in recipes.files().items()]
     described = fields.described()
@@ -49,7 +49,7 @@ def _assigned(field: fields.Field) -> str:
 
 
 def _table(rows: list[tuple[str, str]], width: int) -> Iterator[str]:
-    """Names, with their meanings beside them; below a name that is too long for that."""
+    """Yields the lines of a two-column table. A long name gets a line of its own."""
     indent = min(2 + max(len(name) for name, _ in rows) + 2, width * 2 // 5)
     for name, meaning in rows:
         first = f"  {name}".ljust(indent)

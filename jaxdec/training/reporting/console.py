@@ -1,8 +1,8 @@
-"""What people see of a program."""
+"""Console output."""
 
 from rich.console import Console
 
 
 def screen(*, quiet: bool = False) -> Console:
-    """A terminal or a log that shows text as users typed it: no brackets as markup, no emoji."""
+    """Returns a console that prints text literally, without interpreting markup or emoji codes."""
     return Console(quiet=quiet, markup=False, emoji=False, highlight=False)

@@ -1,4 +1,4 @@
-"""Where a run's numbers go: JSON lines, TensorBoard, a progress bar with ETA, and tables."""
+"""Metric logging to JSON lines, TensorBoard and the console."""
 
 import contextlib
 import json
@@ -25,23 +25,23 @@ from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
 from jaxdec.training.placement import Placement
 from jaxdec.training.tasks.objective import WEIGHT
 
-WEIGHTS = f"train/{WEIGHT}_nodes"  # among the metrics of a step; it is not recorded
+WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
 SHOWN = {
     "train/loss": "loss",
     "eval/accuracy": "test acc",
     "consensus_distance": "consensus",
     "examples_per_second": "ex/s",
 }
-SHOWN_SCORES = 3  # most of a task's test scores on the progress bar
+SHOWN_SCORES = 3  # The progress bar shows at most this many test metrics.
 
 
 class StepClock:
-    """Steps a second, once each round is compiled; what is paused for is left out.
+    """Measures steps per second, excluding compilation and pauses.
 
-    A run of no more steps than rounds is timed with its compilation.
+    If the run ends within the first `skip` steps, compilation is included.
 
     Args:
-      skip: steps that may compile.
+      skip: The number of initial steps that may compile.
     """
 
     def __init__(self, skip: int):
@@ -54,7 +54,7 @@ class StepClock:
         self._lap = (0, 0.0)
 
     def step(self) -> None:
-        """Count a step."""
+        """Counts a step."""
         self._all += 1
         if self._running:
             self._counted += 1
@@ -62,13 +62,13 @@ class StepClock:
             self._running, self._resumed = True, time.perf_counter()
 
     def pause(self) -> None:
-        """Stop the clock until the step after the next begins."""
+        """Stops the clock. The next call of `step` restarts it."""
         if self._running:
             self._seconds += time.perf_counter() - self._resumed
         self._running = False
 
     def lap(self) -> float:
-        """Steps a second since the last lap; where none was timed, since the start."""
+        """Returns the steps per second since the last call, or overall if none was timed since."""
         counted, seconds = self._lap
         self._lap = (self._counted, self._seconds)
         if self._counted == counted:
@@ -83,11 +83,11 @@ class StepClock:
 
 
 class Window:
-    """Training metrics by node of the steps since the last record.
+    """Buffers per-node training metrics until they are logged.
 
     Args:
-      placement: of the nodes; each process adds those of its own.
-      entries: of the steps before, as `entries` had them then.
+      placement: The placement of the nodes. Each process adds the metrics of its own nodes.
+      entries: Buffered steps to start with, as returned by `entries`.
     """
 
     def __init__(self, placement: Placement, entries: Sequence[dict[str, list[float]]] = ()):
@@ -96,15 +96,15 @@ class Window:
         self._own: list[dict[str, np.ndarray]] = []
 
     def add(self, metrics: Mapping[str, jax.Array]) -> None:
-        """Wait for the metrics of a step, [nodes] each."""
+        """Fetches and buffers one step's metrics, each of shape [nodes]."""
         self._own.append({k: self._placement.fetch_own(v) for k, v in metrics.items()})
 
     def extend(self, entries: Iterable[dict[str, list[float]]]) -> None:
-        """Add steps, as `entries` gives them."""
+        """Buffers steps that are in the format of `entries`."""
         self._entries.extend(entries)
 
     def entries(self) -> list[dict[str, list[float]]]:
-        """A step each, of all nodes, as JSON; a collective where there are several processes."""
+        """Returns {metric: per-node values} for each step. All processes must call it together."""
         if self._own:
             names = sorted(self._own[0])
             rows = np.array([[step[name] for name in names] for step in self._own])
@@ -117,15 +117,15 @@ class Window:
         return list(self._entries)
 
     def clear(self) -> None:
-        """Forget all steps: they were recorded."""
+        """Empties the buffer."""
         self._entries = []
 
 
 def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, list[float]]]:
-    """The metrics of the newest of `taken` steps, all of them finite.
+    """Returns `entries`, the metrics of the steps ending at step `taken`, after checking them.
 
     Raises:
-      TrainingDivergedError: one is not.
+      TrainingDivergedError: If a loss or gradient norm is not finite.
     """
     for step, entry in enumerate(entries, taken - len(entries) + 1):
         for what in ("loss", "gradient_norm"):
@@ -136,10 +136,10 @@ def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, 
 
 
 def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
-    """Check a loss and the norm of its gradient.
+    """Checks the loss and gradient norm of one worker's step.
 
     Raises:
-      TrainingDivergedError: one is not finite.
+      TrainingDivergedError: If either is not finite.
     """
     for what in ("loss", "gradient_norm"):
         if not np.isfinite(metrics[what]):
@@ -160,22 +160,22 @@ def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
 def means_by_worker(
     workers: Sequence[int], metrics: Sequence[Mapping[str, Any]], count: int
 ) -> dict[str, Any]:
-    """Means over gradients, and over those of each worker; None of one that took none.
+    """Averages metrics overall and per worker. A worker without gradients gets None.
 
     Args:
-      workers: that took the gradients.
-      metrics: of each gradient.
-      count: of all workers.
+      workers: The worker that computed each gradient.
+      metrics: The metrics of each gradient.
+      count: The number of workers.
 
     >>> means_by_worker([0, 0, 2], [{"loss": 1.0}, {"loss": 2.0}, {"loss": 6.0}], 3)
     {'train/loss': 3.0, 'train/loss_nodes': [1.5, None, 6.0]}
     """
     found: dict[str, Any] = {}
     of = np.array(workers)
-    of_batches = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
+    batch_weights = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
     for name in (name for name in metrics[0] if name != WEIGHT):
         values = np.array([float(each[name]) for each in metrics])
-        weights = np.ones(len(of)) if name == "gradient_norm" else of_batches
+        weights = np.ones(len(of)) if name == "gradient_norm" else batch_weights
         found[f"train/{name}"] = float(weighted_mean(values, weights))
         found[f"train/{name}_nodes"] = [
             float(weighted_mean(values[of == worker], weights[of == worker]))
@@ -187,27 +187,27 @@ def means_by_worker(
 
 
 def diverged(what: str, whose: str, when: str) -> TrainingDivergedError:
-    """The error that says so."""
+    """Returns the error for a loss or gradient norm that is not finite."""
     return TrainingDivergedError(
         f"the {what.replace('_', ' ')} of {whose} is not finite at {when}; lower "
-        "config.algorithm.learning_rate, or warm up for longer; the checkpoints before it are kept"
+        "config.algorithm.learning_rate, or warm up for longer; earlier checkpoints are kept"
     )
 
 
 class RunLog:
-    """Writes one run's metrics; a context manager.
+    """A context manager that logs a run's metrics and shows its progress.
 
     Args:
-      folder: gets metrics.jsonl and TensorBoard events; None: nothing is written.
-      steps: of the whole run, for the progress bar.
-      start: steps taken before; metrics.jsonl is cut back to them, and goes on from there.
-      console: where the bar goes; a bar on a terminal, a line an evaluation elsewhere.
-      board: a further place for scalars: (record) → None.
-      quiet: write nothing: another process does, until `take_over`.
+      folder: The folder for metrics.jsonl and TensorBoard events, or None to write no files.
+      steps: The total number of steps, for the progress bar.
+      start: The step from which the run resumes. Later records in metrics.jsonl are dropped.
+      console: Shows a progress bar if it is interactive, and otherwise one line per evaluation.
+      board: A function that also receives every record, such as a Weights & Biases logger.
+      quiet: Whether to write nothing because another process does. See `take_over`.
 
     Attributes:
-      history: every record so far, for the plots.
-      quiet: as it is now.
+      history: All records so far.
+      quiet: Whether this process currently writes nothing.
     """
 
     def __init__(
@@ -251,9 +251,9 @@ class RunLog:
         path = self._mirror.folder / "metrics.jsonl"
         write_whole(path, "".join(json.dumps(with_null(record)) + "\n" for record in self.history))
         self._file = self._outputs.enter_context(path.open("a"))
-        from tensorboardX import SummaryWriter  # takes a while where there is PyTorch
+        from tensorboardX import SummaryWriter  # Slow to import if PyTorch is installed.
 
-        # TensorBoard leaves out what older files say of later steps.
+        # Make TensorBoard drop the later steps in older event files.
         purged = start + 1 if self.history or every else None
         self._events = SummaryWriter(str(self._mirror.folder), purge_step=purged)
         self._outputs.callback(self._events.close)
@@ -265,7 +265,7 @@ class RunLog:
             self._mirror.upload()
 
     def take_over(self, start: int) -> None:
-        """Write from now on, after `start` steps: the process that did so is gone."""
+        """Starts writing from step `start`, because the process that was writing is lost."""
         self.quiet = self._console.quiet = False
         self._open(start)
 
@@ -282,42 +282,42 @@ class RunLog:
         return self._folder is not None and not self.quiet
 
     def advance(self) -> None:
-        """Count a step on the progress bar."""
+        """Advances the progress bar by one step."""
         self._progress.advance(self._task)
 
     def training(
         self, step: int, window: Sequence[Mapping[str, Any]], examples_per_second: float
     ) -> None:
-        """Record the mean over the steps of a window, after `step` steps.
+        """Logs training metrics averaged over several steps, per node and over all nodes.
 
         Args:
-          step: steps taken.
-          window: a step each: "train/…_nodes" → [nodes]; recorded beside their mean over nodes.
-          examples_per_second: over all nodes, since the last record.
+          step: The number of completed steps.
+          window: For each step, {"train/NAME_nodes": per-node values}.
+          examples_per_second: The throughput of all nodes since the last record.
         """
         metrics: dict[str, Any] = {}
         # Steps from a checkpoint of version 0.1.0 have no weights.
         is_weighted = all(WEIGHTS in entry for entry in window)
-        of_batches = [entry[WEIGHTS] for entry in window] if is_weighted else 1
+        batch_weights = [entry[WEIGHTS] for entry in window] if is_weighted else 1
         for name in sorted(window[0].keys() - {WEIGHTS}):
             values = [entry[name] for entry in window]
-            weights = 1 if name == "train/gradient_norm_nodes" else of_batches
+            weights = 1 if name == "train/gradient_norm_nodes" else batch_weights
             metrics[name.removesuffix("_nodes")] = weighted_mean(values, weights)
             metrics[name] = weighted_mean(values, weights, axis=0)
         self.record(step, metrics | {"examples_per_second": examples_per_second})
 
     def note(self, message: str) -> None:
-        """Say what is worth knowing, or went wrong and was borne."""
+        """Prints an informational message or a non-fatal problem."""
         self._console.print(message, soft_wrap=True, markup=False)
 
     def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Record an evaluation after `step` steps: scalars, or one number a node."""
+        """Logs the evaluation at `step`. Each metric is a scalar or has one value per node."""
         self.record(step, metrics)
         if not (self.quiet or self._console.is_terminal):
             self._console.print(f"step {step}  {self._shown()}", soft_wrap=True, markup=False)
 
     def record(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Record what is known after `step` steps: scalars, or one a node, or None of it."""
+        """Logs metrics at `step`. Each is a scalar or a per-node list, which may contain None."""
         record: dict[str, Any] = {"step": step}
         for name, value in metrics.items():
             value = np.asarray(value, np.float64)
@@ -329,14 +329,14 @@ class RunLog:
         if self._writes:
             self._file.write(json.dumps(with_null(record)) + "\n")
             self._file.flush()
-            self._draw(record)
+            self._write_events(record)
         if self._board is not None:
             self._board(record)
         labels = SHOWN | dict(_scores(record)[:SHOWN_SCORES])
         self._latest |= {label: record[name] for name, label in labels.items() if name in record}
         self._progress.update(self._task, metrics=self._shown())
 
-    def _draw(self, record: Mapping[str, Any]) -> None:
+    def _write_events(self, record: Mapping[str, Any]) -> None:
         for name, value in record.items():
             if isinstance(value, list):
                 for node, entry in enumerate(value):
@@ -350,7 +350,7 @@ class RunLog:
         return any(each["step"] == step and "consensus_distance" in each for each in self.history)
 
     def last_evaluation(self) -> dict[str, Any]:
-        """The newest record of an evaluation, without its step."""
+        """Returns the metrics of the latest evaluation."""
         record = next(record for record in reversed(self.history) if "consensus_distance" in record)
         return {name: value for name, value in record.items() if name != "step"}
 
@@ -359,10 +359,10 @@ class RunLog:
 
 
 def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Test scores of a record that a task has beside the usual, and what they are called."""
+    """Returns (name, label) for the task's own test metrics, to show on the progress bar."""
     names = [name for name in record if name.startswith("eval/") and not name.endswith("_nodes")]
     if len(names) > 1:
-        names.remove("eval/loss")  # the others say more
+        names.remove("eval/loss")  # The other metrics are more informative.
     return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
 
 
@@ -377,7 +377,7 @@ def with_nan(record: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def read_records(folder: storage.Path) -> list[dict[str, Any]]:
-    """The records of a run's metrics.jsonl, without lines that are none, such as one cut short.
+    """Reads a run's metrics.jsonl, skipping invalid lines such as a truncated last one.
 
     >>> read_records(storage.path("no such folder"))
     []
@@ -409,7 +409,7 @@ def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]
 
 
 def summary_table(summary: Mapping[str, Any]) -> Table:
-    """A run's summary.json as a terminal table."""
+    """Formats a run's summary as a table."""
     table = Table(show_header=False, title="summary", title_justify="left")
     for name, value in summary.items():
         if isinstance(value, list):

@@ -1,4 +1,4 @@
-"""Pictures of a topology and of a run."""
+"""Plots of topologies and training runs."""
 
 import itertools
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,7 @@ NODE, EDGE, MEAN = "#1f4e79", "#7f8c9a", "#c0392b"
 
 
 def plot_topology(topology: Topology) -> Figure:
-    """Each distinct round as a graph on a circle; arrows where the weights are one-sided.
+    """Draws each distinct round of a topology as a graph, with arrows on asymmetric edges.
 
     >>> import jaxdec
     >>> len(plot_topology(jaxdec.topology.one_peer_exponential(8)).axes)
@@ -31,7 +31,9 @@ def plot_topology(topology: Topology) -> Figure:
     for panel, phase in enumerate(shown):
         axes = figure.add_subplot(rows, columns, panel + 1)
         _draw_round(axes, topology.matrix(phase))
-        axes.set_title("exact mean" if topology.is_mean(phase) else f"phase {phase}", fontsize=10)
+        axes.set_title(
+            "global average" if topology.is_mean(phase) else f"phase {phase}", fontsize=10
+        )
     more = f" (first {len(shown)} of {len(phases)} rounds)" if len(phases) > len(shown) else ""
     figure.suptitle(topology.name + more, fontsize=11)
     return figure
@@ -68,7 +70,7 @@ def _draw_round(axes: Any, matrix: np.ndarray) -> None:
 
 
 def task_metrics(history: Sequence[Mapping[str, Any]]) -> list[str]:
-    """The names of a task's metrics, "loss" first, without "train/" and "eval/".
+    """Returns the metric names without their "train/" or "eval/" prefix, with "loss" first.
 
     >>> task_metrics([{"train/loss": 2.0, "train/loss_nodes": [2.0]}, {"eval/bleu": 1.0}])
     ['loss', 'bleu']
@@ -83,7 +85,7 @@ def task_metrics(history: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def plot_metric(history: Sequence[Mapping[str, Any]], name: str = "loss") -> Figure:
-    """A metric in training, by node and their mean; and of the mean model on the test split."""
+    """Plots a metric's training curves per node, their mean, and the mean model's test curve."""
     figure = Figure(figsize=(6.4, 4), layout="constrained")
     _draw_metric(figure.add_subplot(), history, name)
     return figure
@@ -118,7 +120,7 @@ def _draw_metric(axes: Any, history: Sequence[Mapping[str, Any]], name: str) -> 
 
 
 def plot_consensus(history: Sequence[Mapping[str, Any]]) -> Figure:
-    """Consensus distance by step."""
+    """Plots the consensus distance against the step."""
     figure = Figure(figsize=(6.4, 4), layout="constrained")
     _draw_consensus(figure.add_subplot(), history)
     return figure
@@ -138,7 +140,7 @@ def _draw_consensus(axes: Any, history: Sequence[Mapping[str, Any]]) -> None:
 
 
 def plot_history(history: Sequence[Mapping[str, Any]]) -> Figure:
-    """Every metric of a run, and its consensus distance, side by side."""
+    """Plots every metric of a run and its consensus distance, one panel each."""
     names = task_metrics(history)
     columns = min(3, len(names) + 1)
     rows = -(-(len(names) + 1) // columns)
@@ -150,7 +152,7 @@ def plot_history(history: Sequence[Mapping[str, Any]]) -> Figure:
 
 
 def plot_virtual_time(history: Sequence[dict[str, Any]], title: str) -> Figure:
-    """Loss against virtual seconds: of training, and of the mean model on the test split."""
+    """Plots the training and test loss of a simulation against virtual time."""
     figure = Figure(figsize=(6.4, 4), layout="constrained")
     axes = figure.add_subplot()
     for name, color, label in (
@@ -178,7 +180,7 @@ def _finish(axes: Any, ylabel: str, log: bool = True, xlabel: str = "step") -> N
 
 
 def save_run(folder: storage.Path, topology: Topology, history: Sequence[dict[str, Any]]) -> None:
-    """Write a picture of each metric, such as loss.png; consensus_distance.png and topology.png."""
+    """Saves one PNG per metric in `folder`, plus consensus_distance.png and topology.png."""
     figures = {name.replace("/", "_"): plot_metric(history, name) for name in task_metrics(history)}
     figures["consensus_distance"] = plot_consensus(history)
     figures["topology"] = plot_topology(topology)

@@ -1,4 +1,4 @@
-"""The reporter of a run, whichever engine drives it: logs, evaluates and saves when it is due."""
+"""Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
 
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ Entries = list[dict[str, list[float]]]
 
 
 class Due(NamedTuple):
-    """What a run does after a step."""
+    """Which periodic actions are due after a step."""
 
     logs: bool
     evaluates: bool
@@ -21,7 +21,9 @@ class Due(NamedTuple):
 
 
 def due(config: ConfigDict, step: int, since: int | None = None) -> Due:
-    """What came due after `since` steps, by default the one before, up to `step`; at the end, all.
+    """Returns the actions whose interval ends in the steps (since, step].
+
+    `since` defaults to the previous step. At the last step, all actions are due.
 
     >>> from jaxdec import default_config
     >>> config = default_config()
@@ -37,14 +39,14 @@ def due(config: ConfigDict, step: int, since: int | None = None) -> Due:
 
 
 class Reporter:
-    """Logs, evaluates and saves the run of a session.
+    """Logs, evaluates and checkpoints a run.
 
     Attributes:
-      step: steps taken.
-      due: what is due after the newest.
-      saved: the step of the newest checkpoint.
-      clock: times steps; who waits for something else pauses it.
-      window: the training metrics that are not logged yet.
+      step: The number of completed steps.
+      due: The actions that are due after the latest step.
+      saved: The step of the latest checkpoint.
+      clock: Measures throughput. Engines pause it while they are not training.
+      window: The training metrics that have not been logged yet.
     """
 
     def __init__(self, session: RunContext):
@@ -56,7 +58,7 @@ class Reporter:
         self.window = Window(run.placement, session.window)
 
     def advance(self) -> None:
-        """Count a step."""
+        """Counts a step and updates `due`."""
         self.step += 1
         self.due = due(self._run.config, self.step)
         self.clock.step()
@@ -64,10 +66,10 @@ class Reporter:
         self._session.trace.step(self.step)
 
     def record(self) -> None:
-        """Check the metrics of the window, and log them if that is due.
+        """Checks the buffered training metrics, and logs them if logging is due.
 
         Raises:
-          TrainingDivergedError: one is not finite.
+          TrainingDivergedError: If a loss or gradient norm is not finite.
         """
         entries = finite(self.window.entries(), self.step)
         if self.due.logs:
@@ -76,10 +78,10 @@ class Reporter:
             self.window.clear()
 
     def keep(self, state: TrainState, sent: float, stops: bool) -> None:
-        """Save and evaluate the newest state, as is due, or as the run stops early.
+        """Saves and evaluates `state` if that is due. It is also saved if the run `stops` early.
 
-        Saving comes first, so that a failed evaluation loses nothing. A node sends `sent` bytes a
-        step.
+        Saving comes first, so that a failed evaluation loses nothing. `sent` is the number of bytes
+        that a node sends per step.
         """
         if self.due.saves or stops:
             self.save(self.step, state, self.window.entries())
@@ -98,14 +100,14 @@ class Reporter:
             self.evaluate(self.step, session.state, sent)
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
-        """Log the scores of a state, at the end the task's own too, and the bytes a node sent."""
+        """Evaluates `state` and logs the metrics. The last step adds the task's final scores."""
         scores = self._evaluation(state.params, state.statistics)
         if step == self._run.config.steps:
             scores |= self._run.final_scores(self._evaluation, state)
         self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
 
     def save(self, step: int, state: TrainState, window: Entries) -> None:
-        """Write a checkpoint of a state and, beside it, of what its records go on from."""
+        """Saves a checkpoint of `state`, together with the metrics that are not logged yet."""
         self._session.log.flush()
         self._session.checkpoints.save(step, state, window, self._run.model.dtypes)
         self.saved = step
