@@ -135,8 +135,8 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
             )
         if leg.lost:
             raise ValueError(
-                f"the trace from step {leg.start} cannot be replayed: the last events of the lost workers "
-                f"{', '.join(map(str, leg.lost))} were not recorded"
+                f"the trace from step {leg.start} cannot be replayed: the last events of workers "
+                f"{', '.join(map(str, leg.lost))} were lost with them"
             )
     if run.config.restore is None:
         state = run.initial_state()

@@ -157,7 +157,7 @@ def test_a_sick_pod_is_named(monkeypatch, capsys):
     config = _config(**fields, **{"schedule.warmup_steps": 0})
     assert pod_check.check(config, sizes=[1024, 2048], repeats=1, steps=4, slow=1e-6) == 1
     said = capsys.readouterr().out
-    assert "not healthy: round 0, exchange 0 brings node 5 wrong numbers" in said
+    assert "not healthy: round 0, exchange 0 gave wrong values on node 5" in said
     assert re.search(r"not healthy: after \d+ steps on ring\(8\) the gradient of node 0, 1", said)
     assert "\nhealthy" not in said
 

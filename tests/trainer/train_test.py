@@ -944,7 +944,7 @@ def test_help_is_no_error():
 def test_a_command_without_workdir_says_so():
     done = runs.call("train", CONFIG)
     assert done.returncode == 2
-    assert done.stderr == "error: --workdir is missing; write --workdir=...\n"
+    assert done.stderr == "error: --workdir is missing; pass --workdir=...\n"
 
 
 def test_a_workdir_that_cannot_be_used_is_named(tmp_path):

@@ -85,7 +85,7 @@ with pytest.raises(jaxdec.errors.ConfigError, match="workdir=gs://missing/a cann
     jaxdec.fit(**placements.arguments(workdir="gs://missing/a"))
 call("train", "--config=/tmp/lora.py", "--workdir=gs://bucket/b", "--config.engine=async",
      "--config.steps=10")
-assert "equal to the bit" in call("replay", "gs://bucket/b/trace_00000000.npz")
+assert "bitwise equal" in call("replay", "gs://bucket/b/trace_00000000.npz")
 """
 
 

@@ -142,7 +142,7 @@ def test_a_full_disk_is_one_line_and_loses_nothing(uninterrupted, tmp_path):
 
 def test_sigterm_saves_and_the_same_call_continues(uninterrupted, tmp_path, monkeypatch):
     _at_step(33, monkeypatch, lambda: os.kill(os.getpid(), signal.SIGTERM))
-    with pytest.raises(TrainingInterruptedError, match="the same command continues"):
+    with pytest.raises(TrainingInterruptedError, match="run the same command to resume"):
         train_and_evaluate(_config(), tmp_path)
     monkeypatch.undo()
     assert Checkpoints(tmp_path, read_only=True).latest_step() == 33

@@ -96,7 +96,7 @@ def test_it_trains_asynchronously_and_on_a_virtual_clock(mine, capsys):
     summary = train_and_evaluate(_config(**fields), "run")
     assert summary["eval/absolute"] < 2
     assert replay.main(["replay", "run/trace_00000000.npz"]) == 0
-    assert "equal to the bit: 4 workers, 24 gradients" in capsys.readouterr().out
+    assert "bitwise equal: 4 workers, 24 gradients" in capsys.readouterr().out
     found = simulate.simulate(_config(**fields), "simulated")
     assert found["eval/absolute"] < 2
 
