@@ -160,7 +160,7 @@ def test_wide_token_ids_are_refused_or_noted(dtype, tmp_path):
     for split in ("train", "test"):
         IDS.astype(dtype).tofile(tmp_path / f"{split}.bin")
     for vocabulary in (500, 2**16):
-        with pytest.raises(data.DataError, match=r"train.bin has a 0 beside every id, as ids of"):
+        with pytest.raises(data.DataError, match=r"train.bin appears to hold ids of 4 or 8 bytes"):
             tokens(tmp_path, vocabulary=vocabulary)
     for split in ("train", "val"):
         with open(tmp_path / f"{split}.bin", "wb") as file:
@@ -174,9 +174,9 @@ def test_wide_token_ids_are_refused_or_noted(dtype, tmp_path):
 @pytest.mark.parametrize(
     ("ids", "message"),
     [
-        (IDS.astype(">u2"), "or, if its ids are no little-endian uint16, write them by numpy.save"),
-        (IDS.astype(np.uint8), "or, if its ids are no little-endian uint16, write them by"),
-        (IDS.astype(np.float32), "or, if its ids are no little-endian uint16, write them by"),
+        (IDS.astype(">u2"), "if the ids are not little-endian uint16, write them with numpy.save"),
+        (IDS.astype(np.uint8), "if the ids are not little-endian uint16, write them with"),
+        (IDS.astype(np.float32), "if the ids are not little-endian uint16, write them with"),
     ],
 )
 def test_other_token_ids_are_out_of_the_vocabulary(ids, message, tmp_path):
@@ -188,10 +188,10 @@ def test_other_token_ids_are_out_of_the_vocabulary(ids, message, tmp_path):
 @pytest.mark.parametrize(
     ("ids", "message"),
     [
-        (-IDS, "has the token id -498; write ids from 0 on"),
+        (-IDS, "has the token id -498; token ids must not be negative"),
         (IDS / 2, r"holds float64 of shape \(200,\); write integers"),
         (IDS.reshape(2, -1), r"holds int64 of shape \(2, 100\)"),
-        (IDS + 500, r"has the token id 998, and data.vocabulary=500; .* smaller vocabulary$"),
+        (IDS + 500, r"has the token id 998, but data.vocabulary=500; .* smaller vocabulary$"),
     ],
 )
 def test_saved_arrays_of_no_token_ids_are_refused(ids, message, tmp_path):

@@ -1,6 +1,6 @@
-"""Data sets, their partition over nodes, and batches stacked over nodes.
+"""Built-in datasets, partitioning across nodes, and batching.
 
-`jaxdec data list` shows the sets, and `prepare` writes those that must be.
+`jaxdec data list` shows the datasets, and `jaxdec data prepare NAME` writes one to disk.
 """
 
 import os
@@ -47,17 +47,21 @@ NAMES: dict[str, Callable[..., Any]] = {
 
 
 def load(name: str, data_dir: str | os.PathLike[str] | None = None, **fields: Any) -> Dataset:
-    """The data set that a config names. Never downloads.
+    """Loads a built-in dataset by name. Nothing is downloaded.
 
     Args:
       name: a key of `NAMES`.
-      data_dir: where it was prepared; by default $TFDS_DATA_DIR, or ~/tensorflow_datasets.
-      **fields: the set's own: `context` of texts, `augment` of images, `crop` of
-        imagenet2012, `folder` and `vocabulary` of tokens.
+      data_dir: the folder of prepared datasets; defaults to $TFDS_DATA_DIR or
+        ~/tensorflow_datasets.
+      **fields: dataset options: `context` for text, `augment` for images, `crop` for imagenet2012,
+        and `folder` and `vocabulary` for tokens.
+
+    Returns:
+      The training and test splits.
 
     Raises:
-      ValueError: an unknown name, or a field that the name does not take.
-      DataError: a ValueError too: the set is not prepared, or damaged.
+      ValueError: the name is unknown, or the dataset has no such option.
+      DataError: the dataset is not prepared, or is damaged. This is a subclass of ValueError.
 
     >>> load("digits").classes
     10
@@ -66,14 +70,14 @@ def load(name: str, data_dir: str | os.PathLike[str] | None = None, **fields: An
 
 
 def outline(name: str, **fields: Any) -> Dataset:
-    """The shapes and sizes of a set, its examples zeros; nothing is read, whether prepared or not.
+    """Returns an all-zero placeholder with the shapes and sizes of a dataset. No files are read.
 
     Args:
       name: a key of `NAMES`.
-      **fields: as of `load`.
+      **fields: dataset options, as in `load`.
 
     Raises:
-      ValueError: an unknown name, or a field that the name does not take.
+      ValueError: the name is unknown, or the dataset has no such option.
 
     >>> outline("imagenet2012").input_shape
     (224, 224, 3)

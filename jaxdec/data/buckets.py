@@ -1,53 +1,49 @@
-"""Batches of sentence pairs of similar length: little padding, few shapes to compile."""
+"""Batches sentence pairs by length, to limit both padding and the number of compiled shapes."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple, SupportsIndex
+from typing import NamedTuple, SupportsIndex
 
 import jax
 import numpy as np
 
 from jaxdec.data.dataset import Batch, Reshuffled, abstract_batch
-
-if TYPE_CHECKING:
-    from jaxdec.data.translation import SentencePairs
+from jaxdec.data.sentence_pairs import SentencePairs
 
 
 class Shape(NamedTuple):
     """The shape of one node's batch."""
 
     rows: int
-    source: int  # tokens of a row
+    source: int  # padded length in tokens
     target: int
 
 
 class BucketedNodeBatches:
-    """Step → batch, stacked over nodes: leaves of `SentencePairs.take` behind an axis of nodes.
+    """Maps a step number to a length-bucketed batch with a leading node axis.
 
-    A pure function of (seed, step): nothing to checkpoint. Examples are sorted into buckets by
-    their longer text, cut where the least padding is left. A step has one bucket, the same on all
-    nodes, and with it one of `shapes`.
+    Each batch is a pure function of (seed, step), so there is no state to checkpoint. Pairs are
+    bucketed by their longer side, with boundaries that minimize padding. In each step all nodes use
+    the same bucket, and therefore the same entry of `shapes`.
 
-    An epoch, `steps_per_epoch` long, has as many steps of each bucket as its examples fill on the
-    average node, rounded up, in an order drawn anew. In each bucket a node goes through its own
-    examples again and again, newly shuffled each time; batches run on across the ends. So a node
-    sees the examples of one bucket equally often, to one time, and each about once an epoch: more
-    often where the rounding adds a good part to few steps, or where other nodes hold more of that
-    bucket.
+    An epoch has `steps_per_epoch` steps in random order. Each bucket gets the number of steps that
+    the average node needs to cover it, rounded up. Within a bucket, a node cycles through its own
+    examples and reshuffles after each pass; a batch may span two passes. A node sees each example
+    about once per epoch, or more often if it holds few examples of that bucket.
 
     Args:
-      examples: the source.
-      parts: [nodes] arrays of example indices.
-      tokens: of a node's batch at most: its rows times the length of their longer text, padded.
-      seed: of the shuffles.
-      steps: number of batches.
-      buckets: at most so many shapes; each is compiled for each round of the topology.
-      nodes: whose batches to make, of all; None: all nodes'.
-      accumulate: equal parts that a batch is taken in: its rows are a multiple of it.
+      examples: the training split.
+      parts: one array of example indices per node.
+      tokens: the token budget of one node's batch: rows times the padded length of the longer side.
+      seed: the shuffle seed.
+      steps: the number of batches.
+      buckets: the maximum number of batch shapes. Each is compiled once per gossip round.
+      nodes: the nodes to make batches for; None means all.
+      accumulate: the number of microbatches. The number of rows is a multiple of it.
 
     Raises:
-      ValueError: too few tokens for the longest example, or a node without examples of a bucket.
+      ValueError: the longest example exceeds `tokens`, or a node has no examples in some bucket.
 
-    >>> from jaxdec.data.translation import SentencePairs, Texts
+    >>> from jaxdec.data.sentence_pairs import Texts
     >>> texts = Texts.of([[5, 3], [5, 6, 3], [5, 3], [5, 6, 5, 6, 5, 6, 3]] * 10)
     >>> pairs = SentencePairs(texts, texts, shape=(7, 7))
     >>> parts = [np.arange(20), np.arange(20, 40)]
@@ -62,7 +58,7 @@ class BucketedNodeBatches:
 
     def __init__(
         self,
-        examples: "SentencePairs",
+        examples: SentencePairs,
         parts: Sequence[np.ndarray],
         tokens: int,
         seed: int,
@@ -80,10 +76,10 @@ class BucketedNodeBatches:
         longer = np.maximum(sources, targets)
         bounds = least_padding(longer[used], buckets)
         if tokens < accumulate * bounds[-1]:
-            parts_of = f" in each of {accumulate=} parts" if accumulate > 1 else ""
+            parts_of = f" in each of {accumulate=} microbatches" if accumulate > 1 else ""
             raise ValueError(
-                f"{tokens=} of a node's batch cannot hold the longest example{parts_of}; "
-                f"write at least {accumulate * bounds[-1]}"
+                f"a batch of {tokens=} per node cannot hold the longest example{parts_of}; "
+                f"increase batch_size so that each node has at least {accumulate * bounds[-1]}"
             )
         bucket = np.full(len(examples), -1)
         bucket[used] = np.searchsorted(bounds, longer[used])
@@ -107,21 +103,21 @@ class BucketedNodeBatches:
             for node, stream in enumerate(streams):
                 if len(stream.pool) == 0:
                     raise ValueError(
-                        f"node {node} has no example for the bucket of up to {bound} tokens; "
-                        f"write fewer than {buckets=}, or partition by iid"
+                        f"node {node} has no example for the bucket of up to {bound} tokens; use "
+                        f"fewer than {buckets=}, or set data.partition='iid'"
                     )
-        self._steps_of = [
+        self._bucket_steps = [
             -(-len(chosen) // (len(parts) * shape.rows))
             for chosen, shape in zip(members, self.shapes, strict=True)
         ]
         self._means = [float((sources[chosen] + targets[chosen]).mean()) for chosen in members]
-        self._order: tuple[int, np.ndarray] = (-1, np.empty(0, int))  # the last epoch's
+        self._order: tuple[int, np.ndarray] = (-1, np.empty(0, int))  # cached for one epoch
 
     def __len__(self) -> int:
         return self._steps
 
     def __getitem__(self, step: SupportsIndex) -> Batch:
-        bucket, before = self._place(int(step))
+        bucket, before = self._locate(int(step))
         rows, *shape = self.shapes[bucket]
         streams = [self._streams[bucket][node] for node in self._nodes]
         chosen = [stream.take(before * rows, rows) for stream in streams]
@@ -138,41 +134,41 @@ class BucketedNodeBatches:
         return abstract_batch(none, rows)
 
     def bucket(self, step: int) -> int:
-        """The index in `shapes` of a step's batch."""
-        return self._place(step)[0]
+        """Returns the index in `shapes` of the batch for `step`."""
+        return self._locate(step)[0]
 
     @property
     def steps_per_epoch(self) -> int:
-        return sum(self._steps_of)
+        return sum(self._bucket_steps)
 
     @property
     def padding(self) -> float:
-        """The share of tokens, of sources and targets, that are padding."""
-        rows = [n * shape.rows for n, shape in zip(self._steps_of, self.shapes, strict=True)]
+        """The fraction of source and target tokens that are padding."""
+        rows = [n * shape.rows for n, shape in zip(self._bucket_steps, self.shapes, strict=True)]
         padded = np.dot(rows, [shape.source + shape.target for shape in self.shapes])
         return float(1 - np.dot(rows, self._means) / padded)
 
-    def _place(self, step: int) -> tuple[int, int]:
-        """The bucket of a step, and the number of earlier steps with that bucket."""
+    def _locate(self, step: int) -> tuple[int, int]:
+        """Returns the bucket of `step` and the number of earlier steps that used that bucket."""
         epoch, within = divmod(step, self.steps_per_epoch)
         if self._order[0] != epoch:
-            every = np.repeat(np.arange(len(self.shapes)), self._steps_of)
+            every = np.repeat(np.arange(len(self.shapes)), self._bucket_steps)
             self._order = epoch, np.random.default_rng([self._seed, epoch]).permutation(every)
         order = self._order[1]
         bucket = int(order[within])
-        return bucket, epoch * self._steps_of[bucket] + int(np.sum(order[:within] == bucket))
+        return bucket, epoch * self._bucket_steps[bucket] + int(np.sum(order[:within] == bucket))
 
 
 def least_padding(lengths: np.ndarray, buckets: int) -> list[int]:
-    """Upper bounds of at most so many buckets that pad these texts by the fewest tokens.
+    """Returns the upper length bounds of at most `buckets` buckets that minimize padding.
 
     >>> least_padding(np.array([2, 2, 2, 3, 9, 9, 10]), 2)
     [3, 10]
     """
     values, counts = np.unique(lengths, return_counts=True)
     until = np.concatenate([[0], np.cumsum(counts)])
-    # cost[j]: tokens of the texts as long as the first j values; each turn adds a bucket, which
-    # starts behind the first i. `cuts` keeps the best i for each j.
+    # Dynamic programming: cost[j] is the padded size of all texts with one of the j shortest
+    # lengths. Each iteration adds a bucket, and `cuts` records its best start for each j.
     cost = np.concatenate([[0.0], until[1:] * values])
     cuts = []
     for _ in range(min(buckets, len(values)) - 1):

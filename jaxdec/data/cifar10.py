@@ -9,7 +9,7 @@ import numpy as np
 
 from jaxdec.data import prepared, records
 from jaxdec.data.dataset import Dataset
-from jaxdec.data.images import Augment, ImageExamples, crop_and_flip, opened
+from jaxdec.data.images import Augment, ImageExamples, crop_and_flip, decode
 from jaxdec.errors import DataError
 
 NEEDS = "a network and TensorFlow: pip install 'jaxdec[tf]'; training needs neither"
@@ -17,23 +17,25 @@ MEAN, DEVIATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)  # of the t
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Let TFDS download the set and write it below `data_dir`."""
+    """Downloads the dataset with TFDS and writes it to `data_dir`."""
     if source is not None:
-        raise DataError("cifar10 is downloaded; leave --source out")
+        raise DataError(
+            "cifar10 is downloaded by TFDS and cannot be read from a folder; remove --source"
+        )
     records.prepare("cifar10", data_dir)
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """What is prepared."""
+    """Describes the prepared splits, or returns None if the dataset is not prepared."""
     return records.splits("cifar10", "cifar10", data_dir, "images")
 
 
 def load(data_dir: pathlib.Path, augment: bool = True) -> Dataset:
-    """Both splits in memory, standardised when taken.
+    """Loads both splits into memory. Images are standardized when a batch is read.
 
     Args:
-      data_dir: where the set was prepared.
-      augment: in training, shift images by up to 4 pixels and mirror every second one.
+      data_dir: the folder of prepared datasets.
+      augment: whether to shift training images by up to 4 pixels and flip them at random.
     """
     return Dataset(
         train=_examples(data_dir, "train", crop_and_flip if augment else None),
@@ -46,6 +48,6 @@ def load(data_dir: pathlib.Path, augment: bool = True) -> Dataset:
 def _examples(data_dir: pathlib.Path, split: str, augment: Augment | None) -> ImageExamples:
     source = records.Records("cifar10", "cifar10", data_dir, split)
     found = source.take(range(len(source)))
-    images = np.stack([np.asarray(opened(record["image"])) for record in found])
+    images = np.stack([np.asarray(decode(record["image"])) for record in found])
     labels = np.array([record["label"] for record in found])
     return ImageExamples(images, labels, MEAN, DEVIATION, augment)

@@ -1,4 +1,4 @@
-"""Data sets in memory or on disk, and the batches that nodes draw from them."""
+"""Dataset interfaces, and deterministic per-node batching."""
 
 import dataclasses
 import os
@@ -11,36 +11,37 @@ import numpy as np
 
 Batch = dict[str, Any]  # "inputs" and "labels": pytrees of arrays [examples, ...]
 
-# Apart from the shuffles' [seed, node, epoch]: NumPy pads a seed with zeros, so not zero.
+# Distinguishes augmentation seeds from the shuffle seeds [seed, node, epoch]. It must not be zero,
+# because NumPy pads seeds with zeros.
 _AUGMENTATION = 1
 
 
 class Examples(Protocol):
-    """One split, by index."""
+    """A dataset split with random access."""
 
     @property
     def groups(self) -> np.ndarray:
-        """The group of each example, int [examples]: a class or a source file, for partitions."""
+        """The class or source file of each example, int [examples], for non-IID partitioning."""
         ...
 
     def __len__(self) -> int: ...
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
-        """The examples at `indices`: augmented as in training by `rng`, or as in evaluation."""
+        """Returns the examples at `indices`, with random augmentation if `rng` is given."""
         ...
 
 
 @dataclasses.dataclass(frozen=True)
 class Dataset:
-    """Both splits, and what a model must know of them."""
+    """The training and test splits, with the input and output sizes that a model needs."""
 
     train: Examples
     test: Examples
-    input_shape: tuple[int, ...]  # of one example
-    classes: int  # outputs of the model; of a text, its vocabulary
+    input_shape: tuple[int, ...]  # without the batch axis
+    classes: int  # the number of classes, or the vocabulary size for text
 
     def with_validation(self, share: float) -> "Dataset":
-        """The last `share` of the training examples in place of the test split.
+        """Returns a dataset whose test split is the last fraction `share` of the training split.
 
         Raises:
           ValueError: either split would be empty.
@@ -55,11 +56,11 @@ class Dataset:
         if not 0 < held < count:
             raise ValueError(
                 f"data.validation_split={share} holds out {held} of {count} training examples; "
-                "write a share between 0 and 1, such as 0.1"
+                "set it to a fraction between 0 and 1, such as 0.1"
             )
         train, test = np.split(np.arange(count), [count - held])
         return dataclasses.replace(
-            self, train=Chosen(self.train, train), test=Chosen(self.train, test)
+            self, train=Subset(self.train, train), test=Subset(self.train, test)
         )
 
     def batches(
@@ -71,21 +72,21 @@ class Dataset:
         nodes: Sequence[int] | None = None,
         accumulate: int = 1,
     ) -> "Batches":
-        """The training batches; `NodeBatches` says what of. `accumulate` divides `batch_size`."""
+        """Returns the training batches. See `NodeBatches` for the arguments."""
         del accumulate
         return NodeBatches(self.train, parts, batch_size, seed, steps, nodes)
 
 
 class Batches(Protocol):
-    """Step → batch, stacked over nodes; a pure function."""
+    """A deterministic mapping from a step number to a batch with a leading node axis."""
 
     @property
     def distinct_shapes(self) -> int:
-        """The number of batch shapes; each is compiled for each round of a topology."""
+        """The number of batch shapes. Each is compiled once per gossip round."""
         ...
 
     def abstract(self, shape: int = 0) -> Batch:
-        """One node's batch of one of them, as ShapeDtypeStructs; an example at most is read."""
+        """Returns ShapeDtypeStructs for one node's batch; `shape` indexes the distinct shapes."""
         ...
 
     def __len__(self) -> int: ...
@@ -94,7 +95,7 @@ class Batches(Protocol):
 
 
 def abstract_batch(batch: Batch, rows: int) -> Batch:
-    """The ShapeDtypeStructs of a batch that has so many examples, in the types of devices.
+    """Returns ShapeDtypeStructs for a batch like `batch` with `rows` examples, in JAX's dtypes.
 
     >>> abstract_batch({"labels": np.zeros(1)}, rows=4)
     {'labels': ShapeDtypeStruct(shape=(4,), dtype=float32)}
@@ -107,7 +108,7 @@ def abstract_batch(batch: Batch, rows: int) -> Batch:
 
 
 class ArrayExamples:
-    """Examples in memory, grouped by label, as they are.
+    """In-memory inputs and labels, without augmentation. The labels are the groups.
 
     >>> ArrayExamples(np.arange(6.0).reshape(3, 2), np.array([0, 1, 0])).take(np.array([2]))
     {'inputs': array([[4., 5.]]), 'labels': array([0], dtype=int32)}
@@ -126,7 +127,7 @@ class ArrayExamples:
 
 
 class Reshuffled:
-    """An endless sequence: `pool` again and again, newly shuffled each time.
+    """An infinite sequence that repeats `pool`, reshuffled on each pass.
 
     >>> Reshuffled(np.arange(3), seed=(0,)).take(first=2, count=5).tolist()
     [1, 2, 0, 1, 2]
@@ -135,7 +136,7 @@ class Reshuffled:
     def __init__(self, pool: np.ndarray, seed: Sequence[int]):
         self.pool = pool
         self._seed = seed
-        self._order: tuple[int, np.ndarray] = (-1, pool)  # the last pass's
+        self._order: tuple[int, np.ndarray] = (-1, pool)  # cached for one pass
 
     def take(self, first: int, count: int) -> np.ndarray:
         passes, offsets = np.divmod(np.arange(first, first + count), len(self.pool))
@@ -150,10 +151,10 @@ class Reshuffled:
         return self._order[1]
 
 
-class Chosen:
-    """Some examples of a split, by their indices.
+class Subset:
+    """The subset of a split at the given indices.
 
-    >>> Chosen(ArrayExamples(np.arange(6), np.zeros(6)), np.array([1, 5])).take(np.array([1]))
+    >>> Subset(ArrayExamples(np.arange(6), np.zeros(6)), np.array([1, 5])).take(np.array([1]))
     {'inputs': array([5]), 'labels': array([0], dtype=int32)}
     """
 
@@ -169,8 +170,8 @@ class Chosen:
         return self._examples.take(self._indices[indices], rng)
 
 
-class EvenlySpaced(Chosen):
-    """So many examples of a split, from its beginning to its end; or all, if it has no more.
+class EvenlySpaced(Subset):
+    """A subset of at most `most` examples, evenly spaced across a split.
 
     >>> examples = ArrayExamples(np.arange(6), np.zeros(6))
     >>> EvenlySpaced(examples, 3).take(np.arange(3))["inputs"]
@@ -183,19 +184,19 @@ class EvenlySpaced(Chosen):
 
 
 class NodeBatches:
-    """Step → batch, stacked over nodes: inputs [nodes, batch, ...], labels [nodes, batch, ...].
+    """Maps a step number to a batch whose arrays have shape [nodes, batch_size, ...].
 
-    A pure function of (seed, step), augmentation included: nothing to checkpoint. Each node goes
-    through its own part again and again, newly shuffled each time; batches run on across the ends
-    of epochs.
+    Each batch, including its augmentation, is a pure function of (seed, step), so there is no state
+    to checkpoint. Each node cycles through its own examples and reshuffles after each epoch; a
+    batch may span two epochs.
 
     Args:
       examples: the training split.
-      parts: [nodes] arrays of example indices.
-      batch_size: examples a node.
-      seed: of the shuffles and the augmentation.
-      steps: number of batches.
-      nodes: whose batches to make, of all; None: all nodes'.
+      parts: one array of example indices per node.
+      batch_size: the number of examples per node.
+      seed: the seed for shuffling and augmentation.
+      steps: the number of batches.
+      nodes: the nodes to make batches for; None means all.
 
     >>> from jaxdec.data import load, split
     >>> train = load("digits").train
@@ -229,7 +230,7 @@ class NodeBatches:
         return jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
 
     def abstract(self, shape: int = 0) -> Batch:
-        del shape  # there is one
+        del shape  # all batches have the same shape
         return abstract_batch(self._source.take(np.zeros(1, int)), self._batch_size)
 
     def _batch(self, node: int, step: int) -> Batch:
@@ -240,8 +241,8 @@ class NodeBatches:
 
 
 def prefetched(batches: Batches, start: int = 0) -> Iterator[Batch]:
-    """The batches from step `start` on, in order, made by threads while the device computes."""
+    """Returns an iterator over the batches from step `start` on, prefetched by threads."""
     dataset = grain.MapDataset.source(batches)[start:]
-    threads = min(16, os.cpu_count() or 1)  # decoding images takes them all
+    threads = min(16, os.cpu_count() or 1)  # image decoding can use every core
     options = grain.ReadOptions(num_threads=threads, prefetch_buffer_size=max(4, threads))
     return iter(dataset.to_iter_dataset(options))

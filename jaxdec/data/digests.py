@@ -1,4 +1,4 @@
-"""Short descriptions of arrays and data sources, to tell later whether they have changed."""
+"""Fingerprints of arrays and data sources, to detect changed data when a run resumes."""
 
 import hashlib
 from typing import Any
@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdec.data import sources
+from jaxdec.data import indexed, streams
 from jaxdec.data.normalize import columns
 
 Description = dict[str, Any]
@@ -21,7 +21,7 @@ def digest(x: np.ndarray) -> str | list[float]:
 
     Unlike an exact hash, projections can be compared up to rounding.
     """
-    x = sources.sampled(x)
+    x = indexed.sampled(x)
     rows = max(1, _CHUNK // max(1, x[:1].size))
     chunks = (x[i : i + rows].ravel() for i in range(0, len(x), rows))
     if not jnp.issubdtype(x.dtype, jnp.inexact):
@@ -61,8 +61,8 @@ def describe(source: Any) -> Description:
     """
     if not source:
         return {"length": 0, "shapes": {}, "digests": {}}
-    if isinstance(source, sources.Stream):
-        length = sources.known_length(source.source)
+    if isinstance(source, streams.Stream):
+        length = indexed.known_length(source.source)
     elif isinstance(source, list):
         length = sum(len(jax.tree.leaves(batch)[0]) for batch in source)
     else:
@@ -76,7 +76,7 @@ def describe(source: Any) -> Description:
 
 def sample(source: Any, count: int) -> Any:
     """Returns the first batch of a source of batches, or `count` evenly spaced examples."""
-    if isinstance(source, sources.Stream):
+    if isinstance(source, streams.Stream):
         return source.first
     if isinstance(source, list):
         return source[0]
@@ -103,10 +103,10 @@ def changes(name: str, before: Description, now: Description, source: Any) -> li
 
 def _in_memory(source: Any) -> Any:
     """Returns the arrays of a source whose content cannot involve random augmentation, or None."""
-    if isinstance(source, sources.Indexed) and type(source.source) is list:
+    if isinstance(source, indexed.Indexed) and type(source.source) is list:
         size = sum(x.nbytes for x in jax.tree.leaves(sample(source, 1))) * len(source)
-        return source.take(np.arange(0, len(source), 1 + size // sources.SCANNED_BYTES))
-    return source.tree if isinstance(source, sources.Arrays) else None
+        return source.take(np.arange(0, len(source), 1 + size // indexed.SCANNED_BYTES))
+    return source.tree if isinstance(source, indexed.Arrays) else None
 
 
 def _shapes(batch: Any) -> dict[str, list[int]]:
@@ -117,4 +117,4 @@ def _varies_in_shape(source: Any) -> bool:
     """Returns whether a source has several sequence lengths, any of which may come first."""
     if isinstance(source, list):
         return any(_shapes(batch) != _shapes(source[0]) for batch in source)
-    return isinstance(source, sources.Stream) and source.varies_in_shape()
+    return isinstance(source, streams.Stream) and source.varies_in_shape()

@@ -1,8 +1,8 @@
-"""Handwritten digits: 1797 images of 8 × 8, which come with this package.
+"""Handwritten digits: 1797 images of 8 × 8 pixels, bundled with this package.
 
 Source: Alpaydin & Kaynak, Optical Recognition of Handwritten Digits, UCI Machine Learning
-Repository, CC BY 4.0; its test set, as scikit-learn has it, in an order drawn once: a stratified
-fifth of it comes last.
+Repository, CC BY 4.0. These are its test images, as distributed by scikit-learn, stored in a fixed
+random order whose last fifth is a stratified sample.
 """
 
 import pathlib
@@ -16,13 +16,13 @@ TRAIN = 1437
 
 
 def load(data_dir: pathlib.Path) -> Dataset:
-    """A fixed stratified split: 1437 training and 360 test images, values in [0, 1].
+    """Loads a fixed stratified split of 1437 training and 360 test images with values in [0, 1].
 
     >>> data = load(pathlib.Path())
     >>> len(data.train), len(data.test), data.input_shape, data.classes
     (1437, 360, (8, 8), 10)
     """
-    del data_dir  # they need no preparing
+    del data_dir  # the file is bundled
     with np.load(FILE) as file:
         inputs, labels = (file["images"] / 16).astype(np.float32), file["labels"]
     return Dataset(

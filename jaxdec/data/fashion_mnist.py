@@ -1,6 +1,6 @@
 """Fashion-MNIST: 60,000 and 10,000 grey images of clothes, 28 × 28, in ten classes.
 
-Prepared without TensorFlow, unlike TFDS's own builder, whose name this one avoids.
+TFDS's own builder needs TensorFlow, so this module defines another one under a different name.
 Source: Xiao, Rasul & Vollgraf, arXiv 1708.07747.
 """
 
@@ -27,7 +27,8 @@ DEBIAN = pathlib.Path("/usr/share/datasets/fashion-mnist")
 URL = "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com"
 MEAN, DEVIATION = (0.2860,), (0.3530,)  # of the training images in [0, 1]
 
-# Of the contents: distributions compress them anew. MNIST's files have the same names.
+# Hashes of the decompressed files, since distributions recompress them. They also catch MNIST's
+# files, which have the same names.
 SHA256 = {
     "train-images-idx3-ubyte": "c59f468a2f672dc815687fe0f83887768d799fd8a3f3276145d20f83aa44d888",
     "train-labels-idx1-ubyte": "bad3541b69d912435c50bb6ba87bec294ff4f6a2e1246121d8633921760443d9",
@@ -37,7 +38,7 @@ SHA256 = {
 
 
 class JaxdecFashionMnist(tfds.core.GeneratorBasedBuilder):
-    """The four idx files of a folder as a TFDS set."""
+    """A TFDS builder that reads the four IDX files from a folder."""
 
     VERSION = tfds.core.Version("1.0.0")
 
@@ -70,10 +71,10 @@ class JaxdecFashionMnist(tfds.core.GeneratorBasedBuilder):
 
 
 def read_idx(path: pathlib.Path) -> np.ndarray:
-    """The array of bytes in an idx file, NAME.gz, or NAME where a browser has unpacked it.
+    """Reads a uint8 array from the IDX file NAME.gz, or from NAME if it was decompressed.
 
     Raises:
-      DataError: the file is missing, truncated, corrupt, or not the one of Fashion-MNIST.
+      DataError: the file is missing, truncated, corrupt, or not from Fashion-MNIST.
     """
     path = path.expanduser()
     unpacked = path.with_suffix("")
@@ -86,17 +87,19 @@ def read_idx(path: pathlib.Path) -> np.ndarray:
     except (EOFError, OSError, zlib.error) as error:
         raise DataError(f"{path} is truncated or corrupt ({error}); fetch it again") from (error)
     if hashlib.sha256(content).hexdigest() != SHA256[path.stem]:
-        raise DataError(f"{path} does not hold Fashion-MNIST's bytes; fetch it again, from {URL}")
+        raise DataError(
+            f"{path} does not match Fashion-MNIST's checksum; fetch it again from {URL}"
+        )
     axes = content[3]
     shape = np.frombuffer(content, ">u4", count=axes, offset=4)
     return np.frombuffer(content, np.uint8, offset=4 + 4 * axes).reshape(shape)
 
 
 def download(folder: pathlib.Path) -> None:
-    """Fetch the four files and check them.
+    """Downloads the four IDX files and verifies their checksums.
 
     Raises:
-      DataError: there is no network, or what came is not what it should be.
+      DataError: a download fails or has the wrong checksum.
     """
     for name in track(SHA256, "download"):
         try:
@@ -110,14 +113,14 @@ def download(folder: pathlib.Path) -> None:
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Write the set below `data_dir`, from a folder, the Debian package, or the network."""
+    """Writes the dataset to `data_dir`, from `source`, the Debian package, or a download."""
     data_dir = data_dir.expanduser()
     if source is None and DEBIAN.is_dir():
         source = DEBIAN
     if source is None:
         downloads = data_dir / "downloads" / "fashion_mnist"
         if not downloads.is_dir():
-            with prepared.whole(downloads) as folder:
+            with prepared.atomic_folder(downloads) as folder:
                 download(folder)
         source = downloads
     for name in SHA256:
@@ -129,12 +132,12 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """What is prepared."""
+    """Describes the prepared splits, or returns None if the dataset is not prepared."""
     return records.splits("fashion_mnist", TFDS_NAME, data_dir, "images")
 
 
 def load(data_dir: pathlib.Path) -> Dataset:
-    """Both splits in memory, standardised when taken; no augmentation."""
+    """Loads both splits into memory. Images are standardized, but not augmented."""
     return Dataset(
         train=_examples(data_dir, "train"),
         test=_examples(data_dir, "test"),

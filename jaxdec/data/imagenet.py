@@ -1,6 +1,6 @@
 """ImageNet 2012: 1.28 million training and 50,000 validation photographs, in 1000 classes.
 
-TFDS prepares it; images are decoded when taken, in float32 at 224 × 224, or smaller in training.
+TFDS prepares the dataset. Images are decoded on demand to float32, 224 × 224 by default.
 Source: Russakovsky et al., arXiv 1409.0575; crops as in Szegedy et al., arXiv 1409.4842.
 """
 
@@ -20,23 +20,23 @@ NEEDS = (
 )
 NAME = "imagenet2012"
 SPLITS = {"train": "train", "test": "validation"}  # the real test labels are not public
-LABELS = "jaxdec_imagenet2012"  # a folder of the labels alone: partitions need them all at once
+LABELS = "jaxdec_imagenet2012"  # labels are stored separately, since partitioning needs them all
 SIZE = 224
-CENTRE = 224 / 256  # of the shorter side
+CENTRE = 224 / 256  # the side of the evaluation crop, relative to the image's shorter side
 MEAN, DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 class ImageNetExamples:
-    """Photographs on disk, grouped by label.
+    """ImageNet images that are read from disk on demand. The labels are the groups.
 
-    In training a random box of 8% to 100% of the area, mirrored every second time; in evaluation
-    the centre, as after a resize of the shorter side to 256.
+    Training uses a random crop of 8% to 100% of the area and a random horizontal flip. Evaluation
+    uses a centre crop, as if the shorter side had been resized to 256.
 
     Args:
-      source: the photographs.
+      source: the encoded images.
       labels: int32 [examples].
-      augment: whether boxes are random.
-      size: pixels of a side of what is given.
+      augment: whether to use random crops and flips in training.
+      size: the side length of the returned images, in pixels.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class ImageNetExamples:
 
 
 def _cropped(encoded: bytes, size: int, rng: np.random.Generator | None) -> np.ndarray:
-    image = images.opened(encoded)
+    image = images.decode(encoded)
     if rng is None:
         return images.cropped(image, images.central_box(image.height, image.width, CENTRE), size)
     pixels = images.cropped(image, images.inception_box(image.height, image.width, rng), size)
@@ -69,14 +69,14 @@ def _cropped(encoded: bytes, size: int, rng: np.random.Generator | None) -> np.n
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Let TFDS write the set below `data_dir`, unless it is there, and the labels beside it."""
+    """Writes the dataset to `data_dir` with TFDS, if necessary, and extracts its labels."""
     data_dir = data_dir.expanduser()
-    shutil.rmtree(data_dir / LABELS, ignore_errors=True)  # those of a set that is no more
+    shutil.rmtree(data_dir / LABELS, ignore_errors=True)  # they may be stale
     if records.newest(NAME, data_dir) is None:
         if source is None:
             raise DataError(f"imagenet2012 cannot be downloaded; it needs {NEEDS}")
         records.prepare(NAME, data_dir, manual_dir=source)
-    with prepared.whole(data_dir / LABELS) as folder:
+    with prepared.atomic_folder(data_dir / LABELS) as folder:
         for split in SPLITS.values():
             found = records.Records(NAME, NAME, data_dir, split)
             labels = [
@@ -87,22 +87,22 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """What is prepared."""
+    """Describes the prepared splits, or returns None if the dataset is not prepared."""
     if not (data_dir.expanduser() / LABELS).is_dir():
         return None
     return records.splits(NAME, NAME, data_dir, "images")
 
 
 def load(data_dir: pathlib.Path, augment: bool = True, crop: int = SIZE) -> Dataset:
-    """Both splits on disk; the test split is ImageNet's validation split.
+    """Opens both splits on disk. The test split is ImageNet's validation split.
 
     Args:
-      data_dir: where the set was prepared.
-      augment: in training, random boxes and mirrored images.
-      crop: pixels of a side in training; in evaluation they are 224.
+      data_dir: the folder of prepared datasets.
+      augment: whether to use random crops and flips in training.
+      crop: the side length of training images, in pixels. Evaluation always uses 224.
 
     Raises:
-      DataError: the set is not prepared, or is damaged.
+      DataError: the dataset is not prepared, or is damaged.
     """
     if crop < 1:
         raise prepared.DataError(f"data.crop={crop} must be at least 1")

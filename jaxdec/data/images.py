@@ -15,24 +15,24 @@ Box = tuple[float, float, float, float]  # left, upper, right, lower
 def standardize(
     images: np.ndarray, mean: Sequence[float], deviation: Sequence[float]
 ) -> np.ndarray:
-    """Bytes [..., channels] → float32, (x / 255 − mean) / deviation of each channel.
+    """Converts uint8 [..., channels] to float32, as (x / 255 − mean) / deviation per channel.
 
     >>> standardize(np.array([[0], [255]], np.uint8), mean=[0.5], deviation=[0.25]).tolist()
     [[-2.0], [2.0]]
     """
     scale = 1 / np.asarray(deviation, np.float32)
     standardized = images * (scale / 255)
-    standardized -= np.asarray(mean, np.float32) * scale  # in place: a temporary costs as much
+    standardized -= np.asarray(mean, np.float32) * scale  # in place, to avoid a copy
     return standardized
 
 
 def crop_and_flip(images: np.ndarray, rng: np.random.Generator, pad: int = 4) -> np.ndarray:
-    """Shift each image by up to `pad` pixels over black, and mirror every second one.
+    """Applies a random crop with zero padding and a random horizontal flip to each image.
 
     Args:
       images: [examples, height, width, channels].
-      rng: of the shifts and flips.
-      pad: of each side, before a crop of the former size.
+      rng: the random generator.
+      pad: the padding on each side, in pixels. The crop has the original size.
     """
     count, height, width, _ = images.shape
     padded = np.pad(images, ((0, 0), (pad, pad), (pad, pad), (0, 0)))
@@ -45,14 +45,14 @@ def crop_and_flip(images: np.ndarray, rng: np.random.Generator, pad: int = 4) ->
 
 
 class ImageExamples:
-    """Images in memory as bytes, standardised when taken; grouped by label.
+    """In-memory uint8 images that are standardized on demand. The labels are the groups.
 
     Args:
       images: uint8 [examples, height, width, channels].
       labels: int [examples].
-      mean: of each channel, of values in [0, 1].
-      deviation: of each channel.
-      augment: of the bytes, in training; None: never.
+      mean: the per-channel mean of the pixel values, scaled to [0, 1].
+      deviation: the per-channel standard deviation, on the same scale.
+      augment: an optional augmentation of the uint8 images, used in training.
 
     >>> examples = ImageExamples(np.zeros((3, 2, 2, 1), np.uint8), np.arange(3), [0.5], [0.5])
     >>> examples.take(np.array([0, 2]))["inputs"][:, 0, 0, 0].tolist()
@@ -85,20 +85,20 @@ class ImageExamples:
         }
 
 
-def opened(encoded: bytes) -> Image.Image:
-    """A JPEG or PNG as an RGB image."""
+def decode(encoded: bytes) -> Image.Image:
+    """Decodes a JPEG or PNG to an RGB image."""
     return Image.open(io.BytesIO(encoded)).convert("RGB")
 
 
 def cropped(image: Image.Image, box: Box, size: int) -> np.ndarray:
-    """The box of an image at size × size: uint8 [size, size, 3]."""
+    """Crops an image to `box` and resizes it to uint8 [size, size, 3]."""
     return np.asarray(image.resize((size, size), Image.Resampling.BILINEAR, box=box))
 
 
 def inception_box(height: int, width: int, rng: np.random.Generator) -> Box:
-    """A random box of 8% to 100% of the area and an aspect of 3/4 to 4/3.
+    """Samples a crop with 8% to 100% of the area and an aspect ratio between 3/4 and 4/3.
 
-    The largest centred square, where ten draws did not fit. (Szegedy et al., arXiv 1409.4842.)
+    Falls back to a centre crop if ten samples do not fit (Szegedy et al., arXiv 1409.4842).
     """
     for _ in range(10):
         area = height * width * rng.uniform(0.08, 1.0)
@@ -111,7 +111,7 @@ def inception_box(height: int, width: int, rng: np.random.Generator) -> Box:
 
 
 def central_box(height: int, width: int, share: float) -> Box:
-    """The centred square whose side is a share of the shorter side.
+    """Returns a centred square whose side is the fraction `share` of the image's shorter side.
 
     >>> central_box(200, 100, share=0.5)
     (25.0, 75.0, 75.0, 125.0)

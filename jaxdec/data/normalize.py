@@ -12,12 +12,12 @@ from jaxdec.errors import ConfigError
 # (batch, train) → the names of the columns that the loss reads.
 ColumnsRead = Callable[[PyTree, bool], set[str]]
 
-# Where shapes do not decide it, a list of at most this many arrays holds columns and not rows.
+# If the shapes are ambiguous, a list of at most this many arrays is read as columns, not rows.
 _FEW_COLUMNS = 4
 
 
 class Normalizer:
-    """The conversion that all training and test data of one run pass through.
+    """Converts all training and test data of one run to pytrees of NumPy arrays.
 
     Mappings become dicts, tuples and other pytree nodes keep their type, and columns that are not
     numeric are dropped. A list is either the rows of one array or, like `[x, y]`, several columns.
@@ -110,13 +110,13 @@ class Normalizer:
         return converted
 
     def set_columns_read(self, columns_read: ColumnsRead) -> None:
-        """Tells `check_integers` what the loss reads, and checks the data seen until now."""
+        """Sets the function that finds the columns used by the loss, and runs deferred checks."""
         self._columns_read = columns_read
         while self._unchecked:
             self.check_integers(*self._unchecked.pop(0))
 
     def check_integers(self, batch: PyTree, name: str) -> PyTree:
-        """Returns a batch unchanged, after checking that JAX will not wrap integers that matter.
+        """Returns a batch unchanged, after checking that no column used by the loss overflows.
 
         Raises:
           ConfigError: the loss reads a column with an integer that does not fit 32 bits.
@@ -207,3 +207,28 @@ def _too_wide(x: np.ndarray) -> int | None:
         return None
     limits = np.iinfo(f"{x.dtype.kind}4")
     return next((int(v) for v in (x.max(), x.min()) if not limits.min <= v <= limits.max), None)
+
+
+def named_arrays(tree: PyTree) -> dict[str, np.ndarray]:
+    """Returns the leaves of a batch by their dotted paths, such as "inputs.x"."""
+    leaves = jax.tree_util.tree_leaves_with_path(tree)
+    return {jax.tree_util.keystr(path, simple=True, separator="."): x for path, x in leaves}
+
+
+def leading_sizes(batch: PyTree) -> list[int]:
+    """Returns the distinct lengths of a batch's arrays, sorted; that of a scalar is 0."""
+    return sorted({len(x) if x.ndim else 0 for x in jax.tree.leaves(batch)})
+
+
+def format_shapes(batch: PyTree) -> str:
+    """Returns the names and shapes of a batch's arrays, for error messages."""
+    return ", ".join(f"{path or 'arrays'} {x.shape}" for path, x in named_arrays(batch).items())
+
+
+def numeric(example: Any) -> PyTree:
+    """Converts an example or a batch to NumPy arrays, and drops its text columns.
+
+    >>> numeric({"image": [[1, 2]], "file_name": "a.png"})
+    {'image': array([[1, 2]])}
+    """
+    return Normalizer().example(example, "example")

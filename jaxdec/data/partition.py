@@ -1,6 +1,6 @@
-"""How the examples of a training set are split over nodes. Each example goes to one node.
+"""Partitions a training set across nodes. Each example goes to exactly one node.
 
-Groups are `Examples.groups`: classes, or the source files of a text.
+`groups` is `Examples.groups`: the class of each example, or its source file for text.
 """
 
 import heapq
@@ -12,7 +12,7 @@ from jaxdec import errors
 
 
 def iid(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
-    """A random split into equal parts (to one example).
+    """Splits the examples at random into parts whose sizes differ by at most one.
 
     >>> [len(part) for part in iid(np.zeros(10), 4, seed=0)]
     [3, 3, 2, 2]
@@ -22,7 +22,7 @@ def iid(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
 
 
 def by_class(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
-    """Sorted by group, then cut into equal parts: each node sees few classes.
+    """Sorts the examples by class and splits them evenly, so that each node sees few classes.
 
     >>> [part.tolist() for part in by_class(np.array([0, 1, 0, 1]), 2, seed=0)]
     [[2, 0], [1, 3]]
@@ -32,18 +32,19 @@ def by_class(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
 
 
 def dirichlet(groups: np.ndarray, nodes: int, seed: int, alpha: float) -> list[np.ndarray]:
-    """Each group is split over nodes by proportions drawn from Dirichlet(α, …, α).
+    """Splits each group across nodes in proportions sampled from Dirichlet(α, …, α).
 
-    Redrawn until every node has an example.
+    The proportions are resampled until every node has an example.
 
     Args:
       groups: int [examples].
       nodes: number of parts.
-      seed: of the draw.
-      alpha: concentration α > 0; large: nearly IID, small: each group on few nodes.
+      seed: the random seed.
+      alpha: the concentration α > 0. Large values are nearly IID; small values put each group on a
+        few nodes.
 
     Raises:
-      ValueError: α is not positive, or no draw of 1000 gave every node an example.
+      ValueError: α is not positive, or all 1000 attempts left some node without examples.
 
     >>> parts = dirichlet(np.arange(100) % 2, 4, seed=0, alpha=1.0)
     >>> sorted(np.concatenate(parts).tolist()) == list(range(100))
@@ -65,18 +66,18 @@ def dirichlet(groups: np.ndarray, nodes: int, seed: int, alpha: float) -> list[n
         if min(map(len, joined)) > 0:
             return joined
     raise ValueError(
-        f"data.alpha={alpha} left a node of {nodes} without examples in 1000 draws; "
-        "write a larger alpha, or fewer nodes"
+        f"data.alpha={alpha} left one of {nodes} nodes without examples in all 1000 attempts; use "
+        "a larger alpha, or fewer nodes"
     )
 
 
 def by_file(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
-    """Whole groups to nodes, the largest first, each to the node that holds the least.
+    """Assigns whole groups, largest first, to the node with the fewest examples so far.
 
     Args:
       groups: int [examples].
-      nodes: number of parts, at most that of groups.
-      seed: of the order among groups of one size, and of the nodes.
+      nodes: the number of parts; at most the number of groups.
+      seed: the seed that breaks ties between groups and between nodes.
 
     >>> [part.tolist() for part in by_file(np.array([0, 0, 1, 2, 2, 2]), 2, seed=0)]
     [[0, 1, 2], [3, 4, 5]]
@@ -84,8 +85,8 @@ def by_file(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
     ids, members, sizes = np.unique(groups, return_inverse=True, return_counts=True)
     if nodes > len(ids):
         raise ValueError(
-            f"nodes={nodes} is more than the {len(ids)} groups that data.partition='by_file' "
-            "keeps whole; write fewer nodes, or iid"
+            f"nodes={nodes} is more than the {len(ids)} groups (files or classes) that "
+            "data.partition='by_file' assigns to nodes; use fewer nodes, or data.partition='iid'"
         )
     rng = np.random.default_rng(seed)
     shuffled = rng.permutation(len(ids))
@@ -109,10 +110,10 @@ NAMES: dict[str, Callable[..., list[np.ndarray]]] = {
 def split(
     name: str, groups: np.ndarray, nodes: int, seed: int, alpha: float | None = None
 ) -> Sequence[np.ndarray]:
-    """The partition that a config names: [nodes] arrays of example indices.
+    """Applies the partition called `name`, and returns one array of example indices per node.
 
     Raises:
-      ValueError: an unknown name, an alpha that is missing or out of place, too few examples.
+      ValueError: the name is unknown, `alpha` is missing or unused, or there are too few examples.
 
     >>> [len(part) for part in split("iid", np.zeros(4), nodes=2, seed=0)]
     [2, 2]

@@ -1,27 +1,28 @@
-"""Outlines of data sets: shapes and sizes alone, to compile steps where no data are."""
+"""All-zero placeholder datasets, for compiling a training step without the real data."""
 
 import dataclasses
 
 import numpy as np
 
 from jaxdec.data.dataset import Batch, Dataset
-from jaxdec.data.translation import LONGEST, PairsDataset, SentencePairs, Texts
+from jaxdec.data.sentence_pairs import SentencePairs, Texts
+from jaxdec.data.translation import LONGEST, PairsDataset
 
 
 @dataclasses.dataclass(frozen=True)
 class Outline:
-    """The shapes and sizes of a data set."""
+    """The shapes and sizes of a dataset."""
 
-    train: int  # examples; of a text, which depends on its context, about so many
+    train: int  # the number of examples; approximate for text, where it depends on the context
     test: int
     groups: int  # classes, or source files
-    shape: tuple[int, ...] = ()  # of an image; of a text: its default context
-    vocabulary: int | None = None  # of a text; 0: the field of that name
+    shape: tuple[int, ...] = ()  # the image shape, or the default context length for text
+    vocabulary: int | None = None  # None for images; 0 means that data.vocabulary sets it
 
     def dataset(
         self, context: int | None = None, vocabulary: int | None = None, crop: int | None = None
     ) -> Dataset:
-        """Both splits with examples of zeros."""
+        """Returns a dataset of this size whose examples are all zero."""
         is_text = self.vocabulary is not None
         shape = self.shape if context is None else (context,)
         classes = self.vocabulary or vocabulary or self.groups
@@ -35,16 +36,16 @@ class Outline:
 
 @dataclasses.dataclass(frozen=True)
 class PairsOutline:
-    """The sizes of a set of sentence pairs, whose lengths are drawn from a log-normal law."""
+    """The sizes of a translation dataset, with log-normally distributed sentence lengths."""
 
     train: int  # pairs
     test: int
     vocabulary: int
-    median: int  # tokens of a text
-    spread: float  # of the logarithm of a source's length
+    median: int  # the median sentence length in tokens
+    spread: float  # the standard deviation of the log of the source length
 
     def dataset(self) -> PairsDataset:
-        """Both splits, all tokens zero; the same lengths each time."""
+        """Returns a dataset whose tokens are all zero. The lengths are deterministic."""
         rng = np.random.default_rng(0)
         train, test = (self._pairs(count, rng) for count in (self.train, self.test))
         return PairsDataset(train, test, input_shape=train.shape, classes=self.vocabulary)
@@ -70,7 +71,7 @@ OUTLINES: dict[str, Outline | PairsOutline] = {
 
 
 class BlankExamples:
-    """Examples of zeros.
+    """A split whose inputs and labels are all zero.
 
     >>> BlankExamples(4, 2, (8, 8), is_text=False).take(np.array([0, 3]))["inputs"].shape
     (2, 8, 8)

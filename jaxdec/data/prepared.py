@@ -1,4 +1,4 @@
-"""The folders of prepared data sets, and the errors of missing and damaged ones."""
+"""Locates prepared datasets, writes them atomically, and reports missing or damaged ones."""
 
 import contextlib
 import os
@@ -20,7 +20,7 @@ class Split(NamedTuple):
 
 
 def root(data_dir: str | os.PathLike[str] | None) -> pathlib.Path:
-    """The folder of all prepared sets; by default that of TFDS, so that its own sets are found.
+    """Returns the folder of prepared datasets. The default is shared with TFDS.
 
     >>> root("data")
     PosixPath('data')
@@ -30,7 +30,7 @@ def root(data_dir: str | os.PathLike[str] | None) -> pathlib.Path:
 
 
 def command(name: str, data_dir: pathlib.Path) -> str:
-    """The command that prepares a data set.
+    """Returns the shell command that prepares a dataset.
 
     >>> command("stdlib", pathlib.Path("my data"))
     "jaxdec data prepare stdlib --data_dir='my data'"
@@ -39,14 +39,14 @@ def command(name: str, data_dir: pathlib.Path) -> str:
 
 
 def missing(name: str, data_dir: pathlib.Path) -> DataError:
-    """The error of a set that is not prepared."""
+    """Returns the error for a dataset that has not been prepared."""
     return DataError(
         f"data.name={name!r} is not prepared in {data_dir}; run: {command(name, data_dir)}"
     )
 
 
 def damaged(name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: object) -> DataError:
-    """The error of a set whose files are not as they were prepared."""
+    """Returns the error for a dataset whose files are corrupt or incomplete."""
     return DataError(
         f"data.name={name!r} in {folder} is damaged ({' '.join(str(reason).split())}); prepare it "
         f"again: rm -r {shlex.quote(str(folder))} && {command(name, data_dir)}"
@@ -54,10 +54,10 @@ def damaged(name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: obj
 
 
 @contextlib.contextmanager
-def whole(folder: pathlib.Path) -> Iterator[pathlib.Path]:
-    """A new folder to write into, which becomes `folder` once all is written.
+def atomic_folder(folder: pathlib.Path) -> Iterator[pathlib.Path]:
+    """Yields a temporary folder, and renames it to `folder` when the block succeeds.
 
-    Until then it lies beside it under another name, so a kill half way leaves nothing that counts.
+    An interrupted write therefore never looks like a prepared dataset.
     """
     folder = folder.expanduser()
     folder.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Sets that TFDS prepared as array_record, read without TensorFlow."""
+"""Reads TFDS datasets in ArrayRecord format without TensorFlow."""
 
 import functools
 import importlib.util
@@ -16,28 +16,28 @@ from jaxdec.errors import DataError
 
 
 def newest(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
-    """The folder of a set's newest prepared version; None: there is none."""
+    """Returns the folder of the newest prepared version of a dataset, or None."""
     versions = {
         tuple(map(int, path.parent.name.split("."))): path.parent
         for path in (data_dir.expanduser() / tfds_name).glob("*/dataset_info.json")
-        if re.fullmatch(r"\d+\.\d+\.\d+", path.parent.name)  # others TFDS did not finish
+        if re.fullmatch(r"\d+\.\d+\.\d+", path.parent.name)  # skips incomplete folders
     }
     return versions[max(versions)] if versions else None
 
 
 class Records:
-    """One split of a TFDS set, by index, as dicts of bytes (images stay encoded) and numbers.
+    """Random access to a TFDS split. Records are dicts of numbers and undecoded bytes.
 
     TFDS's own decoding takes ten times as long as parsing the records.
 
     Args:
-      name: of the set in configs, for errors.
-      tfds_name: of the set in TFDS.
-      data_dir: where it was prepared.
-      split: as TFDS calls it.
+      name: the dataset's name in configs, used in error messages.
+      tfds_name: the dataset's name in TFDS.
+      data_dir: the folder of prepared datasets.
+      split: the split's name in TFDS.
 
     Raises:
-      DataError: the set is not prepared, prepared in another format, or damaged.
+      DataError: the dataset is not prepared, prepared in another format, or damaged.
     """
 
     def __init__(self, name: str, tfds_name: str, data_dir: pathlib.Path, split: str):
@@ -50,7 +50,7 @@ class Records:
         if info.file_format != tfds.core.FileFormat.ARRAY_RECORD:
             raise DataError(
                 f"data.name={name!r} is in {folder} as {info.file_format.value}, which has no "
-                f"random access; prepare it in another folder than {data_dir}"
+                f"random access; prepare it in a folder other than {data_dir}"
             )
         if split not in info.splits:
             raise self._damaged(f"it has no split {split}")
@@ -59,13 +59,13 @@ class Records:
         )
         lengths = np.array(info.splits[split].shard_lengths)
         firsts = np.cumsum(lengths) - lengths
-        self.take(firsts[lengths > 0])  # so each file is known to be there, to its end
+        self.take(firsts[lengths > 0])  # detects missing or truncated shards early
 
     def __len__(self) -> int:
         return len(self._source)
 
     def take(self, indices: Sequence[int] | np.ndarray) -> list[dict[str, Any]]:
-        """The records at `indices`."""
+        """Returns the records at `indices`."""
         try:
             return [
                 _parsed(record) for record in self._source.__getitems__(list(map(int, indices)))
@@ -75,8 +75,8 @@ class Records:
 
 
 def _parsed(record: bytes) -> dict[str, Any]:
-    """The first value of each feature, all there is of an image, a text or a label."""
-    if not record:  # all that array_record says of a file cut at its first block
+    """Parses a serialized tf.Example in which each feature has a single value."""
+    if not record:  # array_record returns this for a file that is truncated at its first block
         raise ValueError("a record is empty")
     features = tf_example_pb2.Example.FromString(record).features.feature
     return {
@@ -95,7 +95,7 @@ def _builder(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> tfds.co
 def splits(
     name: str, tfds_name: str, data_dir: pathlib.Path, unit: str
 ) -> list[prepared.Split] | None:
-    """The prepared splits of a TFDS set; None: it is not prepared."""
+    """Describes the prepared splits of a TFDS dataset, or returns None if it is not prepared."""
     folder = newest(tfds_name, data_dir)
     if folder is None:
         return None
@@ -106,10 +106,10 @@ def splits(
 
 
 def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | None = None) -> None:
-    """Let TFDS download a set of its own and write it as array_record.
+    """Downloads a dataset from the TFDS catalog and writes it in ArrayRecord format.
 
     Raises:
-      DataError: for want of TensorFlow, a network, or files in `manual_dir`.
+      DataError: TensorFlow, the network, or the files in `manual_dir` are unavailable.
     """
     if importlib.util.find_spec("tensorflow") is None:
         raise DataError(
@@ -120,6 +120,6 @@ def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | N
     download = tfds.download.DownloadConfig(manual_dir=manual_dir and manual_dir.expanduser())
     try:
         builder.download_and_prepare(download_config=download)
-    except Exception as error:  # each part of TFDS raises another type
+    except Exception as error:  # TFDS raises many unrelated exception types
         reason = " ".join(str(error).split())
         raise DataError(f"TFDS could not prepare {tfds_name}: {reason}") from error

@@ -1,6 +1,6 @@
-"""The Python standard library's own source text, byte by byte: a corpus on every machine.
+"""A byte-level text corpus made from Python's standard library, which needs no download.
 
-It differs from one Python version to the next; metadata.json has the version and the hashes.
+The corpus depends on the Python version; metadata.json records the version and the hashes.
 """
 
 import itertools
@@ -20,7 +20,7 @@ from jaxdec.errors import DataError
 NEEDS = "nothing: Python's own source files; or --source=FOLDER of .txt, .jsonl or .py files"
 FOLDER = "jaxdec_stdlib"
 TEST_SHARE = 0.08  # of the bytes
-# Tests and the programs IDLE and turtledemo, a second copy of pip, and what is not the library's.
+# Folders to skip: tests, demo programs, the bundled pip, and third-party packages.
 SKIPPED = {
     "__pycache__",
     "dist-packages",
@@ -35,7 +35,7 @@ SKIPPED = {
 
 
 def source_paths(folder: pathlib.Path) -> dict[str, pathlib.Path]:
-    """Path below `folder` → each Python file that is neither skipped nor empty, sorted.
+    """Returns the non-empty Python files in `folder` by relative path, except those in `SKIPPED`.
 
     Python's own build settings (_sysconfigdata) are left out: they differ between machines.
     """
@@ -51,7 +51,7 @@ def source_paths(folder: pathlib.Path) -> dict[str, pathlib.Path]:
 
 
 def source_files(folder: pathlib.Path) -> dict[str, np.ndarray]:
-    """The bytes of each file of `source_paths`, all in memory."""
+    """Reads each file of `source_paths` into a uint8 array."""
     return dict(_contents(source_paths(folder)))
 
 
@@ -61,7 +61,7 @@ def _contents(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarr
 
 
 def divide(sizes: np.ndarray) -> np.ndarray:
-    """Which files are for test: bool [files], a fixed draw of at most 8% of the bytes.
+    """Returns a deterministic mask of the test files, which hold at most 8% of the bytes.
 
     >>> divide(np.full(25, 10)).sum()
     np.int64(2)
@@ -92,7 +92,7 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
             f"files, too little to keep {TEST_SHARE:.0%} of the bytes for test; set --source to a "
             "folder with more text"
         )
-    with prepared.whole(data_dir / FOLDER) as folder:
+    with prepared.atomic_folder(data_dir / FOLDER) as folder:
         tokens.write(
             folder,
             {
@@ -117,15 +117,15 @@ def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """What is prepared."""
+    """Describes the prepared splits, or returns None if the dataset is not prepared."""
     return tokens.splits("stdlib", data_dir / FOLDER, data_dir)
 
 
 def load(data_dir: pathlib.Path, context: int = 256) -> Dataset:
-    """Windows of bytes: inputs [context], labels the next bytes; groups are source files.
+    """Loads the corpus for next-byte prediction. The source files are the groups.
 
     Args:
-      data_dir: where the set was prepared.
-      context: bytes of an example.
+      data_dir: the folder of prepared datasets.
+      context: the sequence length in bytes.
     """
     return tokens.load("stdlib", data_dir / FOLDER, data_dir, context, vocabulary=256)

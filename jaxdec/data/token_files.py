@@ -25,24 +25,24 @@ _CONTAINER = re.compile(
     rb"\x1f\x8b\x08|PK\x03\x04|\x28\xb5\x2f\xfd|\xfd7zXZ|BZh\d1AY|PAR1|ARROW1|\x89HDF"
 )
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
-_CHUNK = 2**26  # tokens looked at at a time
+_CHUNK = 2**26  # tokens that are checked at a time
 
 
 def load(data_dir: pathlib.Path, folder: str, vocabulary: int, context: int = 1024) -> Dataset:
-    """Windows of token ids, read from disk as they are taken: inputs [context], labels the next.
+    """Memory-maps token files as a dataset for next-token prediction.
 
-    Each file is read once here, to see that its ids are in the vocabulary: seconds for gigabytes.
-    The windows of each file form one group, and no window spans two files.
+    Each file is scanned once to check that its ids are in the vocabulary, which takes seconds for
+    gigabytes. The sequences of each file form one group, and no sequence spans two files.
 
     Args:
-      data_dir: of all prepared sets.
-      folder: holds the token files; relative to `data_dir`, or absolute.
-      vocabulary: number of token ids.
-      context: tokens of an example.
+      data_dir: the folder of prepared datasets.
+      folder: the folder with the token files; relative to `data_dir`, or absolute.
+      vocabulary: the number of token ids.
+      context: the sequence length in tokens.
 
     Raises:
-      DataError: a file is missing, no longer than the context, not whole, of another type, or has
-        other ids.
+      DataError: a file is missing, too short, truncated, in an unknown format, or has ids outside
+        the vocabulary.
     """
     if context < 1:
         raise DataError(f"data.context={context} must be at least 1")
@@ -64,7 +64,7 @@ def _splits(data_dir: pathlib.Path, folder: str) -> tuple[list[pathlib.Path], li
 
 
 def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
-    """Returns NAME.bin, or shards such as fineweb_NAME_000001.bin, of the first such name."""
+    """Returns NAME.bin, or shards like fineweb_NAME_000001.bin, for the first name that exists."""
     paths = sorted(folder.glob("[!.]*"))
     shard = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"
     for pattern in (r"{}\.bin", shard + r"\.bin", shard + r"\.npy"):
@@ -78,15 +78,15 @@ def _windows(paths: list[pathlib.Path], vocabulary: int, context: int) -> Window
     arrays = [_read(path, vocabulary) for path in paths]
     if max(map(len, arrays)) <= context:
         raise DataError(
-            f"{paths[0]} has {len(arrays[0]):,} tokens; an example takes data.context + 1 = "
-            f"{context + 1}"
+            f"{paths[0]} has {len(arrays[0]):,} tokens, but one example needs data.context + 1 = "
+            f"{context + 1}; reduce data.context"
         )
     shards = Shards(arrays)
     return Windows(shards, shards.ends, context)
 
 
 def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
-    """Returns the ids in a file of any supported format, left on disk."""
+    """Memory-maps the token ids in a file of any supported format."""
     if not path.is_file():
         raise DataError(f"data.name={NAME!r}: {path} does not exist; it needs {NEEDS}")
     with open(path, "rb") as file:
@@ -94,7 +94,7 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
     if not head:
         return np.empty(0, _RAW)
     if array_files.is_npy(path):
-        tokens = _noted(path)
+        tokens = _read_npy(path)
     elif int.from_bytes(head[:4], "little") in _LLMC_MAGIC:
         tokens = _llmc(path, count=int.from_bytes(head[8:12], "little"))
     elif _CONTAINER.match(head):
@@ -112,7 +112,7 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
 
 
 def _is_text(head: bytes) -> bool:
-    """Returns whether bytes lack control characters, which make up 9% even of random ids."""
+    """Returns whether bytes look like text. Random ids contain about 9% control characters."""
     is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     decoded = head.decode("utf-16" if is_utf16 else "latin-1", errors="replace")
     return len(_CONTROL_CHARACTER.findall(decoded)) < len(decoded) / 1000
@@ -141,12 +141,12 @@ def _raw_wide(path: pathlib.Path, vocabulary: int) -> np.ndarray:
     )
 
 
-def _noted(path: pathlib.Path) -> np.ndarray:
-    """The ids in a .npy, left on disk."""
+def _read_npy(path: pathlib.Path) -> np.ndarray:
+    """Memory-maps the token ids in a .npy file."""
     try:
         tokens = np.load(path, mmap_mode="r")
     except ValueError as error:
-        raise DataError(f"{path} is no whole .npy ({error}); write it again") from error
+        raise DataError(f"{path} is not a complete .npy file ({error}); write it again") from error
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
         raise DataError(
             f"{path} holds {tokens.dtype} of shape {tokens.shape}; write integers of shape [tokens]"
@@ -155,7 +155,7 @@ def _noted(path: pathlib.Path) -> np.ndarray:
 
 
 def _raw(path: pathlib.Path) -> np.ndarray:
-    """Returns the uint16 ids in a file without a header, left on disk."""
+    """Memory-maps the uint16 token ids in a file without a header."""
     size = path.stat().st_size
     if size % 2:
         raise DataError(
@@ -170,8 +170,8 @@ def _raw(path: pathlib.Path) -> np.ndarray:
     )
     if even != odd:
         raise DataError(
-            f"{path} has a 0 beside every id, as ids of 4 or 8 bytes do; write them as uint16, or "
-            "by numpy.save, which notes their type"
+            f"{path} appears to hold ids of 4 or 8 bytes, since every second uint16 is 0; write "
+            "them as uint16, or with numpy.save, which records their type"
         )
     low, high = (tokens[first:_HEAD:2].max(initial=0) for first in (0, 1))
     if high < _PLAUSIBLE_IDS >> 16 and low >= 2**15:
@@ -184,18 +184,18 @@ def _raw(path: pathlib.Path) -> np.ndarray:
 
 def _check_ids(path: pathlib.Path, tokens: np.ndarray, vocabulary: int) -> None:
     lowest = highest = 0
-    for begin in range(0, len(tokens), _CHUNK):  # once: there may be many gigabytes
+    for begin in range(0, len(tokens), _CHUNK):  # a single pass, since the file may be large
         part = tokens[begin : begin + _CHUNK]
         highest = max(highest, int(part.max()))
         if tokens.dtype.kind == "i":
             lowest = min(lowest, int(part.min()))
     if lowest < 0:
-        raise DataError(f"{path} has the token id {lowest}; write ids from 0 on")
+        raise DataError(f"{path} has the token id {lowest}; token ids must not be negative")
     if highest >= vocabulary:
-        other = "; or, if its ids are no little-endian uint16, write them by numpy.save"
+        other = "; if the ids are not little-endian uint16, write them with numpy.save"
         raise DataError(
-            f"{path} has the token id {highest}, and data.vocabulary={vocabulary}; write at least "
-            f"{highest + 1}, or tokenize the text with a smaller vocabulary"
+            f"{path} has the token id {highest}, but data.vocabulary={vocabulary}; set it to at "
+            f"least {highest + 1}, or tokenize the text with a smaller vocabulary"
             + other
             * (tokens.dtype == _RAW)
         )

@@ -1,7 +1,7 @@
-"""Token streams on disk, and their windows as examples of a language model.
+"""Stores token streams on disk, and cuts them into sequences for language modelling.
 
-A stream is the files of one split, one after another, in `SPLIT.bin`; `metadata.json` says where
-each file ends and what the bytes must be.
+`SPLIT.bin` holds the concatenated files of one split. `metadata.json` records where each file ends,
+and a checksum.
 """
 
 import hashlib
@@ -40,16 +40,16 @@ class Shards:
 
 
 class Windows:
-    """Windows of one stream, grouped by the file they come from.
+    """Fixed-length sequences from a token stream. The source files are the groups.
 
-    Inputs are `context` tokens and labels the tokens after each. Windows of a file follow one
-    another without overlap and never run on into the next file, so nodes that get whole files
-    share no text; the fewer than `context` + 1 tokens left at a file's end are not used.
+    The inputs are `context` tokens, and the labels are the next token at each position. Sequences
+    neither overlap nor cross file boundaries, so nodes with different files share no text. The
+    remainder at the end of each file is dropped.
 
     Args:
-      tokens: [tokens], the stream.
-      ends: [files], where each file ends in it.
-      context: tokens of an example.
+      tokens: the concatenated tokens of all files.
+      ends: the end offset of each file in `tokens`.
+      context: the sequence length.
 
     >>> windows = Windows(np.arange(10), ends=np.array([5, 10]), context=2)
     >>> windows.groups
@@ -81,12 +81,12 @@ def write(
     splits: Mapping[str, Iterable[tuple[str, np.ndarray]]],
     **about: Any,
 ) -> None:
-    """Write streams and their metadata.
+    """Writes one token stream per split, and their metadata.
 
     Args:
-      folder: an empty one, see `prepared.whole`.
-      splits: the files of each split: a name, and tokens of one dtype for all.
-      **about: more metadata, such as what the text was.
+      folder: an empty output folder.
+      splits: the (file name, tokens) pairs of each split. All tokens must have the same dtype.
+      **about: extra metadata, such as the origin of the text.
     """
     found = {}
     for split, files in splits.items():
@@ -109,30 +109,30 @@ def write(
 
 
 def splits(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """The prepared splits of a folder; None: it is not prepared."""
+    """Describes the prepared splits in `folder`, or returns None if it does not exist."""
     folder = folder.expanduser()
     if not folder.is_dir():
         return None
     return [
         prepared.Split(split, f"{len(set(about['files'])):,} files", _bytes(about))
-        for split, about in _about(name, folder, data_dir).items()
+        for split, about in _read_metadata(name, folder, data_dir).items()
     ]
 
 
 def load(
     name: str, folder: pathlib.Path, data_dir: pathlib.Path, context: int, vocabulary: int
 ) -> Dataset:
-    """The windows of both streams of a folder.
+    """Loads the training and test streams in `folder` as sequences of `context` tokens.
 
     Raises:
-      DataError: the folder is not there or is damaged, or the context fits no file.
+      DataError: the folder is missing or damaged, or every file is shorter than the context.
     """
     if context < 1:
         raise DataError(f"data.context={context} must be at least 1")
     folder = folder.expanduser()
     if not folder.is_dir():
         raise prepared.missing(name, data_dir)
-    about = _about(name, folder, data_dir)
+    about = _read_metadata(name, folder, data_dir)
     windows = {}
     for split in ("train", "test"):
         try:
@@ -144,14 +144,14 @@ def load(
         if len(windows[split]) == 0:
             longest = np.diff(ends, prepend=0).max() - 1
             raise DataError(
-                f"data.context={context} is longer than every {split} file of {name!r}; write at "
-                f"most {longest}"
+                f"data.context={context} is longer than every {split} file of {name!r}; set it to "
+                f"at most {longest}"
             )
     return Dataset(windows["train"], windows["test"], input_shape=(context,), classes=vocabulary)
 
 
-def _about(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> dict[str, Any]:
-    """The metadata of each split."""
+def _read_metadata(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> dict[str, Any]:
+    """Returns the metadata of each split."""
     try:
         return json.loads((folder / METADATA).read_text())["splits"]
     except (OSError, ValueError, KeyError) as error:
@@ -163,11 +163,11 @@ def _bytes(about: Mapping[str, Any]) -> int:
 
 
 def _stream(path: pathlib.Path, about: Mapping[str, Any]) -> np.ndarray:
-    """The tokens in a file, left on disk, once they are what was written."""
+    """Verifies the size and checksum of a token file, and memory-maps it."""
     size = path.stat().st_size
     if size != _bytes(about):
-        raise ValueError(f"{path.name} has {size:,} bytes of {_bytes(about):,}")
+        raise ValueError(f"{path.name} has {size:,} bytes instead of {_bytes(about):,}")
     with open(path, "rb") as stream:
         if hashlib.file_digest(stream, "sha256").hexdigest() != about["sha256"]:
-            raise ValueError(f"{path.name} does not hold the bytes that were written")
+            raise ValueError(f"{path.name} does not match its checksum")
     return np.memmap(path, about["dtype"], mode="r")

@@ -9,8 +9,8 @@ item translated by the n-th English one. Most items are words; the sentences amo
 3. both sides must have two words and end in ., ! or ?;
 4. neither may hold a slash (alternatives for single words) or an abbreviation that stands for
    any object or person (etw., jdm., sth., sb., …);
-5. a pair of which a side came before is left out, capitals and punctuation ignored, so that
-   splits share no sentence.
+5. a pair is dropped if either side occurred before, ignoring case and punctuation, so that
+   the splits share no sentence.
 """
 
 import hashlib
@@ -22,7 +22,7 @@ import numpy as np
 
 from jaxdec.data import prepared, translation
 from jaxdec.errors import DataError
-from jaxdec.topology import text_files as text
+from jaxdec.topology import text_files
 
 NAME = "trans_de_en"
 NEEDS = "Debian's package trans-de-en, or --source=FILE of its dictionary; jaxdec[text]"
@@ -36,7 +36,7 @@ _PLACEHOLDER = re.compile(r"\b(etw|jd[mns]?|sb|sth)\.")
 
 
 def sentence_pairs(dictionary: str) -> list[tuple[str, str]]:
-    """(German, English) by the rule above, in the order of the file.
+    """Extracts (German, English) pairs in file order, by the rules in the module docstring.
 
     >>> sentence_pairs("je {adv} | Siehst du ihn {adv} je? :: ever | Do you ever see him?")
     [('Siehst du ihn je?', 'Do you ever see him?')]
@@ -71,7 +71,7 @@ def _key(sentence: str) -> str:
 
 
 def divided(pairs: Sequence[tuple[str, str]]) -> dict[str, list[tuple[str, str]]]:
-    """Train, valid and test, a fixed draw: 1000 pairs each for the last two, or a tenth if less."""
+    """Splits pairs deterministically. Valid and test each get 10%, up to 1000 pairs."""
     order = np.random.default_rng(0).permutation(len(pairs))
     held_out = min(1000, len(pairs) // 10)
     ends = [len(pairs) - 2 * held_out, len(pairs) - held_out]
@@ -82,18 +82,19 @@ def divided(pairs: Sequence[tuple[str, str]]) -> dict[str, list[tuple[str, str]]
 def prepare(
     data_dir: pathlib.Path, source: pathlib.Path | None = None, vocabulary: int = 1000
 ) -> pathlib.Path:
-    """Write the data set, from the dictionary of Debian's package or another; see `write`.
+    """Writes the dataset from the dictionary file `source`, by default Debian's.
 
     Raises:
-      DataError: no dictionary there, or one with too few sentences; and what `write` raises.
+      DataError: the dictionary is missing or has too few sentences, or `translation.write` fails.
     """
     path = (source or FILE).expanduser()
     if not path.is_file():
         raise DataError(
-            f"there is no {path}; apt-get install trans-de-en, or name its file with --source=FILE"
+            f"{path} does not exist; run apt-get install trans-de-en, or pass the dictionary as "
+            "--source=FILE"
         )
     try:
-        pairs = sentence_pairs(text.read(path))
+        pairs = sentence_pairs(text_files.read(path))
     except ValueError as error:
         raise DataError(str(error)) from error
     if len(pairs) < 10:
@@ -103,10 +104,10 @@ def prepare(
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """What is prepared."""
+    """Describes the prepared splits, or returns None if the dataset is not prepared."""
     return translation.splits(NAME, data_dir)
 
 
 def load(data_dir: pathlib.Path) -> translation.Translation:
-    """All splits in memory."""
+    """Loads all splits into memory."""
     return translation.load(NAME, data_dir, LANGUAGES)

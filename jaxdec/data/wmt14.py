@@ -1,7 +1,8 @@
-"""WMT14, English to German: 4.5 million sentence pairs; newstest2013 is valid, newstest2014 test.
+"""WMT14 English to German: 4.5 million sentence pairs.
 
-From plain files, one sentence a line, or from TFDS's `wmt14_translate/de-en`. Both languages share
-a vocabulary of 37,000, as in "Attention is all you need" (arXiv 1706.03762).
+The validation split is newstest2013, and the test split is newstest2014. The data comes from plain
+files with one sentence per line, or from TFDS's `wmt14_translate/de-en`. Both languages share a
+vocabulary of 37,000, as in "Attention is all you need" (arXiv 1706.03762).
 Source: Bojar et al., "Findings of the 2014 workshop on statistical machine translation".
 """
 
@@ -20,8 +21,8 @@ NAME = "wmt14_en_de"
 LANGUAGES = ("en", "de")
 FILES = "train.en, train.de, valid.en, valid.de, test.en, test.de"
 NEEDS = (
-    "--source=FOLDER of train, valid and test, each .en and .de, a sentence a line; or a network "
-    "and TensorFlow: pip install 'jaxdec[tf]'; jaxdec[text]"
+    "jaxdec[text], and either --source=FOLDER with train, valid and test files (.en and .de, one "
+    "sentence per line), or a network and TensorFlow: pip install 'jaxdec[tf]'"
 )
 TFDS_NAME = "wmt14_translate/de-en"
 TFDS_SPLITS = {"train": "train", "valid": "validation", "test": "test"}
@@ -30,7 +31,7 @@ _CHUNK = 1000  # records read at a time
 
 @dataclasses.dataclass(frozen=True)
 class FilePairs:
-    """Pairs of the lines of two files."""
+    """Iterates over the corresponding lines of a source file and a target file."""
 
     source: pathlib.Path
     target: pathlib.Path
@@ -41,7 +42,7 @@ class FilePairs:
 
 @dataclasses.dataclass(frozen=True)
 class RecordPairs:
-    """Pairs of a split that TFDS wrote."""
+    """Iterates over the sentence pairs of a TFDS split."""
 
     records: records.Records
 
@@ -56,18 +57,18 @@ class RecordPairs:
 def prepare(
     data_dir: pathlib.Path, source: pathlib.Path | None = None, vocabulary: int = 37_000
 ) -> pathlib.Path:
-    """Write the data set, from a folder of plain files or by TFDS; see `translation.write`.
+    """Writes the dataset from the text files in `source`, or from TFDS if `source` is None.
 
     Raises:
-      DataError: a file is missing, empty, or not parallel to its other side; or TFDS cannot
-        prepare the set; and what `translation.write` raises.
+      DataError: a file is missing or empty, the line counts of two sides differ, or TFDS or
+        `translation.write` fails.
     """
-    about, pairs = _of_tfds(data_dir) if source is None else _of_files(source)
+    about, pairs = _from_tfds(data_dir) if source is None else _from_files(source)
     return translation.write(NAME, data_dir, LANGUAGES, pairs, vocabulary, about)
 
 
-def _of_files(folder: pathlib.Path) -> tuple[dict[str, Any], dict[str, FilePairs]]:
-    """The SHA-256 of each file, and the pairs, once all files are there and parallel."""
+def _from_files(folder: pathlib.Path) -> tuple[dict[str, Any], dict[str, FilePairs]]:
+    """Checks the parallel text files, and returns their hashes and the pairs of each split."""
     folder = folder.expanduser()
     paths = {
         split: [folder / f"{split}.{language}" for language in LANGUAGES]
@@ -75,14 +76,14 @@ def _of_files(folder: pathlib.Path) -> tuple[dict[str, Any], dict[str, FilePairs
     }
     for path in itertools.chain(*paths.values()):
         if not path.is_file() or path.stat().st_size == 0:
-            what = "is empty" if path.is_file() else "is no file"
-            raise DataError(f"{path} {what}; --source needs {FILES}: a sentence a line")
+            what = "is empty" if path.is_file() else "is missing"
+            raise DataError(f"{path} {what}; --source needs {FILES}, with one sentence per line")
     for source, target in paths.values():
         counts = _count(source), _count(target)
         if counts[0] != counts[1]:
             raise DataError(
-                f"{source} has {counts[0]:,} lines, and {target} {counts[1]:,}; each line must "
-                "translate the same line of the other: write both again"
+                f"{source} has {counts[0]:,} lines, but {target} has {counts[1]:,}; each line "
+                "must translate the same line of the other file"
             )
     digests = {path.name: _sha256(path) for path in itertools.chain(*paths.values())}
     return {"source_sha256": digests}, {split: FilePairs(*paths[split]) for split in paths}
@@ -100,14 +101,14 @@ def _sha256(path: pathlib.Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _of_tfds(data_dir: pathlib.Path) -> tuple[dict[str, Any], dict[str, RecordPairs]]:
-    """The version, and the pairs, which TFDS downloads and writes below `data_dir` at first."""
+def _from_tfds(data_dir: pathlib.Path) -> tuple[dict[str, Any], dict[str, RecordPairs]]:
+    """Returns the TFDS version and the pairs of each split, downloading them if necessary."""
     if records.newest(TFDS_NAME, data_dir) is None:
-        importlib.import_module("tensorflow_datasets.translate.wmt14")  # so that TFDS knows it
+        importlib.import_module("tensorflow_datasets.translate.wmt14")  # registers the builder
         try:
             records.prepare(TFDS_NAME, data_dir)
         except DataError as error:
-            raise DataError(f"{error}; or write --source=FOLDER of {FILES}") from error
+            raise DataError(f"{error}; or pass --source=FOLDER of {FILES}") from error
     version = records.newest(TFDS_NAME, data_dir)
     pairs = {
         split: RecordPairs(records.Records(NAME, TFDS_NAME, data_dir, theirs))
@@ -117,10 +118,10 @@ def _of_tfds(data_dir: pathlib.Path) -> tuple[dict[str, Any], dict[str, RecordPa
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """What is prepared."""
+    """Describes the prepared splits, or returns None if the dataset is not prepared."""
     return translation.splits(NAME, data_dir)
 
 
 def load(data_dir: pathlib.Path) -> translation.Translation:
-    """All splits in memory, about a gigabyte."""
+    """Loads all splits into memory, which takes about a gigabyte."""
     return translation.load(NAME, data_dir, LANGUAGES)

@@ -1,6 +1,6 @@
-"""Prepare data sets: jaxdec data prepare NAME [--data_dir=DIR] [--source=FOLDER].
+"""Prepares datasets: jaxdec data prepare NAME [--data_dir=DIR] [--source=FOLDER].
 
-`jaxdec data list [--data_dir=DIR]` shows the names, what they need, and what is there.
+`jaxdec data list [--data_dir=DIR]` shows each dataset, its requirements and whether it is prepared.
 """
 
 import argparse
@@ -27,7 +27,7 @@ from jaxdec.training.reporting.console import screen
 
 
 class Preparable(Protocol):
-    """The interface of a data set's module."""
+    """The interface of a dataset's module."""
 
     NEEDS: str
 
@@ -46,7 +46,7 @@ PREPARABLE: dict[str, Preparable] = {
 
 
 def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> Table:
-    """Prepare a set, unless it is; a table of its splits."""
+    """Prepares a dataset if necessary, and returns a table of its splits."""
     if name == "digits":
         raise DataError("digits comes with jaxdec; there is nothing to prepare")
     if name == token_files.NAME:
@@ -54,23 +54,23 @@ def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> T
     if name not in PREPARABLE:
         raise DataError(f"{name!r} is unknown; {errors.suggestion(name, PREPARABLE)}")
     if source is not None and not source.expanduser().exists():
-        raise DataError(f"there is no --source={source}")
+        raise DataError(f"--source={source} does not exist")
     module = PREPARABLE[name]
     storage.local_path(data_dir, "--data_dir")
     if name == "stdlib" and source is not None:
         stdlib.check_source(data_dir, source)
     if module.splits(data_dir) is None:
         module.prepare(data_dir, source)
-    table = Table(name, "holds", "bytes")
+    table = Table(name, "contents", "size")
     for split in module.splits(data_dir) or ():
         table.add_row(split.name, split.holds, decimal(split.bytes))
     return table
 
 
 def listed(data_dir: pathlib.Path) -> Table:
-    """A table of all sets."""
+    """Returns a table of all datasets, with their sizes on disk and their requirements."""
     table = Table("name", "prepared", "needs")
-    table.add_row("digits", "yes", "nothing: jaxdec brings it")
+    table.add_row("digits", "yes", "nothing: it is bundled with jaxdec")
     for name, module in PREPARABLE.items():
         try:
             splits = module.splits(data_dir)
@@ -83,10 +83,10 @@ def listed(data_dir: pathlib.Path) -> Table:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run a command. Returns 2, after one line on stderr, where it could not."""
+    """Runs `jaxdec data`. On failure, prints one line to stderr and returns 2."""
     parser = argparse.ArgumentParser(prog="jaxdec data", description=__doc__)
     parser.add_argument("command", choices=["prepare", "list"])
-    parser.add_argument("name", nargs="?", help="of a set, to prepare")
+    parser.add_argument("name", nargs="?", help="the dataset to prepare")
     parser.add_argument("--data_dir", help="default: $TFDS_DATA_DIR, or ~/tensorflow_datasets")
     parser.add_argument("--source", type=pathlib.Path, help="folder of the raw files")
     args = parser.parse_args(argv)
@@ -95,7 +95,10 @@ def main(argv: list[str] | None = None) -> int:
         if args.command == "list":
             table = listed(data_dir)
         elif args.name is None:
-            raise DataError("write prepare NAME; `list` shows the names")
+            raise DataError(
+                "the dataset name is missing; use `jaxdec data prepare NAME` with a name from "
+                "`jaxdec data list`"
+            )
         else:
             table = prepare(args.name, data_dir, args.source)
     except (errors.ConfigError, DataError, OSError) as error:

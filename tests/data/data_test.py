@@ -151,7 +151,7 @@ def test_batches_are_a_function_of_seed_and_step(digits):
         ("dirichlet", 4, None, "set data.alpha"),
         ("iid", 4, 0.1, "leave data.alpha unset"),
         ("dirichlet", 4, -1.0, "data.alpha=-1.0 must be positive"),
-        ("dirichlet", 40, 1e-3, "write a larger alpha, or fewer nodes"),
+        ("dirichlet", 40, 1e-3, "use a larger alpha, or fewer nodes"),
         ("iid", 2000, None, "nodes=2000 is more than the 1437"),
         ("by_file", 11, None, "nodes=11 is more than the 10 groups"),
     ],

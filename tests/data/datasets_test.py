@@ -164,8 +164,8 @@ def test_fashion_mnist_downloads_where_nothing_else_is(idx, tmp_path, monkeypatc
             lambda path: path.write_bytes(path.read_bytes()[:99] + b"!" * 500),
             "truncated or corrupt",
         ),
-        (lambda path: path.write_bytes(b""), "Fashion-MNIST's bytes"),
-        (lambda path: path.write_bytes(gzip.compress(b"MNIST")), "Fashion-MNIST's bytes"),
+        (lambda path: path.write_bytes(b""), "Fashion-MNIST's checksum"),
+        (lambda path: path.write_bytes(gzip.compress(b"MNIST")), "Fashion-MNIST's checksum"),
         (lambda path: path.unlink(), "does not exist"),
     ],
 )
@@ -462,13 +462,13 @@ def test_the_command_prepares_once_and_lists(sources, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["prepare"], "write prepare NAME"),
+        (["prepare"], "the dataset name is missing"),
         (["prepare", "stdlb"], "did you mean stdlib"),
         (["prepare", "digits"], "nothing to prepare"),
         (["prepare", "tokens"], "data.folder of train.bin and test.bin"),
-        (["prepare", "stdlib", "--source=nowhere"], "there is no --source=nowhere"),
+        (["prepare", "stdlib", "--source=nowhere"], "--source=nowhere does not exist"),
         (["prepare", "imagenet2012"], "ILSVRC2012_img_train.tar"),
-        (["prepare", "cifar10", "--source=."], "leave --source out"),
+        (["prepare", "cifar10", "--source=."], "remove --source"),
     ],
 )
 def test_bad_commands_are_one_line_and_exit_code_2(arguments, message, tmp_path, capsys):
@@ -508,12 +508,12 @@ def test_token_files_are_read_as_windows_where_they_lie(absolute, tmp_path):
     [
         (lambda path: path.unlink(), {}, r"test.bin does not exist; it needs data.folder of"),
         (lambda path: path.write_bytes(b"abc"), {}, "has 3 bytes, an odd number"),
-        (lambda path: path.write_bytes(b""), {}, r"has 0 tokens; .*data.context \+ 1 = 10"),
-        (lambda path: None, {"context": 100}, "has 100 tokens; .* = 101"),
+        (lambda path: path.write_bytes(b""), {}, r"has 0 tokens, .*data.context \+ 1 = 10"),
+        (lambda path: None, {"context": 100}, "has 100 tokens, .* = 101"),
         (
             lambda path: np.full(99, 700, "<u2").tofile(path),
             {},
-            "has the token id 700, and data.vocabulary=500; write at least 701",
+            "has the token id 700, but data.vocabulary=500; set it to at least 701",
         ),
         (lambda path: None, {"vocabulary": 70_000}, "data.vocabulary=70000 does not fit uint16"),
         (lambda path: None, {"context": 0}, "data.context=0 must be at least 1"),

@@ -80,4 +80,4 @@ def test_evaluation_sees_the_centre_of_a_resize_to_256():
 def test_all_photographs_become_rgb(mode):
     buffer = io.BytesIO()
     Image.new(mode, (20, 10)).save(buffer, "JPEG")
-    assert np.asarray(images.opened(buffer.getvalue())).shape == (10, 20, 3)
+    assert np.asarray(images.decode(buffer.getvalue())).shape == (10, 20, 3)

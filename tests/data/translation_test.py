@@ -155,14 +155,16 @@ def test_preparing_again_changes_nothing_and_another_is_refused(folder):
     before = (folder / trans_de_en.NAME).stat().st_mtime_ns
     trans_de_en.prepare(folder, source, vocabulary=100)
     assert (folder / trans_de_en.NAME).stat().st_mtime_ns == before
-    with pytest.raises(ValueError, match="holds another preparation; remove it"):
+    with pytest.raises(ValueError, match="another source or vocabulary; remove it"):
         trans_de_en.prepare(folder, source, vocabulary=90)
 
 
 def test_bad_sources_are_named(folder, tmp_path):
-    with pytest.raises(ValueError, match=r"no .*missing; apt-get install trans-de-en"):
+    with pytest.raises(
+        ValueError, match=r"missing does not exist; run apt-get install trans-de-en"
+    ):
         trans_de_en.prepare(tmp_path, tmp_path / "missing")
-    with pytest.raises(ValueError, match="vocabulary=1000 does not suit"):
+    with pytest.raises(ValueError, match="a tokenizer with vocabulary=1000"):
         trans_de_en.prepare(tmp_path, folder.parent / "de-en")
     (tmp_path / "few").write_text("Er geht. :: He goes.")
     with pytest.raises(ValueError, match="holds 1 sentence pairs; at least 10"):
@@ -260,14 +262,14 @@ def test_a_vocabulary_of_a_sample_is_the_same_each_time(plain, tmp_path, monkeyp
 @pytest.mark.parametrize(
     ("spoil", "message"),
     [
-        (lambda path: path.unlink(), r"/valid.de is no file; --source needs train.en, train.de, "),
+        (lambda path: path.unlink(), r"/valid.de is missing; --source needs train.en, train.de, "),
         (lambda path: path.write_bytes(b""), r"/valid.de is empty; --source needs train.en, "),
         (
             lambda path: path.write_text("Einer.\nZwei."),
-            r"/valid.en has 11 lines, and .*/valid.de 2; each line must translate the same line",
+            r"/valid.en has 11 lines, but .*/valid.de has 2; each line must translate",
         ),
         (lambda path: path.write_bytes(b"\xff\n"), r"/valid.de is no UTF-8 text .*; convert it"),
-        (lambda path: None, r"vocabulary=37000 does not suit these sentences, .* too few"),
+        (lambda path: None, r"cannot train a tokenizer with vocabulary=37000; .* too few"),
     ],
 )
 def test_bad_plain_files_are_one_error(spoil, message, plain, tmp_path, capsys):
@@ -285,7 +287,7 @@ def test_without_tensorflow_there_are_plain_files(tmp_path, monkeypatch, capsys)
     monkeypatch.setattr(records.importlib.util, "find_spec", lambda name: None)
     assert command.main(["prepare", "wmt14_en_de", f"--data_dir={tmp_path}"]) == 2
     error = capsys.readouterr().err
-    assert "pip install 'jaxdec[tf]'; or write --source=FOLDER of train.en, train.de" in error
+    assert "pip install 'jaxdec[tf]'; or pass --source=FOLDER of train.en, train.de" in error
     assert error.count("\n") == 1
 
 
@@ -434,9 +436,9 @@ def test_what_no_batch_can_hold_is_named():
     with pytest.raises(ValueError, match="node 1 has no example for the bucket of up to 7"):
         BucketedNodeBatches(pairs, parts, tokens=60, seed=0, steps=1)
     parts = np.array_split(np.arange(100), 2)
-    with pytest.raises(ValueError, match=r"tokens=11 .* write at least 12"):
+    with pytest.raises(ValueError, match=r"tokens=11 .* has at least 12"):
         BucketedNodeBatches(pairs, parts, tokens=11, seed=0, steps=1)
-    with pytest.raises(ValueError, match=r"in each of accumulate=3 parts; write at least 36"):
+    with pytest.raises(ValueError, match=r"in each of accumulate=3 microbatches; .* at least 36"):
         BucketedNodeBatches(pairs, parts, tokens=35, seed=0, steps=1, accumulate=3)
 
 

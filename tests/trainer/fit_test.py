@@ -342,9 +342,9 @@ LOSSES = {
         (_fails(train=batches(rows=20)), "batches of 20 examples, and 32 are drawn.*batch_size"),
         (
             _fails(train=itertools.islice(batches(), 2)),
-            "train ended after 2 batches.*write 2 steps",
+            "train ended after 2 batches.*set steps=2",
         ),
-        (_fails(train=3), "train=int gives no examples.*a dict of arrays"),
+        (_fails(train=3), "train=int is not a data source.*a dict of arrays"),
         (_fails(optimizer=3), "optimizer=3 is none; write an optax transform"),
         (
             _fails(optimizer=decentralize(optax.sgd(0.1), jaxdec.Gossip(jaxdec.topology.ring(4)))),

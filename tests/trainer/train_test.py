@@ -416,7 +416,7 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"eval_examples": 0}, "config.eval_examples=0 must be at least 1, or None for all"),
         (
             {"data.validation_split": 1.0},
-            r"data.validation_split=1.0 holds out 1437 of 1437 .* a share between 0 and 1",
+            r"data.validation_split=1.0 holds out 1437 of 1437 .* a fraction between 0 and 1",
         ),
         ({"data.name": "digit"}, "did you mean digits"),
         ({"topology.name": "random_matching", "topology.seed": -1}, "seed=-1 must be at least 0"),

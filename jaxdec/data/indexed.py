@@ -1,0 +1,191 @@
+"""Random access to a user's in-memory arrays and indexable sources."""
+
+import contextlib
+import threading
+import warnings
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import grain
+import jax
+import numpy as np
+
+from jaxdec._typing import PyTree
+from jaxdec.data.dataset import (
+    Batch,
+    Examples,
+)
+from jaxdec.data.normalize import (
+    Normalizer,
+    format_shapes,
+    is_container,
+    is_table,
+    leading_sizes,
+    named_arrays,
+)
+from jaxdec.errors import ConfigError
+
+# Names of the integer columns that non-IID partitions use as class labels.
+LABELS = ("label", "labels")
+ENDLESS = 2**40  # a source that reports at least this length repeats forever
+SCANNED_BYTES = 2**30  # larger arrays, which may be on disk, are only sampled before training
+
+
+class Arrays:
+    """Examples in memory: a pytree of arrays [examples, ...].
+
+    >>> Arrays({"x": np.arange(3.0), "label": np.array([4, 5, 6])}, "train").take(np.array([2]))
+    {'label': array([6]), 'x': array([2.])}
+    """
+
+    def __init__(self, tree: PyTree, name: str, normalizer: Normalizer | None = None):
+        self._name, self._normalizer = name, normalizer or Normalizer()
+        self.tree = self._normalizer.batch(tree, name)
+        named = named_arrays(self.tree)
+        lengths = {path: len(x) if x.ndim else 0 for path, x in named.items()}
+        if len(set(lengths.values())) != 1 or 0 in lengths.values():
+            found = ", ".join(f"{path or 'it'} {length}" for path, length in lengths.items())
+            raise ConfigError(
+                f"{name} has arrays of unequal length, or empty ones: {found}; give every array "
+                "one row per example"
+            )
+        self._length = next(iter(lengths.values()))
+        self.classes = next(
+            (
+                x
+                for path, x in named.items()
+                if path.split(".")[-1] in LABELS and _is_class_column(x)
+            ),
+            None,
+        )
+        self.groups = np.zeros(self._length, int) if self.classes is None else self.classes
+        self._normalizer.check_integers(jax.tree.map(sampled, self.tree), name)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
+        del rng
+        batch = jax.tree.map(lambda x: x[indices], self.tree)
+        return self._normalizer.check_integers(batch, self._name)
+
+
+def sampled(x: np.ndarray) -> np.ndarray:
+    """Returns all of an array, or evenly spaced rows if it exceeds `SCANNED_BYTES`."""
+    return x[:: 1 + x.nbytes // SCANNED_BYTES] if x.nbytes > SCANNED_BYTES else x
+
+
+def _is_class_column(x: np.ndarray) -> bool:
+    return x.ndim == 1 and np.issubdtype(x.dtype, np.integer)
+
+
+class Indexed:
+    """Examples from any source that supports `len(source)` and `source[i]`.
+
+    Text columns, such as file names, are dropped. Reads are serialized by a lock, except for a
+    `grain.MapDataset`, which is thread-safe.
+    """
+
+    classes = None
+
+    def __init__(self, source: Any, name: str, normalizer: Normalizer | None = None):
+        self.source, self._name, self._normalizer = source, name, normalizer or Normalizer()
+        several = isinstance(source, grain.MapDataset)
+        self._reading = contextlib.nullcontext() if several else threading.Lock()
+        if not 0 < len(source) < ENDLESS:
+            raise ConfigError(
+                f"{name} has {len(source)} examples; use a finite, non-empty source without "
+                "repeat(), since jaxdec repeats and reshuffles it"
+            )
+        self.groups = np.zeros(len(source), int)
+
+    def __len__(self) -> int:
+        return len(self.groups)
+
+    def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
+        del rng
+        with self._reading:
+            found = [self._normalizer.example(self.source[int(i)], self._name) for i in indices]
+        try:
+            batch = jax.tree.map(lambda *rows: np.stack(rows), *found)
+        except ValueError as error:
+            raise ConfigError(
+                f"{self._name} has examples of different shapes ({error}); pad or crop them, or "
+                "pass an iterator of batches"
+            ) from error
+        return self._normalizer.check_integers(batch, self._name)
+
+    def warn_if_misread(self, batch_size: int) -> None:
+        """Warns if the first item looks like a batch, or like columns that will be stacked."""
+        item = self.source[0]
+        example = self._normalizer.example(item, self._name)
+        leaves = jax.tree.leaves(example)
+        rows, *others = leading_sizes(example)
+        signs = rows == batch_size, len({x.ndim for x in leaves}) > 1, len(self) < batch_size
+        if rows > 1 and not others and sum(signs) >= (1 if isinstance(self.source, list) else 2):
+            warnings.warn(
+                f"each item of {self._name} is read as one example, but the first looks like a "
+                f"batch: {format_shapes(example)}; pass batches as an iterator: "
+                f"{'iter' if self._name == 'test' else 'itertools.cycle'}(batches)",
+                stacklevel=2,
+            )
+        elif isinstance(item, list) and isinstance(example, np.ndarray) and len(item) == 2:
+            self._normalizer.note(
+                f"each example of {self._name} is a list, and is stacked into one array "
+                f"{example.shape}; for two columns, use a tuple (x, y)"
+            )
+
+
+def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> Any:
+    """Wraps a source for random access, or returns None if it is an iterable of batches.
+
+    Raises:
+      ConfigError: the source is neither indexable nor iterable.
+    """
+    if isinstance(source, Arrays | Indexed) or (
+        hasattr(source, "take") and hasattr(source, "groups")
+    ):
+        return source
+    is_tree = is_container(source) and not isinstance(source, list | None)
+    if is_tree or is_table(source) or isinstance(source, np.ndarray | jax.Array):
+        return Arrays(source, name, normalizer)
+    if hasattr(source, "__len__") and hasattr(source, "__getitem__") and not _is_batched(source):
+        return Indexed(source, name, normalizer)
+    if isinstance(source, Iterable):
+        return None
+    raise ConfigError(
+        f"{name}={type(source).__name__} is not a data source; pass a dict of arrays, an object "
+        "with __len__ and __getitem__, or an iterator of batches"
+    )
+
+
+def _is_batched(source: Any) -> bool:
+    """Returns whether a source is a grain pipeline with a `batch` step."""
+    if not isinstance(source, grain.MapDataset):
+        return False
+    batched = type(grain.MapDataset.range(1).batch(1))
+    return isinstance(source, batched) or any(map(_is_batched, source.parents))
+
+
+def known_length(source: Any) -> int | None:
+    """Returns the length of a source; None if it has none or is endless."""
+    try:
+        return len(source) if len(source) < ENDLESS else None
+    except TypeError:  # also raised by loaders that define __len__ for some datasets only
+        return None
+
+
+class InOrder:
+    """Iterates over a split in order, in batches of `size`. The last batch may be shorter.
+
+    >>> [len(batch) for batch in InOrder(Arrays(np.zeros(5), "test"), 2)]
+    [2, 2, 1]
+    """
+
+    def __init__(self, examples: Examples, size: int):
+        self._examples, self._size = examples, size
+
+    def __iter__(self) -> Iterator[Batch]:
+        count = len(self._examples)
+        for first in range(0, count, self._size):
+            yield self._examples.take(np.arange(first, min(first + self._size, count)))

@@ -1,0 +1,165 @@
+"""Reads a user's iterator of batches, and splits each batch across nodes."""
+
+import functools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec.data.dataset import (
+    Batch,
+    abstract_batch,
+)
+from jaxdec.data.normalize import Normalizer, format_shapes, leading_sizes, named_arrays
+from jaxdec.errors import ConfigError
+
+LOOKAHEAD = 16  # batches that are read to see whether their shapes vary
+MANY_SHAPES = 16  # distinct batch shapes, above which the user is told about compilation
+
+
+class Stream:
+    """A sequential source of batches. Batches may differ in shape, but have the same columns.
+
+    Args:
+      source: an iterator, or an iterable that is iterated again for each epoch.
+      name: the source's name in error messages.
+      rows: the number of examples in a full batch.
+      normalizer: converts each batch to NumPy arrays.
+    """
+
+    def __init__(
+        self, source: Iterable[Any], name: str, rows: int, normalizer: Normalizer | None = None
+    ):
+        self.source, self._name, self.rows = source, name, rows
+        self._normalizer = normalizer or Normalizer()
+        self._iterator = iter(source)
+        self._ahead: list[Batch] = []
+
+    @functools.cached_property
+    def first(self) -> Batch:
+        """The first batch. Reading it does not remove it from the stream."""
+        first = self._read()
+        if first is None:
+            raise ConfigError(f"{self._name} yields no batch; pass a non-empty source")
+        if len(leading_sizes(first)) == 1 and leading_sizes(first) != [self.rows]:
+            raise ConfigError(
+                f"{self._name} yields batches of {leading_sizes(first)[0]} examples, but "
+                f"batch_size requires {self.rows}; change batch_size or the source's batch size"
+            )
+        return jax.tree.map(np.copy, first)
+
+    def varies_in_shape(self) -> bool:
+        """Returns whether example shapes vary in the next few batches, without consuming them."""
+        first = abstract_batch(self.first, 1)
+        while len(self._ahead) < LOOKAHEAD and (batch := self._read()) is not None:
+            self._ahead.append(jax.tree.map(np.copy, batch))
+        return any(abstract_batch(batch, 1) != first for batch in self._ahead)
+
+    def _read(self) -> Batch | None:
+        batch = next(self._iterator, None)
+        if batch is None and not isinstance(self.source, Iterator):
+            self._iterator = iter(self.source)
+            batch = next(self._iterator, None)
+        if batch is None:
+            return None
+        batch = self._normalizer.batch(batch, self._name, self.rows)
+        if 0 in leading_sizes(batch):
+            raise self.not_divisible(batch)
+        return self._normalizer.check_integers(batch, self._name)
+
+    def not_divisible(self, batch: Batch) -> ConfigError:
+        """Returns the error for a batch that cannot be divided along its first axis."""
+        return ConfigError(
+            f"a batch of {self._name} has {format_shapes(batch)}; give every array one row per "
+            "example, or pass whole batches, such as graphs, by jaxdec.each_node without accumulate"
+        )
+
+    def after(self, start: int, steps: int, multiple: int = 1) -> Iterator[Batch]:
+        """Yields the batches from step `start` on, padded to a multiple of `multiple` examples.
+
+        Raises:
+          ConfigError: a batch has different columns, or the source has fewer than `steps` batches.
+        """
+        shapes = set()
+        for step in range(steps):
+            batch: Batch | None = self.first
+            if step:
+                batch = self._ahead.pop(0) if self._ahead else self._read()
+            if batch is None:
+                raise ConfigError(
+                    f"{self._name} ended after {step} batches, but steps={steps}; set "
+                    f"steps={step}, or use a source that repeats"
+                )
+            structures = {jax.tree.structure(batch), jax.tree.structure(self.first)}
+            if (
+                len(structures) > 1
+                and named_arrays(batch).keys() != named_arrays(self.first).keys()
+            ):
+                raise ConfigError(
+                    f"batch {step} of {self._name} has {format_shapes(batch)}, and the first has "
+                    f"{format_shapes(self.first)}; give all batches the same columns"
+                )
+            if step < start:
+                continue
+            batch = self._filled(batch, multiple)
+            shapes.add(tuple(x.shape for x in jax.tree.leaves(batch)))
+            if len(shapes) > MANY_SHAPES:
+                self._normalizer.note(
+                    f"{self._name} has more than {MANY_SHAPES} batch shapes, and each is compiled "
+                    "separately; pad to a few lengths to save time"
+                )
+            yield batch
+
+    def _filled(self, batch: Batch, multiple: int) -> Batch:
+        rows, *others = leading_sizes(batch)
+        if others and len(leading_sizes(self.first)) == 1:
+            raise self.not_divisible(batch)
+        missing = 0 if others else -rows % multiple
+        if not missing:
+            return batch
+        self._normalizer.note(
+            f"a batch of {self._name} has {rows} examples, and is filled up to {rows + missing} by "
+            "repeating its first ones, so that all nodes have equal shares"
+        )
+        return jax.tree.map(lambda x: x[np.arange(rows + missing) % rows], batch)
+
+
+class StreamBatches:
+    """Splits each batch of a stream evenly across nodes.
+
+    Args:
+      stream: the source of global batches.
+      total: the total number of nodes.
+      nodes: the nodes to make batches for.
+      steps: number of batches.
+      shares: the number of microbatches times the number of devices per node.
+      full: whether to pad short batches to the full size by repeating examples.
+    """
+
+    distinct_shapes = 1
+
+    def __init__(
+        self,
+        stream: Stream,
+        total: int,
+        nodes: Sequence[int],
+        steps: int,
+        shares: int = 1,
+        *,
+        full: bool = False,
+    ):
+        if total * shares > 1 and len(leading_sizes(stream.first)) > 1:
+            raise stream.not_divisible(stream.first)
+        self._multiple = stream.rows if full else total * shares
+        self._stream, self._total, self._nodes, self._steps = stream, total, list(nodes), steps
+
+    def abstract(self, shape: int = 0) -> Batch:
+        del shape  # only the first is known in advance
+        return jax.tree.map(lambda x: abstract_batch(x, len(x) // self._total), self._stream.first)
+
+    def after(self, start: int) -> Iterator[Batch]:
+        return map(self._split, self._stream.after(start, self._steps, self._multiple))
+
+    def _split(self, batch: Batch) -> Batch:
+        return jax.tree.map(lambda x: x.reshape(self._total, -1, *x.shape[1:])[self._nodes], batch)
