@@ -10,6 +10,7 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any
 
+from jaxdec._compat import members
 from jaxdec._compat.names import MOVED, RENAMED
 
 
@@ -65,6 +66,7 @@ class _CurrentLoader(SourceFileLoader):
 
     def exec_module(self, module: types.ModuleType) -> None:
         super().exec_module(module)
+        members.add_aliases(module)
         _add_former_attributes(module)
 
 
@@ -105,7 +107,7 @@ class _Finder(MetaPathFinder):
             is_package = current.submodule_search_locations is not None
             loader = _MovedLoader(current)
             return ModuleSpec(fullname, loader, origin=current.origin, is_package=is_package)
-        if fullname not in _former_attributes():
+        if fullname not in _former_attributes() and fullname not in members.MODULES:
             return None
         spec = PathFinder.find_spec(fullname, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):

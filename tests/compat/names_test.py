@@ -2,6 +2,7 @@
 
 import importlib
 import inspect
+import re
 import subprocess
 import sys
 
@@ -26,6 +27,8 @@ COMMANDS = (
 
 def accepts(function, recorded):
     """Whether `function` accepts every call that the recorded parameters allowed."""
+    aliases = getattr(function, "keyword_aliases", {})
+    recorded = re.sub(r"\w+", lambda name: aliases.get(name[0], name[0]), recorded)
     before, _, after = recorded.partition("*")
     positional, keywords = ([p for p in part.split(",") if p] for part in (before, after))
     signature = inspect.signature(function)
@@ -62,6 +65,15 @@ def test_every_public_name_works(path):
     package, _, name = path.rpartition(".")
     if package:
         exec(f"from {package} import {name}", {})
+
+
+def test_old_members_and_keywords_reach_the_current_ones():
+    from jaxdec.asynchronous.replica import Cut, Replica
+
+    assert Replica(None, None, taken=3).gradients == Replica(None, None, gradients=3).taken == 3
+    assert Cut(None, taken=4, events=None).taken == 4
+    with pytest.raises(TypeError, match="multiple values"):
+        Replica(None, None, taken=3, gradients=3)
 
 
 def test_a_moved_module_is_one_module():

@@ -1,0 +1,81 @@
+"""Adds the former names of class members and parameters to a module when it is imported."""
+
+import functools
+import pkgutil
+import types
+from collections.abc import Callable
+from typing import Any
+
+# Current "module:Class": {old member: current member, or "module:function" of an adapter}.
+MEMBERS: dict[str, dict[str, str]] = {
+    "distributed.world:World": {
+        "alike": "_compat.mpi:alike",
+        "on_first": "on_process_0",
+        "places": "hosts",
+        "tolerates": "survives_failures",
+    },
+    "engines.asynchronous.replica:Cut": {"taken": "gradients"},
+    "engines.asynchronous.replica:Replica": {"taken": "gradients"},
+    "engines.asynchronous.trace:Trace": {"taken": "gradients"},
+    "engines.host.rounds:Rounds": {"parts": "routes", "tells": "has_receivers"},
+}
+
+# Current "module:function" or "module:Class.method": {old parameter: current parameter}.
+PARAMETERS: dict[str, dict[str, str]] = {
+    "distributed.hosts:connect": {"alike": "expected_exits"},
+    "distributed.world:World.__init__": {"tolerates": "survives_failures"},
+    "engines.asynchronous.build:replica": {"taken": "gradients", "place": "sharding"},
+    "engines.asynchronous.replica:Cut.__new__": {"taken": "gradients"},
+    "engines.asynchronous.replica:Replica.__init__": {"taken": "gradients"},
+    "engines.asynchronous.reporter:Progress.add": {"taken": "record"},
+    "engines.asynchronous.threads:Endpoint.__init__": {"place": "sharding"},
+    "engines.asynchronous.threads:connect": {"places": "shardings"},
+    "engines.asynchronous.trace:Trace.__init__": {"taken": "gradients"},
+    "engines.asynchronous.trainer:compile_ahead": {"taker": "gradient_fn"},
+    "engines.asynchronous.trainer:make_worker": {"taker": "gradient_fn"},
+}
+
+MODULES = {f"jaxdec.{key.partition(':')[0]}" for key in (*MEMBERS, *PARAMETERS)}
+
+
+def add_aliases(module: types.ModuleType) -> None:
+    """Applies the entries of `MEMBERS` and `PARAMETERS` that belong to `module`."""
+    for key in MEMBERS | PARAMETERS:
+        path, _, qualified = key.partition(":")
+        if f"jaxdec.{path}" != module.__name__:
+            continue
+        *parents, name = qualified.split(".")
+        owner = functools.reduce(getattr, parents, module)
+        for old, current in MEMBERS.get(key, {}).items():
+            setattr(getattr(owner, name), old, _Alias(current))
+        if key in PARAMETERS:
+            setattr(owner, name, _with_keywords(getattr(owner, name), PARAMETERS[key]))
+
+
+class _Alias:
+    """A descriptor that forwards to another member, or to an adapter function."""
+
+    def __init__(self, current: str):
+        self._current = current
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if ":" in self._current:
+            return pkgutil.resolve_name(f"jaxdec.{self._current}").__get__(instance, owner)
+        if instance is None:
+            return getattr(owner, self._current, self)
+        return getattr(instance, self._current)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self._current, value)
+
+
+def _with_keywords(function: Callable[..., Any], aliases: dict[str, str]) -> Callable[..., Any]:
+    """Returns a version of `function` that also accepts the old keywords."""
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        renamed = {aliases[old]: kwargs.pop(old) for old in aliases.keys() & kwargs.keys()}
+        return function(*args, **kwargs, **renamed)
+
+    vars(wrapper)["keyword_aliases"] = aliases
+    return wrapper
