@@ -56,4 +56,4 @@ def undrawn():
 @pytest.fixture
 def quick_retries(monkeypatch):
     """Retries failed reads without pausing."""
-    monkeypatch.setattr("jaxdec.training.checkpointing.checkpoint.RETRY_SECONDS", (0, 0, 0))
+    monkeypatch.setattr("jaxdec.training.checkpointing.retries.RETRY_SECONDS", (0, 0, 0))

@@ -1,4 +1,4 @@
-"""The trainer: `fit`, and a run of a config, from its start to what it leaves behind."""
+"""Trains a run from start to finish, for `fit` and for config files."""
 
 import contextlib
 import functools
@@ -6,7 +6,7 @@ import gc
 import importlib.util
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -15,15 +15,16 @@ from ml_collections import ConfigDict
 from rich.console import Console
 
 from jaxdec import algorithms, engines, errors, storage
+from jaxdec.data.sources import EachNode
 from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training import consistency
-from jaxdec.training.algorithm import own_algorithm
+from jaxdec.training.algorithm import Factory, Optimizer, own_algorithm
 from jaxdec.training.build import Run, build
 from jaxdec.training.checkpointing import fingerprint, frozen, restore, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, check_locks, is_saved
-from jaxdec.training.configuration import elastic, factories, validate
+from jaxdec.training.configuration import elastic, validate
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.reporting.metrics import RunLog, read_records, summary_table, with_null
@@ -35,66 +36,105 @@ from jaxdec.training.run_context import (
     no_gc_of_existing_objects,
     wandb_board,
 )
-from jaxdec.training.tasks.task import OBJECTS, Task
+from jaxdec.training.tasks.task import OBJECTS, Data, Loss, Model, Task, Trainable
 
-# Fields of a config that `fit` has arguments for.
+# Config fields that the arguments of `fit` replace.
 REPLACED = ("label_smoothing", "mode", "model", "task")
 OF_DATA = ("partition", "alpha")
 
 
 def fit(
-    model: Any,
-    loss: Callable[..., Any],
+    model: Model,
+    loss: Loss,
     *,
-    train: Any,
-    test: Any = None,
-    optimizer: Any = None,
-    trainable: Any = None,
+    train: Data | EachNode,
+    test: Data | None = None,
+    optimizer: Optimizer | str | None = None,
+    trainable: Trainable = None,
     workdir: storage.PathLike | None = None,
-    **fields: Any,
+    nodes: int = 8,
+    topology: str | Mapping[str, object] = "one_peer_exponential",
+    steps: int = 1000,
+    batch_size: int = 128,
+    accumulate: int = 1,
+    seed: int = 0,
+    mesh: Mapping[str, int] | None = None,
+    log_every: int = 10,
+    eval_every: int = 100,
+    checkpoint_every: int = 500,
+    **fields: object,
 ) -> Result:
-    """Train a model on several nodes, each with its own copy, that average with a few neighbours.
+    """Trains a model on several nodes, each of which averages its own copy with a few neighbours.
 
     After `jaxdec.initialize()`, all processes of a job train one run together. Each of them must
     make the same call, and each gets the result.
 
     Args:
-      model: an `nnx.Module` or a Linen module, any pytree of arrays and NNX modules, or a
-        `jaxdec.Stateful`. It is not changed.
-      loss: `loss(model, batch)` of one node: a scalar, or (a scalar, a dict of metrics). One whose
-        signature names `train` or `key` is given them. See `jaxdec.Task`.
-      train: a dict of arrays; a source with a length and an index; an iterator of batches; or
+      model: An `nnx.Module`, a Linen module, a `jaxdec.Stateful`, or any pytree of arrays and NNX
+        modules. It is not modified.
+      loss: A function `loss(model, batch)` that returns the loss on one node's batch, or a pair of
+        the loss and a dict of metrics. It also receives `train` and `key` if its signature names
+        them. See `jaxdec.Task`.
+      train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
-      test: likewise, but for the last; None: nothing is tested.
-      optimizer: an optax transform, which is decentralized; the name of an algorithm; or a function
-        of a `Gossip`. None: accumulated Adam.
-      trainable: an NNX filter of what is trained, such as `nnx.LoRAParam`; None: all parameters.
+      test: The evaluation data, in any format of `train` except `each_node`. If None, the model is
+        not evaluated.
+      optimizer: An optax transform, to which gossip is added; the name of an algorithm; or a
+        function that takes a `Gossip` and returns a transform. Defaults to "accumulated_adamw".
+      trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
+        None, all parameters are trained.
       workdir: A folder or `gs://` URL for metrics, plots and checkpoints. The same call resumes an
-        interrupted run, and `jaxdec.load` returns its result again. If None, nothing is written.
-        A call with another loss, optimizer or data is refused, unless `check_workdir=False`.
-      **fields: of `jaxdec.default_config()`: nodes, steps, batch_size (of all nodes), topology,
-        seed, ...; a group by its name, `topology="ring"`, or as a dict.
+        interrupted run, and `jaxdec.load` returns its result again. If None, nothing is written. A
+        call with another loss, optimizer or data is an error, unless `check_workdir=False`.
+      nodes: The number of model replicas.
+      topology: The name of the communication graph, or a dict with "name" and its options.
+      steps: The number of training steps.
+      batch_size: The global batch size, which is split evenly across nodes.
+      accumulate: The number of microbatches per step, for gradient accumulation.
+      seed: The seed for the data partition, the batch order and the keys of model and loss.
+      mesh: The sizes of the device mesh axes. For example, `{"model": 4}` shards each node's
+        parameters over four devices.
+      log_every: The number of steps between records of the training metrics.
+      eval_every: The number of steps between evaluations.
+      checkpoint_every: The number of steps between checkpoints.
+      **fields: Other fields of `jaxdec.default_config()`. Pass a group of fields as a dict, or as a
+        string to set only its name, as in `schedule="cosine"`.
 
     Returns:
-      The mean model and every node's, the history of all metrics, and a summary.
+      A `Result` with the mean model, each node's model, the history of all metrics and a summary.
 
     Raises:
-      ConfigError: something does not fit; it says what to write.
-      TrainingDivergedError: a loss or gradient is not finite.
+      ConfigError: An argument is invalid, or `workdir` holds a different run.
+      CheckpointError: A checkpoint cannot be written or read.
+      TrainingDivergedError: A loss or gradient is not finite.
+      TrainingInterruptedError: The process received SIGTERM. The same call resumes the run.
 
-    >>> import jax.numpy as jnp, numpy as np, optax, jaxdec
-    >>> def loss(line, batch):
-    ...     return jnp.mean((line["slope"] * batch["x"] - batch["y"]) ** 2)
-    >>> x = np.linspace(-1, 1, 64, dtype=np.float32)
-    >>> result = jaxdec.fit(
-    ...     {"slope": jnp.zeros(())}, loss, train={"x": x, "y": 3 * x},
-    ...     optimizer=optax.sgd(0.3), nodes=4, topology="ring", batch_size=32, steps=60,
-    ... )
-    optax on ring(4): 4 nodes, ...
-    >>> print(f"{result.model['slope']:.2f}")
-    3.00
+    Examples:
+      >>> import jax.numpy as jnp, numpy as np, optax, jaxdec
+      >>> def loss(line, batch):
+      ...     return jnp.mean((line["slope"] * batch["x"] - batch["y"]) ** 2)
+      >>> x = np.linspace(-1, 1, 64, dtype=np.float32)
+      >>> result = jaxdec.fit(
+      ...     {"slope": jnp.zeros(())}, loss, train={"x": x, "y": 3 * x},
+      ...     optimizer=optax.sgd(0.3), nodes=4, topology="ring", batch_size=32, steps=60,
+      ... )
+      optax on ring(4): 4 nodes, ...
+      >>> print(f"{result.model['slope']:.2f}")
+      3.00
     """
     task = Task(model, loss, train, test, trainable=trainable)
+    fields |= {
+        "nodes": nodes,
+        "topology": topology,
+        "steps": steps,
+        "batch_size": batch_size,
+        "accumulate": accumulate,
+        "seed": seed,
+        "mesh": mesh or {},
+        "log_every": log_every,
+        "eval_every": eval_every,
+        "checkpoint_every": checkpoint_every,
+    }
     try:
         config, own = _config(optimizer, {"engine": script.default_engine()} | fields)
         folder = None if workdir is None else storage.path(workdir)
@@ -129,13 +169,17 @@ def _plain(value: Any) -> Any:
     return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
-def _config(optimizer: Any, fields: Mapping[str, Any]) -> tuple[ConfigDict, Any]:
-    """The config that arguments of `fit` stand for, and the user's own optimizer, if it is one."""
+def _config(
+    optimizer: Optimizer | str | None, fields: Mapping[str, Any]
+) -> tuple[ConfigDict, Factory | None]:
+    """Converts the arguments of `fit` to a config and, for a custom optimizer, its factory."""
     config, own = default_config(), None
     config.task.file = OBJECTS
     for name, value in _plain(fields).items():
         if name not in config or name in REPLACED:
-            raise ConfigError(f"{name}={value!r} is no field; {_remedy(config, name, value)}")
+            raise ConfigError(
+                f"{name}={value!r} is not an option of fit; {_remedy(config, name, value)}"
+            )
         if not isinstance(config[name], ConfigDict):
             value = {name: value}
         elif isinstance(value, str):
@@ -145,11 +189,11 @@ def _config(optimizer: Any, fields: Mapping[str, Any]) -> tuple[ConfigDict, Any]
         try:
             config.lock().update(value)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
-            said = " ".join(str(error).replace("\\n", " ").split())
-            raise ConfigError(f"{name}={fields[name]!r}: {said}") from error
+            reason = " ".join(str(error).replace("\\n", " ").split())
+            raise ConfigError(f"{name}={fields[name]!r}: {reason}") from error
     for name in fields.get("data", {}):
         if name not in OF_DATA:
-            raise ConfigError(f"data.{name} is replaced by train and test; leave it out")
+            raise ConfigError(f"data.{name} does not apply when you pass train and test; remove it")
     if isinstance(optimizer, str):
         validate.check_choice("optimizer", optimizer, algorithms.NAMES)
         config.algorithm.name = optimizer
@@ -158,28 +202,30 @@ def _config(optimizer: Any, fields: Mapping[str, Any]) -> tuple[ConfigDict, Any]
             given = fields.get(name, {})
             if isinstance(given, str) or set(given) - {"order"}:
                 raise ConfigError(
-                    f"{name}={given!r} is replaced by the optimizer, which has its own; leave it "
-                    "out"
+                    f"{name}={given!r} cannot be combined with a custom optimizer; remove it and "
+                    "configure the optimizer itself"
                 )
         config.algorithm.name, own = own_algorithm(optimizer, config.algorithm.order)
     return config, own
 
 
 def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
-    """Evaluate the newest checkpoint of a run, of this model and algorithm; writes nothing.
+    """Evaluates the newest checkpoint in a workdir without writing anything.
 
     Returns:
-      "step" and the scores, as `Evaluation` gives them.
+      The checkpoint's "step" and the metrics that `Evaluation` returns.
 
     Raises:
-      ConfigError: no such run is there, or it has no checkpoint or another number of nodes.
-      CheckpointError: the checkpoint cannot be read.
+      ConfigError: The folder has no checkpoint with this model, algorithm and number of nodes.
+      CheckpointError: The checkpoint cannot be read.
     """
     folder = storage.path(folder)
     run = frozen.restored(consistency.build_alike(config), folder)
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
     if theirs != config.nodes and not config.elastic:
-        raise ConfigError(f"--workdir={folder} is a run of config.nodes={theirs}; write it")
+        raise ConfigError(
+            f"--workdir={folder} was trained on {theirs} nodes; set config.nodes={theirs}"
+        )
     like = run.abstract_state()
     checkpoints, step = restore.open_latest(folder, f"--workdir={folder}", config, like)
     source = restore.Source(folder, step, checkpoints.num_nodes(step))
@@ -192,23 +238,23 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
 def train_and_evaluate(
     config: ConfigDict, folder: storage.PathLike, world: World | None = None
 ) -> dict[str, Any]:
-    """Run a config and write its outputs; with config.mode "evaluate", `evaluate_checkpoint`.
+    """Trains the run that a config describes, or only evaluates it if `config.mode` says so.
 
     Args:
-      config: a complete config, see `jaxdec.default_config`.
-      folder: gets config.json, metrics.jsonl, TensorBoard events, checkpoints/, plots/ and
-        summary.json. One that holds this very run is continued from its newest checkpoint; once
-        finished, it is left as it is.
-      world: of asynchronous workers in processes of their own.
+      config: A complete config. See `jaxdec.default_config`.
+      folder: The workdir, which receives config.json, metrics.jsonl, TensorBoard events,
+        checkpoints/, plots/ and summary.json. If it already holds this run, training resumes from
+        the newest checkpoint. A finished run is left unchanged.
+      world: The MPI processes, if the engine runs one node per process.
 
     Returns:
-      The summary; nothing, of a world's process that does not write it.
+      The run's summary. With MPI it is empty on all processes except the one that writes it.
 
     Raises:
-      ConfigError: the config cannot run, or the folder holds another run.
-      CheckpointError: a checkpoint could not be written or read.
-      TrainingDivergedError: a loss or gradient is not finite; the checkpoints before it are kept.
-      TrainingInterruptedError: SIGTERM came; the same call continues the run.
+      ConfigError: The config is invalid, or the folder holds a different run.
+      CheckpointError: A checkpoint cannot be written or read.
+      TrainingDivergedError: A loss or gradient is not finite. Earlier checkpoints are kept.
+      TrainingInterruptedError: The process received SIGTERM. The same call resumes the run.
     """
     folder = storage.path(folder)
     if config.mode == "evaluate":
@@ -216,7 +262,7 @@ def train_and_evaluate(
         _console(world).print(summary_table(scores))
         return scores
     summary = _train(consistency.build_alike(config, world), folder, world).summary
-    # Of a world, whoever writes has it: the first process may be lost by now.
+    # With MPI, the process that has the summary prints it, because process 0 may have failed.
     console = _console(None) if world is None else screen(quiet=not summary)
     console.print(summary_table(summary))
     return summary
@@ -226,12 +272,12 @@ def _remedy(config: ConfigDict, name: str, value: Any) -> str:
     groups = [group for group, fields in config.items() if isinstance(fields, ConfigDict)]
     for group in groups:
         if group not in REPLACED and name in config[group]:
-            return f"write {group}={{{name!r}: {value!r}}}"
+            return f"use {group}={{{name!r}: {value!r}}}"
     return errors.suggestion(name, [field for field in config if field not in REPLACED])
 
 
 class _Trained(NamedTuple):
-    """What a run left: where it is written, or in this process."""
+    """A finished run with its metrics and checkpoints."""
 
     run: Run
     summary: dict[str, Any]
@@ -245,22 +291,22 @@ def _console(world: World | None) -> Console:
 
 
 def _train(run: Run, folder: storage.Path | None, world: World | None = None) -> _Trained:
-    """Train a run to its end, from its newest checkpoint where the folder has one."""
+    """Prepares the workdir and trains a run to its last step, unless it has already finished."""
     config, console = run.config, _console(world)
     _check(config, world, folder)
     like, source = run.abstract_state(), None
-    # A run that has a checkpoint of its own needs no other's, which may be gone by now.
+    # Once a run has its own checkpoint, the source of `config.restore` may have been deleted.
     if config.restore is not None and not (folder is not None and is_saved(folder)):
         source = restore.locate_source(config, like)
         run = frozen.restored(run, source.folder)
     if folder is None:
-        return _go_on(run, None, InMemory(), source, console, world)
+        return _run_engine(run, None, InMemory(), source, console, world)
     on_process_0 = (world or hosts).on_process_0
     finished = on_process_0(lambda: workdir.create_or_resume(folder, config), ConfigError)
     workdir.check_shared(folder)
     if finished is not None:
         fingerprint.check_or_record(run, folder, world, finished=True)
-        console.print(f"{folder} holds this run, finished; nothing to do", soft_wrap=True)
+        console.print(f"the run in {folder} has already finished; nothing to do", soft_wrap=True)
         checkpoints = Checkpoints(folder, read_only=True)
         return _Trained(frozen.restored(run, folder), finished, read_records(folder), checkpoints)
     on_process_0(lambda: check_locks(folder), ConfigError)
@@ -273,10 +319,10 @@ def _train(run: Run, folder: storage.Path | None, world: World | None = None) ->
             world.on_process_0(lambda: frozen.save(run, folder), CheckpointError)
         run = frozen.restored(run, folder)
         checkpoints = Checkpoints(folder, clean=world is None or world.rank == 0)
-        return _go_on(run, folder, checkpoints, source, console, world)
+        return _run_engine(run, folder, checkpoints, source, console, world)
 
 
-def _go_on(
+def _run_engine(
     run: Run,
     folder: storage.Path | None,
     checkpoints: Checkpoints | InMemory,
@@ -284,13 +330,13 @@ def _go_on(
     console: Console,
     world: World | None,
 ) -> _Trained:
-    """Train from the newest checkpoint, from another run's, or from the beginning."""
+    """Restores or initializes the state, runs the engine, and writes the summary and plots."""
     config = run.config
     note = functools.partial(console.print, soft_wrap=True)
     note(
         f"{config.algorithm.name} on {run.topology.name}: {config.nodes} nodes, lift "
-        f"{factories.lift_of(config)}, {run.executables} executables, "
-        f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters a node"
+        f"{run.settings.lift}, {run.executables} executables, "
+        f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
         + ("" if folder is None else f" → {folder}")
     )
     if hint := run.hint:
@@ -302,7 +348,7 @@ def _go_on(
     if resumed is not None:
         state, window = resumed
         if run.draws_in_order:
-            note(f"the first {int(state.step)} batches of train are taken again, and left out")
+            note(f"skipping the first {int(state.step)} batches of train, which were already used")
     elif source is not None:
         like = run.abstract_state()
         state, how = restore.load_resized(source, like, run.placement, config.restore_rule)
@@ -321,7 +367,7 @@ def _go_on(
         no_gc_of_existing_objects(),
     ):
         session = RunContext(run, folder, state, window, checkpoints, log, trace, terminated)
-        del state, resumed  # the first step takes over their memory
+        del state, resumed  # The first step donates their buffers.
         measured = engines.find(config, world)(session, world)
         if measured is None:
             return _Trained(run, {}, [], checkpoints)
@@ -340,7 +386,7 @@ def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> d
         "algorithm": config.algorithm.name,
         "topology": config.topology.name,
         "nodes": config.nodes,
-        "lift": factories.lift_of(config),
+        "lift": run.settings.lift,
         "steps": config.steps,
         "seed": config.seed,
         **measured,
@@ -354,7 +400,7 @@ def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> d
 
 
 def _check(config: ConfigDict, world: World | None, folder: storage.Path | None) -> None:
-    engines.find(config, world)  # or it cannot start
+    engines.find(config, world)  # Raises if the engine cannot start.
     if config.wandb is not None and importlib.util.find_spec("wandb") is None:
         raise ConfigError(
             f"config.wandb={config.wandb!r} needs the package wandb: pip install 'jaxdec[wandb]'; "
@@ -362,18 +408,21 @@ def _check(config: ConfigDict, world: World | None, folder: storage.Path | None)
         )
     for field in ("wandb", "profile_steps"):
         if config[field] and folder is None:
-            raise ConfigError(f"config.{field}={config[field]!r} needs a workdir; write one")
+            raise ConfigError(f"config.{field}={config[field]!r} needs a workdir; pass one")
 
 
 def _result(trained: _Trained, world: World | None) -> Result:
     """Returns the result of a finished run, on every process."""
 
     def collect() -> tuple[Any, ...]:
-        return *_final_models(trained), trained.records, trained.summary
+        return jax.tree.leaves(_final_models(trained)), trained.records, trained.summary
 
     # With MPI, only the leader has the models and metrics of all nodes.
-    parts = collect() if world is None else world.broadcast(collect)
-    return Result(trained.run.model, *parts)
+    leaves, records, summary = collect() if world is None else world.broadcast(collect)
+    pure = trained.run.model
+    structure = jax.tree.structure(((pure.params, pure.statistics),) * 2)
+    stacked, mean = jax.tree.unflatten(structure, leaves)
+    return Result(pure, stacked, mean, records, summary)
 
 
 def _final_models(trained: _Trained) -> tuple[Any, Any]:

@@ -1,7 +1,7 @@
-"""Steps and evaluations of `apply(params, statistics, inputs, key=)` on labelled inputs.
+"""The version 0.1 steps and evaluation for classifiers given as an `apply` function.
 
-For loops of one's own around `models.functional`. A task has any loss; its steps are in
-`jaxdec.training.step`.
+`apply(params, statistics, inputs, key=)` comes from `models.functional`. These adapters call
+`jaxdec.training.step`, which accepts any loss.
 """
 
 import functools
@@ -28,7 +28,7 @@ Mix = step.Mix
 
 
 def objective_of(apply: Apply, label_smoothing: float = 0.0, dtypes: PyTree = None) -> Objective:
-    """The cross-entropy of what a function makes of inputs."""
+    """Returns the cross-entropy objective for the logits that `apply` computes."""
 
     def call(
         f: Callable[[Any], Any],
@@ -65,16 +65,9 @@ def make_gradient(
     accumulate: int = 1,
     unrolled_ends: bool = False,
 ) -> Callable[..., Any]:
-    """The gradient of one node's loss on its batch, the mean over labels.
+    """Returns `(params, statistics, batch, key) -> ((loss, accuracy, gradient), statistics)`.
 
-    Args:
-      apply: of `models.functional`.
-      label_smoothing: of the loss.
-      accumulate: equal parts that a batch is taken in.
-      unrolled_ends: see `step.make_gradient`.
-
-    Returns:
-      (params, statistics, batch, key) → (loss, accuracy, gradient), statistics.
+    See `step.make_gradient` for the options.
     """
     gradient = step.make_gradient(
         objective_of(apply, label_smoothing), accumulate=accumulate, unrolled_ends=unrolled_ends
@@ -95,7 +88,7 @@ def make_gradient_beside(
     accumulate: int = 1,
     spread: step.Interleave,
 ) -> Callable[..., Any]:
-    """`make_gradient` beside which W X takes the place of X, see `step.make_gradient`."""
+    """Like `make_gradient`, but the function also takes `mix` and returns the mixed parameters."""
     gradient = step.make_gradient(
         objective_of(apply, label_smoothing, dtypes), accumulate=accumulate, interleave=spread
     )
@@ -116,13 +109,9 @@ def make_node_step(
     label_smoothing: float = 0.0,
     **settings: Any,
 ) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
-    """One node's training step: (state, batch, phase=) → (state, metrics). Lift it with `nodes`.
+    """Returns one node's training step, `(state, batch, phase=) -> (state, metrics)`.
 
-    Args:
-      apply: of `models.functional`.
-      tx: the algorithm.
-      label_smoothing: of the loss.
-      **settings: of `step.make_node_step`: accumulate, seed, axes, unrolled_ends.
+    `settings` are passed to `step.make_node_step`.
     """
     node_step = step.make_node_step(objective_of(apply, label_smoothing), tx, **settings)
     return functools.partial(_of_labels, node_step)
@@ -139,17 +128,9 @@ def make_node_step_beside(
     seed: int,
     spread: step.Interleave,
 ) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
-    """`make_node_step`, the model mixed in place while the gradient is computed.
+    """Like `make_node_step`, but overlaps gossip with the gradient computation.
 
-    Args:
-      model: of one node.
-      gossip: see `step.Overlapped`.
-      algorithm: likewise.
-      on_mixed: likewise, `replaces_params`.
-      label_smoothing: of the loss.
-      accumulate: of `step.make_node_step`.
-      seed: likewise.
-      spread: see `step.Overlapped`.
+    `on_mixed` and `spread` are the `replaces_params` and `interleave` of `step.Overlapped`.
     """
     node_step = step.make_node_step(
         objective_of(model.apply, label_smoothing, model.dtypes),
@@ -163,20 +144,12 @@ def make_node_step_beside(
 
 
 def _of_labels(node_step: step.NodeStep, state: TrainState, batch: Batch, *, phase: int) -> Any:
-    """A step of a model that has no frozen parameters."""
+    """Runs a step for a model without frozen parameters."""
     return node_step(state, batch, {}, phase=phase)
 
 
 class Evaluation(evaluate.Evaluation):
-    """Evaluates stacked parameters and batch statistics on a split, see `evaluate.Evaluation`.
-
-    Args:
-      apply: of `models.functional`.
-      placement: of the nodes.
-      examples: the split to evaluate on.
-      batch_size: examples at a time.
-      recalibration: training batches, without a node axis; none: the mean of the statistics.
-    """
+    """An `evaluate.Evaluation` of an `apply` function on `examples`, in batches of `batch_size`."""
 
     def __init__(
         self,
@@ -191,7 +164,7 @@ class Evaluation(evaluate.Evaluation):
 
 
 def chunks(examples: Examples, size: int) -> Iterator[Batch]:
-    """A split in order, in batches of one size; the last is filled up with labels of −1.
+    """Yields the examples in batches of equal size. The last is padded with labels of −1.
 
     >>> from jaxdec.data import load
     >>> [batch["labels"].shape for batch in chunks(load("digits").test, 200)]

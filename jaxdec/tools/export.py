@@ -12,7 +12,7 @@ import orbax.checkpoint as ocp
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.pure import arrays
-from jaxdec.training.checkpointing.checkpoint import named, retried
+from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 from jaxdec.training.results.loading import load
 
 
@@ -27,7 +27,7 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; write another folder")
     result = load(workdir)
-    with named(f"writing {out}"), ocp.StandardCheckpointer() as checkpointer:
+    with as_checkpoint_error(f"writing {out}"), ocp.StandardCheckpointer() as checkpointer:
         checkpointer.save(storage.absolute(out), arrays(result.model))
     return int(result.summary["steps"])
 

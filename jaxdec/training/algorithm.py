@@ -1,4 +1,4 @@
-"""The algorithm of a run: the one that its config names, or a user's own optimizer."""
+"""The optimizer of a run: a built-in algorithm or the user's optax transform."""
 
 import contextlib
 import dataclasses
@@ -7,7 +7,7 @@ import inspect
 import itertools
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -26,20 +26,25 @@ from jaxdec.xla.jaxprs import axis_names, inner_of
 from jaxdec.xla.overlap import COLLECTIVES, SUMS
 
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
+Optimizer: TypeAlias = (
+    optax.GradientTransformation
+    | optax.MultiSteps
+    | Callable[[Gossip], optax.GradientTransformation | optax.MultiSteps]
+)
 
-# The keywords that an optimizer may need beside `phase` and `key`, fewest first.
+# The keywords that an optimizer may need in addition to `phase` and `key`, fewest first.
 _LOSS_ARGS = ((), ("value",), ("value", "grad", "value_fn"))
 
 
 @dataclasses.dataclass(frozen=True)
 class Algorithm:
-    """What a run does with gradients, for any gossip.
+    """Creates a run's optax transform for a given `Gossip`.
 
     Attributes:
-      config: of the run; it names the algorithm, or says `configs.OWN`.
-      own: gossip → transform, of the user's.
+      config: The run's config, which holds the name and hyperparameters of a built-in algorithm.
+      own: A function from a `Gossip` to the user's transform, or None for a built-in algorithm.
       layout: The structure in which `own` sees the parameters, or None for the stored one.
-      extra_args: The keywords that `update` is given beside `phase` and `key`.
+      extra_args: The keywords that `update` receives in addition to `phase` and `key`.
     """
 
     config: ConfigDict
@@ -50,7 +55,7 @@ class Algorithm:
     def __call__(
         self, gossip: Gossip, schedule: optax.Schedule | None = None
     ) -> optax.GradientTransformationExtraArgs:
-        """The transform; an optimizer of the user's has its own schedule."""
+        """Returns the transform. `schedule` overrides the learning rate of a built-in algorithm."""
         if self.own is None:
             return factories.make_algorithm(self.config, gossip, schedule)
         if self.layout is None:
@@ -85,9 +90,9 @@ class Algorithm:
         return jax.make_jaxpr(update, axis_env=list(sizes))(params).jaxpr
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
-        """Bytes that a node sends in a step of a phase, the mean over nodes."""
+        """Returns the bytes that a node sends in one step of a phase, averaged over nodes."""
         if self.own is not None:
-            sent = _within(self.trace(gossip, params, phase).eqns)
+            sent = _collectives(self.trace(gossip, params, phase).eqns)
             between_hosts = (each for each in sent if gossip.axis_name in axis_names(each))
             return float(sum(_bytes(each, gossip.between.n) for each in between_hosts))
         fields = self.config.algorithm
@@ -112,8 +117,8 @@ def algorithm_for(
         return Algorithm(config, extra_args=weighted[0])
     errors = []
     for layout in layouts(objective.pure):
-        for of_weight, of_loss in itertools.product(weighted, _LOSS_ARGS):
-            algorithm = Algorithm(config, own, layout, (*of_weight, *of_loss))
+        for weight_args, loss_args in itertools.product(weighted, _LOSS_ARGS):
+            algorithm = Algorithm(config, own, layout, (*weight_args, *loss_args))
             try:
                 algorithm.trace(gossip, objective.pure.params, 0)
             except ConfigError:
@@ -121,7 +126,7 @@ def algorithm_for(
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
                 errors.append(error)
                 continue
-            if "value_fn" in of_loss and config.engine != "spmd":
+            if "value_fn" in loss_args and config.engine != "spmd":
                 raise ConfigError(
                     f"optimizer needs value_fn, as a line search does, and config.engine="
                     f"{config.engine!r} applies gradients without their batch; use engine='spmd'"
@@ -166,49 +171,50 @@ def _with_lookahead_support(
 def own_algorithm(
     optimizer: Any, order: str | None = None
 ) -> tuple[str, Callable[[Gossip], optax.GradientTransformationExtraArgs]]:
-    """What config.algorithm.name says of a user's optimizer, and the function that makes it.
+    """Returns the value of `config.algorithm.name` for a custom optimizer, and its factory.
 
     Args:
-      optimizer: an optax transform, which is decentralized; or a function of a gossip.
-      order: of the former, see `algorithms.decentralize`.
+      optimizer: An optax transform, to which gossip is added, or a function that takes a `Gossip`
+        and returns a transform.
+      order: When an optax transform gossips. See `algorithms.decentralize`.
 
     Raises:
-      ConfigError: it is neither, or a transform that gossips already.
+      ConfigError: `optimizer` has another type, or is a transform that already gossips.
     """
     if hasattr(optimizer, "init") and hasattr(optimizer, "update"):
         optimizer = _with_lookahead_support(_as_transform(optimizer))
         if _gossips(optimizer):
             raise ConfigError(
-                "optimizer gossips already, and would do so twice; write the optax transform alone,"
-                " or a function of the gossip: optimizer=lambda gossip: ..."
+                "optimizer gossips already, and fit would add gossip again; pass the plain optax "
+                "transform, or a function: optimizer=lambda gossip: ..."
             )
         inner = functools.partial(algorithms.decentralize, optimizer)
         return factories.DECENTRALIZED, functools.partial(inner, order=order or "awc")
     if not callable(optimizer):
         raise ConfigError(
-            f"optimizer={optimizer!r} is none; write an optax transform such as optax.adamw(1e-3), "
-            "the name of an algorithm, or a function from a gossip to a transform"
+            "optimizer must be an optax transform such as optax.adamw(1e-3), the name of an "
+            f"algorithm, or a function from a Gossip to a transform; got {optimizer!r}"
         )
     return factories.OWN, optimizer
 
 
 def _gossips(tx: optax.GradientTransformation) -> bool:
-    """Whether a transform asks for other nodes: here are none."""
+    """Returns whether a transform communicates, which shows as an unbound axis name."""
     params = {"w": jnp.zeros(2)}
     try:
         jax.eval_shape(lambda: tx.update(params, tx.init(params), params))
     except NameError:
         return True
-    except Exception:  # it is for other parameters, which it meets later
+    except Exception:  # It needs the real parameters, and is checked with them later.
         return False
     return False
 
 
-def _within(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:
+def _collectives(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:
     for equation in equations:
         if equation.primitive.name in COLLECTIVES:
             yield equation
-        yield from _within(inner_of(equation))
+        yield from _collectives(inner_of(equation))
 
 
 def _bytes(equation: core.JaxprEqn, n: int) -> float:

@@ -1,4 +1,4 @@
-"""What a config and its task stand for: all that a run is built of."""
+"""Builds a run from a config: its model, data, optimizer and training step."""
 
 import dataclasses
 import functools
@@ -11,6 +11,7 @@ import optax
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, nodes
+from jaxdec._typing import PyTree
 from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
 from jaxdec.errors import ConfigError
@@ -18,9 +19,11 @@ from jaxdec.gossip import Gossip
 from jaxdec.models import sharding
 from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
-from jaxdec.topology import Topology
+from jaxdec.topology import Topology, isolated
+from jaxdec.training import communication
 from jaxdec.training.algorithm import Algorithm, algorithm_for
 from jaxdec.training.configuration import factories, serialization, validate
+from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.console import screen
@@ -34,42 +37,43 @@ from jaxdec.xla import compiler, overlap
 from jaxdec.xla.dispatch import Lifted
 from jaxdec.xla.per_node import Simulated
 
-# Labels that Adam's second moment remembers: with fewer it costs accuracy.
+# Accuracy suffers if Adam's second moment averages over fewer labels than this.
 FEW = 2000
 
 
 @dataclasses.dataclass(frozen=True)
 class Run:
-    """What a config and its task stand for, built; nothing is written or compiled yet."""
+    """All objects of a training run. Creating one neither writes files nor compiles the step."""
 
     config: ConfigDict
+    settings: Settings
     task: Task
     objective: Objective
     dataset: data.Dataset | sources.UserData
-    parts: Sequence[np.ndarray]  # [nodes] indices of training examples
+    parts: Sequence[np.ndarray]  # The indices of each node's training examples.
     topology: Topology
     gossip: Gossip
     algorithm: Algorithm
-    phases: tuple[int, ...]  # the static phase of each step of a period
+    phases: tuple[int, ...]  # The static gossip phase of each step in a period.
     placement: Placement
 
     @property
     def model(self) -> Pure:
-        """The model of one node, taken apart."""
+        """One node's model, split into its arrays and pure functions."""
         return self.objective.pure
 
     @property
     def model_name(self) -> str:
-        """Of the model that a config names, or its class."""
+        """The name of a built-in model, or the class name of a custom one."""
         return _name(self.config, self.task)
 
     @functools.cached_property
     def tx(self) -> optax.GradientTransformationExtraArgs:
-        """The algorithm, with this run's gossip."""
+        """The optax transform, which uses this run's gossip."""
         return self.algorithm(self.gossip)
 
     def initial_state(self) -> TrainState:
-        """The same model on every node, placed."""
+        """Returns the state at step 0 on the run's devices. All nodes start with the same model."""
         params = self.placement.spread(self.model.params, self._specs.params)
         statistics = self.placement.spread(self.model.statistics)
         opt_state = self._lifted_init(params)
@@ -77,32 +81,32 @@ class Run:
         return TrainState(step, params, statistics, opt_state)
 
     def train_step(self) -> "TrainStep":
-        """The lifted step: (state, batch, phase=) → (state, metrics)."""
-        platform, by_host = self.placement.platform, self.gossip.local_axis is not None
-        shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if by_host else {}
+        """Returns the step for all nodes: `(state, batch, phase=) -> (state, metrics)`."""
+        platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
+        shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
         objective = MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
         overlapped, unrolled_ends = None, False
-        if factories.overlaps_gradient(self.config, self.topology, platform):
-            replaces_params = self.config.algorithm.name in algorithms.ON_MIXED
+        if communication.overlaps_gradient(self.settings, platform):
+            replaces_params = self.settings.algorithm.name in algorithms.ON_MIXED
             overlapped = Overlapped(self.gossip, self.algorithm, replaces_params, interleave)
         elif self.placement.mesh is not None:
-            # A loop is one thing to the compiler: no transfer starts or ends inside it.
-            is_chained = self.config.algorithm.name != "allreduce" and by_host
-            unrolled_ends = is_chained or factories.waits_for_gradient(self.config)
+            # XLA cannot start or finish an outside transfer in the middle of a loop.
+            is_chained = self.settings.algorithm.gossips and hierarchical
+            unrolled_ends = is_chained or self.settings.algorithm.waits_for_gradient
         step = make_node_step(
             objective,
             self.tx,
-            accumulate=self.config.accumulate,
-            seed=self.config.seed,
+            accumulate=self.settings.accumulate,
+            seed=self.settings.seed,
             axes=self.gossip.axes,
             unrolled_ends=unrolled_ends,
             overlapped=overlapped,
             extra_args=self.algorithm.extra_args,
         )
-        if by_host or self.gossip.parts > 1:
+        if hierarchical or self.gossip.parts > 1:
             step = interleave(step)
-        # The next step finds the state where this one did.
+        # The output keeps the input's sharding, so the next step does not recompile.
         state = dataclasses.replace(
             self.placement.shardings(self._specs), step=self.placement.replicated
         )
@@ -112,7 +116,7 @@ class Run:
         return TrainStep(lifted, self.model.frozen, self.placement)
 
     def abstract_state(self) -> TrainState:
-        """The shapes, dtypes and placement of `initial_state`; nothing is allocated."""
+        """Returns the shapes, dtypes and shardings of `initial_state` without allocating it."""
         params = self.placement.abstract(self.model.params, self._specs.params)
         statistics = self.placement.abstract(self.model.statistics)
         shapes = self._lifted_init.eval_shape(params)
@@ -122,9 +126,9 @@ class Run:
 
     @property
     def hint(self) -> str | None:
-        """What to say of a β₂ that forgets too fast for the labels that a node sees in a step."""
-        b2, nodes = self.config.algorithm.b2, self.config.nodes
-        if self.config.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
+        """A warning if Adam's β₂ is too small for the batch size of a node, or else None."""
+        b2, nodes = self.config.algorithm.b2, self.settings.nodes
+        if self.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
             return None
         batch = self.abstract_batch()
         labels = jax.tree.leaves(batch.get("labels")) if isinstance(batch, dict) else []
@@ -132,42 +136,43 @@ class Run:
         if not 0 < remembered < FEW:
             return None
         return (
-            f"with config.algorithm.b2={b2} a node's Adam remembers {remembered:,.0f} labels; it "
-            f"would as many as all-reduce's with {1 - (1 - b2) / nodes:.6g}"
+            f"with config.algorithm.b2={b2}, Adam's second moment averages over only "
+            f"{remembered:,.0f} labels per node; to match all-reduce, set it to "
+            f"{1 - (1 - b2) / nodes:.6g}"
         )
 
     @property
     def draws_in_order(self) -> bool:
-        """Whether batches come from an iterator, from its beginning on."""
+        """Whether the training data is an iterator, which can only be read from its beginning."""
         return isinstance(self.dataset, sources.UserData) and self.dataset.is_stream
 
     @property
     def batch_shapes(self) -> int:
-        """How many shapes batches have: one, but for sentence pairs."""
-        return self._some_batches.distinct_shapes
+        """The number of distinct batch shapes. Only translation datasets have more than one."""
+        return self._sample_batches.distinct_shapes
 
     def abstract_batch(self, shape: int = 0) -> data.Batch:
-        """The shapes, dtypes and placement of a step's batch, of one of `batch_shapes`."""
-        return self.placement.abstract_batch(self._some_batches.abstract(shape))
+        """Returns `ShapeDtypeStruct`s for a training batch. `shape` indexes the batch shapes."""
+        return self.placement.abstract_batch(self._sample_batches.abstract(shape))
 
     def lower(self, phase: int, shape: int = 0) -> jax.stages.Lowered:
-        """The training step of a phase for the placement's devices, traced and not compiled.
+        """Lowers the training step of one gossip phase for the run's devices.
 
-        Its batch has one of `batch_shapes`; those of sentence pairs are sorted by length.
+        `shape` indexes the batch shapes, which for translation are sorted by sentence length.
         """
         batch = self.abstract_batch(shape)
         return self.train_step().lower(self.abstract_state(), batch, phase=phase)
 
     def bytes_sent(self, phase: int) -> float:
-        """Bytes that a node sends in a step of a phase, the mean over nodes."""
+        """Returns the bytes that a node sends in one step of a phase, averaged over nodes."""
         return self.algorithm.bytes_sent(self.gossip, self.model.params, phase)
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
-        """The batches of this process's nodes, from step `start` on."""
+        """Returns the batches of this process's nodes, beginning at step `start`."""
         return sources.drawn(self.node_batches(self.placement.own), start)
 
     def evaluation(self) -> Evaluation:
-        """The evaluation on the test split, with batch statistics as the config says."""
+        """Returns the evaluator for the run's test data."""
         count = self.config.recalibrate_batches if jax.tree.leaves(self.model.statistics) else 0
         drawn = sources.drawn(self.node_batches(None, count)) if count else ()
         pooled = (jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), batch) for batch in drawn)
@@ -180,16 +185,16 @@ class Run:
 
     @property
     def executables(self) -> int:
-        """Compiled steps: one for each distinct round, and shape of a batch."""
+        """The number of compiled steps: one per distinct gossip round and batch shape."""
         return len(set(self.phases)) * self.batch_shapes
 
     @property
     def first_steps(self) -> int:
-        """Steps in which most of the executables are compiled: a period, or one for each."""
+        """The number of warm-up steps, during which most executables are compiled."""
         return max(len(self.phases), self.executables)
 
     def final_scores(self, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
-        """The task's own scores of the mean model, which take too long to be taken on the way."""
+        """Returns the mean model's `Task.scores`, which are computed once after training."""
         if self.task.scores is None:
             return {}
         mean = evaluation.mean_model(state.params, state.statistics)
@@ -198,17 +203,17 @@ class Run:
 
     @property
     def _is_fsdp(self) -> bool:
-        return self.gossip.specs is not None and self.config.model_parallel == "fsdp"
+        return self.gossip.specs is not None and self.settings.mesh.model_parallel == "fsdp"
 
     @functools.cached_property
     def _specs(self) -> TrainState:
-        """Over the axis "model", of the state's leaves without nodes, a prefix tree."""
-        all_of_it: Any = REPLICATED
+        """The PartitionSpecs of one node's state over the "model" axis, as a prefix tree."""
+        replicated: Any = REPLICATED
         if self.gossip.specs is None:
-            return TrainState(*[all_of_it] * 4)
+            return TrainState(*[replicated] * 4)
         shapes = jax.eval_shape(self.tx.init, self.model.params)
         opt_state = sharding.state_specs(shapes, self.model.params, self.gossip.specs)
-        return TrainState(all_of_it, self.gossip.specs, all_of_it, opt_state)
+        return TrainState(replicated, self.gossip.specs, replicated, opt_state)
 
     @functools.cached_property
     def _lifted_init(self) -> Lifted:
@@ -216,17 +221,17 @@ class Run:
         return self.placement.lift(self.tx.init, donate_argnums=(), out_shardings=shardings)
 
     @functools.cached_property
-    def _some_batches(self) -> Any:
-        """Of one node, which tells the shapes."""
+    def _sample_batches(self) -> Any:
+        """The batches of a single node, used to look up shapes."""
         return self.node_batches(self.placement.own[:1])
 
     def node_batches(self, of_nodes: Sequence[int] | None, steps: int | None = None) -> Any:
-        """The training batches of some nodes, None: of all; for some steps, None: of the run."""
-        return factories.make_batches(self.config, self.dataset, self.parts, of_nodes, steps)
+        """Returns the training batches for the given nodes and steps. None means all of them."""
+        return self.settings.batches(self.dataset, self.parts, of_nodes, steps)
 
 
 class TrainStep:
-    """The compiled step of a run, with the parameters that are not trained."""
+    """The jitted training step, bound to the run's frozen parameters."""
 
     def __init__(self, lifted: Lifted, frozen: Any, placement: Placement):
         self.lifted, self._placement = lifted, placement
@@ -234,11 +239,11 @@ class TrainStep:
 
     @property
     def note(self) -> str | None:
-        """How simulated nodes run, if there is anything to say, after the first step."""
+        """A log message on how simulated nodes are executed, available after the first step."""
         return self.lifted.note if isinstance(self.lifted, Simulated) else None
 
     def __call__(self, state: TrainState, batch: data.Batch, *, phase: int) -> Any:
-        """The next state, and metrics by node."""
+        """Runs one step, and returns the new state and each node's metrics."""
         return self.lifted(state, batch, self._placed, phase=phase)
 
     @functools.cached_property
@@ -246,15 +251,15 @@ class TrainStep:
         return self._placement.replicate(self._frozen)
 
     def trace(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Traced:
-        """The step, traced for the shapes and placement of what it is given."""
-        lies = self._placement.replicated
+        """Traces the step for the shapes and shardings of the arguments."""
+        replicated = self._placement.replicated
         frozen = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=lies), self._frozen
+            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=replicated), self._frozen
         )
         return self.lifted.trace(state, batch, frozen, phase=phase)
 
     def lower(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Lowered:
-        """`trace`, as what compilers take."""
+        """Lowers the step for the shapes and shardings of the arguments."""
         return self.trace(state, batch, phase=phase).lower()
 
 
@@ -266,50 +271,59 @@ def build(
     abstract: bool = False,
     devices: Sequence[jax.Device] | None = None,
 ) -> Run:
-    """Validate a config and build what it stands for.
+    """Validates a config and builds its run.
 
     Args:
-      config: a complete config.
-      task: what is trained; None: what the config says, by a file of its own or by name.
-      optimizer: of the user's, where config.algorithm.name says so.
-      abstract: neither read a named data set nor allocate a named model: shapes and sizes stand for
-        them, and all the run can do is `lower`.
-      devices: that a mesh may have, and that need not be here; None: all of JAX's.
+      config: A complete config.
+      task: The model, loss and data. If None, they come from the config.
+      optimizer: The factory of a custom optimizer, as returned by `own_algorithm`.
+      abstract: Whether to use only the shapes of a built-in dataset and model. Such a run can be
+        lowered but not trained.
+      devices: The devices for the mesh, which may be compile-only. Defaults to `jax.devices()`.
 
     Raises:
-      ConfigError: it cannot run.
+      ConfigError: The config or task is invalid.
     """
     serialization.complete(config)
-    validate.validate(config, abstract=abstract, devices=devices)
-    task, dataset = _task_and_data(config, task, abstract=abstract)
-    topology = factories.make_topology(config)
-    placement = _place(config, topology, devices)
-    parts = factories.make_partition(config, dataset)
-    made = _objective(config, task, dataset, parts, placement.own[:1])
+    settings, builtin = validate.validate(config, abstract=abstract, devices=devices)
+    task, dataset, parts = _task_and_data(config, task, builtin, abstract=abstract)
+    placement = _place(settings, devices)
+    made = _objective(settings, task, dataset, parts, placement.own[:1])
     if isinstance(dataset, sources.UserData):
         rows = config.batch_size // config.nodes
         dataset.normalizer.set_columns_read(functools.partial(columns_read, made, rows))
-    specs = factories.make_specs(config, task.model, made.pure.params)
-    gossip = factories.make_gossip(config, topology, placement.platform, specs, made.pure.bytes)
+    specs = parameter_specs(settings, task.model, made.pure.params)
+    gossip = communication.make_gossip(settings, placement.platform, specs, made.pure.bytes)
     return Run(
         config=config,
+        settings=settings,
         task=task,
         objective=made,
         dataset=dataset,
         parts=parts,
-        topology=topology,
+        topology=settings.topology,
         gossip=gossip,
         algorithm=algorithm_for(config, optimizer, made, gossip),
-        phases=factories.phases(config, topology),
+        phases=settings.phases,
         placement=placement,
     )
 
 
 def model_of(config: ConfigDict) -> tuple[str, Pure]:
-    """The model of a config, and its name; of one that is named, without its data and arrays."""
-    task, dataset = _task_and_data(config, None, abstract=True)
-    parts = factories.make_partition(config, dataset)
-    return _name(config, task), _objective(config, task, dataset, parts, [0]).pure
+    """Returns the name and model of a config. A built-in model has shapes in place of arrays."""
+    settings = resolve(config, isolated(config.nodes))  # The model does not depend on the graph.
+    builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
+    task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
+    return _name(config, task), _objective(settings, task, dataset, parts, [0]).pure
+
+
+def parameter_specs(settings: Settings, model: Any, params: PyTree) -> PyTree:
+    """Returns the parameters' PartitionSpecs over "model", or None if there is no such axis."""
+    mesh = settings.mesh
+    if mesh.model == 1 or settings.lift != "mesh":
+        return None
+    with factories.as_config_error():
+        return sharding.specs(model, params, mesh.model, mesh.model_parallel)
 
 
 def _name(config: ConfigDict, task: Task) -> str:
@@ -317,11 +331,11 @@ def _name(config: ConfigDict, task: Task) -> str:
 
 
 def _task_and_data(
-    config: ConfigDict, task: Task | None, *, abstract: bool
-) -> tuple[Task, data.Dataset | sources.UserData]:
-    if task is None and config.task.file is None:
-        dataset = factories.make_dataset(config, abstract=abstract)
-        return make_task(config, dataset, abstract=abstract), dataset
+    config: ConfigDict, task: Task | None, builtin: BuiltinData | None, *, abstract: bool
+) -> tuple[Task, data.Dataset | sources.UserData, Sequence[np.ndarray]]:
+    """Returns a run's task, its dataset, and the indices of each node's training examples."""
+    if task is None and builtin is not None:
+        return make_task(config, builtin.dataset, abstract=abstract), builtin.dataset, builtin.parts
     task = load(config) if task is None else task
     console = screen(quiet=jax.process_index() > 0)
     normalizer = Normalizer(functools.partial(console.print, soft_wrap=True))
@@ -329,46 +343,44 @@ def _task_and_data(
         task.train, task.test, config.batch_size, config.eval_examples, normalizer
     )
     validate.check_data(config, own)
-    return task, own
+    return task, own, factories.make_partition(config, own)
 
 
 def _objective(
-    config: ConfigDict,
+    settings: Settings,
     task: Task,
     dataset: data.Dataset | sources.UserData,
     parts: Sequence[np.ndarray],
     nodes: Sequence[int],
 ) -> Objective:
-    batch = factories.make_batches(config, dataset, parts, nodes).abstract()
-    made = objective(task.model, task.loss, batch, seed=config.seed, trainable=task.trainable)
+    batch = settings.batches(dataset, parts, nodes).abstract()
+    made = objective(task.model, task.loss, batch, seed=settings.seed, trainable=task.trainable)
     if made.spans_nodes:
-        validate.check_node_axis(config)
+        validate.check_axis_spans_nodes(settings)
     return dataclasses.replace(made, pure=with_master_weights(made.pure))
 
 
-def _place(
-    config: ConfigDict, topology: Topology, devices: Sequence[jax.Device] | None
-) -> Placement:
-    if factories.lift_of(config) == "simulate":
-        placement = Placement(config.nodes, vmapped=config.vmapped)
+def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
+    if settings.lift == "simulate":
+        placement = Placement(settings.nodes, vmapped=settings.vmapped)
         options = compiler.options(placement.platform)
         return dataclasses.replace(placement, compiler_options=options)
-    mesh = nodes.make_mesh(**factories.mesh_sizes(config), devices=devices)
-    placement = Placement(config.nodes, mesh, factories.batch_axes(config))
-    options = factories.compiler_options(config, topology, placement.platform)
+    mesh = nodes.make_mesh(**settings.mesh.sizes, devices=devices)
+    placement = Placement(settings.nodes, mesh, settings.mesh.batch_axes)
+    options = communication.compiler_options(settings, placement.platform)
     placement = dataclasses.replace(placement, compiler_options=options)
-    if config.compiler_options is not None:
-        _check_options(config.compiler_options, placement)
+    if settings.compiler_options is not None:
+        _check_options(settings.compiler_options, placement)
     return placement
 
 
 def _check_options(text: str, placement: Placement) -> None:
-    """Compile next to nothing: only XLA knows its options."""
+    """Validates compiler options by compiling a trivial function, since only XLA knows them."""
     number = placement.abstract(np.zeros([], np.float32))
     try:
         placement.lift(lambda x: x, donate_argnums=()).lower(number).compile()
     except jax.errors.JaxRuntimeError as error:
         raise ConfigError(
-            f"config.compiler_options={text!r}: {str(error).splitlines()[0]}; write options of the "
-            f"XLA in jaxlib {jax.lib.__version__}"
+            f"config.compiler_options={text!r}: {str(error).splitlines()[0]}; use options that "
+            f"XLA supports in jaxlib {jax.lib.__version__}"
         ) from error

@@ -1,4 +1,4 @@
-"""What has to be the same on all processes of a run, which would train on wrongly or hang."""
+"""Checks that all processes have the same run. A mismatch would hang or corrupt training."""
 
 import hashlib
 import importlib.metadata
@@ -28,68 +28,68 @@ from jaxdec.training.tasks import task
 
 PACKAGES = ("jax", "jaxlib", "flax", "optax", "numpy")
 SETTINGS = ("jax_enable_x64", "jax_default_prng_impl", "jax_threefry_partitionable")
-# Fields that each process has for itself, and names of files, which count by their content.
+# `OWN` fields may differ between processes. `FILES` are compared by content rather than by path.
 OWN = ("watchdog_seconds", "profile_steps", "wandb")
 FILES = (
     *("restore", "task.file", "task.source", "data.data_dir", "data.folder"),
     *("topology.matrices", "clock.measured"),
 )
-READ = 2**26  # bytes of a split that are compared, at most
-SHOWN = 4  # differences in an error
+READ = 2**26  # At most this many bytes of a dataset split are compared.
+SHOWN = 4  # An error lists at most this many differences.
 
 
 def built(config: ConfigDict, make: Callable[[], Run], world: World | None = None) -> Run:
-    """The run that a config stands for, the same on all processes.
+    """Builds a run and checks that it is the same on all processes.
 
     Args:
-      config: of the run.
-      make: builds it.
-      world: its processes; None: those of JAX.
+      config: The run's config.
+      make: A function that builds the run.
+      world: The MPI processes, or None for the processes of `jax.distributed`.
 
     Raises:
-      ConfigError: it is another one somewhere, or could not be built; on all processes.
+      ConfigError: The runs differ, or one could not be built. All processes raise it.
     """
     if world is None and jax.process_count() == 1:
         return make()
     run: Run | None = None
-    said: dict[str, Any] = {"given": _given(config)}
+    report: dict[str, Any] = {"given": _describe_inputs(config)}
     try:
         if world is not None and config.nodes != world.size:
             raise ConfigError(
-                f"config.nodes={config.nodes} workers, and mpirun started {world.size} processes; "
-                f"write --config.nodes={world.size}, or mpirun -n {config.nodes}"
+                f"config.nodes={config.nodes}, but mpirun started {world.size} processes; set "
+                f"--config.nodes={world.size}, or use mpirun -n {config.nodes}"
             )
         run = make()
-        said["built"] = _built(run)
+        report["built"] = _describe_run(run)
     except ConfigError as error:
-        said["error"] = str(error)
+        report["error"] = str(error)
     processes = world or hosts
-    everyone = processes.gather(json.dumps(said))
+    everyone = processes.gather(json.dumps(report))
     processes.on_process_0(lambda: compare([json.loads(each) for each in everyone]), ConfigError)
     assert run is not None
     return run
 
 
 def build_alike(config: ConfigDict, world: World | None = None) -> Run:
-    """The run of a config, the same on all processes.
+    """Builds a config's run, resized to the job if it is elastic, and compares all processes.
 
     Raises:
-      ConfigError: it cannot run, or does not on one of them; or they are given different ones.
+      ConfigError: The config is invalid on some process, or differs between processes.
     """
     config = elastic.fit_to_job(config, world)
     return built(config, lambda: build(config), world)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:
-    """Compare what processes say of their runs.
+    """Compares the descriptions of the run that all processes have sent.
 
     Raises:
-      ConfigError: they differ, or one of them has an error.
+      ConfigError: The descriptions differ, or one of them reports an error.
 
-    >>> compare([{"given": {"config": {"seed": 0}}}, {"given": {"config": {"seed": 5}}}])
-    Traceback (most recent call last):
-    jaxdec.errors.ConfigError: process 1 has another run than process 0, with config.seed: 0
-    against 5; start all with the same command, data and packages
+    Examples:
+      >>> compare([{"given": {"config": {"seed": 0}}}, {"given": {"config": {"seed": 5}}}])
+      Traceback (most recent call last):
+      jaxdec.errors.ConfigError: process 0 and process 1 differ in config.seed: 0 vs. 5; ...
     """
     for part in ("given", "error", "built"):
         for process, theirs in enumerate(everyone):
@@ -99,14 +99,13 @@ def compare(everyone: Sequence[dict[str, Any]]) -> None:
             if found:
                 more = f"; {len(found) - SHOWN} more" if len(found) > SHOWN else ""
                 raise ConfigError(
-                    f"process {process} has another run than process 0, with "
-                    f"{'; '.join(found[:SHOWN])}{more}; start all with the same command, data and "
-                    "packages"
+                    f"process 0 and process {process} differ in {'; '.join(found[:SHOWN])}{more}; "
+                    "start all with the same command, data and packages"
                 )
 
 
-def _given(config: ConfigDict) -> dict[str, Any]:
-    """What a process brings along: its config, but for files, and its packages."""
+def _describe_inputs(config: ConfigDict) -> dict[str, Any]:
+    """Describes this process's config (without file paths), package versions and JAX settings."""
     fields = flatten_dict(serialization.fields_of(config), keep_empty_nodes=True, sep=".")
     versions = {name: importlib.metadata.version(name) for name in PACKAGES}
     return {
@@ -119,18 +118,18 @@ def _given(config: ConfigDict) -> dict[str, Any]:
     }
 
 
-def _built(run: Run) -> dict[str, Any]:
-    """What came of it: shapes of the model and its batches, and the content of files and data."""
+def _describe_run(run: Run) -> dict[str, Any]:
+    """Describes a built run by its model and batch shapes, and digests of its files and data."""
     config, model = run.config, run.model
     digests = {
         field: digest[:8] for field, digest in file_digests.digests(config.to_dict()).items()
     }
     return {
         "config": digests
-        | {"task": task.label(config.task.to_dict()), "restore": _source(config.restore)},
+        | {"task": task.label(config.task.to_dict()), "restore": _describe_source(config.restore)},
         "parameters": _shapes((model.params, model.statistics, model.frozen)),
         "batch": _shapes(run.abstract_batch()),
-        "data": {name: _split(getattr(run.dataset, name)) for name in ("train", "test")},
+        "data": {name: _describe_split(getattr(run.dataset, name)) for name in ("train", "test")},
     }
 
 
@@ -139,20 +138,20 @@ def _shapes(tree: Any) -> dict[str, str]:
     return {jax.tree_util.keystr(path): f"{x.shape} {x.dtype}" for path, x in leaves}
 
 
-def _source(folder: str | None) -> str | None:
-    """The run that this one starts from."""
+def _describe_source(folder: str | None) -> str | None:
+    """Describes the checkpoint that `config.restore` points to."""
     if folder is None:
         return None
     path = storage.path(folder, "config.restore")
     if not checkpoint.is_saved(path):
-        return "gone"
+        return "missing"
     step = max(ocp.utils.checkpoint_steps(path / "checkpoints"))
     digest = hashlib.sha256((path / "config.json").read_bytes()).hexdigest()
     return f"{digest[:8]} at step {step}"
 
 
-def _split(split: Any) -> str:
-    """A split's size and, where it is in memory, a digest of its examples."""
+def _describe_split(split: Any) -> str:
+    """Describes a dataset split by its size and, if it is in memory, a digest of its examples."""
     if split is None:
         return "none, or each node's own"
     if isinstance(split, list):
@@ -165,7 +164,7 @@ def _split(split: Any) -> str:
 
 
 def _digest(arrays: Iterable[Any]) -> str:
-    """Of arrays: whole numbers as they are, others by some entries, which hosts may round apart."""
+    """Hashes integers exactly, and floats by a rounded sample, as hosts may round differently."""
     found = hashlib.sha256()
     for x in map(np.asarray, arrays):
         if x.dtype.kind in "iub":

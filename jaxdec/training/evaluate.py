@@ -1,4 +1,4 @@
-"""What a run is judged by: the mean model, every node's own, and how far they are apart."""
+"""Evaluates the mean model and each node's model, and measures their consensus distance."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -15,16 +15,14 @@ from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Objective
 
 
 class Evaluation:
-    """Evaluates a run's state: the mean model, and each node's own.
-
-    The mean model has the mean of all nodes' batch statistics; or, given training batches, fresh
-    ones that it gathers there itself.
+    """Computes test metrics for the mean model and for each node's model.
 
     Args:
-      objective: of the task.
-      placement: of the nodes.
-      batches: of the test split; gone through at each evaluation.
-      recalibration: training batches, without a node axis; none: the mean of the statistics.
+      objective: The model and its loss.
+      placement: The devices of the nodes.
+      batches: The test batches, which are iterated once per evaluation.
+      recalibration: Training batches without a node axis, on which the mean model updates its batch
+        statistics. If empty, it uses the mean of the nodes' statistics.
     """
 
     def __init__(
@@ -42,7 +40,7 @@ class Evaluation:
         def scores(
             params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, number: jax.Array
         ) -> dict[str, jax.Array]:
-            # The same draws for every model, and in every evaluation.
+            # Every model and every evaluation uses the same random numbers.
             key = jax.random.fold_in(jax.random.key(0), number)
             return objective(params, statistics, frozen, batch, key, train=False)[1]
 
@@ -59,7 +57,7 @@ class Evaluation:
         self._distance = jax.jit(consensus_distance, out_shardings=placement.replicated)
 
     def mean_model(self, params: PyTree, statistics: PyTree) -> tuple[PyTree, PyTree]:
-        """Parameters and batch statistics of the mean model, from stacked ones."""
+        """Returns the mean model's parameters and statistics, given those of all nodes."""
         mean, statistics = self._mean((params, statistics))
         for batch in self._recalibration:
             batch = self._placement.replicate(batch)
@@ -67,11 +65,11 @@ class Evaluation:
         return mean, statistics
 
     def __call__(self, params: PyTree, statistics: PyTree) -> dict[str, np.ndarray]:
-        """Scores of stacked parameters and batch statistics.
+        """Evaluates parameters and batch statistics that are stacked over nodes.
 
         Returns:
-          "eval/loss" and the other metrics of the mean model, with "_nodes" those of each node
-          [nodes]; and "consensus_distance".
+          "eval/NAME" for each metric of the mean model, "eval/NAME_nodes" with one value per node,
+            and "consensus_distance".
         """
         mean, weights = None, []
         of_mean, of_nodes = [], []
@@ -85,12 +83,14 @@ class Evaluation:
             of_nodes.append(self._node_scores(params, statistics, *rest))
         found = {}
         for suffix, scores in (("", of_mean), ("_nodes", of_nodes)):
-            for name, value in self._meant(scores, weights).items():
+            for name, value in self._weighted_means(scores, weights).items():
                 found[f"eval/{name}{suffix}"] = value
         return found | {"consensus_distance": self._placement.fetch(self._distance(params))}
 
-    def _meant(self, scores: list[dict[str, jax.Array]], rows: list[int]) -> dict[str, np.ndarray]:
-        """Means over batches, by their weights."""
+    def _weighted_means(
+        self, scores: list[dict[str, jax.Array]], rows: list[int]
+    ) -> dict[str, np.ndarray]:
+        """Returns each metric's weighted mean over batches."""
         every = [
             {name: self._placement.fetch(x).astype(np.float64) for name, x in each.items()}
             for each in scores
@@ -106,7 +106,7 @@ class Evaluation:
 
 
 def consensus_distance(params: PyTree) -> jax.Array:
-    """√(Σ_i ‖x_i − x̄‖² / n): the root mean square distance of a node from the mean model.
+    """Returns the nodes' root mean square distance from the mean model, √(Σ_i ‖x_i − x̄‖² / n).
 
     >>> consensus_distance({"x": jnp.array([[0.0, 0.0], [6.0, 8.0]])})
     Array(5., dtype=float32)

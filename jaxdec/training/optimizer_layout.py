@@ -19,7 +19,7 @@ from jaxdec.models.pure import Pure
 
 @dataclasses.dataclass(frozen=True)
 class _Slot:
-    """Stands for one leaf of the stored parameters."""
+    """A placeholder for one leaf of the stored parameters."""
 
     index: int
     name: str
@@ -44,7 +44,7 @@ class Layout:
         return self._shown.unflatten([leaves[slot.index] for slot in self._slots.values()])
 
     def store(self, tree: PyTree) -> PyTree:
-        """The inverse of `show`."""
+        """Converts a tree in the user's structure back to that of the stored parameters."""
         indices = (slot.index for slot in self._slots.values())
         leaves = dict(zip(indices, self._shown.flatten_up_to(tree), strict=True))
         return self._stored.unflatten([leaves[i] for i in range(len(leaves))])
@@ -77,7 +77,7 @@ class Layout:
         return optax.GradientTransformationExtraArgs(init, update)
 
     def _flat(self, state: optax.OptState) -> dict[str, Any]:
-        """Names the leaves of a state. One that belongs to a parameter ends in its stored name."""
+        """Flattens an optimizer state to a dict. Per-parameter keys end in the parameter's name."""
         flat = {}
         for path, x in jax.tree.leaves_with_path(state):
             start = next((i for i in range(len(path) + 1) if path[i:] in self._slots), None)

@@ -1,4 +1,4 @@
-"""Where a run's arrays lie: all nodes on one device, or one a device, on one host or many."""
+"""Places a run's arrays on one device or on a mesh, which may span several hosts."""
 
 import dataclasses
 import functools
@@ -22,18 +22,19 @@ REPLICATED = PartitionSpec()
 
 @dataclasses.dataclass(frozen=True)
 class Placement:
-    """The lift of a run, and how arrays come to where it wants them and back.
-
-    >>> placement = Placement(4)
-    >>> placement.fetch(placement.lift(lambda x: 2 * x)(placement.put(np.arange(4)))).tolist()
-    [0, 2, 4, 6]
+    """Maps nodes to devices, and transfers arrays between the host and those devices.
 
     Attributes:
-      n: number of nodes.
-      mesh: of `nodes.make_mesh`, over the devices of all processes; None: simulated on one device.
-      batch_axes: the mesh's, if it has them, whose devices share out a node's batch.
-      compiler_options: XLA's, of what is lifted.
-      vmapped: as of `nodes.simulate`.
+      n: The number of nodes.
+      mesh: A mesh from `nodes.make_mesh`, or None to simulate all nodes on one device.
+      batch_axes: The mesh axes over which a node's batch is split. Absent axes are ignored.
+      compiler_options: The XLA options for functions compiled by `lift`.
+      vmapped: How simulated nodes are executed. See `nodes.simulate`.
+
+    Examples:
+      >>> placement = Placement(4)
+      >>> placement.fetch(placement.lift(lambda x: 2 * x)(placement.put(np.arange(4)))).tolist()
+      [0, 2, 4, 6]
     """
 
     n: int
@@ -43,7 +44,7 @@ class Placement:
     vmapped: bool | None = None
 
     def lift(self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any) -> Lifted:
-        """`nodes.simulate` or `nodes.on_mesh` of a per-node function."""
+        """Maps a per-node function over all nodes, with `nodes.simulate` or `nodes.on_mesh`."""
         options = self.compiler_options
         if self.mesh is None:
             return nodes.simulate(f, vmapped=self.vmapped, compiler_options=options, **kwargs)
@@ -53,37 +54,37 @@ class Placement:
 
     @property
     def platform(self) -> str:
-        """Of the devices: "cpu", "gpu" or "tpu"."""
+        """The platform of the devices: "cpu", "gpu" or "tpu"."""
         devices = jax.devices() if self.mesh is None else self.mesh.devices.flat
         return devices[0].platform
 
     @property
     def replicated(self) -> NamedSharding | None:
-        """The sharding of what all nodes share; None: it is on the one device."""
+        """The sharding that replicates an array on all devices, or None without a mesh."""
         return None if self.mesh is None else NamedSharding(self.mesh, PartitionSpec())
 
     @property
     def stacked(self) -> NamedSharding | None:
-        """The sharding of arrays [n, ...] over nodes; None: they are on the one device."""
+        """The sharding that splits the leading axis over nodes, or None without a mesh."""
         if self.mesh is None:
             return None
         local = self.n // self.mesh.shape["node"]
         return NamedSharding(self.mesh, PartitionSpec(("node", "local") if local > 1 else "node"))
 
     def shardings(self, specs: PyTree) -> PyTree:
-        """Of stacked arrays, by the PartitionSpecs of their trailing axes over "model"."""
+        """Returns shardings for stacked arrays, given the PartitionSpecs of one node's arrays."""
         stacked = self.stacked
 
-        def lies(spec: PartitionSpec) -> NamedSharding | None:
+        def sharding(spec: PartitionSpec) -> NamedSharding | None:
             if stacked is None:
                 return None
             return NamedSharding(stacked.mesh, PartitionSpec(*stacked.spec, *spec))
 
-        return jax.tree.map(lies, specs)
+        return jax.tree.map(sharding, specs)
 
     @functools.cached_property
     def own(self) -> tuple[int, ...]:
-        """The nodes that have a device in this process, which makes their batches."""
+        """The nodes that have a device in this process. The process loads their batches."""
         if self.mesh is None:
             return tuple(range(self.n))
         by_node = self.mesh.devices.reshape(self.n, -1)
@@ -91,22 +92,22 @@ class Placement:
         return tuple(i for i in range(self.n) if any(d.process_index == here for d in by_node[i]))
 
     def put(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """Stacked arrays [n, ...] that every process has whole; only its own parts are copied.
+        """Copies stacked host arrays to the devices. Each process copies only its own shards.
 
         Args:
-          tree: the arrays.
-          specs: of their trailing axes over "model", a prefix tree.
+          tree: Arrays of shape [n, ...], identical on all processes.
+          specs: The PartitionSpecs of the trailing axes over "model", as a prefix tree.
         """
         whole = tuple(range(self.n))
-        return self._map(lambda x, lies: self._put(np.asarray(x), whole, lies), tree, specs)
+        return self._map(lambda x, sharding: self._put(np.asarray(x), whole, sharding), tree, specs)
 
     def put_like(self, tree: PyTree, like: PyTree) -> PyTree:
-        """Arrays that every process has whole, each where its like lies."""
+        """Copies host arrays, identical on all processes, to the shardings of `like`."""
         return jax.tree.map(lambda x, other: _put_whole(x, other.sharding), tree, like)
 
     @property
     def _batched(self) -> NamedSharding | None:
-        """The sharding of batches [n, B, ...]: over nodes, and over the devices that share one."""
+        """The sharding of batches [n, B, ...]: over nodes, and then over each node's devices."""
         stacked = self.stacked
         if stacked is None:
             return None
@@ -114,33 +115,33 @@ class Placement:
         return NamedSharding(stacked.mesh, PartitionSpec(*stacked.spec, axes or None))
 
     def put_batch(self, batch: PyTree) -> PyTree:
-        """The batch of this process's nodes [len(own), B, ...], as a part of all [n, B, ...]."""
+        """Builds the global batch [n, B, ...] from this process's part [len(own), B, ...]."""
         return jax.tree.map(lambda x: self._put(np.asarray(x), self.own, self._batched), batch)
 
     def spread(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """One node's arrays [...], to all: [n, ...]."""
+        """Copies one node's arrays to all nodes, which adds a leading axis of size n."""
         stacked = jax.tree.map(lambda x: np.broadcast_to(np.asarray(x), (self.n, *x.shape)), tree)
         return self.put(stacked, specs)
 
     def abstract(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """What `spread` would give of one node's arrays [...], as ShapeDtypeStructs [n, ...]."""
+        """Returns the result of `spread` as `ShapeDtypeStruct`s."""
         return self.abstract_stacked(self._stacked_shapes(tree), specs)
 
     def abstract_stacked(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """What `put` would give of arrays [n, ...], as ShapeDtypeStructs."""
+        """Returns the result of `put` as `ShapeDtypeStruct`s."""
         return self._map(_abstract, tree, specs)
 
     def abstract_batch(self, tree: PyTree) -> PyTree:
-        """What `put_batch` would give of one node's batch [B, ...], as ShapeDtypeStructs."""
+        """Returns `ShapeDtypeStruct`s for the global batch, given one node's batch [B, ...]."""
         batched = self._batched
         return jax.tree.map(lambda x: _abstract(x, batched), self._stacked_shapes(tree))
 
     def replicate(self, tree: PyTree) -> PyTree:
-        """Arrays that every process has whole and all nodes share."""
+        """Copies host arrays, identical on all processes, to every device."""
         return jax.tree.map(lambda x: _put_whole(x, self.replicated), tree)
 
     def fetch(self, x: jax.Array | np.ndarray) -> np.ndarray:
-        """The whole of an array, on every process: a collective where it lies on several."""
+        """Copies an array to the host. If it spans processes, all of them must call this."""
         if isinstance(x, np.ndarray) or x.is_fully_addressable:
             return np.asarray(x)
         if x.is_fully_replicated:
@@ -148,14 +149,14 @@ class Placement:
         return np.asarray(multihost_utils.process_allgather(x, tiled=True))
 
     def fetch_own(self, x: jax.Array) -> np.ndarray:
-        """The rows [len(own), ...] of this process's nodes, of an array [n, ...]."""
+        """Copies the rows of this process's nodes from a stacked array to the host."""
         if x.is_fully_addressable:
             return np.asarray(x)
         rows = {shard.index[0].start or 0: shard.data for shard in x.addressable_shards}
         return np.concatenate([np.asarray(rows[node]) for node in self.own])
 
     def gather_own(self, rows: np.ndarray) -> np.ndarray:
-        """Rows [len(own), ...] of every process → [n, ...] on every process: a collective."""
+        """All-gathers each process's rows [len(own), ...] into a host array [n, ...]."""
         if len(self.own) == self.n:
             return rows
         pairs = multihost_utils.process_allgather((np.asarray(self.own), rows), tiled=True)
@@ -166,13 +167,13 @@ class Placement:
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct((self.n, *x.shape), x.dtype), tree)
 
     def _map(self, f: Callable[..., Any], tree: PyTree, specs: PyTree) -> PyTree:
-        """f(leaf, its sharding) of every leaf below a spec."""
+        """Applies `f(leaf, sharding)` to every leaf. `specs` is a prefix of `tree`."""
 
-        def below(spec: PartitionSpec, subtree: PyTree) -> PyTree:
-            lies = self.shardings(spec)
-            return jax.tree.map(lambda x: f(x, lies), subtree)
+        def map_subtree(spec: PartitionSpec, subtree: PyTree) -> PyTree:
+            sharding = self.shardings(spec)
+            return jax.tree.map(lambda x: f(x, sharding), subtree)
 
-        return jax.tree.map(below, specs, tree)
+        return jax.tree.map(map_subtree, specs, tree)
 
     def _put(
         self, rows: np.ndarray, of_nodes: tuple[int, ...], sharding: NamedSharding | None
@@ -189,7 +190,7 @@ class Placement:
 
 
 def _put_whole(x: Any, sharding: jax.sharding.Sharding | None) -> jax.Array:
-    """An array that every process has whole; without a sharding, to the one device."""
+    """Copies a host array to `sharding`, or to the default device if that is None."""
     if sharding is None:
         return jnp.asarray(x)
     if isinstance(x, jax.Array) and is_key(x):

@@ -1,4 +1,4 @@
-"""What surrounds a run: compiled programs kept, SIGTERM, a profiler's trace, a board at wandb."""
+"""Services for a running engine: compilation cache, SIGTERM handling, profiling and W&B logging."""
 
 import contextlib
 import dataclasses
@@ -25,17 +25,17 @@ Record = dict[str, Any]
 
 @dataclasses.dataclass(frozen=True)
 class RunContext:
-    """A run under way: where it starts, and where what comes of it goes.
+    """The inputs of an engine: the run, its starting state, and the destinations of its outputs.
 
     Attributes:
-      run: what the config stands for.
-      folder: of the run; None: nothing is written.
-      state: that it starts from; `state.step` steps were taken before.
-      window: what its checkpoint held beside the state.
-      checkpoints: take states.
-      log: takes metrics.
-      trace: is told of every step.
-      terminated: set once the run is to end early.
+      run: The run to train.
+      folder: The workdir, or None if nothing is written.
+      state: The initial or restored state.
+      window: The restored training metrics that were not yet logged at the time of the checkpoint.
+      checkpoints: Saves the state.
+      log: Records the metrics.
+      trace: The profiler, which must be notified of every step.
+      terminated: An event that is set when the run should stop early.
     """
 
     run: Run
@@ -49,24 +49,24 @@ class RunContext:
 
 
 def keep_compiled() -> None:
-    """Keep compiled programs for the next process: JAX's cache, in ~/.cache/jaxdec by default."""
+    """Enables JAX's persistent compilation cache, by default in ~/.cache/jaxdec."""
     if getattr(jax.config, "jax_compilation_cache_dir", None) is None:
         jax.config.update("jax_compilation_cache_dir", os.path.expanduser("~/.cache/jaxdec"))
-        if "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS" not in os.environ:  # JAX's own is 1
+        if "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS" not in os.environ:  # JAX defaults to 1.
             jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
 
 
 @contextlib.contextmanager
 def no_gc_of_existing_objects() -> Iterator[None]:
-    """Look for garbage in new objects only, while inside.
+    """Excludes existing objects from garbage collection while the context is active.
 
-    To look through all that a process has imported and built halts it for a third of a second, and
-    with it all that wait for its part of a step.
+    A full collection pauses a process for about a third of a second, which also stalls its peers.
 
-    >>> with no_gc_of_existing_objects():
-    ...     frozen = gc.get_freeze_count()
-    >>> frozen > 0, gc.get_freeze_count()
-    (True, 0)
+    Examples:
+      >>> with no_gc_of_existing_objects():
+      ...     frozen = gc.get_freeze_count()
+      >>> frozen > 0, gc.get_freeze_count()
+      (True, 0)
     """
     gc.freeze()
     try:
@@ -76,7 +76,7 @@ def no_gc_of_existing_objects() -> Iterator[None]:
 
 
 class Sigterm:
-    """An event that SIGTERM sets, while inside; elsewhere than the main thread, it never does."""
+    """A context manager whose event is set on SIGTERM. It only works in the main thread."""
 
     def __enter__(self) -> threading.Event:
         event = threading.Event()
@@ -89,12 +89,12 @@ class Sigterm:
 
 
 class Trace:
-    """Traces steps with `jax.profiler`; a context manager.
+    """A context manager that profiles a range of steps with `jax.profiler`.
 
     Args:
-      folder: of the run; its profile/ gets the trace, for TensorBoard's plugin or Perfetto.
-      first: steps taken when it begins.
-      steps: how many to trace; 0: none.
+      folder: The workdir. The trace is written to profile/, for TensorBoard or Perfetto.
+      first: The number of completed steps at which profiling starts.
+      steps: The number of steps to profile. 0 disables profiling.
     """
 
     def __init__(self, folder: storage.Path | None, first: int, steps: int):
@@ -107,7 +107,7 @@ class Trace:
         return self
 
     def step(self, taken: int) -> None:
-        """Note that a step was dispatched."""
+        """Starts or stops the profiler as needed, after `taken` steps have been dispatched."""
         if taken == self._first < self._last and self._folder is not None:
             mirror = self._tracing.enter_context(storage.Mirror(self._folder / "profile"))
             self._tracing.enter_context(jax.profiler.trace(mirror.folder))
@@ -119,7 +119,7 @@ class Trace:
 
 
 def wandb_board(project: str, folder: storage.Path, config: Record) -> Callable[[Record], None]:
-    """Sends records to a project at Weights & Biases; those of a folder are one run there."""
+    """Returns a function that logs records to Weights & Biases, as one W&B run per workdir."""
     import wandb
 
     own = folder / "wandb_id"

@@ -8,15 +8,15 @@ import jax
 
 @flax.struct.dataclass
 class TrainState:
-    """Everything that a step reads and writes, beside the batch.
+    """The arrays that a training step updates.
 
-    `AXES` is its `in_axes` under both lifts: the step is replicated, the rest stacked over nodes.
+    `step` is replicated, and all other leaves have a leading node axis, as `AXES` specifies.
     """
 
-    step: jax.Array  # int32 []; steps taken
-    params: Any  # [nodes, ...] a leaf
-    statistics: Any  # [nodes, ...] a leaf; running batch statistics, each node's own
-    opt_state: Any  # [nodes, ...] a leaf
+    step: jax.Array  # The number of completed steps, an int32 scalar.
+    params: Any  # The trained parameters.
+    statistics: Any  # Each node's model state, such as running batch statistics.
+    opt_state: Any  # The optimizer state.
 
 
 AXES: Any = TrainState(step=None, params=0, statistics=0, opt_state=0)  # type: ignore[arg-type]

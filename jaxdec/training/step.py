@@ -1,4 +1,4 @@
-"""One node's training step: its gradient, with the batch at once or in parts, then the update."""
+"""One node's training step: the gradient, optionally over microbatches, and the update."""
 
 import dataclasses
 from collections.abc import Callable, Collection
@@ -18,24 +18,25 @@ from jaxdec.xla.overlap import after
 # The entry of a gradient's metrics with the minimized value, which may differ from "loss".
 VALUE = "__value__"
 
-# (X, i, n) → X, of which the i-th of n pieces of every leaf is mixed.
+# (params, i, n) → params, with the i-th of n chunks of every leaf averaged with the neighbours.
 Mix = Callable[[PyTree, int | jax.Array, int], PyTree]
-# (params, statistics, frozen, batch, key, mix=None) → (metrics, gradient), statistics, W X.
+# (params, statistics, frozen, batch, key, mix=None) → (metrics, gradient), statistics, mixed.
 Gradient = Callable[..., tuple[tuple[Metrics, PyTree], PyTree, PyTree]]
-# (state, batch, frozen, phase=) → (state, metrics), of one node.
+# (state, batch, frozen, phase=) → (state, metrics) for one node.
 NodeStep = Callable[..., tuple[TrainState, dict[str, jax.Array]]]
 Interleave = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 @dataclasses.dataclass(frozen=True)
 class Overlapped:
-    """Gossip of the model while its gradient is computed.
+    """Overlaps the gossip of the parameters with the computation of the gradient.
 
     Attributes:
-      gossip: the averaging.
-      algorithm: that gossips parameters, once, and does not wait for the gradient.
-      replaces_params: whether W X is all it takes of X, which then needs no memory.
-      interleave: `overlap.interleave_collectives`, of what is done of a microbatch in a loop.
+      gossip: The gossip operator.
+      algorithm: The factory of an algorithm that gossips the parameters once per step,
+        independently of the gradient.
+      replaces_params: Whether the update only needs the mixed parameters W X, so X can be freed.
+      interleave: `overlap.interleave_collectives`, applied to the body of the microbatch loop.
     """
 
     gossip: Gossip
@@ -44,13 +45,13 @@ class Overlapped:
     interleave: Interleave
 
     def mix(self, phase: int, key: jax.Array) -> Mix:
-        """The exchange of a phase, in pieces."""
+        """Returns a function that gossips one chunk of the parameters in the given phase."""
         return lambda params, i, pieces: self.gossip.mixed(params, phase, key, (i, pieces))
 
     def exchanged(
         self, params: PyTree, mixed: PyTree
     ) -> tuple[PyTree, optax.GradientTransformationExtraArgs]:
-        """The parameters to update once W X is there, and the algorithm that waits no more."""
+        """Returns the parameters to update, and a transform that reuses the finished gossip."""
         if self.replaces_params:
             params, delta = mixed, jax.tree.map(jnp.zeros_like, mixed)
         else:
@@ -66,17 +67,17 @@ def make_gradient(
     interleave: Interleave = lambda step: step,
     with_value: bool = False,
 ) -> Gradient:
-    """The gradient of one node's objective on its batch; given `mix`, the model is mixed meanwhile.
+    """Returns a function that computes one node's metrics and gradient on a batch.
 
-    W X then takes the place of X. To that end layers that compute in another dtype have their
-    parameters cast first, and once. Beside each microbatch of a loop travels as much of every leaf.
+    If that function receives `mix`, it also gossips the parameters, one chunk per microbatch. The
+    parameters are first cast to their compute dtypes, so the mixed ones can reuse their buffers.
 
     Args:
-      objective: of the task.
-      accumulate: equal microbatches that a batch is taken in, one after another, to save memory.
-      unrolled_ends: the first and the last of them stand outside the loop: what waits for a
-        gradient leaves beside the last backward pass.
-      interleave: see `Overlapped`.
+      objective: The model and its loss.
+      accumulate: The number of equal microbatches, which run sequentially to save memory.
+      unrolled_ends: Whether the first and last microbatches run outside the loop, so that transfers
+        that depend on the gradient can overlap with the last backward pass.
+      interleave: See `Overlapped`.
       with_value: Whether the metrics include `VALUE`.
     """
     if with_value:
@@ -97,19 +98,21 @@ def make_gradient(
             mixed = params if mixes_in_loop else mix(params, 0, 1)
         if accumulate == 1:
             whole = (batch, key)
-            found, statistics = _of_microbatch(objective, copies, statistics, frozen, whole, None)
-            return _as_params(found, params), statistics, mixed
+            outputs, statistics = _microbatch_gradient(
+                objective, copies, statistics, frozen, whole, None
+            )
+            return _cast_gradients(outputs, params), statistics, mixed
         microbatches = _microbatches(batch, key, accumulate)
-        total = _total(objective, copies, statistics, frozen, microbatches)
+        total = _total_weight(objective, copies, statistics, frozen, microbatches)
 
         def add(i: Any, microbatch: Any, copies: Any, frozen: Any, total: Any, carry: Any) -> Any:
             sums, statistics, mixed = carry
             if mix is not None and mixes_in_loop:
                 mixed = mix(mixed, i, accumulate)
-            found, statistics = _of_microbatch(
+            outputs, statistics = _microbatch_gradient(
                 objective, copies, statistics, frozen, microbatch, total
             )
-            return _sum(sums, found), statistics, mixed
+            return _sum(sums, outputs), statistics, mixed
 
         peels_ends = unrolled_ends or (mix is not None and not mixes_in_loop)
         has_loop = accumulate > 2 or not peels_ends
@@ -120,7 +123,7 @@ def make_gradient(
             (_zeros(objective, microbatches, params) if has_loop else None, statistics, mixed),
             peels_ends=peels_ends,
         )
-        return _as_params(sums, params), statistics, mixed
+        return _cast_gradients(sums, params), statistics, mixed
 
     return gradient
 
@@ -138,10 +141,10 @@ def _reporting_value(objective: Objective) -> Objective:
 def _fold(
     add: Callable[..., Any], xs: Any, fixed: tuple[Any, ...], carry: Any, *, peels_ends: bool
 ) -> Any:
-    """carry ← add(*x, *fixed, carry) for each x along the leading axis of xs.
+    """Computes `carry = add(*x, *fixed, carry)` for each `x` along the leading axis of `xs`.
 
-    To a compiler a loop is one thing, beside which no transfer starts or ends: the first and the
-    last x may stand outside it.
+    With `peels_ends`, the first and last iterations run outside the loop, because XLA cannot start
+    or finish an outside transfer in the middle of a loop.
     """
 
     def at(index: int | slice) -> Any:
@@ -158,24 +161,24 @@ def _fold(
     return carry
 
 
-def _sum(total: Any, found: Any) -> Any:
-    """Of metrics and gradients, in float32 at least; None: nothing was found before."""
+def _sum(total: Any, outputs: Any) -> Any:
+    """Adds metrics and gradients to a running total (None at first), in at least float32."""
     if total is None:
-        return found
-    return jax.tree.map(lambda a, b: _widened(a) + b, total, found)
+        return outputs
+    return jax.tree.map(lambda a, b: _widened(a) + b, total, outputs)
 
 
 def _widened(x: jax.Array) -> jax.Array:
     return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
 
-def _as_params(found: tuple[Metrics, PyTree], params: PyTree) -> tuple[Metrics, PyTree]:
-    """Metrics, and gradients in the dtypes of the parameters."""
-    metrics, grads = found
+def _cast_gradients(outputs: tuple[Metrics, PyTree], params: PyTree) -> tuple[Metrics, PyTree]:
+    """Casts the gradients in a (metrics, gradients) pair to the dtypes of the parameters."""
+    metrics, grads = outputs
     return metrics, jax.tree.map(lambda g, x: g.astype(x.dtype), grads, params)
 
 
-def _of_microbatch(
+def _microbatch_gradient(
     objective: Objective,
     params: PyTree,
     statistics: PyTree,
@@ -183,19 +186,22 @@ def _of_microbatch(
     microbatch: tuple[PyTree, jax.Array],
     total: jax.Array | None,
 ) -> tuple[tuple[Metrics, PyTree], PyTree]:
-    """The share of a microbatch in metrics and gradient, by its weight; None: it is the whole."""
+    """Returns a microbatch's (metrics, gradient) and the updated statistics.
 
-    def of_params(params: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:
+    Metrics and gradient are scaled by the microbatch's share of the weight `total`, if given.
+    """
+
+    def loss_fn(params: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:
         value, metrics, changed = objective(params, statistics, frozen, *microbatch, train=True)
         return value, (metrics, changed)
 
-    value, backward, (metrics, changed) = jax.vjp(of_params, params, has_aux=True)
+    value, backward, (metrics, changed) = jax.vjp(loss_fn, params, has_aux=True)
     weight = metrics.pop(WEIGHT, jnp.ones((), value.dtype))
     share = jnp.ones_like(value)
     if total is not None:
         share = share * (weight / total).astype(value.dtype)
         metrics = jax.tree.map(lambda x: x * share.astype(x.dtype), metrics)
-    # Else a compiler may keep all outputs for the metrics until the backward pass is over.
+    # Compute the metrics first, or XLA may keep the model's outputs alive in the backward pass.
     known = value + sum(jnp.where(x > 0, 1, 0).astype(value.dtype) for x in metrics.values())
     (grads,) = backward(after(known, share))
     if WEIGHT not in objective.metrics:
@@ -206,10 +212,10 @@ def _of_microbatch(
     return (metrics | {WEIGHT: weight}, grads), changed
 
 
-def _total(
+def _total_weight(
     objective: Objective, params: PyTree, statistics: PyTree, frozen: PyTree, microbatches: Any
 ) -> jax.Array:
-    """The weight of all. Where it is a function of the batch, no model is computed for it."""
+    """Sums the microbatches' weights. XLA drops the forward pass if they do not depend on it."""
     if WEIGHT not in objective.metrics:
         return jnp.float32(len(microbatches[1]))
 
@@ -220,14 +226,14 @@ def _total(
 
 
 def _microbatches(batch: PyTree, key: jax.Array, accumulate: int) -> tuple[PyTree, jax.Array]:
-    """Every accumulate-th row, and a key: spread over the axis "data" as the batch is."""
+    """Splits a batch and key into microbatches. Strided rows preserve the batch's sharding."""
     return jax.tree.map(
         lambda x: x.reshape(-1, accumulate, *x.shape[1:]).swapaxes(0, 1), batch
     ), jax.random.split(key, accumulate)
 
 
 def _zeros(objective: Objective, microbatches: Any, params: PyTree) -> tuple[Metrics, PyTree]:
-    """Of metrics and a gradient. On a mesh they vary over the axes that the batch varies over."""
+    """Returns zero metrics and gradients, the initial carry of the microbatch loop."""
     like = jax.tree.leaves(microbatches[0])[0]
     metrics = {
         name: jnp.zeros_like(like, x.dtype, shape=()) for name, x in objective.metrics.items()
@@ -246,17 +252,17 @@ def make_node_step(
     overlapped: Overlapped | None = None,
     extra_args: Collection[str] = (),
 ) -> NodeStep:
-    """One node's training step: (state, batch, frozen, phase=) → (state, metrics).
+    """Returns one node's training step: `(state, batch, frozen, phase=) -> (state, metrics)`.
 
     Args:
-      objective: of the task.
-      tx: the algorithm.
-      accumulate: equal microbatches that a node's batch is taken in, to save memory.
-      seed: of what the model draws, and of what gossip draws.
-      axes: of the lift that hold replicas.
-      unrolled_ends: see `make_gradient`.
-      overlapped: gossip of the model while the gradient is computed; None: `tx` gossips after it.
-      extra_args: The keywords that `tx.update` gets, of "value", "grad", "value_fn" and "weight".
+      objective: The model and its loss.
+      tx: The decentralized optimizer.
+      accumulate: The number of equal microbatches per step.
+      seed: The seed for the PRNG keys of the model and of gossip.
+      axes: The names of the mapped axes that enumerate the nodes.
+      unrolled_ends: See `make_gradient`.
+      overlapped: Overlaps gossip with the gradient. If None, gossip happens inside `tx.update`.
+      extra_args: Which of "value", "grad", "value_fn" and "weight" to pass to `tx.update`.
     """
     interleave = {} if overlapped is None else {"interleave": overlapped.interleave}
     gradient = make_gradient(
@@ -289,16 +295,16 @@ def make_node_step(
         }
         extra = {"phase": phase, "key": shared_key} | {name: offered[name] for name in extra_args}
         updates, opt_state = update(grads, state.opt_state, params, **extra)
-        found = {f"train/{name}_nodes": x for name, x in metrics.items()}
-        found["train/gradient_norm_nodes"] = optax.tree.norm(grads)
+        outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
+        outputs["train/gradient_norm_nodes"] = optax.tree.norm(grads)
         params = optax.apply_updates(params, updates)
-        return TrainState(state.step + 1, params, statistics, opt_state), found
+        return TrainState(state.step + 1, params, statistics, opt_state), outputs
 
     return node_step
 
 
 def _keys(seed: int | jax.Array, step: jax.Array, axes: Any) -> tuple[jax.Array, jax.Array]:
-    """A node's own key of a step; and one that is the same on all nodes, and none of theirs."""
+    """Returns two independent PRNG keys for a step: this node's, and one that all nodes share."""
     key = jax.random.fold_in(jax.random.key(seed), step)
     return (
         jax.random.fold_in(key, jax.lax.axis_index(axes)),

@@ -66,7 +66,7 @@ def test_a_finished_run_is_left_as_it_is(mine):
     assert summary == json.loads(pathlib.Path("finished/summary.json").read_text())
     assert {path: path.stat().st_mtime_ns for path in pathlib.Path("finished").rglob("*")} == before
     mine.seed = 1
-    with pytest.raises(ConfigError, match=r"holds another run, with seed: 0 against 1; write"):
+    with pytest.raises(ConfigError, match=r"holds another run, with seed: 0 vs. 1; use"):
         train_and_evaluate(mine, "finished")
 
 
@@ -129,7 +129,7 @@ def test_no_field_was_ever_removed():
     ("change", "message"),
     [
         ({"turbo": True}, "--workdir=new cannot be read: its config has turbo=True, a field of a "),
-        ({"jaxdec": {"format": 99}}, "its config has format 99, of a newer jaxdec; install that"),
+        ({"jaxdec": {"format": 99}}, "its config has format 99, from a newer jaxdec; upgrade"),
     ],
     ids=("field", "format"),
 )

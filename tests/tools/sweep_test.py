@@ -123,7 +123,7 @@ def test_bad_sweeps_are_named_before_any_run(change, message, path, tmp_path):
 
 def test_a_config_that_is_not_there(tmp_path, capsys):
     assert sweeps.main(["--config=none.py", f"--workdir={tmp_path / 'sweep'}"]) == 2
-    assert capsys.readouterr().err == "error: --config=none.py is no config file\n"
+    assert capsys.readouterr().err == "error: --config=none.py does not exist; check the path\n"
     assert not (tmp_path / "sweep").exists()
 
 

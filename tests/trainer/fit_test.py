@@ -173,7 +173,7 @@ def test_a_part_of_a_model_trains_alone_and_the_rest_is_held_once(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_same_call_goes_on_after_a_stop_and_load_gives_its_result(tmp_path, kind):
+def test_the_same_call_resumes_after_a_stop_and_load_gives_its_result(tmp_path, kind):
     make, loss = KINDS[kind]
     fields = {"optimizer": optax.adam(1e-2), "topology": "ring", "eval_every": 4}
     fields |= {"train": TRAIN, "test": TEST, "batch_size": 64}
@@ -233,7 +233,7 @@ def batches(rows=32):
     ],
     ids=["indexable", "grain", "iterator", "epochs", "own arrays", "own iterators"],
 )
-def test_data_come_as_people_have_them(train):
+def test_common_data_formats_are_accepted(train):
     assert line(train=train(), steps=20).model["slope"] == pytest.approx(3, abs=0.1)
 
 
@@ -256,12 +256,12 @@ def test_batches_that_were_taken_are_left_out_on_resume(tmp_path, capsys):
     for name in ("summary.json", "checkpoints/8"):
         _remove(tmp_path / "run" / name)
     resumed = line(train=counted(), **fields)
-    assert "the first 4 batches of train are taken again, and left out" in capsys.readouterr().out
+    assert "skipping the first 4 batches of train" in capsys.readouterr().out
     np.testing.assert_array_equal(resumed.model["slope"], whole.model["slope"])
     assert len(seen) >= 8
 
 
-def test_a_batch_weighs_as_much_as_counts_in_it():
+def test_batches_are_averaged_by_their_weight():
     """Microbatches and test batches, of which the last is shorter."""
 
     def loss(model, batch):
@@ -297,7 +297,7 @@ def test_optimizers_come_in_three_forms(optimizer, name):
     assert result.summary["bytes_sent_per_node_per_step"] == 8  # a float32 to two neighbours
 
 
-def test_a_result_is_looked_at(tmp_path):
+def test_a_result_can_be_inspected(tmp_path):
     pandas = pytest.importorskip("pandas")
     result = line(test=LINE)
     assert list(result.history["eval/loss"]) == [8]
@@ -334,35 +334,44 @@ LOSSES = {
             _own({"slope": jnp.zeros(())}, LOSSES["vector"]),
             r"its value of shape \(8,\).*\.mean\(\)",
         ),
-        (_own({"slope": jnp.zeros(())}, LOSSES["integer"]), "returned int32.*write a float"),
-        (_own({"slope": jnp.zeros(())}, LOSSES["list"]), "returned list beside.*a dict of metrics"),
+        (_own({"slope": jnp.zeros(())}, LOSSES["integer"]), "returned int32.*return a float"),
+        (
+            _own({"slope": jnp.zeros(())}, LOSSES["list"]),
+            "returned list as its second.*a dict of metrics",
+        ),
         (_own({"slope": 0.0}), "model=dict has no parameters.*jax.numpy arrays"),
         (_own({"slope": jnp.zeros((), int)}), "a parameter of int32, slope.*trainable="),
         (_fails(train={"x": X, "y": X[1:]}), "unequal length.*x 96, y 95"),
-        (_fails(train=batches(rows=20)), "batches of 20 examples, and 32 are drawn.*batch_size"),
+        (_fails(train=batches(rows=20)), "batches of 20 examples, but batch_size requires 32"),
         (
             _fails(train=itertools.islice(batches(), 2)),
             "train ended after 2 batches.*set steps=2",
         ),
         (_fails(train=3), "train=int is not a data source.*a dict of arrays"),
-        (_fails(optimizer=3), "optimizer=3 is none; write an optax transform"),
+        (_fails(optimizer=3), "optimizer must be an optax transform.*got 3"),
         (
             _fails(optimizer=decentralize(optax.sgd(0.1), jaxdec.Gossip(jaxdec.topology.ring(4)))),
-            "optimizer gossips already.*write the optax transform alone",
+            "optimizer gossips already.*pass the plain optax transform",
         ),
         (_fails(optimizer="adamw"), "^optimizer='adamw' is unknown; .*accumulated_adamw"),
-        (_fails(algorithm={"learning_rate": 1.0}), "is replaced by the optimizer"),
-        (_fails(data={"name": "digits"}), "data.name is replaced by train and test"),
-        (_fails(label_smoothing=0.1), "label_smoothing=0.1 is no field"),
-        (_fails(learning_rate=0.1), "is no field; write algorithm={'learning_rate': 0.1}"),
-        (_fails(topologie="ring"), "topologie='ring' is no field; did you mean topology"),
-        (_fails(batch_size=30), "^batch_size=30 does not divide over nodes=4; write a multiple"),
+        (_fails(algorithm={"learning_rate": 1.0}), "cannot be combined with a custom optimizer"),
+        (_fails(data={"name": "digits"}), "data.name does not apply when you pass train and test"),
+        (_fails(label_smoothing=0.1), "label_smoothing=0.1 is not an option of fit"),
+        (
+            _fails(learning_rate=0.1),
+            "is not an option of fit; use algorithm={'learning_rate': 0.1}",
+        ),
+        (
+            _fails(topologie="ring"),
+            "topologie='ring' is not an option of fit; did you mean topology",
+        ),
+        (_fails(batch_size=30), "^batch_size=30 is not divisible by nodes=4; use a multiple"),
         (_fails(steps="many"), "steps='many'"),
         (_fails(data={"partition": "by_class"}), "integer array 'label', which train lacks"),
         (_fails(train=batches(), engine="async"), "train is an iterator.*each_node"),
     ],
 )
-def test_what_does_not_fit_is_said_in_one_line(call, said):
+def test_invalid_arguments_give_one_line_errors(call, said):
     with pytest.raises(ConfigError, match=said) as error:
         call()
     assert "\n" not in str(error.value)
@@ -379,7 +388,7 @@ def test_a_loss_that_reads_a_batch_otherwise_is_told_what_it_was_given():
 
 def test_a_run_of_fit_needs_its_model_to_be_loaded(tmp_path):
     line(workdir=tmp_path / "run", steps=2)
-    with pytest.raises(ConfigError, match=r"no file defines its model.*model="):
+    with pytest.raises(ConfigError, match=r"not save the model's code.*model="):
         jaxdec.load(tmp_path / "run")
-    with pytest.raises(ConfigError, match="of another model: slope"):
+    with pytest.raises(ConfigError, match="a different model: slope"):
         jaxdec.load(tmp_path / "run", model={"slope": jnp.zeros(2)})

@@ -1,4 +1,4 @@
-"""End to end: what a run writes, that it learns, and what it refuses."""
+"""End-to-end tests of a run's outputs, its learning progress and its errors."""
 
 import functools
 import importlib.machinery
@@ -16,6 +16,7 @@ import pytest
 from jax.extend import core
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+import jaxdec
 from configs import quickstart
 from jaxdec import data, models, nodes
 from jaxdec import topology as topologies
@@ -27,11 +28,10 @@ from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.build import TrainStep, build
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.configuration.factories import (
-    lift_of,
     make_algorithm,
-    make_gossip,
     make_schedule,
 )
+from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.configuration.validate import validate
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting import plots
@@ -62,7 +62,7 @@ SUMMARY_KEYS = {
 def _config(**fields):
     config = quickstart.get_config()
     short = {"steps": 24, "log_every": 6, "eval_every": 12, "model.hidden": (32,)}
-    # A graph of one round: each takes a program of its own.
+    # A static graph needs only one compiled step.
     short |= {"topology.name": "ring", "algorithm.learning_rate": 3e-3}
     config.update_from_flattened_dict(short | fields)
     return config
@@ -130,7 +130,7 @@ def test_a_run_writes_what_it_promises(lift, finished):
     np.testing.assert_allclose(scalars, [line["train/loss"] for line in train], rtol=1e-6)
 
 
-def test_both_lifts_are_one_run(finished):
+def test_simulation_and_mesh_agree(finished):
     (_, simulated), (_, meshed) = finished.values()
     assert (simulated["lift"], meshed["lift"]) == ("simulate", "mesh")
     for key, value in (runs.untimed(simulated) | {"lift": "mesh"}).items():
@@ -220,7 +220,7 @@ def test_nothing_compiles_after_the_first_period(tmp_path):
 
 
 def test_the_trainers_step_holds_no_collective_but_gossip(corpus):
-    """Its loss, metrics, accumulation and dropout included."""
+    """The step includes the loss, metrics, accumulation and dropout."""
     fields = DROPOUT_GPT | PAIRS | {"data.data_dir": corpus}
     run = build(_config(lift="mesh", accumulate=2, **fields))
     state, batch = run.initial_state(), run.placement.put_batch(next(run.batches()))
@@ -230,8 +230,8 @@ def test_the_trainers_step_holds_no_collective_but_gossip(corpus):
 
 
 @pytest.mark.slow
-def test_blocks_computed_again_move_no_matrices(corpus):
-    """Of devices that share these: the order of blocks is of numbers that lie where they are."""
+def test_gradient_checkpointing_moves_no_matrices(corpus):
+    """Ordering the recomputed blocks must not transfer sharded matrices."""
     gathered = []
     for remat in (False, True):
         fields = DROPOUT_GPT | {"model.remat": remat, "data.data_dir": corpus}
@@ -274,7 +274,7 @@ def test_blocks_computed_again_move_no_matrices(corpus):
     ],
 )
 def test_a_mesh_of_any_shape_is_the_same_run(fields, mesh, corpus):
-    """Dropout's draws included. (Adam would make a step of the rounding of a zero.)"""
+    """Dropout is on. Adam is avoided because it amplifies rounding errors in zero gradients."""
     if "data.name" in fields:
         fields = fields | {"data.data_dir": corpus}
     _is_the_same_run({"algorithm.name": "dmsgd"} | fields, {"node": 4} | mesh)
@@ -304,7 +304,7 @@ ADAM = {
 }
 
 
-# What each graph is mixed beside: a batch at once, two parts in a row, or a loop over five.
+# Each case lists its microbatch counts: 1, 2 (unrolled) or 5 (a loop).
 MIXED = {
     "ring": (ADAM, {"node": 8}, (1, 5)),
     "pairs": (ADAM | PAIRS, {"node": 8}, (2,)),
@@ -328,7 +328,7 @@ MIXED = {
     ("name", "accumulate"), [(name, parts) for name in MIXED for parts in MIXED[name][-1]]
 )
 def test_a_model_mixed_in_place_makes_the_same_run(name, accumulate, monkeypatch):
-    """Of five parts, few leaves are cut into as many alike."""
+    """With five microbatches, most leaves do not split into equal chunks."""
     fields, mesh, _ = MIXED[name]
     monkeypatch.setattr(compiler, "PARTS", {"cpu": 3})
     monkeypatch.setattr(compiler, "SMALLEST", 1)
@@ -344,7 +344,7 @@ def test_a_model_mixed_in_place_makes_the_same_run(name, accumulate, monkeypatch
 
 
 def _permutes(jaxpr, inside=None):
-    """How many are in a jaxpr, or in its equations of one primitive."""
+    """Counts the ppermutes in a jaxpr, or only those inside a given primitive."""
     found = 0
     for each in jaxpr.eqns:
         found += inside is None and each.primitive.name == "ppermute"
@@ -364,7 +364,7 @@ def test_a_finished_run_is_left_as_it_is(finished, capsys):
 def test_another_run_is_not_written_over(finished):
     folder, _ = finished["mesh"]
     before = {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
-    with pytest.raises(ConfigError, match=r"seed: 0 against 5"):
+    with pytest.raises(ConfigError, match=r"seed: 0 vs. 5"):
         train_and_evaluate(_config(lift="mesh", seed=5), folder)
     assert {path: path.stat().st_mtime_ns for path in folder.rglob("*")} == before
 
@@ -411,7 +411,7 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"algorithm.name": "d2_dmsgd", "topology.name": "ring"}, "topology.lazy=True"),
         ({"topology.name": "isolated"}, "not connected over its period"),
         ({"batch_size": 100}, "config.batch_size=100 .* such as 96"),
-        ({"nodes": 16, "lift": "mesh"}, "8 are here; write config.lift='simulate'"),
+        ({"nodes": 16, "lift": "mesh"}, "found 8; set config.lift='simulate'"),
         ({"lift": "messh"}, "did you mean mesh"),
         ({"eval_examples": 0}, "config.eval_examples=0 must be at least 1, or None for all"),
         (
@@ -425,16 +425,16 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"schedule": {"name": "cosine"}}, "config lacks the field .*warmup_steps"),
         ({"schedule.name": "linear"}, "constant, cosine"),
         ({"schedule.name": "inverse_sqrt", "schedule.warmup_steps": 0}, "warmup_steps above 0"),
-        ({"schedule.name": "steps", "schedule.boundaries": (9, 9)}, "must rise between"),
+        ({"schedule.name": "steps", "schedule.boundaries": (9, 9)}, "must be increasing"),
         ({"schedule.end": 2.0}, "config.schedule.end=2.0"),
         ({"accumulate": 3}, "config.nodes=8 × config.accumulate=3; .* such as 120"),
-        ({"mesh": {"loca": 2}}, r"mesh.loca=2 is no axis; did you mean local\?"),
+        ({"mesh": {"loca": 2}}, r"mesh.loca=2 is not a mesh axis; did you mean local\?"),
         ({"mesh.data": 0}, "config.mesh.data=0 must be at least 1"),
         ({"mesh.data": 3}, "config.nodes=8 × config.mesh.data=3; .* such as 120"),
-        ({"mesh": {"node": 2, "local": 2}}, "node=2 × local=2 .*; write config.nodes=4"),
-        ({"mesh.local": 2}, "local=2 needs a graph between hosts .* config.topology.local=2"),
-        ({"mesh.data": 2, "lift": "mesh"}, "config.mesh.data=2 on as many devices, and 8 are here"),
-        ({"mesh.data": 2}, "lift='auto' puts .* and 8 are here; write config.lift='simulate'"),
+        ({"mesh": {"node": 2, "local": 2}}, "node=2 × local=2 .*; set config.nodes=4"),
+        ({"mesh.local": 2}, "local=2 needs a hierarchical topology .* config.topology.local=2"),
+        ({"mesh.data": 2, "lift": "mesh"}, "config.mesh.data=2, but found 8"),
+        ({"mesh.data": 2}, "lift='auto' needs .* found 8; set config.lift='simulate'"),
         ({"mesh.model": 3}, "config.nodes=8 × config.mesh.model=3; .* such as 120"),
         ({"model_parallel": "fdsp"}, "did you mean fsdp"),
         ({"compiler_options": "fast"}, "'fast' is no option; write xla_name=value"),
@@ -477,15 +477,15 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"steps": None}, "config.steps=None must be at least 1"),
         ({"topology.name": None}, "topology.name=None is unknown; choices: "),
         ({"schedule.name": None}, "config.schedule.name=None is unknown; "),
-        ({"schedule.boundaries": (9,)}, r"name='cosine'; write config.schedule.boundaries=\(\)"),
-        ({"schedule.name": "steps"}, "name='steps'; write at which steps it falls"),
-        (ALLREDUCE | {"wire_dtype": "int8"}, "wire_dtype='int8' is for models"),
+        ({"schedule.boundaries": (9,)}, r"name='cosine'; set config.schedule.boundaries=\(\)"),
+        ({"schedule.name": "steps"}, "name='steps'; set the steps at which to decay"),
+        (ALLREDUCE | {"wire_dtype": "int8"}, "wire_dtype='int8' only applies to gossip"),
         (
             {"topology.name": "hierarchical", "topology.local": 2, "topology.lazy": True}
             | {"mesh.local": 2},
             "config.topology.local=2, and config.topology.lazy=False",
         ),
-        (PAIRS | {"max_executables": 2}, "write config.max_executables=3"),
+        (PAIRS | {"max_executables": 2}, "set config.max_executables=3"),
     ],
     ids=lambda value: str(value)[:40],
 )
@@ -517,7 +517,7 @@ def test_the_schedule_warms_up_from_zero_and_ends_at_zero():
 def test_the_config_reaches_the_algorithm():
     def update(**fields):
         config = _config(**{"schedule.warmup_steps": 0, "algorithm.name": "dsgd"} | fields)
-        tx = make_algorithm(config, make_gossip(config, topologies.isolated(8)))
+        tx = make_algorithm(config, jaxdec.Gossip(topologies.isolated(8)))
         x, g = jnp.float32(1.0), jnp.float32(4.0)
         return float(tx.update(g, tx.init(x), x)[0]) / -3e-3
 
@@ -539,7 +539,7 @@ def test_a_bfloat16_wire_halves_the_bytes(tmp_path):
 def test_the_bytes_of_a_run_are_those_of_its_messages():
     choco = {"algorithm.name": "choco", "algorithm.consensus_rate": 0.1, "topology.name": "ring"}
     tenth = {"algorithm.compressor": "random_k", "algorithm.keep": 0.1}
-    # Of 64 × 32, 32, 32 × 10 and 10 entries.
+    # The leaves have 64 × 32, 32, 32 × 10 and 10 entries.
     assert build(_config(**choco, **tenth)).bytes_sent(0) == 2 * 4 * (205 + 3 + 32 + 1)
     assert build(_config(wire_dtype="int8")).bytes_sent(0) == 2 * (2410 + 4 * (8 + 1 + 2 + 1))
 
@@ -619,7 +619,7 @@ def test_a_loss_has_the_dtype_of_its_logits():
 
 
 def test_accumulation_is_the_same_step():
-    """Of a padded text batch, whose parts count different numbers of labels."""
+    """The microbatches of a padded text batch have different numbers of labels."""
     built = [build(_config(accumulate=parts, lift="simulate")) for parts in (1, 4)]
     rng = np.random.default_rng(0)
     batch = {
@@ -644,7 +644,7 @@ SMALL_NORM = {"model.name": "small_norm", "model.hidden": None, "batch_size": 64
 
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 @pytest.mark.parametrize("batches", [0, 3])
-def test_batch_statistics_are_node_local_and_meant_or_gathered_for_the_mean_model(
+def test_batch_statistics_are_node_local_and_averaged_or_recalibrated_for_the_mean_model(
     batches, lift, monkeypatch
 ):
     monkeypatch.setitem(models.NAMES, "small_norm", runs.SmallNorm)
@@ -697,14 +697,14 @@ def test_a_recipe_can_be_tuned_without_its_test_split():
     assert max(map(max, tuning.parts)) < 1150
 
 
-def test_a_second_moment_that_forgets_too_fast_is_said(tmp_path, capsys):
-    """Two labels a node: 100 of them by β₂ = 0.98, and as many as on all eight by 0.9975."""
+def test_a_small_b2_logs_a_hint(tmp_path, capsys):
+    """With two labels per node, β₂ = 0.98 averages over 100 labels, and 0.9975 over 800."""
     adam = {"algorithm.name": "decentralized_adamw", "batch_size": 16, "steps": 1}
     for folder, b2 in (("default", None), ("small", 0.98)):
         train_and_evaluate(_config(**adam, **{"algorithm.b2": b2}), tmp_path / folder)
         said = capsys.readouterr().out
-        assert ("remembers 100 labels; it would as many" in said) is (b2 is not None)
-    assert "all-reduce's with 0.9975" in said
+        assert ("over only 100 labels per node" in said) is (b2 is not None)
+    assert "all-reduce, set it to 0.9975" in said
 
 
 def test_a_checkpoint_is_evaluated_and_nothing_is_written(finished, capsys):
@@ -718,8 +718,8 @@ def test_a_checkpoint_is_evaluated_and_nothing_is_written(finished, capsys):
     assert {path: path.stat().st_mtime_ns for path in folder.rglob("*")} == before
     assert "eval/accuracy_nodes" in capsys.readouterr().out
     for fields, message in [
-        ({"nodes": 4}, "is a run of config.nodes=8"),
-        ({"model.hidden": (8,)}, "--workdir=.* is of another run, with model.hidden"),
+        ({"nodes": 4}, "was trained on 8 nodes"),
+        ({"model.hidden": (8,)}, "--workdir=.* has a different model or algorithm .model.hidden"),
     ]:
         with pytest.raises(ConfigError, match=message):
             train_and_evaluate(_config(mode="evaluate", **fields), folder)
@@ -773,7 +773,7 @@ def test_a_run_that_diverges_keeps_its_finite_checkpoints(tmp_path):
         "log_every": 8,
         "lift": "simulate",
     }
-    with pytest.raises(TrainingDivergedError, match=r"at step \d+; .*before it are kept"):
+    with pytest.raises(TrainingDivergedError, match=r"at step \d+; .*checkpoints are kept"):
         train_and_evaluate(_config(**fields), tmp_path)
     kept = Checkpoints(tmp_path, read_only=True)
     run = build(_config(**fields))
@@ -791,16 +791,17 @@ def test_more_nodes_than_examples_are_refused_before_the_stability_of_them_all()
 
 
 def test_the_lift_is_a_mesh_where_there_are_devices_enough():
-    assert [lift_of(_config(nodes=n, batch_size=n)) for n in (1, 2, 8, 16)] == [
+    complete = {"topology.name": "complete"}
+    assert [resolve(_config(nodes=n, **complete)).lift for n in (1, 2, 8, 16)] == [
         "simulate",
         "mesh",
         "mesh",
         "simulate",
     ]
-    assert lift_of(_config(lift="simulate")) == "simulate"
+    assert resolve(_config(lift="simulate")).lift == "simulate"
 
 
-def test_steps_a_second_are_those_of_the_steps(monkeypatch):
+def test_throughput_excludes_compilation_and_evaluation(monkeypatch):
     now = 0.0
     monkeypatch.setattr("time.perf_counter", lambda: now)
     clock = StepClock(skip=2)
@@ -850,7 +851,7 @@ CONFIG = "--config=configs/quickstart.py"
 
 
 def test_the_command_trains(tmp_path):
-    # What the sweep of another graph needs: a field that is set here, unset.
+    # A sweep over graphs must be able to reset a field to None.
     unset = ("--config.schedule.warmup_steps=2", "--config.model.hidden=None")
     flags = (CONFIG, f"--workdir={tmp_path / 'run'}", "--config.steps=12", *unset)
     done = subprocess.run(
@@ -867,8 +868,8 @@ def test_the_command_trains(tmp_path):
 
 
 @pytest.mark.parametrize("is_given", [False, True])
-def test_small_programs_too_are_kept_at_home(is_given, monkeypatch):
-    """Unless the environment says from how many seconds of compilation on."""
+def test_small_executables_are_cached_in_the_home_folder(is_given, monkeypatch):
+    """The environment can override the minimum compile time for caching."""
     if not is_given:
         monkeypatch.delenv("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS")
     monkeypatch.setenv("HOME", "/home/me")
@@ -893,7 +894,7 @@ def test_small_programs_too_are_kept_at_home(is_given, monkeypatch):
         ("--config.nodess=4", 'config has no field nodess; Did you mean "nodes"'),
         (
             "--config.label_smoothing=None",
-            "label_smoothing=None: this field needs a value; 0.1 was",
+            "label_smoothing=None: this field needs a value, such as 0.1",
         ),
         ("--config.algorithm.nam=x", "config has no field nam"),
         ("--config.nodes=many", "--config.nodes=many"),
@@ -949,5 +950,5 @@ def test_a_command_without_workdir_says_so():
 
 def test_a_workdir_that_cannot_be_used_is_named(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match=r"cannot be used.*write another"):
+    with pytest.raises(ConfigError, match=r"cannot be used.*choose another"):
         train_and_evaluate(_config(), tmp_path / "file" / "run")

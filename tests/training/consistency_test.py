@@ -17,7 +17,7 @@ from tests.distributed.hosts_test import _environment, _free_port
 
 
 class Recorded:
-    """A process that hears what another one said before it."""
+    """A fake process that gathers the recorded report of another process."""
 
     size = 2
 
@@ -42,7 +42,7 @@ def _loss(line, batch):
 
 
 def _say(processes, *, slope=(), train=None, test=None, **fields):
-    """What one process brings to a meeting."""
+    """Returns the report that one process sends."""
     config = jaxdec.default_config()
     config.update_from_flattened_dict(
         {"nodes": 2, "steps": 2, "batch_size": 4, "schedule.warmup_steps": 0} | fields
@@ -55,10 +55,10 @@ def _say(processes, *, slope=(), train=None, test=None, **fields):
 @pytest.mark.parametrize(
     ("other", "message"),
     [
-        ({"seed": 5}, "config.seed: 0 against 5"),
-        ({"nodes": 3}, "config.nodes: 2 against 3"),  # which could not be built
-        ({"slope": (1,)}, r"parameters.*slope.*: \(\) float32 against \(1,\) float32"),
-        ({"train": _data(rows=65)}, "data.train: 64 examples .* against 65 examples"),
+        ({"seed": 5}, "config.seed: 0 vs. 5"),
+        ({"nodes": 3}, "config.nodes: 2 vs. 3"),  # which could not be built
+        ({"slope": (1,)}, r"parameters.*slope.*: \(\) float32 vs. \(1,\) float32"),
+        ({"train": _data(rows=65)}, "data.train: 64 examples .* vs. 65 examples"),
         ({"train": _data(first=0.5)}, "data.train: 64 examples"),
         ({"train": _data(label=1)}, "data.train: 64 examples"),
         ({"test": _data()}, "data.test: none"),
@@ -68,12 +68,12 @@ def _say(processes, *, slope=(), train=None, test=None, **fields):
 def test_what_differs_is_named_with_both_values(other, message):
     processes = Recorded()
     _say(processes)
-    with pytest.raises(ConfigError, match=f"process 1 has another run than .*{message}"):
+    with pytest.raises(ConfigError, match=f"process 0 and process 1 differ in .*{message}"):
         _say(processes, **other)
 
 
 def test_what_each_process_has_for_itself_may_differ(tmp_path):
-    """Where its files are, and what it alone does."""
+    """File paths and per-process options are not compared."""
     processes = Recorded()
     for number in range(2):
         path = tmp_path / f"{number}.npy"
@@ -85,7 +85,7 @@ def test_what_each_process_has_for_itself_may_differ(tmp_path):
             wandb=["here", None][number],
         )
     np.save(path, np.eye(2)[np.newaxis] / 2 + 0.25)
-    with pytest.raises(ConfigError, match=r"config.topology.matrices: .* against "):
+    with pytest.raises(ConfigError, match=r"config.topology.matrices: .* vs. "):
         _say(processes, **{"topology.name": "from_matrices", "topology.matrices": str(path)})
 
 
@@ -95,7 +95,7 @@ def test_other_packages_are_named(monkeypatch):
     monkeypatch.setattr(
         importlib.metadata, "version", lambda name: "9.9" if name == "optax" else version(name)
     )
-    with pytest.raises(ConfigError, match=r"version of.optax: \S+ against 9.9"):
+    with pytest.raises(ConfigError, match=r"version of.optax: \S+ vs. 9.9"):
         _say(processes)
 
 
@@ -127,7 +127,7 @@ def task(config):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("flag", "rows", "message"),
-    [("--config.seed=5", 8, "config.seed: 0 against 5"), ("", 9, "data.train: 8 examples")],
+    [("--config.seed=5", 8, "config.seed: 0 vs. 5"), ("", 9, "data.train: 8 examples")],
 )
 def test_both_processes_end_with_two_and_the_same_line(flag, rows, message, tmp_path):
     (tmp_path / "mine.py").write_text(TASK)

@@ -1,4 +1,4 @@
-"""A node's gradient, beside which its model is mixed."""
+"""Tests the gradient computation, with and without overlapped gossip."""
 
 import functools
 
@@ -19,8 +19,8 @@ from jaxdec.training.tasks.objective import objective
 
 
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
-def test_beside_a_model_in_the_air_the_gradient_is_the_same(accumulate):
-    """Of layers that compute in bfloat16, with parameters and sums in float32."""
+def test_overlapped_gossip_does_not_change_the_gradient(accumulate):
+    """The layers compute in bfloat16, with parameters and sums in float32."""
     gpt = Gpt((6,), 11, layers=1, heads=2, width=16, dtype="bfloat16", rngs=nnx.Rngs(0))
     model = models.functional(gpt)
     tokens = np.random.default_rng(0).integers(-1, 11, (8, 6)).astype(np.int32)
@@ -65,7 +65,7 @@ def _unmixed(params, i, pieces):
 
 
 def test_a_step_overlapped_by_hand_as_in_version_0_1():
-    """The function that 0.1 had in `jaxdec.run`, beside the one that gossips after the gradient."""
+    """The overlapped step of `jaxdec.run` matches the step that gossips after the gradient."""
     gpt = Gpt((6,), 11, layers=1, heads=2, width=16, rngs=nnx.Rngs(0))
     model, gossip = models.functional(gpt), jaxdec.Gossip(jaxdec.topology.ring(4))
     algorithm = functools.partial(algorithms.awc_dmsgd, learning_rate=0.1)

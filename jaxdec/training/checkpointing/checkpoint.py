@@ -1,15 +1,12 @@
-"""Checkpoints of a run (Orbax): exact resume, and a start from another run's state."""
+"""Saves and restores the training state with Orbax."""
 
 import contextlib
 import functools
-import json
-import re
 import shutil
 import tempfile
 import threading
-import time
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import numpy as np
@@ -21,19 +18,21 @@ from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.training.checkpointing import checksums, migration
+from jaxdec.training.checkpointing.frozen_files import host_arrays_like, stacked_frozen
+from jaxdec.training.checkpointing.retries import (
+    T,
+    as_checkpoint_error,
+    is_corruption,
+    retried,
+    short_message,
+)
 from jaxdec.training.state import TrainState
 
 Window = list[dict[str, list[float]]]
-T = TypeVar("T")
-
-FROZEN = "frozen"  # The folder of a run with the parameters that are not trained.
-RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
-# TensorStore's status codes for content that is missing, truncated or undecodable.
-_CORRUPTION = ("DATA_LOSS", "NOT_FOUND", "OUT_OF_RANGE")
 
 
 def is_saved(folder: storage.Path) -> bool:
-    """Whether a run's folder holds a whole checkpoint. Nothing is written there."""
+    """Returns whether a workdir holds a complete checkpoint, without writing to it."""
     checkpoints = folder / "checkpoints"
     return retried(
         f"listing {checkpoints}",
@@ -72,20 +71,23 @@ class _Manager(ocp.CheckpointManager):
             super()._wait_for_checkpointers()
         except Exception as error:
             if jax.process_count() > 1:
-                hosts.abort(f"could not write a checkpoint to {self.directory}: {_reason(error)}")
+                hosts.abort(
+                    f"could not write a checkpoint to {self.directory}: {short_message(error)}"
+                )
             raise
 
 
 class Checkpoints:
-    """The checkpoints of one run, in `folder`/checkpoints: the state of every node, asynchronous.
+    """Manages the checkpoints in `folder`/checkpoints, which are written in the background.
 
-    A batch is a function of the step, so the state and the open window of training metrics are all
-    there is to save. One that was not written whole is never seen.
+    A checkpoint holds the state of every node and the training metrics that are not yet logged.
+    Batches depend only on the step, so no data loader state is needed. Incomplete checkpoints are
+    ignored.
 
     Args:
-      folder: of the run.
-      keep: how many to keep; the newest.
-      read_only: write nothing there, not even the folder.
+      folder: The workdir.
+      keep: The number of most recent checkpoints to keep.
+      read_only: If true, nothing is written or created.
       clean: Whether to remove unfinished checkpoints. Only one MPI process may do that.
     """
 
@@ -105,7 +107,7 @@ class Checkpoints:
         )
         handlers = {"state": ocp.StandardCheckpointHandler(), "log": ocp.JsonCheckpointHandler()}
         verbosity = logging.get_verbosity()
-        logging.set_verbosity(logging.ERROR)  # that it is read-only is no news
+        logging.set_verbosity(logging.ERROR)  # Hide Orbax's warning about read-only mode.
         try:
             self._manager = retried(
                 f"opening {self._folder}",
@@ -126,15 +128,15 @@ class Checkpoints:
         self.close()
 
     def latest_step(self) -> int | None:
-        """The step of the newest whole checkpoint; None: there is none."""
+        """Returns the step of the newest complete checkpoint, or None if there is none."""
         return self._manager.latest_step()
 
     def steps(self) -> list[int]:
-        """The steps of all whole checkpoints."""
+        """Returns the steps of all complete checkpoints in ascending order."""
         return sorted(self._manager.all_steps())
 
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
-        """Save the state after `step` steps, without waiting for the disk.
+        """Starts saving the state after `step` steps, and returns without waiting for the disk.
 
         `dtypes` is a tree like the parameters, with the dtypes in which the model uses them.
 
@@ -142,22 +144,18 @@ class Checkpoints:
           CheckpointError: this or the save before it failed.
         """
         names = {name: dtype.name for name, dtype in migration.named_leaves(dtypes).items()}
-        # The caller goes on appending to its window while this one is written.
+        # Copy the window, because the caller keeps appending to it during the write.
         items = ocp.args.Composite(
             state=ocp.args.StandardSave(state),
             log=ocp.args.JsonSave({"window": list(window), "dtypes": names}),
         )
-        with named(f"writing a checkpoint of step {step} to {self._folder}"):
+        with as_checkpoint_error(f"writing a checkpoint of step {step} to {self._folder}"):
             self._manager.save(step, args=items)
             self._has_saved = True
             self._start_checksums(unfinished=step)
 
     def shapes(self, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
-        """What `shapes` gives of the state after `step` steps.
-
-        Raises:
-          CheckpointError: it cannot be read.
-        """
+        """Returns the per-node shape of every array in a checkpoint, keyed by path."""
         return shapes(self._metadata(step))
 
     def dtypes(self, step: int) -> dict[str, str]:
@@ -185,37 +183,33 @@ class Checkpoints:
         def read() -> Any:
             state = self._manager.item_metadata(step)["state"]
             if state is None:
-                raise FileNotFoundError("what its state consists of is not there")
+                raise FileNotFoundError("the checkpoint's metadata is missing")
             return state.tree
 
         return self._read(step, read)
 
     def arrays(self, step: int) -> dict[tuple[str, ...], np.ndarray]:
-        """Every array of the state after `step` steps, in host memory, by its path.
-
-        Raises:
-          CheckpointError: it cannot be read.
-        """
+        """Reads every array of a checkpoint into host memory, keyed by path."""
         like = host_arrays_like(self._metadata(step))
         restored = self._restore(step, state=ocp.args.StandardRestore(like))
         return ocp.tree.to_flat_dict(restored["state"])
 
     def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
-        """The state and window after `step` steps, as they were written.
+        """Returns the state and the not yet logged metrics from a checkpoint.
 
         Args:
-          step: of a checkpoint.
-          like: says where each array goes: to a device as its like, or to host memory as a NumPy
-            array. No more than its shape, dtype and sharding is looked at.
+          step: The step of the checkpoint.
+          like: A state with the target shapes, dtypes and shardings. Leaves that are NumPy arrays
+            are restored to host memory.
 
         Raises:
-          CheckpointError: it cannot be read.
+          CheckpointError: The checkpoint cannot be read, or does not match `like`.
         """
         if difference := self.difference(step, like):
             self._verify(step)
             raise CheckpointError(
-                f"{self._folder / str(step)} is of another model or optimizer: {difference}; use "
-                "the ones that it was trained with, or another workdir"
+                f"{self._folder / str(step)} was saved with a different model or optimizer: "
+                f"{difference}; use the original ones, or another workdir"
             )
         wanted = migration.named_leaves(jax.tree.map(_abstract, like))
         target = migration.map_named(wanted.get, host_arrays_like(self._metadata(step)))
@@ -237,8 +231,9 @@ class Checkpoints:
         def verify() -> None:
             if (name := checksums.damaged(self._workdir, step)) is not None:
                 raise DamagedCheckpointError(
-                    f"{self._folder / str(step)} is damaged: {name} is not as it was written; "
-                    "remove that folder, and the same command resumes from the checkpoint before"
+                    f"{self._folder / str(step)} is damaged: {name} does not match its checksum; "
+                    "remove that folder and rerun the command to resume from the previous "
+                    "checkpoint"
                 )
 
         retried(f"verifying the checkpoint of step {step} in {self._folder}", verify)
@@ -250,17 +245,13 @@ class Checkpoints:
         except CheckpointError as error:
             if checksums.is_noted(self._workdir, step):
                 self._verify(step)
-            elif _is_corruption(error.__cause__):
+            elif is_corruption(error.__cause__):
                 raise DamagedCheckpointError(str(error)) from error
             raise
 
     def close(self) -> None:
-        """Wait for saves under way.
-
-        Raises:
-          CheckpointError: one of them failed.
-        """
-        with named(f"writing a checkpoint to {self._folder}"):
+        """Waits for pending saves, and raises a `CheckpointError` if one of them failed."""
+        with as_checkpoint_error(f"writing a checkpoint to {self._folder}"):
             self._manager.wait_until_finished()
             if self._has_saved and not self._cancelled.is_set():
                 self._join()
@@ -290,7 +281,7 @@ class Checkpoints:
             self._summing.join()
 
     def set_aside(self, step: int) -> storage.Path:
-        """Move a damaged checkpoint away, for its step to be written again. Returns where to."""
+        """Moves a damaged checkpoint out of the way, and returns its new path."""
         aside = self._workdir / "damaged" / str(step)
         aside.parent.mkdir(exist_ok=True)
         shutil.rmtree(aside, ignore_errors=True)
@@ -301,7 +292,7 @@ class Checkpoints:
 
 
 class InMemory:
-    """The newest state of a run that writes no checkpoints, for its result."""
+    """Replaces `Checkpoints` in a run without a workdir, and keeps only the newest state."""
 
     def __init__(self) -> None:
         self._state: TrainState | None = None
@@ -313,37 +304,32 @@ class InMemory:
         self.close()
 
     def latest_step(self) -> int | None:
-        """The step of the state; None: there is none yet."""
+        """Returns the step of the kept state, or None before the first save."""
         return None if self._state is None else int(self._state.step)
 
     def steps(self) -> list[int]:
-        """Its step, if there is a state."""
+        """Returns a list with the step of the kept state, if there is one."""
         latest = self.latest_step()
         return [] if latest is None else [latest]
 
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
-        """Hold the state, until the next step takes over its memory."""
+        """Keeps a reference to the state, which is valid until a training step donates it."""
         del step, window, dtypes
         self._state = state
 
     def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
-        """The state."""
+        """Returns the kept state and an empty list of metrics."""
         del step, like
         assert self._state is not None
         return self._state, []
 
     def close(self) -> None:
-        """Do nothing: nothing is written."""
+        """Does nothing, because there are no pending writes."""
 
 
 def shapes(state: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
-    """One node's shape of every array of a state, by its path in a checkpoint."""
+    """Returns the per-node shape of every array in a state, keyed by its checkpoint path."""
     return {path: tuple(x.shape[1:]) for path, x in ocp.tree.to_flat_dict(state).items()}
-
-
-def host_arrays_like(tree: Any) -> Any:
-    """Returns placeholders, which take no memory, that make Orbax restore NumPy arrays."""
-    return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)
 
 
 def _abstract(x: Any) -> Any:
@@ -354,80 +340,10 @@ def _abstract(x: Any) -> Any:
 
 
 def _placed(x: Any, like: Any) -> Any:
-    """Puts an array that was restored to host memory under an older name where `like` is."""
+    """Converts a migrated host array to the dtype and sharding of `like`."""
     if isinstance(x, jax.Array):
         return x
     x = np.asarray(x, like.dtype)
     if isinstance(like, np.ndarray):
         return x
     return jax.make_array_from_callback(like.shape, like.sharding, lambda index: x[index])
-
-
-def has_frozen(folder: storage.Path) -> bool:
-    """Returns whether a run's frozen parameters are saved completely."""
-    path = folder / FROZEN  # In a bucket, a killed run can leave it unfinished under this name.
-    return retried(
-        f"reading {path}", lambda: path.exists() and ocp.utils.is_checkpoint_finalized(path)
-    )
-
-
-def read_frozen(folder: storage.Path) -> Any:
-    """Returns a run's frozen parameters as nested dicts of NumPy arrays, or None if it has none."""
-    path = storage.absolute(folder / FROZEN)
-
-    def restore() -> Any:
-        with ocp.StandardCheckpointer() as checkpointer:
-            stored = host_arrays_like(checkpointer.metadata(path).item_metadata.tree)
-            return checkpointer.restore(path, stored)
-
-    return retried(f"reading {path}", restore) if has_frozen(folder) else None
-
-
-def stacked_frozen(folder: storage.Path, nodes: int) -> dict[str, np.ndarray]:
-    """Returns a run's frozen parameters by name, broadcast over a leading axis of nodes."""
-    arrays = migration.named_leaves(read_frozen(folder))
-    return {name: np.broadcast_to(x, (nodes, *x.shape)) for name, x in arrays.items()}
-
-
-def _is_corruption(error: BaseException | None) -> bool:
-    undecodable = FileNotFoundError | json.JSONDecodeError | UnicodeDecodeError
-    return isinstance(error, undecodable) or str(error).startswith(_CORRUPTION)
-
-
-def _reason(error: BaseException) -> str:
-    """Returns an error's message as one line of limited length."""
-    # TensorStore appends long details, as [name='...'], which would crowd out the cause.
-    reason = re.split(r" \[[\w ]+='", " ".join(str(error).split()))[0]
-    return reason if len(reason) <= 300 else f"{reason[:120]} … {reason[-160:]}"
-
-
-def retried(action: str, read: Callable[[], T]) -> T:
-    """Calls `read`, and again after a pause if it fails, as network file systems sometimes do.
-
-    Raises:
-      CheckpointError: The last attempt failed too. The message starts with `action`.
-    """
-    for seconds in RETRY_SECONDS:
-        with contextlib.suppress(CheckpointError), named(action):
-            return read()
-        time.sleep(seconds)
-    with named(action):
-        return read()
-
-
-@contextlib.contextmanager
-def named(action: str) -> Iterator[None]:
-    """Raises what goes wrong with a file as a `CheckpointError`."""
-    try:
-        with storage.as_os_error():
-            yield
-    except Exception as raised:
-        # Orbax wraps a failed read of an array in a plain Exception.
-        error = raised.__cause__ if type(raised) is Exception else raised
-        if not isinstance(error, OSError | ValueError | KeyError):
-            raise
-        reason = _reason(error)
-        raise CheckpointError(
-            f"{action} failed: {reason}; earlier ones are intact, and once this is mended the same "
-            "command continues"
-        ) from error

@@ -48,7 +48,7 @@ def damaged(workdir: storage.Path, step: int) -> str | None:
 
 
 def is_noted(workdir: storage.Path, step: int) -> bool:
-    """Returns whether this process has a record for a checkpoint."""
+    """Returns whether this process has recorded its checksums for a checkpoint."""
     return _record(workdir, step).exists()
 
 
@@ -64,7 +64,7 @@ def _record(workdir: storage.Path, step: int) -> storage.Path:
 
 
 def _is_own(writer: str) -> bool:
-    """Shares out the files of earlier processes, of which there may have been more than now."""
+    """Returns whether this process checks the files of process `writer`, assigned round-robin."""
     return int(writer) % jax.process_count() == jax.process_index()
 
 
@@ -73,7 +73,7 @@ def _own_records(workdir: storage.Path, pattern: str) -> list[storage.Path]:
 
 
 def _own_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
-    """Orbax gives each process a subfolder, and process 0 writes everything else."""
+    """Yields the files in this process's Orbax subfolder, and on process 0 the shared files too."""
     prefix = "ocdbt.process_"
     for path in sorted(folder.rglob("*")):
         writers = (part.removeprefix(prefix) for part in path.parts if part.startswith(prefix))

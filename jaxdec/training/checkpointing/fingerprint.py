@@ -21,8 +21,8 @@ from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training import consistency
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import probes, workdir
-from jaxdec.training.checkpointing.checkpoint import is_saved, named
-from jaxdec.training.configuration import factories
+from jaxdec.training.checkpointing.checkpoint import is_saved
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
 
 FILE = "fingerprint.json"
 Fingerprint = dict[str, Any]
@@ -71,7 +71,7 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
                 _warn(f"{folder} began with other initial weights; its saved weights are used")
             now = before | {"nodes": now["nodes"], "data": data}
         if not finished and (before is None or before["nodes"] != now["nodes"]):
-            with named(f"writing {folder / FILE}"):
+            with as_checkpoint_error(f"writing {folder / FILE}"):
                 workdir.write_whole(folder / FILE, json.dumps(now))
 
     processes.on_process_0(decide, ConfigError)
@@ -147,7 +147,7 @@ def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
     config = run.config
     sample = digests.sample(train, 1 if before else _SAMPLED_EXAMPLES)
     if before is None:
-        parts = config.accumulate * factories.devices_of_batch(config)
+        parts = config.accumulate * run.settings.mesh.batch_shards
         rows = {name: x.shape[1] // parts for name, x in columns(run.abstract_batch()).items()}
         batch = probes.describe_batch(sample, rows)
     else:
@@ -169,14 +169,14 @@ def _attempt(probe: Callable[..., probes.Probe], *arguments: Any) -> probes.Prob
 
 
 def _software() -> list[Any]:
-    """Returns what may change the random numbers of an unchanged program."""
+    """Returns the package versions and JAX settings that can affect random numbers."""
     versions = map(importlib.metadata.version, ("jax", "jaxlib", "flax", "optax"))
     settings = (getattr(jax.config, name) for name in consistency.SETTINGS)
     return [*versions, *settings]
 
 
 def _hardware() -> list[Any]:
-    """Returns what else may change the rounding of an unchanged program."""
+    """Returns the host, devices and XLA flags, which can affect rounding."""
     devices = jax.local_devices()
     return [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
 

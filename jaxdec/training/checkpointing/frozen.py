@@ -1,4 +1,4 @@
-"""The parameters that a run does not train: written once to its folder, and read from there."""
+"""Saves and restores frozen parameters, which are written only once per workdir."""
 
 import dataclasses
 from typing import Any
@@ -13,13 +13,9 @@ from jaxdec.errors import CheckpointError
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import migration
-from jaxdec.training.checkpointing.checkpoint import (
-    FROZEN,
-    has_frozen,
-    is_saved,
-    named,
-    read_frozen,
-)
+from jaxdec.training.checkpointing.checkpoint import is_saved
+from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, read_frozen
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
 
 FOLDER = FROZEN
 
@@ -34,19 +30,20 @@ def save(run: Run, folder: storage.Path) -> None:
     if not jax.tree.leaves(run.model.frozen):
         return
     if not hosts.on_process_0(lambda: has_frozen(folder) and is_saved(folder), CheckpointError):
-        with named(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
+        with as_checkpoint_error(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
             checkpointer.save(path, run.placement.replicate(run.model.frozen), force=True)
 
 
 def read(like: PyTree, folder: storage.Path) -> PyTree:
-    """Those of a folder; a model made anew may have others.
+    """Returns the frozen parameters saved in a workdir.
 
     Args:
-      like: of the same model, or None; what is given where the folder has none.
-      folder: of the run.
+      like: The model's frozen parameters, which provide the structure and are returned if the
+        workdir has none. If None, the result consists of nested dicts.
+      folder: The workdir.
 
     Raises:
-      CheckpointError: they cannot be read.
+      CheckpointError: The parameters cannot be read, or do not match `like`.
     """
     stored = read_frozen(folder)
     if stored is None:
@@ -70,6 +67,6 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
 
 
 def restored(run: Run, folder: storage.Path) -> Run:
-    """The run with those of its folder."""
+    """Returns a copy of `run` that uses the frozen parameters saved in a workdir."""
     pure = run.model._replace(frozen=read(run.model.frozen, folder))
     return dataclasses.replace(run, objective=dataclasses.replace(run.objective, pure=pure))

@@ -70,5 +70,5 @@ def difference(saved: Named, wanted: Named) -> str | None:
     for name in {**ours, **theirs}:
         if theirs.get(name) != ours.get(name):
             there, here = theirs.get(name, "missing"), ours.get(name, "missing")
-            return f"{name.removeprefix('params.')} is {there} there and {here} here"
+            return f"{name.removeprefix('params.')} is {there} in the checkpoint but {here} here"
     return None

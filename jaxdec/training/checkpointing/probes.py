@@ -147,7 +147,7 @@ def _weights(like: PyTree) -> PyTree:
 
 
 def _masses(tree: PyTree) -> jax.Array:
-    """Returns two sums [leaves, 2] that depend on sizes and signs, without any cancellation."""
+    """Summarizes each leaf by two sums of non-negative terms, one of which depends on the signs."""
     leaves = [x.real.astype(jnp.float32) for x in jax.tree.leaves(tree)]
     return jnp.array([[abs(x).sum(), jnp.maximum(2 * x, -x).sum()] for x in leaves])
 

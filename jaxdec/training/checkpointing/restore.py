@@ -1,4 +1,4 @@
-"""A run's start from another run's checkpoint, with as many nodes as it has itself."""
+"""Resumes a run or starts it from another run's checkpoint, possibly with another node count."""
 
 import dataclasses
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from jaxdec.training.configuration.factories import differences
 from jaxdec.training.placement import Placement
 from jaxdec.training.state import TrainState
 
-# How nodes of another number start.
+# The ways to initialize nodes when their number changes.
 RULES = ("mean", "nearest")
 
 
@@ -38,15 +38,15 @@ class Source:
 
 
 def locate_source(config: ConfigDict, like: TrainState) -> Source:
-    """What config.restore names, once it is known to fit. Nothing is written.
+    """Finds the checkpoint that `config.restore` points to, and checks that it is compatible.
 
     Args:
-      config: of this run.
-      like: a state of this run, for its shapes.
+      config: The config of the new run.
+      like: A state with the shapes of the new run.
 
     Raises:
-      ConfigError: no run is there, one of another model or algorithm, one without checkpoints, or
-        one that is past config.steps; or a state that the graph of this run does not continue.
+      ConfigError: There is no checkpoint, it has already reached `config.steps`, or its model,
+        algorithm or topology is incompatible.
     """
     folder = storage.path(config.restore, "config.restore")
     theirs = workdir.num_nodes_of(folder, config)
@@ -55,7 +55,7 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
     checkpoints, latest = open_latest(folder, f"config.restore={folder}", config, like)
     if latest >= config.steps:
         raise ConfigError(
-            f"config.restore={folder} is at step {latest} already; write config.steps above it"
+            f"config.restore={folder} is at step {latest} already; set config.steps above that"
         )
     return Source(folder, latest, checkpoints.num_nodes(latest))
 
@@ -63,13 +63,13 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
 def _check_rule(config: ConfigDict) -> None:
     if config.algorithm.name == "choco" and config.restore_rule != "mean":
         raise ConfigError(
-            f"config.restore_rule={config.restore_rule!r} does not fit choco, whose nodes keep "
-            "sums over their neighbours; write config.restore_rule='mean'"
+            f"config.restore_rule={config.restore_rule!r} is not supported by choco, whose state "
+            "depends on each node's neighbours; set config.restore_rule='mean'"
         )
 
 
 def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
-    """Refuse what would leave (W − I) x̂ that of another W for good."""
+    """Rejects a change of topology, which would invalidate CHOCO's running sums over neighbours."""
     if theirs != config.nodes:
         _check_rule(config)
         return
@@ -78,28 +78,28 @@ def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
     found = differences(source, ours, "config.topology.")
     if found:
         raise ConfigError(
-            f"config.restore={folder} has another graph, {'; '.join(found)}, and choco's nodes "
-            "keep sums over their neighbours; make them equal"
+            f"config.restore={folder} has a different topology ({'; '.join(found)}), but choco's "
+            "state depends on each node's neighbours; use the same topology"
         )
 
 
 def open_latest(
     folder: storage.Path, named: str, config: ConfigDict, like: TrainState
 ) -> tuple[Checkpoints, int]:
-    """The checkpoints of the run in a folder, read-only, and the step of the newest.
+    """Opens a workdir's checkpoints read-only, and returns them with the newest step.
 
     Args:
-      folder: of that run.
-      named: what errors call it.
-      config: of the run that reads it.
-      like: a state of that one, of any number of nodes.
+      folder: The workdir.
+      named: How error messages refer to the workdir.
+      config: The config of the run that reads the checkpoint.
+      like: A state of that run, with any number of nodes.
 
     Raises:
-      ConfigError: there is none, or its arrays are others.
-      CheckpointError: it cannot be read.
+      ConfigError: There is no checkpoint, or its arrays do not match `like`.
+      CheckpointError: The checkpoint cannot be read.
     """
     if not is_saved(folder):
-        raise ConfigError(f"{named} holds no checkpoint yet; let that run write one")
+        raise ConfigError(f"{named} holds no checkpoint yet; wait until that run has saved one")
     checkpoints = Checkpoints(folder, read_only=True)
     latest = checkpoints.latest_step()
     assert latest is not None
@@ -108,8 +108,8 @@ def open_latest(
         fields = ("algorithm", "data")
         found = differences({f: source[f] for f in fields}, {f: own[f] for f in fields})
         raise ConfigError(
-            f"{named} has a state of other arrays, and other fields: {'; '.join(found)}; make "
-            "those equal that decide what an optimizer keeps"
+            f"{named} holds arrays that do not match this run's state; use the saved run's model "
+            f"and optimizer settings (differences: {'; '.join(found) or 'none in the config'})"
         )
     return checkpoints, latest
 
@@ -122,17 +122,18 @@ def resume(
     is_alone: bool,
     run: Run | None = None,
 ) -> tuple[TrainState, Window] | None:
-    """The newest state that can be read, and its window; None: there is none.
+    """Returns the newest readable state and its unlogged metrics, or None without a checkpoint.
 
     Args:
-      checkpoints: of the run.
-      like: a state of it.
-      note: is told which it is.
-      is_alone: no other process reads: a damaged one is set aside, and the one before it taken.
-      run: The run, which lets a checkpoint with another number of nodes be resized for it.
+      checkpoints: The run's checkpoints.
+      like: A state with the target shapes, dtypes and shardings.
+      note: A function that logs progress messages.
+      is_alone: Whether this is the only reader. If so, a damaged checkpoint is moved aside and the
+        previous one is used.
+      run: The run, which is needed to resize a checkpoint with another number of nodes.
 
     Raises:
-      CheckpointError: none can be read, or not by all processes.
+      CheckpointError: No checkpoint can be read by all processes.
     """
     if isinstance(checkpoints, InMemory):
         return None
@@ -146,7 +147,7 @@ def resume(
             if len(checkpoints.steps()) == 1 or not is_alone:
                 raise
             aside = checkpoints.set_aside(latest)
-            note(f"the checkpoint of step {latest} is damaged, and now in {aside}: {error}")
+            note(f"the checkpoint of step {latest} is damaged and was moved to {aside}: {error}")
             continue
         note(f"continuing from the checkpoint of step {latest}")
         return found
@@ -169,17 +170,17 @@ def _resume_resized(
 def load_resized(
     source: Source, like: TrainState, placement: Placement, rule: str
 ) -> tuple[TrainState, str]:
-    """The state of a source, for the nodes of `placement`.
+    """Restores another run's checkpoint for the nodes of this run.
 
     Args:
-      source: from `find`.
-      like: a state of this run, for shapes and dtypes.
-      placement: of this run's nodes.
-      rule: for another number of nodes: "mean", its mean model and mean buffers to all; or
-        "nearest", to node i of n that of node ⌊i · m/n⌋ of its m.
+      source: The result of `locate_source`.
+      like: A state with the target shapes, dtypes and shardings.
+      placement: The placement of this run's nodes.
+      rule: How to go from m saved nodes to n. With "mean", every node gets the mean model and mean
+        optimizer state. With "nearest", node i gets the state of node ⌊i · m/n⌋.
 
     Returns:
-      The state, and in words what was done.
+      The state, and a description of the applied rule for the log.
     """
     with Checkpoints(source.folder, read_only=True) as checkpoints:
         return _restore_resized(checkpoints, source.step, like, placement, rule)
@@ -191,11 +192,11 @@ def _restore_resized(
     state = as_saved(checkpoints, step, like)
     before = _num_nodes(state)
     if before == placement.n:
-        return state, "every node's own state"
+        return state, "every node keeps its own state"
     how = (
-        f"its {before} nodes' mean model and mean buffers, to all {placement.n}"
+        f"all {placement.n} nodes start from the mean state of the {before} saved nodes"
         if rule == "mean"
-        else f"each of {placement.n} nodes from the nearest of its {before}"
+        else f"each of {placement.n} nodes starts from the nearest of the {before} saved nodes"
     )
     return placement.put_like(resized(state, placement.n, rule), like), how
 
@@ -214,17 +215,17 @@ def _num_nodes(state: TrainState) -> int:
 
 
 def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:
-    """The state for another number of nodes.
+    """Resizes a state in host memory to `n` nodes. See `load_resized` for the rules.
 
-    Counters, which are equal on all nodes, are taken as they are. All of it stays in host memory;
-    one leaf at a time is on a device.
+    Integer counters are equal on all nodes, so they are copied rather than averaged.
 
-    >>> one = np.zeros((2, 0), np.float32)
-    >>> state = TrainState(np.int32(3), np.float32([[1], [3]]), one, np.array([7, 7]))
-    >>> resized(state, 3).params.tolist(), resized(state, 3).opt_state.tolist()
-    ([[2.0], [2.0], [2.0]], [7, 7, 7])
-    >>> resized(state, 4, "nearest").params.tolist()
-    [[1.0], [1.0], [3.0], [3.0]]
+    Examples:
+      >>> one = np.zeros((2, 0), np.float32)
+      >>> state = TrainState(np.int32(3), np.float32([[1], [3]]), one, np.array([7, 7]))
+      >>> resized(state, 3).params.tolist(), resized(state, 3).opt_state.tolist()
+      ([[2.0], [2.0], [2.0]], [7, 7, 7])
+      >>> resized(state, 4, "nearest").params.tolist()
+      [[1.0], [1.0], [3.0], [3.0]]
     """
 
     def leaf(x: np.ndarray) -> np.ndarray:
@@ -237,7 +238,7 @@ def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:
 
 
 def _of_nodes(state: TrainState, n: int) -> TrainState:
-    """Shapes and dtypes of the state of another number of nodes, in host memory."""
+    """Returns host placeholders with the shapes and dtypes of `state` for `n` nodes."""
 
     def leaf(x: jax.Array) -> Any:
         return np.broadcast_to(np.zeros([], x.dtype), (n, *x.shape[1:]))

@@ -1,4 +1,4 @@
-"""The folder of a run: one run each, files written whole or not at all."""
+"""Creates, checks and locks the workdir, the folder that holds the files of one run."""
 
 import contextlib
 import fcntl
@@ -13,7 +13,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing.checkpoint import retried
+from jaxdec.training.checkpointing.retries import retried
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task
@@ -22,19 +22,21 @@ OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
 
 
 def create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
-    """Make the folder this run's, by its config.json.
+    """Writes config.json to a new workdir, or checks that an existing one holds the same run.
 
     Returns:
-      The summary of this very run where it has finished; otherwise None.
+      The run's summary if it has already finished, or else None.
 
     Raises:
-      ConfigError: the folder holds another run, or cannot be written.
+      ConfigError: The folder holds a different run, or cannot be written.
     """
     try:
         with storage.as_os_error():
             return _create_or_resume(workdir, config)
     except (OSError, json.JSONDecodeError) as error:
-        raise ConfigError(f"--workdir={workdir} cannot be used: {error}; write another") from error
+        raise ConfigError(
+            f"--workdir={workdir} cannot be used: {error}; choose another folder"
+        ) from error
 
 
 def _create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
@@ -45,7 +47,7 @@ def _create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, An
     elif found := [name for name in OUTPUTS if (workdir / name).exists()]:
         raise ConfigError(
             f"--workdir={workdir} holds {', '.join(found)} of an unknown run, without its "
-            "config.json; write another --workdir"
+            "config.json; use another --workdir"
         )
     else:
         write_json(path, serialization.to_json(config))
@@ -57,9 +59,9 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
     if ours["elastic"] and ours["nodes"] != theirs["nodes"]:
         theirs |= _size_fields(theirs, config)
     if found := differences(_compared(theirs), _compared(ours)):
-        remedy = "write another --workdir, or remove that one"
+        remedy = "use another --workdir, or remove that one"
         if all(each.startswith("steps: ") for each in found):
-            remedy = f"write another --workdir, and config.restore={workdir} to go on"
+            remedy = f"to train further, use another --workdir with config.restore={workdir}"
         elif all(each.startswith("nodes: ") for each in found):
             remedy = "set config.elastic=True to resume it, or use another --workdir"
         raise ConfigError(
@@ -67,8 +69,8 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
         )
     if changed := serialization.changed_files(_json(workdir / "config.json"), config):
         raise ConfigError(
-            f"--workdir={workdir} holds a run whose files have changed since it began, of "
-            f"config.{', config.'.join(changed)}; put them back, or write another --workdir"
+            f"--workdir={workdir} holds a run whose input files have changed "
+            f"(config.{', config.'.join(changed)}); restore them, or use another --workdir"
         )
 
 
@@ -105,48 +107,45 @@ def read_if_exists(path: storage.Path) -> bytes | None:
 
 
 def check_shared(workdir: storage.Path) -> None:
-    """Check that this process sees what process 0 claimed.
-
-    Raises:
-      ConfigError: it does not.
-    """
+    """Raises a `ConfigError` if this process cannot see the workdir that process 0 created."""
     if not (workdir / "config.json").exists():
         raise ConfigError(
-            f"--workdir={workdir} is not here what it is to process 0; write one on a file system "
-            "that all hosts share, or in a bucket (gs://...)"
+            f"--workdir={workdir} was created by process 0 but is not visible on this host; use a "
+            "file system that all hosts share, or a bucket (gs://...)"
         )
 
 
 def num_nodes_of(folder: storage.Path, config: ConfigDict, field: str = "config.restore") -> int:
-    """The number of nodes of the run in `folder`, whose checkpoint a run of `config` starts from.
+    """Returns the node count of a saved run, after checking that `config` can restore it.
 
     Args:
-      folder: of the other run.
-      config: of this run.
-      field: that named the folder, for errors.
+      folder: The workdir of the saved run.
+      config: The config of the new run.
+      field: The option that named the folder, for error messages.
 
     Raises:
-      ConfigError: no run is there, or one of another model or algorithm.
+      ConfigError: The folder holds no run, or one with a different model or algorithm.
     """
     theirs = read_config(folder, f"{field}={folder}")
     found = differences(_shape_of(theirs), _shape_of(serialization.fields_of(config)))
     if found:
         raise ConfigError(
-            f"{field}={folder} is of another run, with {'; '.join(found)}; make them equal"
+            f"{field}={folder} has a different model or algorithm ({'; '.join(found)}); use the "
+            "saved values"
         )
     return theirs["nodes"]
 
 
 def read_config(folder: storage.Path, named: str) -> dict[str, Any]:
-    """The config of the run in a folder, which errors call `named`: every field of this version.
+    """Reads a workdir's config and fills in newer fields. Errors call the workdir `named`.
 
     Raises:
-      ConfigError: no run is there, or one of a newer version.
+      ConfigError: The folder holds no run, or one from a newer version of jaxdec.
     """
     try:
         content = _json(folder / "config.json")
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{named} holds no run ({error}); write another") from error
+        raise ConfigError(f"{named} holds no run ({error}); check the path") from error
     try:
         return serialization.read(content)
     except ValueError as error:
@@ -164,12 +163,12 @@ def _json(path: storage.Path) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def locked(workdir: storage.Path) -> Iterator[None]:
-    """Inside, no other process writes to a folder; one that is killed leaves it free.
+    """Locks a workdir against other runs. The lock is released even if the process is killed.
 
     Buckets and some network file systems have no locks, so they get no such protection.
 
     Raises:
-      ConfigError: another process is inside.
+      ConfigError: Another process holds the lock.
     """
     if storage.is_remote(workdir):
         yield
@@ -182,7 +181,7 @@ def locked(workdir: storage.Path) -> Iterator[None]:
             file.seek(0)
             who = file.read().strip() or "another run"
             raise ConfigError(
-                f"--workdir={workdir} is in use by {who}; wait for it, or write another --workdir"
+                f"--workdir={workdir} is in use by {who}; wait for it, or use another --workdir"
             ) from error
         except OSError as error:
             print(
@@ -201,18 +200,18 @@ def _compared(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def _shape_of(config: dict[str, Any]) -> dict[str, Any]:
-    """What decides the shapes of a run's state, beside the number of nodes."""
+    """Returns the config fields that determine the shapes of one node's state."""
     algorithm = {"name": config["algorithm"]["name"]}
     if config["task"]["file"] is not None:
-        return {"algorithm": algorithm}  # what a task makes of config.model is its own affair
+        return {"algorithm": algorithm}  # A custom task may use `config.model` in any way.
     return {"model": config["model"], "algorithm": algorithm}
 
 
 def write_whole(path: storage.Path, text: str) -> None:
-    """Write a file whole or not at all."""
+    """Writes a text file atomically."""
     storage.write_atomically(path, text.encode())
 
 
 def write_json(path: storage.Path, content: dict[str, Any]) -> None:
-    """Write a JSON file whole or not at all."""
+    """Writes a JSON file atomically."""
     write_whole(path, json.dumps(content, indent=2) + "\n")

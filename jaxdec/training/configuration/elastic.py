@@ -4,7 +4,7 @@ import jax
 from ml_collections import ConfigDict
 
 from jaxdec.distributed.world import World
-from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.settings import resolve_mesh
 
 
 def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
@@ -19,8 +19,7 @@ def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
         return with_nodes(config, world.size)
     if config.engine != "spmd" or config.lift == "simulate":
         return config
-    sizes = factories.mesh_sizes(config)
-    nodes = jax.device_count() // (sizes["data"] * sizes["model"])
+    nodes = jax.device_count() // resolve_mesh(config).devices_per_node
     return with_nodes(config, nodes) if nodes and jax.device_count() > 1 else config
 
 
@@ -33,7 +32,7 @@ def with_nodes(config: ConfigDict, nodes: int) -> ConfigDict:
     """
     if nodes == config.nodes:
         return config
-    shares = nodes * max(1, config.accumulate) * factories.devices_of_batch(config)
+    shares = nodes * max(1, config.accumulate) * resolve_mesh(config).batch_shards
     resized = config.copy_and_resolve_references()
     resized.nodes, resized.mesh.node = nodes, None
     resized.batch_size = max(1, round(config.batch_size / shares)) * shares

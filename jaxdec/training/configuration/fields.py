@@ -1,46 +1,33 @@
-"""Fields of a config with their meanings, from the comments of `default_config`."""
+"""Lists the config fields with their defaults and help texts."""
 
-import inspect
-import re
 from typing import Any, NamedTuple
 
 from ml_collections import ConfigDict
 
-from jaxdec.training.configuration.defaults import default_config
-
-_ASSIGNMENT = re.compile(r"config\.(?P<name>[\w.]+) = .*?(  # (?P<meaning>.+))?")
+from jaxdec.training.configuration.defaults import FIELDS, default_config
 
 
 class Field(NamedTuple):
-    """A field, or a group of them."""
+    """A config field or a group of fields."""
 
-    name: str  # "steps", "topology.name"
-    default: Any  # of a group: a ConfigDict
-    meaning: str  # the comment on its line, or else the one right above
+    name: str  # The dotted name, such as "topology.name".
+    default: Any  # A `ConfigDict` for a group.
+    meaning: str  # The help text.
 
 
 def described() -> list[Field]:
-    """Every field and group of the default config, as they stand there.
+    """Returns every field and group in the order of declaration.
 
-    >>> {field.name: field for field in described()}["steps"]
-    Field(name='steps', default=1000, meaning='training steps')
+    Examples:
+      >>> {field.name: field for field in described()}["steps"]
+      Field(name='steps', default=1000, meaning='Number of training steps.')
     """
     config = default_config()
-    found: list[Field] = []
-    above: list[str] = []
-    for line in map(str.strip, inspect.getsource(default_config).splitlines()):
-        if line.startswith("# "):
-            above.append(line[2:])
-            continue
-        if assigned := _ASSIGNMENT.fullmatch(line):
-            meaning = assigned["meaning"] or " ".join(above).rstrip(".")
-            found.append(Field(assigned["name"], value(config, assigned["name"]), meaning))
-        above = []
-    return found
+    return [Field(name, value(config, name), text) for name, (_, text) in FIELDS.items()]
 
 
 def value(config: ConfigDict, name: str) -> Any:
-    """What a config has in a field by its dotted name."""
+    """Returns the value of the field with the given dotted name."""
     for part in name.split("."):
         config = config[part]
     return config

@@ -1,6 +1,6 @@
-"""The files whose content decides a run, and a digest of each, to tell whether one has changed.
+"""Hashes the files that a config refers to, in order to detect changes.
 
-A config only names them: mixing matrices, measured seconds, tokens, prepared sets.
+These are mixing matrices, measured step times, token files and prepared datasets.
 """
 
 import hashlib
@@ -11,7 +11,7 @@ from typing import Any
 
 from jaxdec.data import fashion_mnist, imagenet, prepared, stdlib, token_files, trans_de_en, wmt14
 
-# Where sets lie below the folder of all.
+# The subfolder of each dataset in the data directory.
 _FOLDERS = {
     "cifar10": "cifar10",
     "fashion_mnist": fashion_mnist.TFDS_NAME,
@@ -20,20 +20,21 @@ _FOLDERS = {
     "trans_de_en": trans_de_en.NAME,
     "wmt14_en_de": wmt14.NAME,
 }
-_WHOLE = 2**26  # bytes up to which all of a file is read
-_PARTS, _PART = 64, 2**20  # of a larger one: so many parts of so many bytes
+_WHOLE = 2**26  # Files up to this many bytes are hashed completely.
+_PARTS, _PART = 64, 2**20  # The number and size of the chunks sampled from larger files.
 
 
 def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
-    """The files that a config names, by the field that does.
+    """Returns the files that a config refers to, keyed by field name.
 
-    Of a prepared set, which may have thousands, those that say what was prepared.
+    A prepared dataset may have thousands of files, so only its JSON metadata is listed.
 
     Args:
-      config: nested, as `ConfigDict.to_dict()` or config.json have it; fields may be missing.
+      config: A nested dict, as in config.json. Fields may be missing.
 
-    >>> files({"topology": {"matrices": "w.npy"}, "data": {"name": "digits"}})
-    {'topology.matrices': [PosixPath('w.npy')]}
+    Examples:
+      >>> files({"topology": {"matrices": "w.npy"}, "data": {"name": "digits"}})
+      {'topology.matrices': [PosixPath('w.npy')]}
     """
     found = {}
     for group, field in (("topology", "matrices"), ("clock", "measured")):
@@ -50,10 +51,10 @@ def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
 
 
 def digests(config: Mapping[str, Any]) -> dict[str, str]:
-    """A digest of all files behind each field of `files`; where they lie does not count.
+    """Returns one digest for each field in `files(config)`. It does not depend on the paths.
 
     Raises:
-      OSError: one cannot be read.
+      OSError: A file cannot be read.
     """
     return {
         field: hashlib.sha256("".join(map(digest, paths)).encode()).hexdigest()
@@ -62,14 +63,13 @@ def digests(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def digest(path: str | os.PathLike[str]) -> str:
-    """A digest of a file's size and content: SHA-256, in hexadecimal.
+    """Returns the hexadecimal SHA-256 of a file's size and content.
 
-    Of a file above 64 MiB, 64 parts of 1 MiB are read, from its beginning to its end: another text,
-    tokenizer or order changes them all, a single byte may stay unseen. That takes a tenth of a
-    second.
+    For a file above 64 MiB, only 64 evenly spaced chunks of 1 MiB are read. This quickly detects a
+    different text, tokenizer or order, but may miss a change to a single byte.
 
     Raises:
-      OSError: it cannot be read.
+      OSError: The file cannot be read.
     """
     with open(pathlib.Path(path).expanduser(), "rb") as file:
         size = file.seek(0, os.SEEK_END)

@@ -1,4 +1,4 @@
-"""Recipes: config files that are found by their names."""
+"""Finds recipes, which are config files that `--config` accepts by name."""
 
 import ast
 import os
@@ -10,14 +10,14 @@ _PACKAGE = pathlib.Path(__file__).parents[2]
 
 
 def folders() -> list[pathlib.Path]:
-    """Where recipes are: configs/ of the current folder, then those that come with the package."""
-    installed = _PACKAGE / "recipes"  # a copy of configs/, which the build makes
+    """Returns the folders to search for recipes: ./configs first, then the package's own."""
+    installed = _PACKAGE / "recipes"  # The wheel contains a copy of configs/ here.
     ours = installed if installed.is_dir() else _PACKAGE.parent / "configs"
     return [pathlib.Path("configs"), ours]
 
 
 def files() -> dict[str, pathlib.Path]:
-    """The file of each recipe, by its name."""
+    """Returns the path of each recipe, keyed by name."""
     return {
         path.stem: path
         for folder in reversed(folders())
@@ -27,36 +27,38 @@ def files() -> dict[str, pathlib.Path]:
 
 
 def find(config: str) -> str:
-    """The config file that `--config=` means, and what it passes to `get_config` after a colon.
-
-    >>> find("quickstart")
-    'configs/quickstart.py'
-    >>> find("imagenet_decentlam:16k")
-    'configs/imagenet_decentlam.py:16k'
+    """Resolves the value of `--config` to a file path, keeping any `:argument` suffix.
 
     Args:
-      config: a file, or the name of a recipe.
+      config: The path of a config file or the name of a recipe.
 
     Raises:
-      ValueError: neither is there.
+      ValueError: No such file or recipe exists.
+
+    Examples:
+      >>> find("quickstart")
+      'configs/quickstart.py'
+      >>> find("imagenet_decentlam:16k")
+      'configs/imagenet_decentlam.py:16k'
     """
     config = os.path.expanduser(config)
     name, colon, argument = config.partition(":")
     if pathlib.Path(name).is_file():
         return config
     if name.endswith(".py"):
-        raise ValueError(f"--config={name} is no config file")
+        raise ValueError(f"--config={name} does not exist; check the path")
     found = files()
     if name not in found:
         meant = [f"{name}.py"] if pathlib.Path(f"{name}.py").is_file() else []
         raise ValueError(
-            f"--config={name} is no file and no recipe; {errors.suggestion(name, [*meant, *found])}"
+            f"--config={name} is neither a file nor a recipe; "
+            f"{errors.suggestion(name, [*meant, *found])}"
         )
     return f"{found[name]}{colon}{argument}"
 
 
 def title(path: pathlib.Path) -> str:
-    """The first line of a recipe's docstring; nothing, of one that cannot be read."""
+    """Returns the first line of a recipe's docstring, or "" if the file cannot be parsed."""
     try:
         docstring = ast.get_docstring(ast.parse(path.read_bytes()))
     except (SyntaxError, ValueError):

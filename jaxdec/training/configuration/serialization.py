@@ -1,13 +1,13 @@
-"""Saved configs: those of any version of jaxdec, as this one means them.
+"""Converts configs to and from config.json, including files written by earlier versions.
 
-A run's config.json has every field of its config, and the record "jaxdec" beside them:
+The file holds every config field, and metadata under the key "jaxdec":
 
     {"mode": "train", "seed": 0, ...,
      "jaxdec": {"format": 2, "own_fields": ["epochs"], "files": {"topology.matrices": "3f…"}}}
 
-"own_fields" are those that its author added; "files" has a digest of what each field names.
-Format 1 has no such record. Fields may come without a new format: a run that lacks one did what
-`BEFORE` says, or else what the default does.
+"own_fields" lists the fields that the user added, and "files" has digests of the files that the
+config refers to. Format 1 has no metadata. Adding a field does not need a new format: a missing
+field gets its value from `BEFORE`, or else its default.
 """
 
 import json
@@ -24,8 +24,8 @@ FORMAT = 2
 RECORD = "jaxdec"
 Fields = dict[str, Any]
 
-# What runs did before a field was there, by its name ("topology.lazy"), where that is not what the
-# field's default means.
+# Values for runs that were saved before a field existed, keyed by dotted name. A field only needs
+# an entry if its default differs from the earlier behaviour.
 BEFORE: Fields = {}
 
 # The fields of format 1, by their group.
@@ -54,10 +54,10 @@ FORMAT_1 = frozenset(
 
 
 def to_json(config: ConfigDict) -> Fields:
-    """What a run saves of its config.
+    """Returns the content of config.json for a config.
 
     Raises:
-      OSError: a file that it names cannot be read.
+      OSError: A file that the config refers to cannot be read.
     """
     fields = json.loads(config.to_json())
     own = sorted(_flat(fields).keys() - _before().keys())
@@ -66,10 +66,10 @@ def to_json(config: ConfigDict) -> Fields:
 
 
 def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
-    """The fields that name files with another content than when the run began.
+    """Returns the fields whose files have changed since the config was saved.
 
     Raises:
-      OSError: one cannot be read.
+      OSError: A file cannot be read.
     """
     before = saved.get(RECORD, {}).get("files", {})
     now = file_digests.digests(json.loads(config.to_json())) if before else {}
@@ -77,18 +77,19 @@ def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
 
 
 def read(saved: Fields) -> Fields:
-    """Every field of a saved config, of any format.
-
-    >>> read({"nodes": 4, "topology": {"name": "ring"}})["topology"]["lazy"]
-    False
+    """Returns the fields of a saved config, and fills in those that were added since.
 
     Raises:
-      ValueError: a newer version wrote it, and this one cannot know what it means.
+      ValueError: The config has a format or a field from a newer version of jaxdec.
+
+    Examples:
+      >>> read({"nodes": 4, "topology": {"name": "ring"}})["topology"]["lazy"]
+      False
     """
     record = saved.get(RECORD, {"format": 1})
     if record["format"] > FORMAT:
         raise ValueError(
-            f"its config has format {record['format']}, of a newer jaxdec; install that one"
+            f"its config has format {record['format']}, from a newer jaxdec; upgrade jaxdec"
         )
     before = _before()
     fields = _flat({name: value for name, value in saved.items() if name != RECORD})
@@ -97,20 +98,20 @@ def read(saved: Fields) -> Fields:
         if unknown:
             raise ValueError(
                 f"its config has {unknown[0]}={fields[unknown[0]]!r}, a field of a newer jaxdec; "
-                "install that one"
+                "upgrade jaxdec"
             )
     return unflatten_dict(before | fields, sep=".")
 
 
 def fields_of(config: ConfigDict) -> Fields:
-    """Every field of a run's config, to compare with what `read` gives."""
+    """Returns a config as a nested dict that can be compared with the result of `read`."""
     return unflatten_dict(_before() | _flat(json.loads(config.to_json())), sep=".")
 
 
 def complete(config: ConfigDict) -> None:
-    """Give a config, as its author wrote it, the fields that came later than format 1.
+    """Adds, in place, any missing fields that were introduced after format 1.
 
-    Who builds one without `default_config`, from a copy of an earlier one, lacks them.
+    A config lacks them if it was written from a copy of an earlier `default_config`.
     """
     today = default_config()
     today.update_from_flattened_dict(BEFORE)
@@ -125,9 +126,9 @@ def complete(config: ConfigDict) -> None:
 
 
 def identity(config: ConfigDict) -> Fields:
-    """The fields that tell a run from others, the same in every version.
+    """Returns the fields that identify a run, in a form that is stable across versions.
 
-    A field that came after format 1 counts where a run does what none did before it.
+    A field introduced after format 1 is included only if its value changes the earlier behaviour.
     """
     before = _before()
     fields = _flat(json.loads(config.to_json()))
@@ -144,7 +145,7 @@ def identity(config: ConfigDict) -> Fields:
 
 
 def _before() -> Fields:
-    """What each field of today is in a run that lacks it."""
+    """Returns the value to assume for each field when a saved config lacks it."""
     return _flat(json.loads(default_config().to_json())) | BEFORE
 
 

@@ -1,12 +1,11 @@
-"""The rules that a config keeps, checked before anything is compiled or written.
+"""Validates a config before anything is compiled or written.
 
-All errors are `ConfigError`: they name the field, the value, and what to write instead.
+Every error is a `ConfigError` that gives the field, its value and a remedy.
 """
 
 import collections
 import importlib.util
 import itertools
-import math
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -19,12 +18,20 @@ from jaxdec.data.sources import UserData
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
+from jaxdec.training import communication
 from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.settings import (
+    BuiltinData,
+    MeshSettings,
+    Settings,
+    resolve,
+    resolve_data,
+)
 
 
 @contextmanager
-def _complete() -> Iterator[None]:
-    """Names a field that the code inside reads and the config lacks."""
+def _reporting_missing_fields() -> Iterator[None]:
+    """Converts an access to a missing config field into a `ConfigError` that names it."""
     try:
         yield
     except (AttributeError, KeyError) as error:
@@ -32,48 +39,40 @@ def _complete() -> Iterator[None]:
         if not isinstance(missing, KeyError):
             raise
         raise ConfigError(
-            f"config lacks the field {missing}; start from jaxdec.default_config(), which has "
-            "every one, and override what differs"
+            f"config lacks the field {missing}; start from jaxdec.default_config() and override "
+            "the fields that you need"
         ) from error
 
 
 def check_data(config: ConfigDict, dataset: UserData) -> None:
-    """Check what a config asks of a user's data.
-
-    Raises:
-      ConfigError: they do not have it.
-    """
+    """Raises a `ConfigError` if the config needs a feature that the user's data lacks."""
     if config.data.validation_split is not None:
         raise ConfigError(
-            f"config.data.validation_split={config.data.validation_split} is for the data sets of "
-            "recipes; give what you tune by as test, and write None"
+            f"config.data.validation_split={config.data.validation_split} only applies to "
+            "built-in datasets; set it to None and pass your validation data as test"
         )
-    is_sorted = getattr(dataset.train, "classes", None) is not None
-    if config.data.partition != "iid" and not is_sorted:
+    has_labels = getattr(dataset.train, "classes", None) is not None
+    if config.data.partition != "iid" and not has_labels:
         raise ConfigError(
-            f"config.data.partition={config.data.partition!r} sorts arrays by an integer array "
-            "'label', which train lacks; write 'iid', or train=jaxdec.each_node(load)"
+            f"config.data.partition={config.data.partition!r} needs an integer array 'label', "
+            "which train lacks; use 'iid', or train=jaxdec.each_node(load)"
         )
     if dataset.is_stream and config.engine == "async":
         raise ConfigError(
-            "config.engine='async' lets each worker draw at its own pace, and train is an iterator "
-            "for all; write arrays, an indexable source, or train=jaxdec.each_node(load)"
+            "config.engine='async' needs separate data for each worker, but train is an iterator "
+            "shared by all; use arrays, an indexable dataset, or train=jaxdec.each_node(load)"
         )
     if dataset.is_stream and config.recalibrate_batches:
         raise ConfigError(
-            f"config.recalibrate_batches={config.recalibrate_batches} draws batches again, and "
-            "train is an iterator; write 0, or an indexable source"
+            f"config.recalibrate_batches={config.recalibrate_batches} rereads training batches, "
+            "but train is an iterator; set it to 0, or use an indexable dataset"
         )
 
 
-def check_node_axis(config: ConfigDict) -> None:
-    """Checks that all nodes lie on the axis "node", for a model that uses it.
-
-    Raises:
-      ConfigError: They do not.
-    """
-    local = factories.mesh_sizes(config)["local"]
-    for field, value, needed in (("engine", config.engine, "spmd"), ("mesh.local", local, 1)):
+def check_axis_spans_nodes(settings: Settings) -> None:
+    """Raises a `ConfigError` unless the axis "node", which the model uses, spans all nodes."""
+    engine, local = settings.engine, settings.mesh.local
+    for field, value, needed in (("engine", engine, "spmd"), ("mesh.local", local, 1)):
         if value != needed:
             raise ConfigError(
                 f"model or loss uses axis_name='node', which does not span all nodes with config."
@@ -81,30 +80,45 @@ def check_node_axis(config: ConfigDict) -> None:
             )
 
 
-def _of_replica(config: ConfigDict) -> dict[str, int]:
-    """The sizes of the axes whose devices share a replica."""
-    sizes = factories.mesh_sizes(config)
-    return {axis: sizes[axis] for axis in ("data", "model")}
+def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str:
+    """Formats the mesh axes larger than 1 as factors, for error messages."""
+    return "".join(f" × config.mesh.{a}={mesh.sizes[a]}" for a in axes if mesh.sizes[a] > 1)
 
 
-def _product(sizes: dict[str, int]) -> str:
-    return "".join(f" × config.mesh.{axis}={n}" for axis, n in sizes.items() if n > 1)
-
-
-@_complete()
+@_reporting_missing_fields()
 def validate(
     config: ConfigDict, *, abstract: bool = False, devices: Sequence[jax.Device] | None = None
-) -> None:
-    """Check every rule before anything is compiled or written.
+) -> tuple[Settings, BuiltinData | None]:
+    """Checks the plain fields of a config, resolves it once, and checks the result.
 
     Args:
-      config: a complete config.
-      abstract: leave out that its data set is there and whole.
-      devices: that a mesh may have; None: all of JAX's.
+      config: A complete config.
+      abstract: Whether to use only the shapes of the dataset, whose files then need not exist.
+      devices: The devices available for a mesh. Defaults to `jax.devices()`.
+
+    Returns:
+      The resolved settings, and the built-in dataset, which is None for a custom task.
 
     Raises:
-      ConfigError: the first rule that does not hold.
+      ConfigError: The config is invalid.
     """
+    _check_fields(config)
+    settings = resolve(config)
+    _check_mesh(config, settings, devices, abstract)
+    _check_options(config, settings)
+    builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
+    _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
+    if settings.engine == "host":
+        _check_host(settings)
+    if settings.engine == "async":
+        _check_asynchronous(config, settings)
+    else:
+        _check_stability(config, settings)  # This is slow for many nodes, so it comes last.
+    return settings, builtin
+
+
+def _check_fields(config: ConfigDict) -> None:
+    """Checks the ranges and choices of the fields that need no resolving."""
     for field in (
         "nodes",
         "steps",
@@ -125,31 +139,12 @@ def validate(
         raise ConfigError(
             f"config.eval_examples={config.eval_examples} must be at least 1, or None for all"
         )
-    topology = factories.make_topology(config)
-    sizes = factories.mesh_sizes(config)
-    if sizes["local"] > 1 and (topology.outer is None or topology.local != sizes["local"]):
-        others = ", and config.topology.lazy=False" if config.topology.lazy else ""
-        raise ConfigError(
-            f"config.mesh.local={sizes['local']} needs a graph between hosts of as many replicas, "
-            f"and {topology.name} is not; write config.topology.name='hierarchical' or "
-            f"'alternating_exponential_ring', with config.topology.local={sizes['local']}{others}"
-        )
-    parts = config.nodes * config.accumulate * factories.devices_of_batch(config)
-    if config.batch_size % parts:
-        over = f"config.nodes={config.nodes}"
-        over += f" × config.accumulate={config.accumulate}" if config.accumulate > 1 else ""
-        over += _product({axis: sizes[axis] for axis in factories.batch_axes(config)})
-        nearest = max(1, round(config.batch_size / parts)) * parts
-        raise ConfigError(
-            f"config.batch_size={config.batch_size} does not divide over {over}; write a "
-            f"multiple, such as {nearest}"
-        )
-    is_named = config.task.file is None
+    is_builtin = config.task.file is None
     names = {
         **algorithms.NAMES,
-        **dict.fromkeys((factories.DECENTRALIZED, factories.OWN) * (not is_named)),
+        **dict.fromkeys((factories.DECENTRALIZED, factories.OWN) * (not is_builtin)),
     }
-    if is_named:
+    if is_builtin:
         check_choice("data.name", config.data.name, data.NAMES)
     for field, value, choices in (
         ("mode", config.mode, factories.MODES),
@@ -170,23 +165,23 @@ def validate(
         )
     if config.schedule.name == "inverse_sqrt" and config.schedule.warmup_steps == 0:
         raise ConfigError(
-            "config.schedule.name='inverse_sqrt' falls from the end of the warm-up; write "
+            "config.schedule.name='inverse_sqrt' needs a warm-up; set "
             "config.schedule.warmup_steps above 0"
         )
     if not 0 <= config.schedule.end <= 1:
         raise ConfigError(f"config.schedule.end={config.schedule.end} must be in [0, 1]")
     boundaries = tuple(config.schedule.boundaries)
     if bool(boundaries) != (config.schedule.name == "steps"):
-        remedy = "config.schedule.boundaries=()" if boundaries else "at which steps it falls"
+        remedy = "config.schedule.boundaries=()" if boundaries else "the steps at which to decay"
         raise ConfigError(
-            f"config.schedule.boundaries={boundaries} does not go with config.schedule.name="
-            f"{config.schedule.name!r}; write {remedy}"
+            f"config.schedule.boundaries={boundaries} is invalid for "
+            f"config.schedule.name={config.schedule.name!r}; set {remedy}"
         )
     bounds = (config.schedule.warmup_steps, *boundaries, config.steps)
     if any(left >= right for left, right in itertools.pairwise(bounds)):
         raise ConfigError(
-            f"config.schedule.boundaries={boundaries} must rise between config.schedule."
-            f"warmup_steps={bounds[0]} and config.steps={config.steps}"
+            f"config.schedule.boundaries={boundaries} must be increasing and lie between "
+            f"config.schedule.warmup_steps={bounds[0]} and config.steps={config.steps}"
         )
     if not 0 <= config.algorithm.learning_rate < float("inf"):
         raise ConfigError(
@@ -195,70 +190,91 @@ def validate(
         )
     if not 0 <= config.label_smoothing < 1:
         raise ConfigError(f"config.label_smoothing={config.label_smoothing} must be in [0, 1)")
+    if config.wire_dtype is not None and config.algorithm.name == "allreduce":
+        raise ConfigError(
+            f"config.wire_dtype={config.wire_dtype!r} only applies to gossip, which algorithm "
+            "'allreduce' does not use; set it to None"
+        )
+    if not config.watchdog_seconds > 0:
+        raise ConfigError(f"config.watchdog_seconds={config.watchdog_seconds} must be above 0")
+    if config.wire_compression and config.engine != "host":
+        raise ConfigError(
+            f"config.wire_compression=True is not supported by config.engine={config.engine!r}; "
+            "set it to False"
+        )
+
+
+def _check_mesh(
+    config: ConfigDict, settings: Settings, devices: Sequence[jax.Device] | None, abstract: bool
+) -> None:
+    """Checks the mesh against the topology, the batch size and the available devices."""
+    mesh, topology = settings.mesh, settings.topology
+    if mesh.local > 1 and (topology.outer is None or topology.local != mesh.local):
+        others = ", and config.topology.lazy=False" if config.topology.lazy else ""
+        raise ConfigError(
+            f"config.mesh.local={mesh.local} needs a hierarchical topology with that many nodes "
+            f"per host, but got {topology.name}; set config.topology.name='hierarchical' or "
+            f"'alternating_exponential_ring', with config.topology.local={mesh.local}{others}"
+        )
+    parts = config.nodes * config.accumulate * mesh.batch_shards
+    if config.batch_size % parts:
+        over = f"config.nodes={config.nodes}"
+        over += f" × config.accumulate={config.accumulate}" if config.accumulate > 1 else ""
+        over += _product(mesh, mesh.batch_axes)
+        nearest = max(1, round(config.batch_size / parts)) * parts
+        raise ConfigError(
+            f"config.batch_size={config.batch_size} is not divisible by {over}; use a multiple, "
+            f"such as {nearest}"
+        )
     if jax.process_count() > 1:
-        _check_processes(config)
+        _check_processes(settings)
     count = jax.device_count() if devices is None else len(devices)
-    needed = math.prod(sizes.values())
-    each = _product(_of_replica(config))
+    needed = mesh.devices
+    each = _product(mesh)
     asks_for_mesh = config.lift == "mesh" or (
         config.lift == "auto" and config.engine == "spmd" and each and not abstract
     )
     if asks_for_mesh and needed > count:
         raise ConfigError(
-            f"config.lift={config.lift!r} puts config.nodes={config.nodes}{each} on as many "
-            f"devices, and {count} are here; write config.lift='simulate', or on CPU set "
-            f"JAX_NUM_CPU_DEVICES={needed}"
+            f"config.lift={config.lift!r} needs {needed} devices for "
+            f"config.nodes={config.nodes}{each}, but found {count}; set config.lift='simulate', "
+            f"or on CPU set JAX_NUM_CPU_DEVICES={needed}"
         )
-    if config.wire_dtype is not None and config.algorithm.name == "allreduce":
+
+
+def _check_options(config: ConfigDict, settings: Settings) -> None:
+    """Checks the wire format, hyperparameters and XLA options, using their constructors."""
+    gossip = communication.make_gossip(settings)
+    if not settings.algorithm.is_custom:
+        factories.make_algorithm(config, gossip, settings.schedule)
+    communication.compiler_options(settings)
+
+
+def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
+    rounds = len(set(settings.phases))
+    if rounds * shapes > limit:
+        batches = f", times {shapes} batch shapes" if shapes > 1 else ""
         raise ConfigError(
-            f"config.wire_dtype={config.wire_dtype!r} is for models, and algorithm 'allreduce' "
-            "sends sums of gradients as they are; write None"
+            f"{settings.topology.name} has {rounds} distinct rounds{batches}, which needs more "
+            f"compiled steps than config.max_executables={limit}; use a topology with a shorter "
+            f"period, or set config.max_executables={rounds * shapes}"
         )
-    if not config.watchdog_seconds > 0:
-        raise ConfigError(f"config.watchdog_seconds={config.watchdog_seconds} must be above 0")
-    gossip = factories.make_gossip(config, topology)
-    if config.algorithm.name not in (factories.DECENTRALIZED, factories.OWN):
-        factories.make_algorithm(config, gossip)
-    factories.compiler_options(config, topology)
-    shapes = factories.batch_shapes(config, abstract=abstract) if is_named else 1
-    rounds = len(set(factories.phases(config, topology)))
-    if rounds * shapes > config.max_executables:
-        batches = f", times {shapes} shapes of batches" if shapes > 1 else ""
-        raise ConfigError(
-            f"{topology.name} has {rounds} distinct rounds{batches}, and each compiles a step: "
-            f"more than config.max_executables={config.max_executables}; shorten its period, or "
-            f"write config.max_executables={rounds * shapes}"
-        )
-    if config.engine == "host":
-        _check_host(config)
-    elif config.wire_compression:
-        raise ConfigError(
-            f"config.wire_compression=True is not for config.engine={config.engine!r}; write False"
-        )
-    if config.engine == "async":
-        _check_asynchronous(config, topology)
-    else:
-        _check_stability(config, topology)  # of many nodes it takes a while, so last
 
 
 def check_choice(field: str, value: Any, choices: Collection[str]) -> None:
-    """Check that a field has one of its values.
-
-    Raises:
-      ConfigError: it has another one.
-    """
+    """Raises a `ConfigError` with a suggestion if `value` is not one of `choices`."""
     if value not in choices:
         raise ConfigError(
             f"config.{field}={value!r} is unknown; {errors.suggestion(value, choices)}"
         )
 
 
-def _check_asynchronous(config: ConfigDict, topology: Topology) -> None:
+def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
     name = config.algorithm.name
     if name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
         raise ConfigError(
-            f"config.algorithm.name={name!r} is no worker's own, as config.engine='async' wants; "
-            f"write one of {', '.join(algorithms.LOCAL)}"
+            f"config.algorithm.name={name!r} is not supported by config.engine='async'; use one "
+            f"of {', '.join(algorithms.LOCAL)}"
         )
     for field, value in (
         ("algorithm.order", config.algorithm.order),
@@ -266,105 +282,105 @@ def _check_asynchronous(config: ConfigDict, topology: Topology) -> None:
     ):
         if value is not None:
             raise ConfigError(
-                f"config.{field}={value!r} is not for config.engine='async', whose workers average "
-                "in pairs; write None"
+                f"config.{field}={value!r} is not supported by config.engine='async', whose "
+                "workers average in pairs; set it to None"
             )
-    _check_processes_of_mpirun(config, shared=("data",))
-    shared, here = factories.mesh_sizes(config)["data"], jax.local_device_count()
+    _check_mpi_engine(settings, shared=("data",))
+    shared, here = settings.mesh.data, jax.local_device_count()
     if shared > here:
         raise ConfigError(
-            f"config.mesh.data={shared} devices share a worker's batch, and {here} are here; write "
-            f"{here} or fewer, or on CPU set JAX_NUM_CPU_DEVICES={shared}"
+            f"config.mesh.data={shared} needs {shared} devices per worker, but found {here}; set "
+            f"it to {here} or fewer, or on CPU set JAX_NUM_CPU_DEVICES={shared}"
         )
     with factories.as_config_error():
-        graph.pairs(topology)
+        graph.pairs(settings.topology)
     if not config.asynchronous.slow_factor >= 1:
         raise ConfigError(
             f"config.asynchronous.slow_factor={config.asynchronous.slow_factor} must be 1 or more"
         )
 
 
-def _check_host(config: ConfigDict) -> None:
-    name, order = config.algorithm.name, config.algorithm.order
-    _check_processes_of_mpirun(config)
-    if name in (factories.DECENTRALIZED, factories.OWN):
+def _check_host(settings: Settings) -> None:
+    name, order = settings.algorithm.name, settings.algorithm.order
+    _check_mpi_engine(settings)
+    if settings.algorithm.is_custom:
         raise ConfigError(
-            "config.engine='host' steps a model piece by piece, which your own optimizer may not "
-            f"allow; write the name of an algorithm, one of {', '.join(factories.OVERLAPPING)}"
+            "config.engine='host' does not support custom optimizers, because it updates the "
+            f"model in chunks; use one of {', '.join(factories.OVERLAPPING)}"
         )
     if name == "allreduce":
-        if config.wire_compression:
+        if settings.wire_compression:
             raise ConfigError(
-                "config.wire_compression=True is for models, and algorithm 'allreduce' sends sums; "
-                "write False"
+                "config.wire_compression=True only applies to gossip, which algorithm "
+                "'allreduce' does not use; set it to False"
             )
         return
-    if config.wire_compression and importlib.util.find_spec("blosc2") is None:
+    if settings.wire_compression and importlib.util.find_spec("blosc2") is None:
         raise ConfigError(
-            "config.wire_compression=True needs blosc2: pip install 'jaxdec[async]', or write False"
+            "config.wire_compression=True needs blosc2: pip install 'jaxdec[async]', or set it "
+            "to False"
         )
-    if name not in factories.OVERLAPPING or algorithms.waits_for_gradient(name, order):
+    if name not in factories.OVERLAPPING or settings.algorithm.waits_for_gradient:
         raise ConfigError(
-            f"config.algorithm.name={name!r} with order={order!r} sends what waits for the "
-            "gradient, and config.engine='host' exchanges models while it is taken; write "
+            f"config.algorithm.name={name!r} with order={order!r} is not supported by "
+            "config.engine='host', which sends the model before the gradient is ready; use "
             f"allreduce, or one of {', '.join(factories.OVERLAPPING)}, with "
-            "config.algorithm.order='awc' where it has one"
+            "config.algorithm.order='awc' if it has that option"
         )
 
 
-def _check_processes_of_mpirun(config: ConfigDict, shared: Collection[str] = ()) -> None:
-    for axis, size in factories.mesh_sizes(config).items():
+def _check_mpi_engine(settings: Settings, shared: Collection[str] = ()) -> None:
+    for axis, size in settings.mesh.sizes.items():
         if axis not in ("node", *shared) and size != 1:
             raise ConfigError(
-                f"config.mesh.{axis}={size} is not for config.engine={config.engine!r}; write 1"
+                f"config.mesh.{axis}={size} is not supported by "
+                f"config.engine={settings.engine!r}; set it to 1"
             )
     if jax.process_count() > 1:
         raise ConfigError(
-            f"config.engine={config.engine!r} takes the processes of mpirun, and this run has "
-            f"{jax.process_count()} of another launcher; start it with mpirun, or write "
+            f"config.engine={settings.engine!r} needs MPI, but this job has {jax.process_count()} "
+            "processes connected by jax.distributed; start it with mpirun, or set "
             "config.engine='spmd'"
         )
 
 
-def _check_processes(config: ConfigDict) -> None:
-    if config.lift == "simulate":
+def _check_processes(settings: Settings) -> None:
+    if settings.engine == "spmd" and settings.lift == "simulate":
         raise ConfigError(
-            f"config.lift='simulate' is one process's, and this run has {jax.process_count()}; "
-            "write config.lift='mesh', or start one process"
+            "config.lift='simulate' needs a single process, but this job has "
+            f"{jax.process_count()}; set config.lift='mesh', or start one process"
         )
     each = collections.Counter(device.process_index for device in jax.devices())
     if len(set(each.values())) > 1:
         raise ConfigError(
             f"the {len(each)} processes have {', '.join(str(each[i]) for i in sorted(each))} "
-            "devices; give each as many as the others, by CUDA_VISIBLE_DEVICES, or on CPU "
+            "devices; give each the same number with CUDA_VISIBLE_DEVICES, or on CPU with "
             "JAX_NUM_CPU_DEVICES"
         )
-    shared = _of_replica(config)
-    devices = math.prod(shared.values())
+    mesh = settings.mesh
+    devices = mesh.devices_per_node
     if each[0] % devices and devices % each[0]:
         raise ConfigError(
-            f"{devices} devices share a replica,{_product(shared)[2:]}, and a process has "
+            f"each node uses {devices} devices ({_product(mesh)[3:]}), but a process has "
             f"{each[0]}; use a divisor or a multiple of that number"
         )
-    if config.nodes * devices != jax.device_count():
+    if settings.nodes * devices != jax.device_count():
         raise ConfigError(
-            f"config.nodes={config.nodes} take {devices} devices each, and {len(each)} processes "
-            f"have {each[0]} each; write config.nodes={jax.device_count() // devices}"
+            f"config.nodes={settings.nodes} with {devices} devices per node does not match "
+            f"{len(each)} processes with {each[0]} devices each; set "
+            f"config.nodes={jax.device_count() // devices}"
         )
 
 
-def _check_stability(config: ConfigDict, topology: Topology) -> None:
-    algorithm = config.algorithm
-    if config.allow_unstable or algorithm.name in (factories.DECENTRALIZED, factories.OWN):
+def _check_stability(config: ConfigDict, settings: Settings) -> None:
+    if config.allow_unstable or settings.algorithm.is_custom:
         return
-    if problem := instability(algorithm, topology):
-        raise ConfigError(
-            f"config: {problem}; or config.allow_unstable=True to run it all the same"
-        )
+    if problem := instability(config.algorithm, settings.topology):
+        raise ConfigError(f"config: {problem}; or set config.allow_unstable=True to run it anyway")
 
 
 def instability(algorithm: ConfigDict, topology: Topology) -> str | None:
-    """Why a config's algorithm diverges on a graph, and what to write; None: it does not."""
+    """Explains why an algorithm is unstable on a topology, or returns None if it is stable."""
     try:
         analysis.check(
             algorithm.name,

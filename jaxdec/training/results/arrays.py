@@ -29,6 +29,8 @@ class RunArrays:
       history: Each metric as `{step: value}`.
       summary: The final scores. Empty if the run has not finished.
       config: The fields of the run's config.
+
+    See `jaxdec.load_arrays` for an example.
     """
 
     step: int
@@ -54,6 +56,16 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
     Raises:
       ConfigError: The folder holds no run, or the run has no checkpoint.
       CheckpointError: The checkpoint cannot be read.
+
+    Examples:
+      >>> import tempfile, numpy as np, jaxdec
+      >>> model, loss = {"w": np.ones(2, "f")}, lambda model, x: (x @ model["w"]).mean()
+      >>> with tempfile.TemporaryDirectory() as folder:
+      ...     _ = jaxdec.fit(model, loss, train=np.ones((128, 2), "f"), steps=1, workdir=folder)
+      ...     arrays = jaxdec.load_arrays(folder)
+      accumulated_adamw on ...
+      >>> arrays.step, arrays.params["w"].shape
+      (1, (2,))
     """
     folder = storage.path(workdir, "workdir")
     config = read_config(folder, f"workdir={folder}")
@@ -72,7 +84,9 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
 def read_nodes(folder: storage.Path) -> tuple[int, Flat, Flat]:
     """Returns the newest checkpoint's step, and its stacked parameters and statistics by path."""
     if not is_saved(folder):
-        raise ConfigError(f"workdir={folder} holds no checkpoint yet; let that run write one")
+        raise ConfigError(
+            f"workdir={folder} holds no checkpoint yet; wait until that run has saved one"
+        )
     with Checkpoints(folder, read_only=True) as checkpoints:
         step = checkpoints.steps()[-1]
         arrays = checkpoints.arrays(step)

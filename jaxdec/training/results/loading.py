@@ -1,4 +1,4 @@
-"""The result of a run again, from its folder."""
+"""Loads the result of a run from its workdir."""
 
 import re
 from typing import Any
@@ -16,7 +16,8 @@ from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing import frozen, migration, restore
-from jaxdec.training.checkpointing.checkpoint import Checkpoints, stacked_frozen
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.checkpointing.frozen_files import stacked_frozen
 from jaxdec.training.checkpointing.workdir import read_config, read_summary
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting.metrics import read_records
@@ -26,7 +27,7 @@ from jaxdec.training.tasks.task import OBJECTS, announce_stored_code
 
 
 def load(workdir: storage.PathLike, model: Any = None) -> Result:
-    """The result of a run, from the newest checkpoint in its folder.
+    """Loads the result of a run from the newest checkpoint in its workdir.
 
     If a config file with `task(config)` defined the run, its Python source is stored in
     config.json, and this function executes it. Use `jaxdec.load_arrays` for a workdir that you do
@@ -34,12 +35,25 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
 
     Args:
       workdir: The run's local folder or `gs://` URL.
-      model: one like that which `jaxdec.fit` was given, whose values do not matter. A run of a
-        config needs none.
+      model: A model with the structure of the one passed to `jaxdec.fit`. Its values are ignored. A
+        run that was trained from a config file does not need it.
+
+    Returns:
+      A `Result`, as `jaxdec.fit` returns it.
 
     Raises:
-      ConfigError: no run is there, it has no checkpoint, or it is of another model.
-      CheckpointError: the checkpoint cannot be read.
+      ConfigError: The folder holds no checkpoint, or `model` does not match it.
+      CheckpointError: The checkpoint cannot be read.
+
+    Examples:
+      >>> import tempfile, numpy as np, jaxdec
+      >>> model, loss = {"w": np.ones(2, "f")}, lambda model, x: (x @ model["w"]).mean()
+      >>> with tempfile.TemporaryDirectory() as folder:
+      ...     _ = jaxdec.fit(model, loss, train=np.ones((128, 2), "f"), steps=1, workdir=folder)
+      ...     result = jaxdec.load(folder, model)
+      accumulated_adamw on ...
+      >>> print(f"{result.model['w'][0]:.3f}")
+      0.999
     """
     folder = storage.path(workdir, "workdir")
     config = ConfigDict(read_config(folder, f"workdir={folder}"))
@@ -66,14 +80,14 @@ def _of_config(folder: storage.Path, config: ConfigDict) -> tuple[int, Pure, Any
 def _of_model(folder: storage.Path, config: ConfigDict, model: Any) -> tuple[int, Pure, Any, Any]:
     if model is None:
         raise ConfigError(
-            f"workdir={folder} was written by jaxdec.fit, and no file defines its model; write "
-            "jaxdec.load(workdir, model=...), with one like that"
+            f"workdir={folder} was written by jaxdec.fit, which does not save the model's code; "
+            "call jaxdec.load(workdir, model=...) with a model of the same structure"
         )
     step, params, statistics = read_nodes(folder)
     if statistics and config.recalibrate_batches:
         raise ConfigError(
-            f"workdir={folder} has recalibrate_batches={config.recalibrate_batches}, which takes "
-            "the data again; call the same jaxdec.fit(...), which gives the finished result"
+            f"workdir={folder} has recalibrate_batches={config.recalibrate_batches}, which needs "
+            "the training data; repeat the jaxdec.fit(...) call to get the finished result"
         )
     saved = {"params": unflatten_dict(params), "statistics": unflatten_dict(statistics)}
     if (module := flax_linen.module_of(model)) is not None:
@@ -118,7 +132,8 @@ def _like(folder: storage.Path, model: Any, saved: PyTree) -> tuple[Pure, Any]:
             arrays.setdefault(name, nodes.stack(x, count))
     if difference := migration.difference(arrays, wanted):
         raise ConfigError(
-            f"workdir={folder} is of another model: {difference}; pass one like the trained model"
+            f"workdir={folder} holds a different model: {difference}; pass a model with the "
+            "structure of the trained one"
         )
     stacked = migration.map_named(lambda name, _: arrays[name], like)
     return pure._replace(frozen=frozen.read(pure.frozen, folder)), (

@@ -1,4 +1,4 @@
-"""What a run leaves behind: its models, and how they came about."""
+"""The result of a run: its trained models and metrics."""
 
 import functools
 from collections.abc import Mapping, Sequence
@@ -18,10 +18,25 @@ if TYPE_CHECKING:
 
 
 class Result:
-    """A trained model, of every node and their mean.
+    """The trained models and the metrics of a run, as returned by `fit` and `load`.
+
+    Args:
+      pure: The model as pure functions, with its frozen parameters.
+      nodes: The parameters and statistics of all nodes, stacked along the leading axis.
+      mean: The parameters and statistics of the mean model.
+      records: The logged metrics, as in metrics.jsonl.
+      summary: The content of summary.json.
 
     Attributes:
-      summary: the final scores, and how fast it was, by name.
+      summary: The final metrics and the throughput, keyed by name.
+
+    Examples:
+      >>> import numpy as np, jaxdec
+      >>> model, loss = {"w": np.ones(2, "f")}, lambda model, x: (x @ model["w"]).mean()
+      >>> result = jaxdec.fit(model, loss, train=np.ones((128, 2), "f"), steps=1)
+      accumulated_adamw on ...
+      >>> result.history["train/loss"], result.node(3)["w"].shape
+      ({1: 2.0}, (2,))
     """
 
     def __init__(
@@ -38,15 +53,15 @@ class Result:
 
     @functools.cached_property
     def model(self) -> Any:
-        """The mean model, as the loss saw it, in evaluation."""
+        """The mean model in evaluation mode. It has the type that the loss function receives."""
         return self._bound(self._mean)
 
     @property
     def params(self) -> Any:
-        """The trained parameters of the mean model; a pytree is whole."""
+        """The mean model's trained parameters. For a plain pytree, this is the whole model."""
         if not isinstance(self.model, nnx.Module | nn.Module):
             return self.model
-        # The model has them in its own dtypes, where the run has float32 master weights.
+        # Cast the float32 master weights back to the model's dtypes.
         own = (
             self.model.variables["params"]
             if isinstance(self.model, nn.Module)
@@ -58,7 +73,7 @@ class Result:
         )
 
     def node(self, i: int) -> Any:
-        """The model of one node."""
+        """Returns the model of node `i` in evaluation mode."""
         return self._bound(jax.tree.map(lambda x: x[i], self._nodes))
 
     def _bound(self, arrays: tuple[PyTree, PyTree]) -> Any:
@@ -66,11 +81,11 @@ class Result:
 
     @functools.cached_property
     def history(self) -> dict[str, dict[int, Any]]:
-        """Every metric by name: {step: value}; of names that end in _nodes, a value each node."""
+        """Each metric as `{step: value}`. Names that end in "_nodes" have one value per node."""
         return history_of(self._records)
 
     def plot(self) -> "Figure":
-        """The curves of all metrics, of training and test together."""
+        """Returns a Matplotlib figure with the training and test curves of all metrics."""
         from jaxdec.training.reporting import plots
 
         return plots.plot_history(self._records)
@@ -85,5 +100,5 @@ class Result:
             for name, value in self.summary.items()
             if name.startswith("eval/") and isinstance(value, float)
         }
-        said = ", ".join(f"{name} {value}" for name, value in scores.items())
-        return f"Result(step {self.summary['steps']}{', ' if said else ''}{said})"
+        listed = ", ".join(f"{name} {value}" for name, value in scores.items())
+        return f"Result(step {self.summary['steps']}{', ' if listed else ''}{listed})"

@@ -1,4 +1,4 @@
-"""The task of a recipe: the model, the data set and the loss that its config names."""
+"""Creates the task for a config that names a built-in model and dataset."""
 
 from typing import Any
 
@@ -13,12 +13,12 @@ from jaxdec.training.tasks.task import Task
 
 
 def make_task(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = False) -> Task:
-    """The task of a config that names a model and a data set.
+    """Returns the task for a built-in model and dataset.
 
     Args:
-      config: of the run.
-      dataset: of `configs.make_dataset`.
-      abstract: shapes stand for the model's arrays.
+      config: The run's config.
+      dataset: The result of `factories.make_dataset`.
+      abstract: Whether the model has shapes in place of arrays.
     """
     return Task(
         model=factories.make_model(config, dataset, abstract=abstract),
@@ -30,7 +30,7 @@ def make_task(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fal
 
 
 def _bleu(dataset: data.Translation) -> Any:
-    """What takes too long to be scored along the way: BLEU of the mean model's translations."""
+    """Returns a `Task.scores` function that computes the BLEU score of a model's translations."""
 
     def scores(model: Any) -> dict[str, float]:
         params = nnx.state(model, nnx.Param)

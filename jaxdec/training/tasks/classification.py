@@ -1,4 +1,4 @@
-"""The loss of the recipes: cross-entropy of labels, classes of images or tokens of texts."""
+"""The cross-entropy loss of the built-in tasks, for image classes and text tokens."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,20 +13,21 @@ from jaxdec.models.pure import outputs
 def token_scores(
     logits: jax.Array, labels: jax.Array, label_smoothing: float = 0.0
 ) -> tuple[jax.Array, jax.Array]:
-    """Summed cross-entropy, and how many of the labels have the largest logit.
+    """Returns the summed cross-entropy and the number of correct predictions.
 
     Args:
-      logits: floats [..., classes], finite.
-      labels: int32 [...]; negative ones are padding, and count for nothing. The loss is NaN where
-        one is too large.
-      label_smoothing: α in [0, 1); the target is (1 − α) one-hot + α/classes.
+      logits: Finite floats of shape [..., classes].
+      labels: Integers of shape [...]. Negative labels are padding and are ignored. A label that is
+        too large makes the loss NaN.
+      label_smoothing: α in [0, 1). The target is (1 − α) one-hot + α/classes.
 
-    >>> loss, correct = token_scores(jnp.array([[0.0, 0.0], [9.0, 0.0]]), jnp.array([1, -1]))
-    >>> f"{loss:.3f}", int(correct)
-    ('0.693', 0)
+    Examples:
+      >>> loss, correct = token_scores(jnp.array([[0.0, 0.0], [9.0, 0.0]]), jnp.array([1, -1]))
+      >>> f"{loss:.3f}", int(correct)
+      ('0.693', 0)
     """
     classes = logits.shape[-1]
-    # No lookup: its gradient is a scatter into zeros as large as the logits.
+    # Avoid indexing, whose gradient is a scatter into an array as large as the logits.
     targets = jax.nn.one_hot(labels, classes, dtype=logits.dtype)
     loss = optax.softmax_cross_entropy(logits, optax.smooth_labels(targets, label_smoothing))
     loss = jnp.where(labels < classes, loss, jnp.nan)
@@ -37,9 +38,9 @@ def token_scores(
 def make_loss(
     label_smoothing: float = 0.0,
 ) -> Callable[..., tuple[jax.Array, dict[str, jax.Array]]]:
-    """The mean cross-entropy over labels, for models of "inputs".
+    """Returns a mean cross-entropy loss for batches with "inputs" and "labels".
 
-    Training minimizes it with smoothed labels, and reports it without, as evaluation does.
+    Label smoothing affects only the gradient. The reported loss is never smoothed.
     """
 
     def cross_entropy(
@@ -54,7 +55,7 @@ def make_loss(
 def scores(
     logits: jax.Array, labels: jax.Array, label_smoothing: float
 ) -> tuple[jax.Array, dict[str, jax.Array]]:
-    """The mean loss with smoothed labels; and metrics, weighed by the number of labels."""
+    """Returns the mean smoothed loss, and metrics whose weight is the number of labels."""
     weight = jnp.sum(labels >= 0).astype(jnp.float32)
     count = jnp.maximum(weight, 1)
     loss, correct = token_scores(logits, labels, label_smoothing)

@@ -1,4 +1,4 @@
-"""Translating by beam search, and how good the translations are: BLEU."""
+"""Beam search decoding and BLEU scores for translation models."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -17,45 +17,46 @@ Search = Callable[[Any, jax.Array], tuple[jax.Array, jax.Array]]
 
 
 class _Beams(NamedTuple):
-    """B texts, K beams."""
+    """The state of a beam search over B sentences with K beams each."""
 
-    position: jax.Array  # int32, of the next token
-    tokens: jax.Array  # int32 [B, K, T], what goes on
-    log_probs: jax.Array  # float32 [B, K]; −inf: no beam
+    position: jax.Array  # int32; the index of the next token
+    tokens: jax.Array  # int32 [B, K, T]; the unfinished hypotheses
+    log_probs: jax.Array  # float32 [B, K]; −inf marks an unused beam
     cache: Any  # leaves [B·K, ...]
-    best: jax.Array  # int32 [B, T], of what has ended the best, padded behind END
-    score: jax.Array  # float32 [B], the best's
-    ended: jax.Array  # int32 [B]
+    best: jax.Array  # int32 [B, T]; the best finished hypothesis, padded after END
+    score: jax.Array  # float32 [B]; the score of `best`
+    ended: jax.Array  # int32 [B]; the number of finished hypotheses
 
 
 def beam_search(
     step: Step, cache: Any, limits_B: jax.Array, length: int, beam: int = 4, alpha: float = 0.6
 ) -> tuple[jax.Array, jax.Array]:
-    """Search for the text of the highest score: log p(text) / ((5 + tokens) / 6)^α.
+    """Searches for the sequence with the highest score, log p(sequence) / ((5 + tokens) / 6)^α.
 
-    A text ends with END, which counts as a token, and at its limit nothing else may come. At each
-    position the 2K best continuations of K beams are ranked: those among the first K that end
-    are kept if their score is the best yet, and the K best that do not end go on. A text is done
-    when K have ended, or when no beam can beat the best any more. With one beam that is greedy
-    decoding (GNMT's search, arXiv 1609.08144, without its coverage).
+    A sequence ends with END, which counts as a token and is forced at the length limit. Each step
+    ranks the 2K best continuations of the K beams. A finished one among the top K is kept if it has
+    the best score so far, and the K best unfinished ones continue. The search stops when K have
+    finished or no beam can beat the best. One beam gives greedy decoding. This is the search of
+    GNMT (arXiv 1609.08144) without the coverage penalty.
 
     Args:
-      step: continues each row by its token; logits need not be normalized.
-      cache: the step's, at the beginning; leaves [texts · beam, ...].
-      limits_B: int32 [texts], most tokens of each, from 1 to `length`.
-      length: the largest limit.
-      beam: K.
-      alpha: of the penalty, at least 0; the larger, the longer the texts.
+      step: A function `(token, position, cache) -> (logits, cache)`. Logits may be unnormalized.
+      cache: The initial decoder cache, with leaves of shape [B · beam, ...].
+      limits_B: The maximum number of tokens of each sequence, from 1 to `length`.
+      length: The largest limit.
+      beam: The beam size K.
+      alpha: The exponent α ≥ 0 of the length penalty. Larger values favour longer sequences.
 
     Returns:
-      tokens int32 [texts, length], padded with PAD behind END, and their scores [texts].
+      The tokens [B, length], padded with PAD after END, and their scores [B].
 
-    >>> logits = jnp.log(jnp.array([[0.0, 0.0, 0.0, 0.4, 0.6]]))  # END, or token 4
-    >>> step = lambda token, position, cache: (jnp.repeat(logits, 2, axis=0), cache)
-    >>> limits = jnp.array([3])
-    >>> tokens, score = beam_search(step, None, limits, length=3, beam=2, alpha=0.0)
-    >>> tokens.tolist(), round(float(jnp.exp(score[0])), 2)
-    ([[3, 0, 0]], 0.4)
+    Examples:
+      >>> logits = jnp.log(jnp.array([[0.0, 0.0, 0.0, 0.4, 0.6]]))  # END, or token 4
+      >>> step = lambda token, position, cache: (jnp.repeat(logits, 2, axis=0), cache)
+      >>> limits = jnp.array([3])
+      >>> tokens, score = beam_search(step, None, limits, length=3, beam=2, alpha=0.0)
+      >>> tokens.tolist(), round(float(jnp.exp(score[0])), 2)
+      ([[3, 0, 0]], 0.4)
     """
     batch = len(limits_B)
 
@@ -63,7 +64,7 @@ def beam_search(
         return ((5.0 + tokens) / 6.0) ** alpha
 
     def done(beams: _Beams) -> jax.Array:
-        # Scores are negative and the penalty grows: from here none ends better than at its limit.
+        # Scores are negative and the penalty grows, so the length limit gives an upper bound.
         reachable = beams.log_probs.max(axis=1) / penalty(limits_B)
         return (beams.ended >= beam) | (beams.score >= reachable)
 
@@ -121,13 +122,13 @@ def beam_search(
 
 
 def searcher(model: Transformer, beam: int = 4, alpha: float = 0.6, extra: int = 50) -> Search:
-    """The beam search of a model as (params, source_BxS) → (tokens_BxT, scores_B), jitted.
+    """Returns a jitted beam search, `(params, source_BxS) -> (tokens_BxT, scores_B)`.
 
     Args:
-      model: tells the architecture; it may be abstract, from `nnx.eval_shape`. Dropout is off.
-      beam: texts that go on at a time.
-      alpha: of the length penalty.
-      extra: a translation has at most so many tokens more than its source; T = S + extra.
+      model: The model, which may be abstract because only its structure is used. Dropout is off.
+      beam: The beam size.
+      alpha: The exponent of the length penalty.
+      extra: How many tokens longer than its source a translation may be, so T = S + extra.
     """
     graph, _ = nnx.split(model, nnx.Param)
 
@@ -150,22 +151,22 @@ def searcher(model: Transformer, beam: int = 4, alpha: float = 0.6, extra: int =
 
 
 def translate(search: Search, params: Any, sources: Texts, rows: int = 64) -> list[np.ndarray]:
-    """The tokens that a model answers each source with, padded behind END.
+    """Returns the tokens of each source sentence's translation, padded after END.
 
-    Texts of similar length go together, padded to a multiple of 16 tokens: few shapes compile.
+    Sentences are batched by length and padded to a multiple of 16 tokens to limit recompilation.
 
     Args:
-      search: from `searcher`.
-      params: of one model.
-      sources: a split's.
-      rows: searched at a time.
+      search: The result of `searcher`.
+      params: The parameters of one model.
+      sources: The tokenized source sentences.
+      rows: The batch size.
     """
     order = np.argsort(sources.lengths, kind="stable")
     answers: list[np.ndarray] = [np.empty(0)] * len(order)
     for first in range(0, len(order), rows):
         chosen = order[first : first + rows]
         length = -(-int(sources.lengths[chosen].max()) // 16) * 16
-        # The last batch is filled with texts that it holds already.
+        # The last batch is padded by repeating its sentences.
         batch = sources.padded(np.resize(chosen, rows), length, fill=PAD)
         tokens, _ = jax.device_get(search(params, jnp.asarray(batch)))
         for index, answer in zip(chosen, tokens, strict=False):
@@ -174,14 +175,14 @@ def translate(search: Search, params: Any, sources: Texts, rows: int = 64) -> li
 
 
 def evaluate(data: Translation, search: Search, params: Any, split: str = "test") -> float:
-    """BLEU of one model's translations of "valid" or "test"."""
+    """Returns a model's BLEU score on the "valid" or "test" split."""
     sources = {"valid": data.valid, "test": data.test}[split].sources
     answers = translate(search, params, sources)
     return bleu([data.text(answer) for answer in answers], data.references[split])
 
 
 def bleu(hypotheses: Sequence[str], references: Sequence[str]) -> float:
-    """Corpus BLEU in percent, by sacreBLEU with its defaults: tokenizer 13a, case kept.
+    """Returns corpus BLEU in percent with sacreBLEU's defaults (13a tokenizer, case-sensitive).
 
     >>> round(bleu(["This is a small test."], ["This is a tiny test."]), 1)
     38.0

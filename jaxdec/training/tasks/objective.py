@@ -1,4 +1,4 @@
-"""The objective of a task: what one node minimizes, as a pure function of arrays."""
+"""Combines a model and its loss into a pure function of arrays."""
 
 import dataclasses
 import functools
@@ -18,7 +18,7 @@ from jaxdec.xla import meshless
 
 Metrics = dict[str, jax.Array]
 
-# The metric that weighs a batch among others, and is not reported.
+# The metric that gives a batch's weight in averages. It is not reported.
 WEIGHT = "weight"
 REPORTED = "loss"
 # The entry of the metrics in which `as_objective` passes on the state that a loss returned.
@@ -27,13 +27,13 @@ _STATE = "__state__"
 
 @dataclasses.dataclass(frozen=True)
 class Objective:
-    """A model and its loss.
+    """A model and its loss, callable as a pure function.
 
     Attributes:
-      pure: the model, taken apart.
-      loss: (model, batch, key, train) → (what is minimized, metrics): a scalar, and a dict of them
-        with "loss", what is reported.
-      metrics: shapes and dtypes of those in training.
+      pure: The model, split into its arrays and pure functions.
+      loss: A function `(model, batch, key, train) -> (value, metrics)`. Training minimizes `value`
+        and reports the scalar `metrics`, which include "loss".
+      metrics: The shapes and dtypes of the training metrics.
       spans_nodes: Whether the model or loss uses the axis "node", as synchronized BatchNorm does.
     """
 
@@ -52,7 +52,7 @@ class Objective:
         *,
         train: bool,
     ) -> tuple[jax.Array, Metrics, PyTree]:
-        """What is minimized on one node's batch, metrics, and the batch statistics after it."""
+        """Returns the loss, the metrics and the updated statistics for one node's batch."""
 
         def of_model(model: Any) -> tuple[jax.Array, Metrics]:
             return self.loss(model, batch, key, train)
@@ -108,27 +108,27 @@ def _with_node_axis(f: Callable[[], Any]) -> Any:
 def objective(
     model: Any, loss: Callable[..., Any], batch: PyTree, *, seed: int = 0, trainable: Any = None
 ) -> Objective:
-    """The objective of a model and a loss, once both are known to fit.
+    """Builds an `Objective`, and traces it to check that the model, loss and batch fit together.
 
     Args:
-      model: an NNX or a Linen module, or a pytree of arrays.
-      loss: (model, batch) → a scalar, (a scalar, metrics) or (a scalar, metrics, state); it
-        may take `key` and `train`, too.
-      batch: one node's, or its shapes: what a Linen module is initialized with.
-      seed: of that initialization.
-      trainable: see `take_apart`.
+      model: An NNX module, a Linen module or a pytree of arrays.
+      loss: The loss function, as described in `Task`.
+      batch: One node's batch, or its shapes.
+      seed: The seed for initializing a Linen module.
+      trainable: A filter that selects the parameters to train. See `take_apart`.
 
     Raises:
-      ConfigError: nothing can be trained, or the loss is no scalar.
+      ConfigError: The model has no trainable parameters, or the loss is not a scalar.
 
-    >>> line = {"slope": jnp.zeros(())}
-    >>> def loss(model, batch):
-    ...     return jnp.mean((model["slope"] * batch["x"] - batch["y"]) ** 2)
-    >>> batch = {"x": jnp.ones(3), "y": 2 * jnp.ones(3)}
-    >>> found = objective(line, loss, batch)
-    >>> value, metrics, _ = found(found.pure.params, {}, {}, batch, None, train=True)
-    >>> float(value)
-    4.0
+    Examples:
+      >>> line = {"slope": jnp.zeros(())}
+      >>> def loss(model, batch):
+      ...     return jnp.mean((model["slope"] * batch["x"] - batch["y"]) ** 2)
+      >>> batch = {"x": jnp.ones(3), "y": 2 * jnp.ones(3)}
+      >>> found = objective(line, loss, batch)
+      >>> value, metrics, _ = found(found.pure.params, {}, {}, batch, None, train=True)
+      >>> float(value)
+      4.0
     """
     trace = functools.partial(_traced, model, as_objective(loss), batch, seed, trainable)
     try:
@@ -187,7 +187,7 @@ def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:
 
 
 def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Metrics]]:
-    """A loss as `Objective` has it."""
+    """Adapts a user's loss to the signature of `Objective.loss`, and validates its outputs."""
     taken = inspect.signature(loss).parameters
     name = getattr(loss, "__name__", type(loss).__name__)
 
@@ -200,7 +200,9 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
             found = loss(model, batch, **keywords)
         except (LookupError, TypeError, ValueError) as error:
             given = jax.tree.map(lambda x: f"{jnp.result_type(x)}{list(jnp.shape(x))}", batch)
-            error.add_note(f"loss={name} was given the batch {given}, built as `train` is.")
+            error.add_note(
+                f"loss={name} was given the batch {given}, which has the structure of `train`."
+            )
             raise
         found = found if isinstance(found, tuple) else (found, {})
         if len(found) not in (2, 3):
@@ -211,7 +213,7 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
         value, metrics, *state = found
         if not isinstance(metrics, Mapping):
             raise ConfigError(
-                f"loss={name} returned {type(metrics).__name__} beside its value; write a dict of "
+                f"loss={name} returned {type(metrics).__name__} as its second value; use a dict of "
                 'metrics: return loss, {"accuracy": ...}; explicit state comes third'
             )
         every = {REPORTED: value, **metrics}
@@ -228,7 +230,7 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
                 )
         if not jnp.issubdtype(jnp.result_type(value), jnp.floating):
             raise ConfigError(
-                f"loss={name} returned {jnp.result_type(value)}, which has no gradient; write a "
+                f"loss={name} returned {jnp.result_type(value)}, which has no gradient; return a "
                 "float"
             )
         scalars = {what: _floating(x) for what, x in every.items()}
@@ -238,5 +240,5 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
 
 
 def _floating(x: Any) -> jax.Array:
-    """In float32 at least."""
+    """Converts a value to a floating-point array of at least 32 bits."""
     return jnp.asarray(x, jnp.promote_types(jnp.result_type(x), jnp.float32))

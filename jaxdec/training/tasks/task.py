@@ -1,4 +1,4 @@
-"""A task: what is trained, on which data, and by which loss; as objects, or in a file."""
+"""Defines `Task`, and loads tasks from users' config files."""
 
 import ast
 import dataclasses
@@ -7,50 +7,80 @@ import importlib.util
 import pathlib
 import sys
 import types
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Protocol, TypeAlias
 
+import flax.linen as nn
+import jax
+from flax import nnx
 from ml_collections import ConfigDict
 
+from jaxdec._typing import PyTree
+from jaxdec.data import Dataset, Examples
+from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 
-# What config.task.file says of a run whose task no file defines.
+# The value of `config.task.file` for a run of `fit`, whose task is not defined by a file.
 OBJECTS = "jaxdec.fit"
+
+
+class Indexable(Protocol):
+    """A dataset with a length and random access, such as an array or a PyTorch or Grain dataset."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, index: int, /) -> PyTree: ...
+
+
+Model: TypeAlias = nnx.Module | nn.Module | PyTree
+Loss: TypeAlias = Callable[..., jax.Array | tuple[jax.Array, *tuple[PyTree, ...]]]
+Data: TypeAlias = Mapping[str, PyTree] | Indexable | Iterable[PyTree]
+Trainable: TypeAlias = nnx.filterlib.Filter | PyTree  # A filter, or a tree of booleans.
 
 
 @dataclasses.dataclass(frozen=True)
 class Task:
-    """A model, its loss and its data.
+    """A model, its loss and its data. A config file returns one from `task(config)`.
 
     Attributes:
-      model: an `nnx.Module`, a Linen module, any pytree of arrays and NNX modules, or a
-        `jaxdec.Stateful`.
-      loss: `loss(model, batch)` of one node: a scalar, or (a scalar, a dict of metrics). One whose
-        signature names `train` or `key` is given them; `key` is the node's, for this step. A metric
-        called "weight" (tokens that count, say) weighs batches; without it, their examples do. One
-        called "loss" is reported in place of what is minimized, such as a loss without penalties.
-        With explicit state, it returns (a scalar, metrics, the new state).
-      train: a dict of arrays, an indexable source, an iterator of batches, or
+      model: An `nnx.Module`, a Linen module, a `jaxdec.Stateful`, or any pytree of arrays and NNX
+        modules.
+      loss: A function `loss(model, batch)` for one node's batch. It returns a scalar, `(scalar,
+        metrics)`, or with explicit state `(scalar, metrics, new_state)`. If its signature names
+        them, it also receives the flag `train` and a PRNG `key` for this node and step. A metric
+        named "weight", such as a token count, replaces the number of examples as the batch's weight
+        in averages. A metric named "loss" is reported instead of the minimized value.
+      train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
-      test: likewise, without `each_node`; None: nothing is tested.
-      scores: of the final mean model, by name: `scores(model)`, such as {"bleu": ...}.
-      trainable: an NNX filter of what is trained, such as `nnx.LoRAParam`; None: all parameters.
+      test: The evaluation data, in any format of `train` except `each_node`, or None.
+      scores: A function `scores(model)` that returns a dict of expensive metrics, such as BLEU. It
+        is called once, on the final mean model.
+      trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
+        None, all parameters are trained.
+
+    Examples:
+      >>> import numpy as np, jaxdec
+      >>> def loss(model, batch):
+      ...     return ((batch["x"] @ model["w"]) ** 2).mean()
+      >>> task = jaxdec.Task({"w": np.ones(2)}, loss, train={"x": np.ones((128, 2))})
+      >>> float(task.loss(task.model, task.train))
+      4.0
     """
 
-    model: Any
-    loss: Callable[..., Any]
-    train: Any
-    test: Any = None
+    model: Model
+    loss: Loss
+    train: Data | EachNode | Dataset
+    test: Data | Examples | None = None
     scores: Callable[[Any], dict[str, Any]] | None = None
-    trainable: Any = None
+    trainable: Trainable = None
 
 
 def record_file(config: ConfigDict, path: str) -> None:
-    """Note in a config that its file defines a task, if it does.
+    """Stores a config file's path and source in `config.task` if the file defines `task`.
 
     Args:
-      config: as the file's `get_config` made it.
-      path: of the file.
+      config: The config that the file's `get_config` returned.
+      path: The path of the file.
     """
     source = _read(path)
     if config.task.file is None and hasattr(_module(path, source), "task"):
@@ -58,28 +88,28 @@ def record_file(config: ConfigDict, path: str) -> None:
 
 
 def load(config: ConfigDict) -> Task:
-    """The task of the file that a config names.
+    """Executes the file in `config.task`, and returns the result of its `task(config)`.
 
     Raises:
-      ConfigError: the file fails, or its `task(config)` does, or gives something else.
+      ConfigError: The file or its `task` function fails, or does not return a `Task`.
     """
     path = config.task.file
     if path == OBJECTS:
         raise ConfigError(
             "this run was trained by jaxdec.fit, and no file defines its model; call "
-            "jaxdec.load(workdir, model=...), or write its task(config) into a config file"
+            "jaxdec.load(workdir, model=...), or define task(config) in a config file"
         )
     if config.task.source is None:
         try:
             config.task.source = _read(path)
         except OSError as error:
             raise ConfigError(
-                f"config.task.file={path}: {error.strerror}; write a file that defines task(config)"
+                f"config.task.file={path}: {error.strerror}; use a file that defines task(config)"
             ) from error
     make = getattr(_module(path, config.task.source), "task", None)
     if make is None:
         raise ConfigError(
-            f"config.task.file={path} defines no task; write def task(config): return "
+            f"config.task.file={path} defines no task; add def task(config): return "
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
     try:
@@ -87,10 +117,10 @@ def load(config: ConfigDict) -> Task:
     except ConfigError:
         raise
     except Exception as error:
-        raise ConfigError(f"task(config) of {path} failed: {_said(error, path)}") from error
+        raise ConfigError(f"task(config) of {path} failed: {_format_error(error, path)}") from error
     if not isinstance(found, Task):
         raise ConfigError(
-            f"task(config) of {path} returned {type(found).__name__}; write return "
+            f"task(config) of {path} returned {type(found).__name__}; it must return "
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
     return found
@@ -107,12 +137,13 @@ def announce_stored_code(config: ConfigDict, origin: object) -> None:
 
 
 def label(fields: dict[str, Any]) -> str | None:
-    """What tells the task of a saved config from others: its file's name, and a hash of its code.
+    """Returns an identifier for a saved task: its file name and a hash of its code.
 
-    Comments do not count, nor do `get_config` and `sweep`, which the config itself tells.
+    The hash ignores comments, and also `get_config` and `sweep`, whose effects are in the config.
 
-    >>> label({"file": "a/mine.py", "source": "def task(config): ...  # one"})
-    'mine.py (...)'
+    Examples:
+      >>> label({"file": "a/mine.py", "source": "def task(config): ...  # one"})
+      'mine.py (...)'
     """
     if fields["source"] is None:
         return fields["file"]
@@ -126,23 +157,23 @@ def label(fields: dict[str, Any]) -> str | None:
 
 
 def _read(path: str) -> str:
-    """A Python file's text, in the encoding that it declares."""
+    """Reads a Python file in the encoding that it declares."""
     return importlib.util.decode_source(pathlib.Path(path).expanduser().read_bytes())
 
 
 def _module(path: str, source: str) -> types.ModuleType:
-    """A config file's module, from its text."""
+    """Executes the source of a config file and returns it as a module."""
     module = types.ModuleType(pathlib.Path(path).stem)
     module.__file__ = str(pathlib.Path(path).absolute())
     try:
         exec(compile(source, module.__file__, "exec"), vars(module))
     except Exception as error:
-        raise ConfigError(f"{path} cannot be imported: {_said(error, path)}") from error
+        raise ConfigError(f"{path} cannot be imported: {_format_error(error, path)}") from error
     return module
 
 
-def _said(error: Exception, path: str) -> str:
-    """An error with the line of the file that it came from."""
+def _format_error(error: Exception, path: str) -> str:
+    """Formats an error on one line, with the line number in `path` at which it was raised."""
     traceback, line = error.__traceback__, None
     while traceback is not None:
         if pathlib.Path(traceback.tb_frame.f_code.co_filename).name == pathlib.Path(path).name:

@@ -14,10 +14,10 @@ def columns_read(objective: Objective, rows: int, batch: Batch, train: bool) -> 
     """Returns the columns that affect the loss, its metrics or the model's state.
 
     Args:
-      objective: the model and its loss, which are traced and not run.
-      rows: the number of examples to trace with.
-      batch: examples that provide the structure and the shapes.
-      train: whether to trace training or evaluation.
+      objective: The model and its loss, which are traced and not run.
+      rows: The number of examples to trace with.
+      batch: Examples that provide the structure and the shapes.
+      train: Whether to trace training or evaluation.
     """
 
     def outputs(batch: Batch, *model: Any) -> Any:

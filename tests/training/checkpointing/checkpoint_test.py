@@ -1,4 +1,4 @@
-"""Killed, terminated and continued runs end as if nothing had happened; and starts from others."""
+"""Interrupted runs resume bitwise, and runs can start from another run's checkpoint."""
 
 import itertools
 import json
@@ -37,7 +37,7 @@ ARGUMENTS = {
     "lift": "simulate",
     "batch_size": 32,
     "model.hidden": (16,),
-    "topology.name": "ring",  # of one round: each takes a program of its own
+    "topology.name": "ring",  # A static graph needs only one compiled step.
     "algorithm.learning_rate": 3e-3,
 }
 
@@ -129,7 +129,7 @@ def test_sigkill_of_the_process(uninterrupted, tmp_path):
 def test_a_full_disk_is_one_line_and_loses_nothing(uninterrupted, tmp_path):
     """Files may grow to 16 KiB: enough for all but a checkpoint, and plots, which come after."""
     limited = ["bash", "-c", 'ulimit -f 16; exec "$0" "$@"', *_command(tmp_path)]
-    # No half of a compiled program is left for other tests' commands.
+    # Do not leave truncated entries in the shared compilation cache.
     uncached = os.environ | {"JAX_ENABLE_COMPILATION_CACHE": "false"}
     done = subprocess.run(
         limited, cwd=ROOT, env=uncached, capture_output=True, text=True, check=False
@@ -164,8 +164,8 @@ def test_the_newest_two_are_kept(uninterrupted):
     assert steps == [50, 60]
 
 
-def test_the_same_run_goes_on_under_the_other_lift(uninterrupted, tmp_path):
-    """A checkpoint is of stacked arrays, wherever they lie."""
+def test_the_same_run_resumes_under_the_other_lift(uninterrupted, tmp_path):
+    """Checkpoints hold stacked arrays, independent of their sharding."""
     meshed = _config(lift="mesh", restore=str(uninterrupted), steps=66)
     summary = train_and_evaluate(meshed, tmp_path)
     assert summary["lift"] == "mesh"
@@ -182,8 +182,8 @@ def four(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [4, 2])
-def test_parameters_are_shared_out_after_a_restore(nodes, four, tmp_path):
-    """A checkpoint of whole parameters, and one of shared ones."""
+def test_parameters_are_sharded_after_a_restore(nodes, four, tmp_path):
+    """Restores from both unsharded and sharded parameters."""
     fewer = {"nodes": nodes, "topology.name": "one_peer_exponential"}
     shared = fewer | {"lift": "mesh", "mesh.model": 2}
     fields = shared | {"restore": str(four), "steps": 63}
@@ -208,7 +208,7 @@ def test_elastic_restore_keeps_the_mean_model(nodes, uninterrupted, tmp_path, ca
         nodes=nodes, restore=str(uninterrupted), steps=64, **{"algorithm.learning_rate": 0.0}
     )
     summary = train_and_evaluate(config, tmp_path)
-    assert f"8 nodes' mean model and mean buffers, to all {nodes}" in " ".join(
+    assert f"all {nodes} nodes start from the mean state of the 8" in " ".join(
         capsys.readouterr().out.split()
     )
     before = json.loads((uninterrupted / "summary.json").read_text())
@@ -217,7 +217,7 @@ def test_elastic_restore_keeps_the_mean_model(nodes, uninterrupted, tmp_path, ca
 
 
 @pytest.mark.parametrize("nodes", [4, 16])
-def test_nearest_nodes_keep_what_they_are(nodes, uninterrupted, tmp_path, capsys):
+def test_the_nearest_rule_copies_nodes(nodes, uninterrupted, tmp_path, capsys):
     config = _config(
         nodes=nodes,
         restore=str(uninterrupted),
@@ -227,7 +227,7 @@ def test_nearest_nodes_keep_what_they_are(nodes, uninterrupted, tmp_path, capsys
     )
     train_and_evaluate(config, tmp_path)
     said = " ".join(capsys.readouterr().out.split())
-    assert f"each of {nodes} nodes from the nearest of its 8" in said
+    assert f"each of {nodes} nodes starts from the nearest of the 8" in said
     ours, theirs = (
         Checkpoints(folder, read_only=True)._manager.restore(step)["state"]["params"]
         for folder, step in ((tmp_path, 62), (uninterrupted, 60))
@@ -237,7 +237,7 @@ def test_nearest_nodes_keep_what_they_are(nodes, uninterrupted, tmp_path, capsys
         np.testing.assert_array_equal(left, np.asarray(right)[chosen])
 
 
-def test_training_goes_on_after_an_elastic_restore(uninterrupted, tmp_path):
+def test_training_resumes_after_an_elastic_restore(uninterrupted, tmp_path):
     config = _config(nodes=4, restore=str(uninterrupted), steps=160)
     summary = train_and_evaluate(config, tmp_path)
     before = json.loads((uninterrupted / "summary.json").read_text())
@@ -248,15 +248,15 @@ def test_training_goes_on_after_an_elastic_restore(uninterrupted, tmp_path):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"model.hidden": (8,)}, r"model.hidden: \[16\] against \[8\]"),
-        ({"algorithm.name": "dsgd"}, "algorithm.name: accumulated_adamw against dsgd"),
-        ({"algorithm.clip_norm": 1.0}, "other arrays, and other .* algorithm.clip_norm: None"),
+        ({"model.hidden": (8,)}, r"model.hidden: \[16\] vs. \[8\]"),
+        ({"algorithm.name": "dsgd"}, "algorithm.name: accumulated_adamw vs. dsgd"),
+        ({"algorithm.clip_norm": 1.0}, "arrays that do not match .* algorithm.clip_norm: None"),
         ({"steps": 55}, "is at step 60 already"),
         ({"restore": "nowhere"}, "config.restore=nowhere holds no run"),
     ],
     ids=str,
 )
-def test_a_start_that_cannot_be_is_refused(fields, message, uninterrupted, tmp_path):
+def test_an_incompatible_restore_is_rejected(fields, message, uninterrupted, tmp_path):
     config = _config(**({"restore": str(uninterrupted), "steps": 64} | fields))
     with pytest.raises(ConfigError, match=message):
         train_and_evaluate(config, tmp_path / "run")
@@ -266,14 +266,14 @@ def test_a_start_that_cannot_be_is_refused(fields, message, uninterrupted, tmp_p
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"topology.name": "grid"}, "another graph, config.topology.name: ring against grid"),
-        ({"nodes": 4, "restore_rule": "nearest"}, "write config.restore_rule='mean'"),
+        ({"topology.name": "grid"}, "different topology .config.topology.name: ring vs. grid"),
+        ({"nodes": 4, "restore_rule": "nearest"}, "set config.restore_rule='mean'"),
         ({"nodes": 4}, "holds no checkpoint yet"),
         ({}, "holds no checkpoint yet"),
     ],
     ids=str,
 )
-def test_choco_goes_on_where_its_sums_over_neighbours_hold(fields, message, tmp_path):
+def test_choco_resumes_where_its_sums_over_neighbours_hold(fields, message, tmp_path):
     choco = {"algorithm.name": "choco", "algorithm.consensus_rate": 0.3, "topology.name": "ring"}
     source = tmp_path / "config.json"
     source.write_text(_config(**choco).to_json())
@@ -283,7 +283,7 @@ def test_choco_goes_on_where_its_sums_over_neighbours_hold(fields, message, tmp_
         restore.locate_source(config, like)
 
 
-def test_a_run_goes_on_without_what_it_started_from(uninterrupted, tmp_path, monkeypatch):
+def test_a_run_resumes_without_what_it_started_from(uninterrupted, tmp_path, monkeypatch):
     source = shutil.copytree(uninterrupted, tmp_path / "source")
     config = _config(restore=str(source), steps=90)
     _at_step(12, monkeypatch, lambda: os.kill(os.getpid(), signal.SIGTERM))

@@ -102,7 +102,7 @@ def test_an_elastic_resume_equals_a_restore_into_a_new_workdir(tmp_path):
     (tmp_path / "summary.json").unlink()
     shutil.rmtree(tmp_path / "checkpoints" / "8")
     assert "set elastic=True to resume it" in train(nodes=2, workdir=tmp_path)
-    assert "seed: 0 against 1" in train(nodes=2, workdir=tmp_path, elastic=True, seed=1)
+    assert "seed: 0 vs. 1" in train(nodes=2, workdir=tmp_path, elastic=True, seed=1)
     expected = train(nodes=2, restore=str(tmp_path))
     assert isinstance(expected, dict), expected
     np.testing.assert_equal(train(nodes=2, workdir=tmp_path, elastic=True), expected)

@@ -54,7 +54,7 @@ def test_a_damaged_checkpoint_is_set_aside_and_the_one_before_taken(stopped, cap
 def test_the_only_checkpoint_is_not_given_up(stopped):
     for step in (3, 6):
         _largest(stopped / "checkpoints" / str(step)).write_bytes(b"")
-    with pytest.raises(CheckpointError, match=r"is damaged: .* is not as it was written"):
+    with pytest.raises(CheckpointError, match=r"is damaged: .* does not match its checksum"):
         train_and_evaluate(_config(), stopped)
     assert Checkpoints(stopped, read_only=True).latest_step() == 3
 
@@ -87,9 +87,7 @@ def test_a_file_that_a_config_names_may_not_change_meanwhile(tmp_path):
     np.save(path, jaxdec.topology.ring(8).matrix(0))
     train_and_evaluate(_config(**fields), tmp_path / "run")
     np.save(path, jaxdec.topology.star(8).matrix(0))
-    with pytest.raises(
-        ConfigError, match=r"have changed since it began, of config.topology.matrices"
-    ):
+    with pytest.raises(ConfigError, match=r"have changed .config.topology.matrices"):
         train_and_evaluate(_config(**fields), tmp_path / "run")
 
 

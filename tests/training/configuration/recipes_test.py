@@ -17,7 +17,7 @@ from tests import ROOT, runs
 
 FILES = sorted(path.stem for path in (ROOT / "configs").glob("*.py") if path.stem != "__init__")
 SWEPT = sorted(set(FILES) - {"default", "quickstart"})
-# What may follow --config=configs/NAME.py, after a colon; what is first is meant without it.
+# The arguments that each recipe accepts after a colon. The first is the default.
 ARGUMENTS = {
     "cifar10": ("resnet20", "vgg16"),
     "imagenet_decentlam": ("2k", "8k", "16k", "32k"),
@@ -37,7 +37,7 @@ NOT_LOWERED = {
     *(("imagenet_decentlam", size) for size in ("8k", "16k", "32k")),
     ("transformer_wmt14", "big"),
 }
-# What takes five seconds or more to trace.
+# Recipes that take five seconds or more to trace.
 LARGE = {
     *ONE_PHASE,
     ("cifar10", "vgg16"),
@@ -77,7 +77,7 @@ def _types(tree):
 
 
 def _swept(name):
-    """What a sweep adds: (arguments of get_config, fields)."""
+    """Returns a sweep's runs as (arguments of get_config, fields)."""
     added = []
     sweep = importlib.import_module(f"configs.{name}").sweep
     sweep(lambda *arguments, **fields: added.append((arguments, fields)))

@@ -85,9 +85,7 @@ def test_other_code_is_another_run_and_other_comments_are_not(mine):
     path.write_text(MINE.replace("def loss(model, batch):", "def loss(model, batch):  # of a node"))
     assert train_and_evaluate(_config(steps=1), "run")["steps"] == 1
     path.write_text(MINE.replace("errors**2", "errors**4"))
-    with pytest.raises(
-        ConfigError, match=r"another run, with task: mine.py \(\w+\) against mine.py"
-    ):
+    with pytest.raises(ConfigError, match=r"another run, with task: mine.py \(\w+\) vs. mine.py"):
         train_and_evaluate(_config(steps=1), "run")
 
 
@@ -118,8 +116,8 @@ def test_its_gossip_is_audited_and_its_time_planned(mine):
             r"mine.py cannot be imported: ModuleNotFoundError: .* \(line 1\)",
         ),
         ("def task(config):\n    return 1 / 0", r"task\(config\) of mine.py failed: .* \(line 2\)"),
-        ("def task(config):\n    return 3", r"returned int; write return jaxdec.Task"),
-        ("x = 1", r"defines no task; write def task\(config\): return jaxdec.Task"),
+        ("def task(config):\n    return 3", r"returned int; it must return jaxdec.Task"),
+        ("x = 1", r"defines no task; add def task\(config\): return jaxdec.Task"),
     ],
 )
 def test_a_task_that_fails_says_where(mine, text, said):

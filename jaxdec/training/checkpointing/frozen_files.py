@@ -1,0 +1,44 @@
+"""Reads the frozen parameters of a workdir without needing its model."""
+
+from typing import Any
+
+import jax
+import numpy as np
+import orbax.checkpoint as ocp
+
+from jaxdec import storage
+from jaxdec.training.checkpointing import migration
+from jaxdec.training.checkpointing.retries import retried
+
+FROZEN = "frozen"  # The subfolder with the parameters that are not trained.
+
+
+def has_frozen(folder: storage.Path) -> bool:
+    """Returns whether a run's frozen parameters are saved completely."""
+    path = folder / FROZEN  # In a bucket, a killed run can leave it unfinished under this name.
+    return retried(
+        f"reading {path}", lambda: path.exists() and ocp.utils.is_checkpoint_finalized(path)
+    )
+
+
+def read_frozen(folder: storage.Path) -> Any:
+    """Returns a run's frozen parameters as nested dicts of NumPy arrays, or None if it has none."""
+    path = storage.absolute(folder / FROZEN)
+
+    def restore() -> Any:
+        with ocp.StandardCheckpointer() as checkpointer:
+            stored = host_arrays_like(checkpointer.metadata(path).item_metadata.tree)
+            return checkpointer.restore(path, stored)
+
+    return retried(f"reading {path}", restore) if has_frozen(folder) else None
+
+
+def stacked_frozen(folder: storage.Path, nodes: int) -> dict[str, np.ndarray]:
+    """Returns a run's frozen parameters by name, broadcast over a leading axis of nodes."""
+    arrays = migration.named_leaves(read_frozen(folder))
+    return {name: np.broadcast_to(x, (nodes, *x.shape)) for name, x in arrays.items()}
+
+
+def host_arrays_like(tree: Any) -> Any:
+    """Returns placeholders, which take no memory, that make Orbax restore NumPy arrays."""
+    return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)

@@ -1,0 +1,101 @@
+"""Chooses how a run's gossip is chunked, overlapped and compiled on each platform."""
+
+import math
+
+from jaxdec._typing import PyTree
+from jaxdec.gossip import Gossip
+from jaxdec.topology import Topology
+from jaxdec.training.configuration.factories import (
+    MAX_UNROLLED_MICROBATCHES,
+    OVERLAPPING,
+    as_config_error,
+)
+from jaxdec.training.configuration.settings import Settings
+from jaxdec.xla import compiler
+
+
+def make_gossip(
+    settings: Settings, platform: str = "cpu", specs: PyTree = None, size: float = 0
+) -> Gossip:
+    """Returns a run's gossip, which is hierarchical if the mesh has several nodes per host.
+
+    Args:
+      settings: The run's settings.
+      platform: The platform of the devices, which determines how messages are chunked.
+      specs: The parameters' PartitionSpecs over "model", or None if they are not sharded.
+      size: The size of the parameters in bytes.
+    """
+    is_mesh = settings.lift == "mesh"
+    hierarchical = is_mesh and settings.mesh.local > 1
+    by_permutes = hierarchical and platform in compiler.ONLY_PERMUTES_OVERLAP
+    exchanges = _max_exchanges(settings)
+    if by_permutes:
+        exchanges = max(exchanges, settings.topology.local - 1)
+    parts = 1
+    if overlaps_gradient(settings, platform) and not hierarchical:
+        shard_size = size / settings.mesh.model
+        parts = compiler.parts(platform, exchanges, shard_size)
+        if settings.accumulate > MAX_UNROLLED_MICROBATCHES:
+            per_microbatch = compiler.parts(platform, exchanges, shard_size / settings.accumulate)
+            parts = min(per_microbatch, 1 + math.ceil(parts / settings.accumulate))
+    with as_config_error():
+        return Gossip(
+            settings.topology,
+            wire_dtype=settings.wire_dtype,
+            local_axis="local" if hierarchical else None,
+            specs=specs,
+            buckets=compiler.buckets(platform, exchanges) if is_mesh else 0,
+            parts=parts,
+            by_permutes=by_permutes,
+        )
+
+
+def overlaps_gradient(settings: Settings, platform: str) -> bool:
+    """Returns whether the step gossips in place during the gradient computation, as on GPUs.
+
+    A microbatch loop sends one chunk of each leaf per iteration. That is not possible if the leaves
+    are sharded or sent in "int8" blocks.
+    """
+    can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
+    return (
+        settings.lift == "mesh"
+        and platform in compiler.PARTS
+        and settings.algorithm.name in OVERLAPPING
+        and not settings.algorithm.waits_for_gradient
+        and (settings.accumulate <= MAX_UNROLLED_MICROBATCHES or can_chunk)
+    )
+
+
+def compiler_options(settings: Settings, platform: str = "") -> compiler.Options:
+    """Returns the XLA options for a mesh on `platform`, including those that the user set."""
+    mesh, gossips = settings.mesh, settings.algorithm.gossips
+    with as_config_error():
+        return compiler.options(
+            platform,
+            settings.compiler_options,
+            waits=settings.algorithm.waits_for_gradient,
+            many=(gossips and _max_exchanges(settings) > 2) or mesh.devices_per_node > 1,
+            chained=mesh.local > 1 and mesh.model == 1,
+            grouped=platform in compiler.IF_IN_GROUPS
+            and gossips
+            and mesh.devices == mesh.node
+            and _is_grouped(settings.topology),
+        )
+
+
+def _max_exchanges(settings: Settings) -> int:
+    """Returns the most exchanges in any gossip round, between hosts if gossip is hierarchical."""
+    topology = settings.topology
+    if settings.mesh.local > 1 and topology.outer is not None:
+        topology = topology.outer
+    rounds = enumerate(topology.rounds)
+    return max((len(each) for phase, each in rounds if not topology.is_mean(phase)), default=0)
+
+
+def _is_grouped(topology: Topology) -> bool:
+    """Returns whether each set of nodes that exchange models can have its own NCCL group."""
+    return compiler.in_groups(
+        [source for source, _ in exchanges]
+        for phase, exchanges in enumerate(topology.rounds)
+        if not topology.is_mean(phase)
+    )

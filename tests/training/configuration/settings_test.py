@@ -1,0 +1,52 @@
+"""A config is resolved once per run, and `fit` shares its defaults."""
+
+import inspect
+from unittest import mock
+
+import numpy as np
+
+import jaxdec
+from jaxdec.training.build import build
+from jaxdec.training.configuration import factories
+
+
+def test_a_run_builds_its_topology_mesh_and_partition_once(monkeypatch):
+    spies = []
+    for module, name in [
+        (jaxdec.topology, "by_name"),
+        (factories, "mesh_sizes"),
+        (factories, "make_partition"),
+    ]:
+        spies.append(mock.Mock(wraps=getattr(module, name)))
+        monkeypatch.setattr(module, name, spies[-1])
+    jaxdec.fit(np.ones(2, "f"), lambda w, x: (x @ w).mean(), train=np.ones((128, 2), "f"), steps=1)
+    assert [spy.call_count for spy in spies] == [1, 1, 1]
+    build(jaxdec.default_config(), abstract=True).train_step()
+    assert [spy.call_count for spy in spies] == [2, 2, 2]
+
+
+def test_the_keywords_of_fit_have_the_defaults_of_the_config():
+    config = jaxdec.default_config().to_dict()
+    config |= {"topology": config["topology"]["name"], "mesh": None}
+    parameters = inspect.signature(jaxdec.fit).parameters
+    defaults = {name: each.default for name, each in parameters.items() if name in config}
+    del defaults["model"]
+    assert defaults.keys() >= {"nodes", "steps", "batch_size"}
+    assert defaults == {name: config[name] for name in defaults}
+
+
+def test_the_config_functions_of_version_0_1_work():
+    from jaxdec.training import config as old
+
+    config = jaxdec.default_config()
+    config.nodes, config.mesh.model, config.algorithm.name = 4, 2, "dmsgd"
+    run = build(config, abstract=True)
+    assert (old.lift_of(config), old.batch_axes(config)) == ("mesh", ("data", "model"))
+    assert (old.devices_of_batch(config), old.batch_shapes(config)) == (2, 1)
+    assert old.waits_for_gradient(config)
+    assert not old.overlaps_gradient(config, run.topology, "gpu")
+    assert old.phases(config, run.topology) == (0, 1)
+    assert old.make_gossip(config, run.topology).topology is run.topology
+    assert old.compiler_options(config, run.topology, "cpu") == run.placement.compiler_options
+    assert old.make_specs(config, run.task.model, run.model.params) == run.gossip.specs
+    assert old.make_batches(config, run.dataset, run.parts).abstract()["labels"].shape == (32,)
