@@ -1,14 +1,14 @@
-"""Four asynchronous workers learn Fashion-MNIST: AD-PSGD with local momentum, pairs at random.
+"""Fashion-MNIST on four asynchronous workers, using AD-PSGD with local momentum.
 
-Claim: arXiv 1710.06952: a slow worker delays nobody, and an epoch is worth as much as a synchronous
-     one (--config.asynchronous.slow_factor=10 makes worker 0 slow).
+Claim: a slow worker does not delay the others, and progress per epoch matches synchronous training
+     (arXiv 1710.06952). --config.asynchronous.slow_factor=10 slows down worker 0.
 Run: jaxdec train --config=adpsgd_fashion_mnist --workdir=DIR
      data: jaxdec data prepare fashion_mnist
-     a worker a process: mpirun --with-ft ulfm -n 4 jaxdec train ..., with jaxdec[async]
-     again, to the bit: jaxdec replay DIR/trace_00000000.npz
+     one process per worker: mpirun --with-ft ulfm -n 4 jaxdec train ..., with jaxdec[async]
+     bitwise replay: jaxdec replay DIR/trace_00000000.npz
 Expect: 0.906 test accuracy of the mean model, loss 0.268, in 55 s; 0.906 and 0.271 in 75 s under
-     mpirun; seed 0 only, no two runs alike (measured on 2 CPU cores, jax 0.10.2).
-Hardware: any; a worker takes a device, or shares one.
+     mpirun. Seed 0 only; results vary between runs (measured on 2 CPU cores, jax 0.10.2).
+Hardware: any; workers use one device each, or share one.
 """
 
 from ml_collections import ConfigDict
@@ -43,7 +43,7 @@ def get_config() -> ConfigDict:
 
 
 def sweep(add):
-    """No slow worker, and one ten times slower; both orders of gradients and averages."""
+    """Sweeps both averaging modes, with and without a worker that is ten times slower."""
     for seed in range(3):
         for slow in (1.0, 10.0):
             for mode in ("delta", "strict"):

@@ -1,13 +1,13 @@
 """ResNet-20 and VGG-16 on CIFAR-10 with DecentLaM on 8 nodes.
 
-Claim: none of a paper's; small models to compare methods on.
+Claim: no published result is reproduced; these are small models for comparing methods.
 Run: jaxdec train --config=cifar10:resnet20 --workdir=DIR
      with resnet20 or vgg16; data: jaxdec data prepare cifar10
 Expect: not run here.
 Hardware: one accelerator, which simulates the nodes, or 8.
 
-Our choice: all of it, after what is usual for these models on one device (0.1 for each 128 images,
-weight decay 1e-4 for ResNet-20; 0.05 and 5e-4 for VGG-16).
+The hyperparameters follow common single-device practice: a learning rate of 0.1 per 128 images and
+weight decay 1e-4 for ResNet-20, and 0.05 and 5e-4 for VGG-16.
 """
 
 from ml_collections import ConfigDict
@@ -21,7 +21,7 @@ MODELS = {"resnet20": (0.1, 1e-4), "vgg16": (0.05, 5e-4)}  # learning rate at 12
 def get_config(model: str = "resnet20") -> ConfigDict:
     if model not in MODELS:
         raise ValueError(
-            f"model {model!r} is unknown; write :{' or :'.join(MODELS)} after the file"
+            f"model {model!r} is unknown; append :{' or :'.join(MODELS)} to the config name"
         )
     rate, decay = MODELS[model]
     config = jaxdec.default_config()
@@ -44,12 +44,12 @@ def get_config(model: str = "resnet20") -> ConfigDict:
 
 
 def sweep(add):
-    """Models × methods × batches × seeds, and unequal data."""
+    """Sweeps models, algorithms, batch sizes and seeds, with IID and non-IID data."""
     for model in MODELS:
         for seed in range(3):
             for batch_size in (512, 2048):
                 for name in ("decentlam", "allreduce", "dmsgd", "qg_dmsgd"):
                     add(model, **{"algorithm.name": name}, batch_size=batch_size, seed=seed)
             for name in ("decentlam", "dmsgd", "qg_dmsgd"):
-                unequal = {"data.partition": "dirichlet", "data.alpha": 0.1}
-                add(model, **{"algorithm.name": name}, **unequal, seed=seed)
+                non_iid = {"data.partition": "dirichlet", "data.alpha": 0.1}
+                add(model, **{"algorithm.name": name}, **non_iid, seed=seed)

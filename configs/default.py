@@ -1,8 +1,8 @@
-"""The default config as it is: eight nodes learn to read digits. Other recipes override it.
+"""The unmodified default config: digit classification on eight nodes.
 
 Run: jaxdec train --config=default --workdir=DIR
 
-Fields and their meanings: jaxdec train --help, from jaxdec/training/configuration/defaults.py.
+`jaxdec train --help` describes every field.
 """
 
 from jaxdec.training.configuration.defaults import (

@@ -1,10 +1,10 @@
-"""Eight nodes learn Fashion-MNIST: accumulated Adam on the one-peer exponential graph.
+"""Fashion-MNIST on eight nodes, with accumulated Adam on the one-peer exponential graph.
 
-Claim: none of a paper's; the smallest run on real photographs.
+Claim: no published result is reproduced; this is the smallest recipe with real photographs.
 Run: jaxdec train --config=fashion_mnist --workdir=DIR
      data: jaxdec data prepare fashion_mnist
 Expect: 0.906 test accuracy of the mean model, loss 0.268, in 2 min 40 s; seed 0 only (measured on
-     2 CPU cores, jax 0.10.2). With the model's own channels, (16, 32): 0.900.
+     2 CPU cores, jax 0.10.2). With the model's default channels, (16, 32), accuracy is 0.900.
 Hardware: any; 2 CPU cores simulate the nodes.
 """
 
@@ -36,7 +36,7 @@ def get_config() -> ConfigDict:
 
 
 def sweep(add):
-    """Methods, batches and unequal data, six seeds each."""
+    """Sweeps algorithms, batch sizes and non-IID data, with six seeds each."""
     for seed in range(6):
         for adam in ADAMS:
             for batch_size in (256, 1024):

@@ -1,20 +1,20 @@
 """GPT-2 small on OpenWebText with accumulated AdamW on 16 nodes (arXiv 2410.11998).
 
-Claim: a language model pretrains without an all-reduce.
+Claim: a language model can be pretrained without all-reduce.
 Run: jaxdec train --config=gpt2_small --workdir=DIR --config.data.data_dir=FOLDER
      data: FOLDER/openwebtext/train.bin and test.bin, GPT-2's token ids as uint16, as nanoGPT's
      script writes them (there test.bin is called val.bin)
 Expect: not run here.
-Hardware: 16 accelerators, one a node, on 4 hosts. There add --config.mesh.local=4: hosts gossip as
-     one, and send one model each, not sixteen.
+Hardware: 16 accelerators, one per node, on 4 hosts. Add --config.mesh.local=4 for hierarchical
+     gossip, in which each host sends one model instead of sixteen.
 
 Source: the authors' code, github.com/WangZesen/Decentralized-Training-Exp. The values are in
 gpt2/config/decent-gpt2-small.toml, AllReduce's in ar-gpt2-small.toml beside it, nodes and hosts in
-gpt2/scripts/d-16xA100.sh. Their README gives 35 hours on 16 A100s. Their code also goes on from the
-exact mean at each evaluation: --config.topology.mean_every=1000.
+gpt2/scripts/d-16xA100.sh. Their README reports 35 hours on 16 A100s. Their code also resets all
+nodes to the global average at each evaluation, like --config.topology.mean_every=1000.
 
-Ours: two microbatches, GPT-2's biases, which they leave out, and clipping by a node's whole
-gradient, not by its buckets.
+Differences from their code: this recipe uses two microbatches, keeps GPT-2's biases, and clips each
+node's whole gradient instead of each bucket.
 """
 
 from ml_collections import ConfigDict
@@ -61,7 +61,7 @@ def get_config() -> ConfigDict:
 
 
 def sweep(add):
-    """Accumulated AdamW against AllReduce, three seeds each."""
+    """Compares accumulated AdamW with all-reduce, with three seeds each."""
     allreduce = {
         "algorithm.name": "allreduce",
         "algorithm.optimizer": "adamw",

@@ -1,18 +1,18 @@
 """ResNet-50 on ImageNet with accumulated Adam on 32 nodes (arXiv 2410.11998).
 
-Claim: moments that accumulate over windows keep Adam as accurate without an all-reduce.
+Claim: with moments accumulated over windows, decentralized Adam is as accurate as all-reduce.
 Run: jaxdec train --config=imagenet_accumulated_adam --workdir=DIR
      data: jaxdec data prepare imagenet2012 --source=FOLDER
 Expect: not run here. Published top-1, %, 32 workers: accumulated Adam 76.54, decentralized Adam
     75.31 (both on the alternating exponential ring), AllReduce 76.01.
-Hardware: 32 accelerators, one a node, on 8 hosts.
+Hardware: 32 accelerators, one per node, on 8 hosts.
 
 Source: the authors' code, github.com/WangZesen/Decentralized-Training-Exp. The values are in
 cnn/config/train/d-resnet50.toml, AllReduce's in resnet50.toml beside it; cnn/cnn/optims.py has the
-lowest rate, and that the L2 penalty of 2⁻¹⁵ spares biases and norms.
+minimum learning rate, and exempts biases and norms from the L2 penalty of 2⁻¹⁵.
 
-Betas and ε are theirs, and the defaults. Without a source that was opened: the nodes, 4 of them a
-host, and decentralized Adam in the sweep: the rate is AllReduce's, and β₁ = 0.9^(1/window).
+Their betas and ε equal our defaults. Not checked against a source: the node count, 4 nodes per
+host, and the sweep's decentralized Adam, which uses all-reduce's rate and β₁ = 0.9^(1/window).
 """
 
 from ml_collections import ConfigDict
@@ -47,7 +47,7 @@ def get_config() -> ConfigDict:
     config.model.dtype = "bfloat16"
 
     config.log_every = 50
-    # Every node is evaluated on all 50,000 images: ten epochs.
+    # Evaluation on all 50,000 images is expensive, so it runs every ten epochs.
     config.eval_every = config.get_ref("steps") * 10 // EPOCHS
     config.eval_batch = 250
     config.checkpoint_every = config.get_ref("steps") // EPOCHS
@@ -55,7 +55,7 @@ def get_config() -> ConfigDict:
 
 
 def sweep(add):
-    """The paper's three methods, three seeds each."""
+    """Compares the paper's three methods, with three seeds each."""
     plain = {"algorithm.window": None, "algorithm.learning_rate": 1e-3}
     decentralized = {"algorithm.name": "decentralized_adamw", "algorithm.b1": 0.9 ** (1 / 8)}
     allreduce = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}

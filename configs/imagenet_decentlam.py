@@ -4,10 +4,10 @@ Claim: momentum does not amplify the bias of decentralization, so large batches 
 Run: jaxdec train --config=imagenet_decentlam:16k --workdir=DIR
      with 2k, 8k, 16k or 32k; data: jaxdec data prepare imagenet2012 --source=FOLDER
 Expect: not run here. Published top-1, %: 76.43 (2k), 76.19 (8k), 76.73 (16k), 76.22 (32k).
-Hardware: 8 accelerators, one a node; a node takes its batch in parts of at most 256 images.
+Hardware: 8 accelerators, one per node, with microbatches of at most 256 images.
 
-Recalled, with no source that could be opened: epochs, warm-up, drops and momentum. Ours: the graph,
-weight decay, and a learning rate of 0.1 for each 256 images.
+Not checked against the paper: epochs, warm-up, learning rate drops and momentum. The topology, the
+weight decay and the learning rate of 0.1 per 256 images are our choices.
 """
 
 from ml_collections import ConfigDict
@@ -20,7 +20,9 @@ BATCHES = {"2k": 2048, "8k": 8192, "16k": 16384, "32k": 32768}
 
 def get_config(batch: str = "2k") -> ConfigDict:
     if batch not in BATCHES:
-        raise ValueError(f"batch {batch!r} is unknown; write :{', :'.join(BATCHES)} after the file")
+        raise ValueError(
+            f"batch {batch!r} is unknown; append one of :{', :'.join(BATCHES)} to the config name"
+        )
     config = jaxdec.default_config()
     config.nodes = 8
     config.batch_size = BATCHES[batch]
@@ -30,7 +32,7 @@ def get_config(batch: str = "2k") -> ConfigDict:
     config.schedule.warmup_steps = warmup * IMAGES // config.get_ref("batch_size")
     if batch == "2k":
         config.schedule.name = "steps"
-        # A tuple cannot be linked: choose the batch after the file, not by its field.
+        # A tuple cannot hold references, so these do not follow --config.batch_size.
         config.schedule.boundaries = tuple(e * IMAGES // config.batch_size for e in (30, 60, 80))
     else:
         config.schedule.name = "cosine"
@@ -47,7 +49,7 @@ def get_config(batch: str = "2k") -> ConfigDict:
     config.model.dtype = "bfloat16"
 
     config.log_every = 50
-    # Every node is evaluated on all 50,000 images: five epochs.
+    # Evaluation on all 50,000 images is expensive, so it runs every five epochs.
     config.eval_every = config.get_ref("steps") * 5 // epochs
     config.eval_batch = 250
     config.checkpoint_every = config.get_ref("steps") // epochs
@@ -55,7 +57,7 @@ def get_config(batch: str = "2k") -> ConfigDict:
 
 
 def sweep(add):
-    """Methods × batches × seeds; `lars` for the largest batches."""
+    """Sweeps algorithms, batch sizes and seeds, and adds LARS for the largest batches."""
     for seed in range(3):
         for batch in BATCHES:
             for name in ("decentlam", "allreduce", "dmsgd", "qg_dmsgd"):

@@ -1,9 +1,9 @@
-"""Eight nodes learn to read digits together: accumulated Adam on the one-peer exponential graph.
+"""Digit classification on eight nodes, with accumulated Adam on the one-peer exponential graph.
 
 Run: jaxdec train --config=quickstart --workdir=runs/quickstart
 Expect: see the table in README.md, written by experiments/quickstart/.
 
-Other algorithms by --config.algorithm.name=...; those of the SGD family want about
+Select another algorithm with --config.algorithm.name=NAME. SGD-based algorithms need about
 --config.algorithm.learning_rate=0.1.
 """
 

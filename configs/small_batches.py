@@ -1,14 +1,14 @@
-"""Eight nodes with two examples each learn to write Python, a character at a time.
+"""A character-level model of Python code, on eight nodes with two examples per node and step.
 
 Claim: moments that accumulate over windows make up for small local batches (arXiv 2410.11998).
 Run: jaxdec train --config=small_batches --workdir=DIR
      data: jaxdec data prepare stdlib
-Expect: measured, mean model: loss 2.19 nats a character on 80,000 test windows (seed 0 alone, jax
-    0.10.2); half a minute of CPU.
+Expect: the mean model has a loss of 2.19 nats per character on 80,000 test sequences, after 30 CPU
+    seconds (measured with seed 0 only, jax 0.10.2).
 Hardware: any; one CPU core simulates the nodes.
 
-The model and loss below stand for your own. What matters is β₂: 0.98 forgets too fast where a node
-sees so few examples.
+This recipe also shows how to define your own model and loss. The important setting is β₂: with so
+few examples per node, 0.98 averages over too few steps.
 """
 
 import jax
@@ -20,7 +20,7 @@ import jaxdec
 from jaxdec.training.configuration.defaults import ADAMS
 
 CONTEXT, WIDTH, HIDDEN = 4, 8, 32
-CHARACTERS = 128  # ASCII; whatever lies above is the last of them
+CHARACTERS = 128  # ASCII; larger byte values are clipped to 127
 
 
 def get_config() -> ConfigDict:
@@ -63,7 +63,7 @@ def initial(key: jax.Array) -> dict[str, jax.Array]:
 
 
 def loss(model: dict[str, jax.Array], batch: dict[str, jax.Array]) -> jax.Array:
-    """Nats a character: the one after each context."""
+    """Returns the mean cross-entropy of the character that follows each context, in nats."""
     context, following = (
         jnp.minimum(x, CHARACTERS - 1) for x in (batch["inputs"], batch["labels"][:, -1])
     )
@@ -74,7 +74,7 @@ def loss(model: dict[str, jax.Array], batch: dict[str, jax.Array]) -> jax.Array:
 
 
 def sweep(add):
-    """Adams and β₂, three seeds each."""
+    """Sweeps the Adam variants and β₂, with three seeds each."""
     for seed in range(3):
         for b2 in (0.98, 0.999):
             for adam in ADAMS:

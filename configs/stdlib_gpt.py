@@ -1,10 +1,10 @@
-"""Eight nodes learn to write Python's standard library, byte by byte: a GPT of 1 M parameters.
+"""A byte-level GPT with 1 M parameters, trained on Python's standard library on eight nodes.
 
-Claim: none of a paper's; a language model in a few minutes on any machine.
+Claim: no published result is reproduced; this trains a language model in minutes on any machine.
 Run: jaxdec train --config=stdlib_gpt --workdir=DIR
      data: jaxdec data prepare stdlib
-Expect: measured, mean model: loss 2.67 nats a byte on 160 test windows (seed 0 alone, jax 0.10.2);
-    seven CPU minutes, eleven minutes on 2 cores shared with other work.
+Expect: the mean model has a loss of 2.67 nats per byte on 160 test sequences, after seven CPU
+    minutes (measured with seed 0 only on 2 shared cores, jax 0.10.2).
 Hardware: any; 2 CPU cores simulate the nodes.
 """
 
@@ -42,7 +42,7 @@ def get_config() -> ConfigDict:
 
 
 def sweep(add):
-    """Methods and unequal data (whole files to nodes), three seeds each."""
+    """Sweeps algorithms with IID data and data partitioned by file, with three seeds each."""
     for seed in range(3):
         for adam in ADAMS:
             for partition in ("iid", "by_file"):

@@ -1,10 +1,10 @@
-"""Eight nodes learn to translate German to English, from a dictionary's sentences.
+"""German-to-English translation on eight nodes, using example sentences from a dictionary.
 
-Claim: none of a paper's; the smallest run of the encoder-decoder, with its search and BLEU.
+Claim: no published result is reproduced; this is the smallest recipe with beam search and BLEU.
 Run: jaxdec train --config=trans_de_en --workdir=DIR
      data: jaxdec data prepare trans_de_en
-Expect: with batches of 1,024 tokens, which take four CPU minutes, a test loss of 3.78 nats a token
-    and a BLEU below one (measured, 3 seeds: experiments/trans_de_en); this batch was not run.
+Expect: with batches of 1,024 tokens, a test loss of 3.78 nats per token and a BLEU below one after
+    four CPU minutes (measured, 3 seeds: experiments/trans_de_en). The default batch was not run.
 Hardware: any; 2 CPU cores simulate the nodes.
 """
 
@@ -41,7 +41,7 @@ def get_config() -> ConfigDict:
 
 
 def sweep(add):
-    """Methods, three seeds each."""
+    """Sweeps the Adam variants, with three seeds each."""
     for seed in range(3):
         for adam in ADAMS:
             add(**adam, seed=seed)

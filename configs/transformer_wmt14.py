@@ -1,31 +1,32 @@
 """The transformer, base and big, on WMT14 English to German with accumulated Adam on 16 nodes.
 
-Claim: moments that accumulate over windows keep Adam as accurate without an all-reduce
+Claim: with moments accumulated over windows, decentralized Adam is as accurate as all-reduce
      (arXiv 2410.11998).
 Run: jaxdec train --config=transformer_wmt14:base --workdir=DIR
      with base or big; data: jaxdec data prepare wmt14_en_de [--source=FOLDER]
 Expect: not run here. Published BLEU, base, 16 workers: accumulated Adam 27.71, decentralized Adam
      27.58 (both on the alternating exponential ring), AllReduce 27.79. The paper's big model is on
      English to French, so nothing is published for big here.
-Hardware: 16 accelerators, one a node, on 4 hosts.
+Hardware: 16 accelerators, one per node, on 4 hosts.
 
-Source: the authors' code, github.com/WangZesen/Decentralized-Training-Exp, below transformer/. The
-models, tokens a step, label smoothing, rate, betas, ε and warm-up are in
-config/train/decent-transformer_base.toml, those of AllReduce and of big in the files beside it, the
-window in src/conf.py. Their code also goes on from the exact mean after each epoch, which
-topology.mean_every can do.
+Source: the authors' code, github.com/WangZesen/Decentralized-Training-Exp, in transformer/. The
+model, tokens per step, label smoothing, learning rate, betas, ε and warm-up come from
+config/train/decent-transformer_base.toml, the all-reduce and big settings from the same folder, and
+the window from src/conf.py. Their code also resets all nodes to the global average after each
+epoch, which topology.mean_every can do.
 
-Without a source that was opened: the graph, the nodes, 4 of them a host, and decentralized Adam in
-the sweep.
-Ours: 25,600 tokens a step, which 16 nodes can share, where theirs are 25,000; the steps, near their
-20 epochs for base; and accumulated Adam's settings for big, which they give for base alone.
+Not checked against a source: the topology, the node count, 4 nodes per host, and the sweep's
+decentralized Adam.
+
+Differences from their code: 25,600 tokens per step instead of 25,000, so that 16 nodes divide them;
+a fixed step count close to their 20 epochs for base; and base's optimizer settings for big.
 """
 
 from ml_collections import ConfigDict
 
 import jaxdec
 
-# Layers are 6 on either side, in both.
+# Both sizes have 6 encoder and 6 decoder layers.
 SIZES = {
     "base": {"width": 512, "heads": 8, "mlp": 2048, "dropout": 0.1},
     "big": {"width": 1024, "heads": 16, "mlp": 4096, "dropout": 0.3},
@@ -35,7 +36,9 @@ STEPS = {"base": 100_000, "big": 300_000}
 
 def get_config(size: str = "base") -> ConfigDict:
     if size not in SIZES:
-        raise ValueError(f"size {size!r} is unknown; write :{' or :'.join(SIZES)} after the file")
+        raise ValueError(
+            f"size {size!r} is unknown; append :{' or :'.join(SIZES)} to the config name"
+        )
     config = jaxdec.default_config()
     config.nodes = 16
     config.batch_size = 25_600
@@ -67,7 +70,7 @@ def get_config(size: str = "base") -> ConfigDict:
 
 
 def sweep(add):
-    """The paper's three methods on both sizes, three seeds each."""
+    """Compares the paper's three methods at both sizes, with three seeds each."""
     decentralized = {
         "algorithm.name": "decentralized_adamw",
         "algorithm.window": None,

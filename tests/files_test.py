@@ -1,4 +1,4 @@
-"""Files as people, spreadsheets and other programs write them: read right, or refused by name."""
+"""Tests that files from editors, spreadsheets and other programs are read or clearly rejected."""
 
 import codecs
 import gzip
@@ -32,7 +32,7 @@ ENCODINGS = {
 
 
 @pytest.mark.parametrize("name", ENCODINGS)
-def test_texts_are_decoded_by_what_they_begin_with(name, tmp_path):
+def test_encoding_is_detected_from_the_first_bytes(name, tmp_path):
     (tmp_path / "text").write_bytes(ENCODINGS[name])
     assert text_files.read(tmp_path / "text").split() == GERMAN.split()
     assert list(translation.lines(tmp_path / "text")) == GERMAN.split()
@@ -95,7 +95,7 @@ def test_tables_of_any_dialect(written, numbers, tmp_path):
         ("\x93NUMPY", "is no whole .npy of numbers"),
     ],
 )
-def test_tables_that_are_none_are_one_line(written, message, tmp_path):
+def test_invalid_tables_give_a_one_line_error(written, message, tmp_path):
     (tmp_path / "table.csv").write_bytes(written.encode("latin-1"))
     with pytest.raises(ValueError, match=r"table\.csv") as error:
         array_files.load(tmp_path / "table.csv")
@@ -111,7 +111,7 @@ def test_measured_seconds_are_a_column_or_a_row(tmp_path):
         (tmp_path / name).write_text(written)
         assert clock.measured(str(tmp_path / name)).tolist() == [0.5, 2.0]
     np.savez(tmp_path / "c.npy", [1.0])
-    with pytest.raises(ValueError, match=r"holds no seconds: .* is an archive"):
+    with pytest.raises(ValueError, match=r"cannot read gradient times .* is an archive"):
         clock.measured(tmp_path / "c.npy.npz")
 
 
@@ -128,7 +128,7 @@ def test_rounded_weights_leave_the_rest_to_the_diagonal(digits, tmp_path):
         topologies.from_matrices(exact.round(digits))
 
 
-def test_a_profile_and_an_audit_may_have_a_mark(tmp_path):
+def test_profiles_and_audits_may_have_a_byte_order_mark(tmp_path):
     written = {
         "version": 1,
         "machine": "zwölf",

@@ -1,4 +1,4 @@
-"""Parsers of our own: what was written is read again, and what is damaged ends in one line."""
+"""Property tests for our parsers: valid input round-trips, and damage gives a one-line error."""
 
 import gzip
 import itertools
@@ -31,7 +31,7 @@ damage = st.lists(
 
 
 def damaged(content, changes):
-    """Text or bytes of which some pieces are cut out, and others put in."""
+    """Generates text or bytes with random deletions and insertions."""
     for place, length, new in changes:
         at = int(place * len(content))
         new = new if isinstance(content, str) else new.encode()
@@ -40,7 +40,7 @@ def damaged(content, changes):
 
 
 def one_line(read, error):
-    """What is read; None: it ended in the one error, of one line."""
+    """Returns the parsed value, or None if parsing raised the expected one-line error."""
     try:
         return read()
     except error as raised:
@@ -63,7 +63,7 @@ def test_rates(number, prefix, is_bits):
 
 @quick
 @given(st.one_of(st.text(), st.from_regex(r"\d+(\.\d+)?\s*[kMGT]?(bit|B)/s")))
-def test_what_is_no_rate(written):
+def test_invalid_rates(written):
     found = one_line(lambda: targets.rate("--link", written), ConfigError)
     assert found is None or 0 < found < math.inf
 

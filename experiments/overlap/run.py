@@ -1,10 +1,10 @@
-"""Audits of GPT-2 small and ResNet-50 on pods: is gossip hidden, and does it stay so with size?
+"""Audits how gossip overlaps computation for GPT-2 small and ResNet-50 on GPU and TPU clusters.
 
 Run: python -m experiments.overlap.run   (pip install 'jaxdec[audit-cuda,audit-tpu]')
 
-Nothing is run on an accelerator: every figure is a compiler's schedule, replayed on a roofline.
-Writes results.jsonl beside this file, a line an audit, and fills the README's tables. Finished
-audits are not done again.
+No accelerator is used: every figure comes from a compiler's schedule and a roofline model. The
+script appends one line per audit to results.jsonl, skips finished audits, and fills the README's
+tables.
 """
 
 import dataclasses
@@ -26,9 +26,9 @@ from jaxdec.training.build import build
 HERE = pathlib.Path(__file__).parent
 CONFIGS = {"GPT-2 small": gpt2_small, "ResNet-50": imagenet_accumulated_adam}
 H100, V5E = "cuda:h100:2x8", "tpu:v5e:4x4"
-# A device's share of the batch is what the papers' recipes give it on 16, where memory allows.
+# Examples per device, as in the papers' recipes for 16 devices.
 EXAMPLES = {"GPT-2 small": 30, "ResNet-50": 64}
-# Plain models: no rows added to the embedding, and images of 224 pixels.
+# Use the standard models: no vocabulary padding, and 224-pixel images.
 PLAIN = {
     "GPT-2 small": {"model.vocabulary_multiple": None},
     "ResNet-50": {"data.crop": None, "algorithm.l2": None, "algorithm.decay": None},
@@ -37,13 +37,13 @@ ON_TPU = {"GPT-2 small": {"batch_size": 16 * 8, "model.remat": True}, "ResNet-50
 GRAPHS: dict[str, dict[str, Any]] = {
     "ring": {"topology.name": "ring", "topology.local": None},
     "one-peer exponential": {"topology.name": "one_peer_exponential", "topology.local": None},
-    "AER, 8 a host": {"topology.local": 8, "mesh.local": 8},
+    "AER, 8 per host": {"topology.local": 8, "mesh.local": 8},
 }
 ADAM = {"algorithm.name": "decentralized_adamw", "algorithm.window": None}
 LAM = {
     "algorithm.name": "decentlam",
     "algorithm.momentum": 0.9,
-    # Clipped by their norm, gradients would all have to be there before the first is sent.
+    # Clipping by the global norm would delay every transfer until all gradients are ready.
     **dict.fromkeys(
         [f"algorithm.{field}" for field in ("window", "b1", "b2", "decay", "clip_norm")]
     ),
@@ -54,20 +54,20 @@ ALLREDUCE = {
     "algorithm.window": None,
 }
 FOUR = {"topology.name": "exponential", "topology.local": None}
-MEMORY = (1, 2, 8)  # parts of a batch, each of eight examples
+MEMORY = (1, 2, 8)  # numbers of microbatches, each with eight examples
 SIZES = {16: "2x8", 64: "8x8", 256: "32x8", 1024: "128x8"}
 LIMIT = "xla_gpu_experimental_parallel_collective_overlap_limit"
 EARLY = "xla_gpu_experimental_collective_start_as_early_as_possible"
 COMBINE = "xla_gpu_collective_permute_combine_threshold_bytes"
-OWN = f"{EARLY}=false,{LIMIT}=1,{COMBINE}=31457280"  # XLA's own values
+OWN = f"{EARLY}=false,{LIMIT}=1,{COMBINE}=31457280"  # XLA's defaults
 OPTIONS = {
-    "XLA's own": OWN,
+    "XLA's defaults": OWN,
     "early start": f"{OWN},{EARLY}=true",
     "early start, two in flight": f"{OWN},{EARLY}=true,{LIMIT}=2",
-    "early start, two in flight, one transfer a part": None,
+    "early start, two in flight, one transfer per chunk": None,
 }
 LAM_OPTIONS = {
-    "XLA's own": OWN,
+    "XLA's defaults": OWN,
     "one transfer": f"{LIMIT}=2,{COMBINE}=1099511627776",
     "groups of 30 MB, 32 in flight": None,
     "leaf by leaf, 32 in flight": f"{COMBINE}=0",
@@ -77,7 +77,7 @@ IN_FLIGHT = {"two in flight": f"{LIMIT}=2", "32 in flight": None}
 
 @dataclasses.dataclass(frozen=True)
 class Case:
-    """One audit."""
+    """The model, target and config overrides of one audit."""
 
     model: str
     target: str
@@ -99,13 +99,13 @@ class Case:
 
     @property
     def baseline(self) -> "Case":
-        """The same batch with all-reduce, whatever the graph."""
+        """The case with the same batch size that uses all-reduce."""
         batch = ("accumulate", "batch_size", "model.remat")
         kept = {field: value for field, value in self.overrides.items() if field in batch}
         return Case(self.model, self.target, kept | ALLREDUCE, None, self.nodes)
 
     def measure(self) -> dict[str, Any]:
-        """What the audit found; each phase at the slowest links that could be hidden, too."""
+        """Runs the audit, and adds each round's exposed fraction on slow links."""
         target = targets.find(self.target)
         found = audit(self.config(), target, self.phases, compares=False)
         line = to_json(found)
@@ -118,9 +118,10 @@ class Case:
 
 
 def slow_exposed_share(compiled: Compiled, chip: targets.Chip, load: float = 0.9) -> float:
-    """Exposed gossip as a share of the step, where the links between hosts are as slow as may be.
+    """Returns the fraction of a step spent waiting for gossip on slow links between hosts.
 
-    Gossip alone then takes `load` of the step's computing. A TPU's links are all of one kind.
+    The links are slowed until gossip alone takes the fraction `load` of the compute time. On TPUs,
+    all links are slowed.
     """
     now, gossip = compiled.prediction, compiled.schedule.gossip
     between = [each for each in gossip if each.host_bytes or chip.network_rate is None]
@@ -139,7 +140,7 @@ def hidden_cases() -> dict[tuple[str, str, str], Case]:
         for target in (H100, V5E):
             for graph, fields in GRAPHS.items():
                 if target == V5E and "mesh.local" in fields:
-                    graph, fields = "AER, 4 a host", {"topology.local": 4, "mesh.local": 4}
+                    graph, fields = "AER, 4 per host", {"topology.local": 4, "mesh.local": 4}
                 fields = fields | ON_TPU[model] if target == V5E else fields
                 found[model, target, graph] = Case(model, target, fields)
     return found
@@ -186,24 +187,27 @@ def memory_cases() -> dict[tuple[str, str, str], Case]:
     for parts in MEMORY:
         batch = {"accumulate": parts, "batch_size": 16 * parts * 8, "model.remat": True}
         for graph, fields in graphs.items():
-            case = Case("GPT-2 small", H100, fields | ADAM | batch, _different(graph))
+            case = Case("GPT-2 small", H100, fields | ADAM | batch, _distinct_phases(graph))
             found["GPT-2 small", graph, f"{parts} × 8"] = case
-    for graph, fields in {"AER, seven neighbours": {}, "AER, 4 a host": {"mesh.local": 4}}.items():
+    for graph, fields in {
+        "AER, seven neighbours": {},
+        "AER, 4 per host": {"mesh.local": 4},
+    }.items():
         case = Case("GPT-2 small", "cuda:h100:4x4", fields | ADAM)
         found["GPT-2 small", graph, "2 × 15"] = case
     for graph, fields in graphs.items():
-        case = Case("ResNet-50", H100, fields | ADAM, _different(graph))
+        case = Case("ResNet-50", H100, fields | ADAM, _distinct_phases(graph))
         found["ResNet-50", graph, "1 × 64"] = case
     return found
 
 
-def _different(graph: str) -> tuple[int, ...] | None:
-    """Of one-peer rounds one: they differ only in who is paired with whom."""
+def _distinct_phases(graph: str) -> tuple[int, ...] | None:
+    """Returns the rounds to compile. One-peer rounds differ only in pairing, so one is enough."""
     return (0,) if graph.startswith("one-peer") else None
 
 
 def all_cases() -> list[Case]:
-    """Each once, the cheapest to compile first."""
+    """Returns the distinct cases, with the slow TPU compilations last."""
     compared = [*memory_cases().values(), *scale_cases().values()]
     others = [*hidden_cases().values(), *option_cases().values()]
     every = [*compared, *(case.baseline for case in compared), *others]
@@ -212,7 +216,7 @@ def all_cases() -> list[Case]:
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl: what has been audited."""
+    """Returns the README's tables for the audits in results.jsonl."""
     lines = {line["key"]: line for line in read_lines(HERE)}
 
     def rows(cases: dict[Any, Case], columns: Callable[..., list[str]], compares: bool) -> Any:
@@ -226,25 +230,30 @@ def tables() -> dict[str, str]:
     return {
         "hidden": markdown(
             [
-                *("model", "machine", "graph", "rounds", "MB a device", "hidden", "exposed MB"),
-                *("MB a host (least)", "exposed, ms of step", "on slow links", "compiled, s"),
+                *("model", "machine", "graph", "rounds", "MB per device", "overlap", "exposed MB"),
+                *(
+                    "MB per host (minimum)",
+                    "exposed, ms of step",
+                    "on slow links",
+                    "compile time, s",
+                ),
             ],
             rows(hidden_cases(), _hidden, compares=False),
         ),
         "scale": markdown(
-            ["model", "GPUs", "MB a host", "exposed, ms", "step, ms", "compiled, s"]
-            + [f"all-reduce: {what}" for what in ("MB a host", "exposed, ms", "step, ms")],
+            ["model", "GPUs", "MB per host", "exposed, ms", "step, ms", "compile time, s"]
+            + [f"all-reduce: {what}" for what in ("MB per host", "exposed, ms", "step, ms")],
             rows(scale_cases(), _scale, compares=True),
         ),
         "options": markdown(
-            ["algorithm", "options", "transfers", "hidden", "exposed MB", "exposed, ms", "GB"],
+            ["algorithm", "options", "transfers", "overlap", "exposed MB", "exposed, ms", "GB"],
             rows(option_cases(), _option, compares=False),
         ),
         "memory": markdown(
             [
                 *("model", "graph", "examples", "GB", "all-reduce, GB"),
-                "difference, in parameters",
-                *("hidden", "exposed, ms of step", "on slow links"),
+                "difference, in model sizes",
+                *("overlap", "exposed, ms of step", "on slow links"),
             ],
             rows(memory_cases(), _memory, compares=True),
         ),
@@ -256,7 +265,7 @@ def _ms(entry: dict[str, Any], field: str, digits: int = 2) -> str:
 
 
 def _exposed(phases: list[dict[str, Any]]) -> str:
-    """Of the round that exposes most."""
+    """Formats the exposed time and the step time of the round with the most exposed gossip."""
     worst = max(phases, key=lambda entry: entry["predicted"]["exposed_s"])
     return f"{_ms(worst, 'exposed_s')} of {_ms(worst, 'step_s', 1)}"
 

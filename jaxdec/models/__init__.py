@@ -1,4 +1,4 @@
-"""Flax NNX models, used as pure functions of their parameters."""
+"""Built-in Flax NNX models, and the conversion of any model to a pure function."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -35,17 +35,17 @@ NAMES: dict[str, Callable[..., nnx.Module]] = {
 def by_name(
     name: str, input_shape: tuple[int, ...], classes: int, *, rngs: nnx.Rngs, **fields: Any
 ) -> nnx.Module:
-    """The model that a config names.
+    """Builds a built-in model by name.
 
     Args:
       name: a key of `NAMES`.
-      input_shape: of one example.
+      input_shape: the shape of one example.
       classes: number of outputs.
-      rngs: of the initialization.
-      **fields: the model's own, those set to None left out.
+      rngs: the random streams for initialization.
+      **fields: keyword arguments for the model's constructor; None values are ignored.
 
     Raises:
-      ValueError: an unknown name, or a field that the name does not take.
+      ValueError: the name is unknown, or the model has no such argument.
 
     >>> by_name("mlp", (8, 8), 10, rngs=nnx.Rngs(0), hidden=(4,)).layers[1].kernel.shape
     (4, 10)
@@ -58,21 +58,21 @@ def by_name(
 class Functional(NamedTuple):
     """A model as a pure function."""
 
-    # (params, statistics, inputs, *, key=None) → (outputs, statistics); with a key: as in training,
-    # where dropout draws from it and batch statistics move; without: as in evaluation.
+    # (params, statistics, inputs, *, key=None) → (outputs, statistics). With a key, the model is in
+    # training mode: dropout is active and batch statistics are updated.
     apply: Callable[..., tuple[jax.Array, Any]]
     params: Any
-    statistics: Any  # what is neither trained nor gossiped: running batch statistics
-    dtypes: Any  # of the parameters as layers compute with them
+    statistics: Any  # state that is neither trained nor gossiped, such as batch statistics
+    dtypes: Any  # the compute dtype of each parameter
 
     @property
     def bytes(self) -> int:
-        """Of the parameters."""
+        """The total size of the parameters in bytes."""
         return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(self.params))
 
 
 def functional(model: nnx.Module) -> Functional:
-    """The pure function of a model's parameters, and its values as they are.
+    """Splits an NNX module into a pure `apply` function, its parameters and its state.
 
     >>> import jax.numpy as jnp
     >>> mlp = functional(Mlp((2,), 3, hidden=(), rngs=nnx.Rngs(0)))

@@ -1,4 +1,4 @@
-"""What the language models share: the attention's products and the keys of a call's dropout."""
+"""Attention and dropout-key helpers for the language models."""
 
 import math
 from collections.abc import Callable
@@ -15,14 +15,15 @@ def attend(
     seen_BxQxK: jax.Array,
     drop: Callable[[jax.Array], jax.Array] = lambda weights: weights,
 ) -> jax.Array:
-    """softmax(q kᵀ / √D) v in each head; scores and softmax in float32.
+    """Computes softmax(q kᵀ / √D) v for each head, with the softmax in float32.
 
     Args:
       q_BxQxHxD: queries.
       k_BxKxHxD: keys.
       v_BxKxHxD: values.
-      seen_BxQxK: bool; which keys a query sees. One that sees none gets the mean of all values.
-      drop: applied to the weights.
+      seen_BxQxK: the attention mask, True where a query may attend to a key. A fully masked query
+        gets the mean of all values.
+      drop: dropout for the attention weights.
 
     Returns:
       [B, Q, H, D] in v's dtype.
@@ -34,7 +35,7 @@ def attend(
     """
     scores = jnp.einsum("bqhd,bkhd->bhqk", q_BxQxHxD, k_BxKxHxD, preferred_element_type=jnp.float32)
     seen = jnp.broadcast_to(seen_BxQxK[:, jnp.newaxis], scores.shape)
-    # Finite, so that no row is NaN where a text is all padding.
+    # A finite value avoids NaNs in rows that are entirely padding.
     unseen = jnp.finfo(jnp.float32).min
     scores = jnp.where(seen, scores / math.sqrt(q_BxQxHxD.shape[-1]), unseen)
     weights = drop(nnx.softmax(scores)).astype(v_BxKxHxD.dtype)
@@ -42,24 +43,24 @@ def attend(
 
 
 def dropout_key(drop: nnx.Dropout, rngs: nnx.Rngs | jax.Array | None) -> jax.Array | None:
-    """The key of one call of a model.
+    """Returns the dropout key for one forward pass, or None if `rngs` is None.
 
     Raises:
-      ValueError: none was passed, and `drop` would draw.
+      ValueError: dropout is active, but `rngs` is None.
 
     >>> dropout_key(nnx.Dropout(0.0), None) is None
     True
     """
     if rngs is None and drop.rate and not drop.deterministic:
         raise ValueError(
-            f"dropout={drop.rate} draws at each call: pass rngs=jax.random.key(...), "
-            "or nnx.Rngs, or call model.eval() first"
+            f"dropout={drop.rate} needs a PRNG key in training mode: pass "
+            "rngs=jax.random.key(...) or nnx.Rngs, or call model.eval() first"
         )
     return rngs.dropout() if isinstance(rngs, nnx.Rngs) else rngs
 
 
 def split_key(key: jax.Array | None, count: int) -> list[jax.Array | None]:
-    """`count` keys, or as many times None.
+    """Splits `key` into `count` keys, or returns `count` Nones if `key` is None.
 
     >>> split_key(None, 2)
     [None, None]

@@ -1,4 +1,4 @@
-"""Building blocks of the image models: NHWC, parameters in float32, computed in `dtype`."""
+"""Layers for the image models. They take NHWC inputs and store their parameters in float32."""
 
 from collections.abc import Callable, Sequence
 
@@ -11,10 +11,10 @@ Activation = Callable[[jax.Array], jax.Array]
 
 
 def compute_dtype(dtype: DTypeLike) -> jnp.dtype:
-    """The dtype that a config names.
+    """Returns the compute dtype with the given name.
 
     Raises:
-      ValueError: neither float32 nor bfloat16.
+      ValueError: the dtype is neither float32 nor bfloat16.
 
     >>> compute_dtype("bfloat16")
     dtype(bfloat16)
@@ -27,10 +27,10 @@ def compute_dtype(dtype: DTypeLike) -> jnp.dtype:
 
 
 def image_channels(input_shape: Sequence[int]) -> int:
-    """Channels of images [H, W], one, or [H, W, C].
+    """Returns the number of channels of an image shape [H, W, C], or 1 for [H, W].
 
     Raises:
-      ValueError: another number of axes.
+      ValueError: the shape has neither two nor three axes.
 
     >>> image_channels((28, 28)), image_channels((32, 32, 3))
     (1, 3)
@@ -41,13 +41,13 @@ def image_channels(input_shape: Sequence[int]) -> int:
 
 
 def images(batch: jax.Array, dtype: DTypeLike) -> jax.Array:
-    """[B, H, W] or [B, H, W, C] → [B, H, W, C] in dtype."""
+    """Casts a batch of images to `dtype`, and adds a channel axis if it is missing."""
     batch = batch if batch.ndim == 4 else batch[..., jnp.newaxis]
     return batch.astype(dtype)
 
 
 def divisible(channels: float, by: int = 8) -> int:
-    """The multiple of `by` nearest to `channels`, and at least 90% of it, as in MobileNet.
+    """Rounds `channels` to a multiple of `by` without losing more than 10%, as in MobileNet.
 
     >>> divisible(32 * 0.5), divisible(24 * 0.75), divisible(3)
     (16, 24, 8)
@@ -57,11 +57,10 @@ def divisible(channels: float, by: int = 8) -> int:
 
 
 class ConvNorm(nnx.Module):
-    """Convolution, batch norm, activation; padded so that stride 1 keeps the size.
+    """A convolution followed by batch norm and an activation. Stride 1 preserves the image size.
 
-    He initialization by the outputs that an input reaches. Statistics and normalization are
-    float32; the running ones are BatchStat, moved by 0.1 a batch after `train()` and used after
-    `eval()`.
+    The kernel uses He initialization with fan-out scaling. Batch norm runs in float32, and its
+    running statistics have momentum 0.9.
     """
 
     def __init__(
@@ -102,7 +101,7 @@ class ConvNorm(nnx.Module):
 
 
 class SqueezeExcite(nnx.Module):
-    """Scales each channel by a gate computed from the means of all (arXiv 1709.01507)."""
+    """Squeeze-and-excitation (arXiv 1709.01507): gates channels by their pooled features."""
 
     def __init__(
         self,
@@ -124,18 +123,20 @@ class SqueezeExcite(nnx.Module):
 
 
 class InvertedResidual(nnx.Module):
-    """Widen 1×1, filter each channel, narrow 1×1; added to the input where shapes allow.
+    """MobileNetV2's block: a 1×1 expansion, a depthwise convolution and a 1×1 projection.
+
+    The block has a residual connection if its input and output shapes match.
 
     Args:
-      inputs: channels.
-      outputs: channels.
-      kernel: side of the depthwise filter.
-      stride: of the depthwise filter.
-      expansion: the depthwise filter sees inputs × expansion channels; at 1 nothing is widened.
-      activation: after the first two convolutions; none follows the last.
-      squeezed: channels inside a squeeze-and-excite before the last convolution; 0: without.
-      dtype: of the computation.
-      rngs: of the initialization.
+      inputs: the number of input channels.
+      outputs: the number of output channels.
+      kernel: the size of the depthwise kernel.
+      stride: the stride of the depthwise convolution.
+      expansion: the ratio of hidden channels to input channels; 1 omits the expansion layer.
+      activation: the activation after the first two convolutions.
+      squeezed: the hidden size of the squeeze-and-excitation layer; 0 omits it.
+      dtype: the compute dtype.
+      rngs: the random streams for initialization.
     """
 
     def __init__(
@@ -183,7 +184,7 @@ class InvertedResidual(nnx.Module):
 
 
 class MeanHead(nnx.Module):
-    """Logits, float32, from the mean over the image."""
+    """Global average pooling followed by a linear layer. Returns float32 logits."""
 
     def __init__(self, channels: int, classes: int, *, dtype: DTypeLike, rngs: nnx.Rngs):
         self.linear = nnx.Linear(channels, classes, dtype=dtype, rngs=rngs)

@@ -1,4 +1,4 @@
-"""A small convolutional network that stays fast on CPU with other weights on every node."""
+"""A small convolutional network that stays fast on CPU when it is vmapped over nodes."""
 
 import itertools
 import math
@@ -13,10 +13,10 @@ from jaxdec.models import blocks
 
 
 class PatchConv(nnx.Module):
-    """Convolution as one matrix product over patches: `nnx.Conv` with padding=kernel // 2.
+    """`nnx.Conv` with padding=kernel // 2, computed as a matmul over image patches (im2col).
 
-    `vmap` over weights makes it a batched matrix product, where a convolution becomes a grouped
-    one, which XLA runs slowly on CPU.
+    Under `vmap` over weights this becomes a batched matmul. An ordinary convolution would become a
+    grouped convolution, which XLA runs slowly on CPU.
 
     >>> PatchConv(1, 4, 3, stride=2, dtype=jnp.float32, rngs=nnx.Rngs(0))(
     ...     jnp.zeros((2, 7, 8, 1))
@@ -47,12 +47,12 @@ class PatchConv(nnx.Module):
     def __call__(self, x_BxHxWxC: jax.Array) -> jax.Array:
         patches_BxHxWxK = self._patches(x_BxHxWxC)
         *batch_and_sides, size = patches_BxHxWxK.shape
-        # Two axes: with more, the batched product on CPU is slower.
+        # The batched matmul is faster on CPU with a two-dimensional input.
         y = self.linear(patches_BxHxWxK.reshape(-1, size))
         return y.reshape(*batch_and_sides, -1)
 
     def _patches(self, x_BxHxWxC: jax.Array) -> jax.Array:
-        """Row by row, column by column, channel by channel, as a kernel [k, k, C, outputs]."""
+        """Extracts patches, flattened in the same order as a kernel [k, k, C, outputs]."""
         height, width = x_BxHxWxC.shape[1:3]
         pad, last = self.kernel // 2, self.kernel - 1
         x = jnp.pad(x_BxHxWxC, ((0, 0), (pad, pad), (pad, pad), (0, 0)))
@@ -66,21 +66,21 @@ class PatchConv(nnx.Module):
 
 
 class Cnn(nnx.Module):
-    """Convolutions of stride 2, then dense layers; ReLU between.
+    """Stride-2 convolutions followed by two dense layers, with ReLU activations.
 
-    Strides shrink the image: max pooling in their place took eight times as long on CPU.
+    It downsamples by striding, which is about eight times as fast as max pooling on CPU.
 
     Args:
       input_shape: (H, W) or (H, W, C).
       classes: number of outputs.
-      channels: of each convolution.
-      kernel: side of the filters, odd.
-      dense: units of the layer before the head.
-      dtype: of the computation; parameters and logits are float32.
-      rngs: of the initialization.
+      channels: the number of output channels of each convolution.
+      kernel: the kernel size, which must be odd.
+      dense: the width of the hidden dense layer.
+      dtype: the compute dtype; parameters and logits are float32.
+      rngs: the random streams for initialization.
 
     Raises:
-      ValueError: an even kernel.
+      ValueError: the kernel size is even.
 
     >>> Cnn((28, 28), 10, rngs=nnx.Rngs(0))(jnp.zeros((4, 28, 28))).shape
     (4, 10)

@@ -11,7 +11,7 @@ from jax.typing import DTypeLike
 
 from jaxdec.models import blocks
 
-# Of each stage: expansion, kernel, stride of the first block, channels, blocks.
+# Each stage is (expansion, kernel size, stride of the first block, channels, number of blocks).
 STAGES = (
     (1, 3, 1, 16, 1),
     (6, 3, 2, 24, 2),
@@ -26,16 +26,16 @@ STAGES = (
 class EfficientNetB0(nnx.Module):
     """EfficientNet-B0 (arXiv 1905.11946, table 1): 5,288,548 parameters at 1000 classes.
 
-    Without dropout and stochastic depth, so that the loss is a function of parameters and batch.
+    Dropout and stochastic depth are omitted, so the loss is deterministic.
 
     Args:
       input_shape: (H, W) or (H, W, C).
       classes: number of outputs.
       width_factor: multiplies the channels.
       depth_factor: multiplies the blocks of each stage, rounded up.
-      small_input: for CIFAR: a stem of stride 1, not 2.
-      dtype: of the computation; parameters, batch statistics and logits are float32.
-      rngs: of the initialization.
+      small_input: whether the stem has stride 1 instead of 2, as is usual for CIFAR.
+      dtype: the compute dtype; parameters, batch statistics and logits are float32.
+      rngs: the random streams for initialization.
     """
 
     def __init__(

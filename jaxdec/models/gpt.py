@@ -17,7 +17,7 @@ STYLES = ("gpt2", "llama")
 
 
 class Gpt(nnx.Module):
-    """A decoder of pre-norm blocks whose head is its embedding (tied).
+    """A decoder-only transformer with pre-norm blocks and tied input and output embeddings.
 
     x ← embed(tokens); x ← x + attention(norm(x)), x ← x + mlp(norm(x)) in each block;
     logits = norm(x) embedᵀ.
@@ -25,25 +25,25 @@ class Gpt(nnx.Module):
     "gpt2": LayerNorm, learned positions, GELU (tanh), biases; 124,439,808 parameters with 1024
     tokens and a vocabulary of 50257. "llama": RMSNorm, rotary positions, SwiGLU, no biases.
 
-    Weights start from N(0, 0.02²), those that write into x from N(0, 0.02² / 2·layers).
+    Weights are initialized from N(0, 0.02²), and residual projections from N(0, 0.02² / 2·layers).
 
     Args:
-      input_shape: (T,), the context: learned positions are its length.
+      input_shape: (T,), the maximum sequence length.
       classes: size of the vocabulary.
       layers: number of blocks.
-      heads: of the attention; a divisor of width.
-      width: of x.
+      heads: the number of attention heads; must divide `width`.
+      width: the model dimension.
       style: "gpt2" or "llama".
-      dropout: rate, after the embedding, the attention weights, attention and mlp; above zero a
-        call in train mode needs `rngs`.
-      vocabulary_multiple: rows of the embedding are rounded up to a multiple of it, so that devices
-        may share them; of the rows beyond `classes`, training makes improbable tokens.
-      remat: keep only what enters a block, and compute the block again in the backward pass.
-      dtype: of the computation; parameters, norms, softmax and logits are float32.
-      rngs: of the initialization.
+      dropout: the dropout rate for embeddings, attention weights and residual branches. If it is
+        positive, calls in training mode need `rngs`.
+      vocabulary_multiple: pads the vocabulary to a multiple of this, so that it shards evenly.
+        Training drives the probability of the extra tokens towards zero.
+      remat: whether to use gradient checkpointing on each block.
+      dtype: the compute dtype; parameters, norms, softmax and logits are float32.
+      rngs: the random streams for initialization.
 
     Raises:
-      ValueError: an unknown style, heads that do not fit the width, or inputs that are no texts.
+      ValueError: the style is unknown, the sizes do not divide, or the inputs are not sequences.
 
     >>> model = Gpt((8,), 100, layers=1, heads=2, width=16, rngs=nnx.Rngs(0))
     >>> model(jnp.zeros((2, 8), jnp.int32)).shape
@@ -100,10 +100,12 @@ class Gpt(nnx.Module):
     ) -> jax.Array:
         length = tokens_BxT.shape[1]
         if length > self.context:
-            raise ValueError(f"{length} tokens do not fit input_shape=({self.context},)")
+            raise ValueError(
+                f"a sequence of {length} tokens does not fit input_shape=({self.context},)"
+            )
         key = attention.dropout_key(self.drop, rngs)
         keys = attention.split_key(key, len(self.blocks) + 1)
-        # Looked up in float32, so that the gradient's sums over equal tokens are float32 too.
+        # The lookup is in float32 so that the gradients of repeated tokens accumulate in float32.
         x = self.embed(tokens_BxT)
         if self.positions is not None:
             x += jnp.broadcast_to(self.positions(jnp.arange(length)), x.shape)
@@ -115,22 +117,22 @@ class Gpt(nnx.Module):
         return tied_logits(x, self.embed.embedding.astype(self.dtype)).astype(jnp.float32)
 
     def split_axes(self, devices: int) -> dict[str, int]:
-        """Of each parameter that tensor parallelism splits over `devices`, the axis.
+        """Returns {parameter name: sharded axis} for tensor parallelism over `devices` devices.
 
-        Heads, hidden units and tokens are shared out; x is on every device.
+        Heads, MLP units and the vocabulary are sharded. The residual stream is replicated.
 
         Raises:
-          ValueError: the devices cannot share the heads or tokens equally.
+          ValueError: `devices` does not divide the number of heads or the vocabulary size.
         """
         if self.heads % devices:
             raise ValueError(
-                f"heads={self.heads} do not divide over {devices} devices; write a multiple, or "
-                "style='fsdp'"
+                f"heads={self.heads} do not divide over {devices} devices; use a multiple of "
+                f"{devices}, or style='fsdp'"
             )
         rows = self.embed.num_embeddings
         if rows % devices:
             raise ValueError(
-                f"a vocabulary of {rows} does not divide over {devices} devices; write "
+                f"a vocabulary of {rows} does not divide over {devices} devices; set "
                 f"vocabulary_multiple={devices}, or style='fsdp'"
             )
         return {
@@ -146,7 +148,7 @@ class Gpt(nnx.Module):
 
 
 class Block(nnx.Module):
-    """Attention and mlp, each reading a norm of x and adding to x."""
+    """A pre-norm transformer block: causal self-attention and an MLP, each with a residual."""
 
     def __init__(
         self,
@@ -192,7 +194,7 @@ class Block(nnx.Module):
 
     def _attention(self, x_BxTxD: jax.Array, key: jax.Array | None) -> jax.Array:
         batch, length, width = x_BxTxD.shape
-        # Columns are ordered by head, so that a model axis may split them.
+        # Columns are ordered by head, so that tensor parallelism can shard them.
         qkv = self.qkv(x_BxTxD).reshape(batch, length, self.heads, 3, -1)
         q, k, v = (qkv[:, :, :, i] for i in range(3))
         if self.rotary:
@@ -208,9 +210,9 @@ class Block(nnx.Module):
 
 
 def rotate(x_BxTxHxD: jax.Array, base: float = 10_000.0) -> jax.Array:
-    """Rotary positions (arXiv 2104.09864): products of rotated q and k see only their distance.
+    """Applies rotary position embeddings (RoPE, arXiv 2104.09864).
 
-    Pair (x_i, x_{i+D/2}) at position t turns by t · base^(−2i/D).
+    The pair (x_i, x_{i+D/2}) at position t is rotated by the angle t · base^(−2i/D).
 
     >>> q = rotate(jnp.ones((1, 4, 1, 2)))
     >>> [f"{jnp.vdot(q[0, t + 1], q[0, t]):.4f}" for t in range(3)]

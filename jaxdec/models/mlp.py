@@ -7,7 +7,7 @@ from flax import nnx
 
 
 class Mlp(nnx.Module):
-    """Flattens its input; ReLU between dense layers.
+    """Dense layers with ReLU activations, applied to the flattened input.
 
     >>> import jax.numpy as jnp
     >>> Mlp((8, 8), 10, hidden=(32,), rngs=nnx.Rngs(0))(jnp.zeros((4, 8, 8))).shape
@@ -23,7 +23,7 @@ class Mlp(nnx.Module):
         rngs: nnx.Rngs,
     ):
         if not all(isinstance(width, int) and width > 0 for width in hidden):
-            raise ValueError(f"model.hidden={hidden} must hold widths, integers above 0")
+            raise ValueError(f"model.hidden={hidden} must hold widths that are positive integers")
         widths = [*hidden, classes]
         inputs = [_size(input_shape), *hidden]
         self.layers = nnx.List(

@@ -10,7 +10,7 @@ from jax.typing import DTypeLike
 
 from jaxdec.models import blocks
 
-# Of each stage: expansion, channels, blocks, stride of the first block.
+# Each stage is (expansion, channels, number of blocks, stride of the first block).
 STAGES = (
     (1, 16, 1, 1),
     (6, 24, 2, 2),
@@ -25,15 +25,15 @@ STAGES = (
 class MobileNetV2(nnx.Module):
     """MobileNetV2 (arXiv 1801.04381, table 2): 3,504,872 parameters at 1000 classes.
 
-    Without dropout before the head, so that the loss is a function of parameters and batch.
+    Dropout before the head is omitted, so the loss is deterministic.
 
     Args:
       input_shape: (H, W) or (H, W, C).
       classes: number of outputs.
-      width_factor: multiplies the channels, but never shrinks the last 1280.
-      small_input: for CIFAR: a stem of stride 1, not 2.
-      dtype: of the computation; parameters, batch statistics and logits are float32.
-      rngs: of the initialization.
+      width_factor: multiplies the channels; the last layer keeps at least 1280.
+      small_input: whether the stem has stride 1 instead of 2, as is usual for CIFAR.
+      dtype: the compute dtype; parameters, batch statistics and logits are float32.
+      rngs: the random streams for initialization.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Models of any kind as pure functions of their arrays: NNX and Linen modules, and pytrees."""
+"""Converts NNX modules, Linen modules and pytrees to pure functions of their arrays."""
 
 import inspect
 from collections.abc import Callable
@@ -16,17 +16,17 @@ from jaxdec.models.adapters.base import Adapter, Use, as_filter, is_array
 
 
 class Pure(NamedTuple):
-    """A model taken apart: which of its arrays are trained, and how to put it together again.
+    """A model split into its arrays and the pure functions that use them.
 
     Attributes:
-      params: trained, and averaged with neighbours.
-      statistics: each node's own, which a call in training changes: running batch statistics.
-      frozen: the same on all nodes for ever: parameters that are not trained.
-      dtypes: of the parameters as layers compute with them.
-      call: (f, params, statistics, frozen, key, train) → (f(model), statistics). All that the model
-        draws comes from the key.
-      bind: (params, statistics, frozen) → the model, in evaluation.
-      adapter: The adapter of the model's framework, or None for a model given as functions.
+      params: the parameters that are trained and gossiped.
+      statistics: per-node state that the forward pass updates, such as batch statistics.
+      frozen: the parameters that are not trained. All nodes share them.
+      dtypes: the compute dtype of each parameter.
+      call: (f, params, statistics, frozen, key, train) → (f(model), new statistics). All of the
+        model's randomness derives from `key`.
+      bind: (params, statistics, frozen) → the model in evaluation mode.
+      adapter: the adapter of the model's framework, or None for a model given as functions.
     """
 
     params: PyTree
@@ -39,13 +39,13 @@ class Pure(NamedTuple):
 
     @property
     def bytes(self) -> int:
-        """Of the parameters."""
+        """The total size of the trained parameters in bytes."""
         return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(self.params))
 
     def apply(
         self, params: PyTree, statistics: PyTree, inputs: Any, *, key: jax.Array | None = None
     ) -> tuple[Any, PyTree]:
-        """The outputs of a module, and its statistics; with a key: as in training."""
+        """Returns the module's outputs and new statistics. A `key` selects training mode."""
         return self.call(
             lambda module: outputs(module, inputs, key),
             params,
@@ -57,24 +57,24 @@ class Pure(NamedTuple):
 
 
 def outputs(module: Any, inputs: Any, key: jax.Array | None) -> Any:
-    """What a module makes of inputs, and of a key, in training, if its call takes `rngs`."""
-    draws = key is not None and "rngs" in inspect.signature(type(module).__call__).parameters
-    return module(inputs, rngs=key) if draws else module(inputs)
+    """Calls a module, passing `key` as `rngs` if there is a key and the module accepts one."""
+    needs_key = key is not None and "rngs" in inspect.signature(type(module).__call__).parameters
+    return module(inputs, rngs=key) if needs_key else module(inputs)
 
 
 def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pure:
-    """The arrays of a model, and its function of them.
+    """Splits a model into trained parameters, state, frozen parameters and pure functions.
 
     Args:
       model: An `nnx.Module`, a bound Linen module, a Linen (module, variables) pair, or any pytree
         of arrays and NNX modules.
-      trainable: an NNX filter of what is trained, such as `nnx.LoRAParam` or a function of a
-        parameter's path and value; a tree of booleans like the parameters; None: all parameters.
+      trainable: Selects the parameters to train: an NNX filter such as `nnx.LoRAParam`, a function
+        of a parameter's path and value, or a tree of booleans. None selects all.
       use: A function that calls the model as training will. It is traced to tell sown values from
         state. With None, all variables that are not parameters count as state.
 
     Raises:
-      ConfigError: nothing would be trained, or something that has no gradient.
+      ConfigError: no parameter is selected, or a selected one is not floating-point.
 
     >>> line = take_apart({"slope": jnp.ones(2), "name": "line"})
     >>> line.call(lambda model: model["slope"].sum(), line.params, {}, {}, None, False)
@@ -95,7 +95,7 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
 
 
 def arrays(model: Any) -> PyTree:
-    """All arrays of a model, to save: NNX's state, Linen's variables, or a pytree of arrays."""
+    """Returns a model's arrays for saving: NNX state, Linen variables, or a pytree of arrays."""
     if isinstance(model, nnx.Module):
         return nnx.state(model)
     if isinstance(model, nn.Module):
@@ -107,7 +107,7 @@ def _check(params: PyTree, name: str, trainable: Any) -> None:
     if not jax.tree.leaves(params):
         which = "no parameters" if trainable is None else f"no parameters that {trainable=} selects"
         raise ConfigError(
-            f"model={name} has {which}, so nothing would be trained; write a Flax module, or a "
+            f"model={name} has {which}, so nothing would be trained; pass a Flax module, or a "
             "pytree of jax.numpy arrays"
             + ("" if trainable is None else ", and a filter that selects some")
         )

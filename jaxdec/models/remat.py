@@ -1,4 +1,4 @@
-"""Blocks that are computed again in the backward pass, one after another."""
+"""Gradient checkpointing that forces the backward pass to finish one block at a time."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,15 +10,16 @@ from jaxdec.xla.overlap import after
 
 
 def remat(call: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
-    """The same method, of which only the inputs are kept for the backward pass.
+    """Wraps a module's method so that the backward pass recomputes it from its inputs.
 
-    `nnx.remat` orders the backward pass by optimization barriers, which XLA drops on GPUs before
-    it schedules. Beside a transfer that lasts as long as the step it then puts off every block's
-    gradients of parameters, and keeps what they need. Here blocks wait for each other's values: x
-    for ∂y, and ∂x for the first number of each parameter's gradient.
+    `nnx.remat` orders the backward pass with optimization barriers, which XLA removes on GPUs
+    before scheduling. While gossip is in flight, the scheduler then postpones the parameter
+    gradients of all blocks and keeps their activations alive. This version uses data dependencies
+    instead: recomputation waits for ∂y, and ∂x waits for the parameter gradients.
 
     Args:
-      call: (module, x, *others) → y, of x's shape; the module's state is its parameters alone.
+      call: a function (module, x, *others) → y, where y has the shape of x. The module must have no
+        state other than parameters.
     """
 
     def apply(module: nnx.Module, x: jax.Array, *others: Any) -> jax.Array:
@@ -30,12 +31,12 @@ def remat(call: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
         def forward(*inputs: Any) -> tuple[jax.Array, Any]:
             return block(*inputs), inputs
 
-        def backward(inputs: Any, of_y: jax.Array) -> tuple[Any, jax.Array, Any]:
+        def backward(inputs: Any, d_y: jax.Array) -> tuple[Any, jax.Array, Any]:
             params, x, others = inputs
-            x = after(of_y, x)
-            of_params, of_x, of_others = jax.vjp(block, params, x, others)[1](of_y)
-            first = [each[(0,) * each.ndim] for each in jax.tree.leaves(of_params)]
-            return of_params, after(sum(first), of_x), of_others
+            x = after(d_y, x)
+            d_params, d_x, d_others = jax.vjp(block, params, x, others)[1](d_y)
+            first = [each[(0,) * each.ndim] for each in jax.tree.leaves(d_params)]
+            return d_params, after(sum(first), d_x), d_others
 
         again = jax.custom_vjp(block)
         again.defvjp(forward, backward)

@@ -15,7 +15,7 @@ STAGES = {18: (2, 2, 2, 2), 34: (3, 4, 6, 3), 50: (3, 4, 6, 3)}
 
 
 class Residual(nnx.Module):
-    """relu(layers(x) + shortcut(x))."""
+    """A residual block that computes relu(layers(x) + shortcut(x))."""
 
     def __init__(self, layers: Sequence[nnx.Module], shortcut: nnx.Module | None):
         self.layers = nnx.List(layers)
@@ -29,7 +29,7 @@ class Residual(nnx.Module):
 
 
 class PadShortcut(nnx.Module):
-    """Every stride-th pixel, with zeros for the new channels: He et al.'s option A."""
+    """A shortcut that subsamples pixels and zero-pads channels (option A of He et al.)."""
 
     def __init__(self, new_channels: int, stride: int):
         self.new_channels = new_channels
@@ -43,15 +43,15 @@ class PadShortcut(nnx.Module):
 class ResNet20(nnx.Module):
     """ResNet-20 for CIFAR (arXiv 1512.03385, section 4.2): 0.27 M parameters, 32×32 images.
 
-    Its shortcuts have no parameters (option A), as in the paper: 269,722 at 10 classes.
+    As in the paper, shortcuts are parameter-free. With 10 classes it has 269,722 parameters.
 
     Args:
       input_shape: (H, W) or (H, W, C).
       classes: number of outputs.
       width: channels of the first stage; the next two have twice and four times as many.
-      count: residual blocks of each stage; n of them make ResNet-(6n + 2).
-      dtype: of the computation; parameters, batch statistics and logits are float32.
-      rngs: of the initialization.
+      count: the number of residual blocks per stage; n blocks give ResNet-(6n + 2).
+      dtype: the compute dtype; parameters, batch statistics and logits are float32.
+      rngs: the random streams for initialization.
 
     >>> model = ResNet20((8, 8, 3), 10, width=4, rngs=nnx.Rngs(0))
     >>> model(jnp.zeros((2, 8, 8, 3))).shape
@@ -103,14 +103,14 @@ class ResNet(nnx.Module):
       classes: number of outputs.
       depth: 18, 34 or 50.
       width: channels of the first stage, inside its blocks.
-      small_input: for CIFAR: a 3×3 stem of stride 1 without pooling, in place of 7×7 of stride 2
-        with pooling.
-      zero_scale: start the last scale of each residual at zero, not one.
-      dtype: of the computation; parameters, batch statistics and logits are float32.
-      rngs: of the initialization.
+      small_input: whether to use the CIFAR stem (3×3, stride 1, no pooling) instead of the ImageNet
+        stem (7×7, stride 2, pooling).
+      zero_scale: whether to initialize the last batch norm scale of each block to zero.
+      dtype: the compute dtype; parameters, batch statistics and logits are float32.
+      rngs: the random streams for initialization.
 
     Raises:
-      ValueError: another depth.
+      ValueError: the depth is not supported.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""How the devices that share a replica share out its parameters."""
+"""Partition specs that shard one node's parameters across its devices."""
 
 from typing import Any
 
@@ -14,21 +14,21 @@ AXIS = "model"
 
 
 def specs(model: nnx.Module, params: PyTree, devices: int, style: str) -> PyTree:
-    """The PartitionSpec of each parameter over the mesh axis "model".
+    """Returns the PartitionSpec of each parameter over the mesh axis "model".
 
-    "fsdp": each parameter of two axes or more is split along the longest one that divides; the
-    compiler gathers it where it is used, and the devices also share out the batch. "tensor": as
-    the model's `split_axes` says, so that each device computes with its own part (Megatron-LM,
-    arXiv 1909.08053). What is not split is on every device.
+    "fsdp" shards each parameter of rank two or more along its longest divisible axis. The compiler
+    gathers it where it is used, and the batch is also split across the devices. "tensor" shards the
+    axes given by the model's `split_axes` method, as in Megatron-LM (arXiv 1909.08053). All other
+    parameters are replicated.
 
     Args:
-      model: tells the architecture; it may be abstract.
+      model: the model, which may be abstract.
       params: its parameters, or their shapes.
-      devices: size of the axis.
+      devices: the size of the mesh axis.
       style: one of `STYLES`.
 
     Raises:
-      ValueError: the model does not say what "tensor" splits, or that does not divide.
+      ValueError: for "tensor", the model has no `split_axes`, or an axis is not divisible.
 
     >>> from jaxdec.models import Mlp, functional
     >>> model = Mlp((4,), 3, hidden=(8,), rngs=nnx.Rngs(0))
@@ -40,7 +40,8 @@ def specs(model: nnx.Module, params: PyTree, devices: int, style: str) -> PyTree
         return jax.tree.map(lambda x: _longest(x.shape, devices), params)
     if not hasattr(model, "split_axes"):
         raise ValueError(
-            f"{type(model).__name__} does not say what style='tensor' splits; write 'fsdp'"
+            f"{type(model).__name__} has no split_axes method, which style='tensor' needs; use "
+            "'fsdp'"
         )
     axes = model.split_axes(devices)
 
@@ -51,8 +52,8 @@ def specs(model: nnx.Module, params: PyTree, devices: int, style: str) -> PyTree
         axis = axes[name]
         if x.shape[axis] % devices:
             raise ValueError(
-                f"axis {axis} of {name} has {x.shape[axis]} entries, and {devices} devices share "
-                "it; pad it to a multiple, or write style='fsdp'"
+                f"axis {axis} of {name} has {x.shape[axis]} entries, which do not divide over "
+                f"{devices} devices; pad it to a multiple, or use style='fsdp'"
             )
         return _split(axis)
 

@@ -1,4 +1,4 @@
-"""The head of a language model, where that is its embedding."""
+"""The output layer of a language model with tied embeddings."""
 
 from typing import Any
 
@@ -10,10 +10,10 @@ from jaxdec.xla.overlap import after
 
 @jax.custom_vjp
 def tied_logits(x_BxTxD: jax.Array, embedding_VxD: jax.Array) -> jax.Array:
-    """x embeddingᵀ, [B, T, V]; its ∂x waits for ∂embedding.
+    """Returns the logits x embeddingᵀ, with a backward pass that computes ∂embedding first.
 
-    A compiler may put that off until the embedding's lookups have their gradient, when the backward
-    pass ends, and until then keep ∂logits, the largest array of a step.
+    Otherwise the compiler may postpone ∂embedding to the end of the backward pass, which keeps
+    ∂logits, the largest array of the step, alive until then.
 
     >>> x, embedding = jnp.ones((1, 2, 3)), jnp.ones((5, 3))
     >>> tied_logits(x, embedding).shape
@@ -26,11 +26,11 @@ def _forward(x_BxTxD: jax.Array, embedding_VxD: jax.Array) -> tuple[jax.Array, A
     return tied_logits(x_BxTxD, embedding_VxD), (x_BxTxD, embedding_VxD)
 
 
-def _backward(inputs: Any, of_logits: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _backward(inputs: Any, d_logits: jax.Array) -> tuple[jax.Array, jax.Array]:
     x_BxTxD, embedding_VxD = inputs
-    of_embedding = jnp.einsum("btv,btd->vd", of_logits, x_BxTxD)
-    of_x = jnp.einsum("btv,vd->btd", of_logits, embedding_VxD)
-    return after(of_embedding[0, 0], of_x), of_embedding
+    d_embedding = jnp.einsum("btv,btd->vd", d_logits, x_BxTxD)
+    d_x = jnp.einsum("btv,vd->btd", d_logits, embedding_VxD)
+    return after(d_embedding[0, 0], d_x), d_embedding
 
 
 tied_logits.defvjp(_forward, _backward)

@@ -1,4 +1,4 @@
-"""The encoder-decoder of 2017, for translation."""
+"""The original encoder-decoder transformer, for translation."""
 
 from collections.abc import Mapping, Sequence
 
@@ -20,33 +20,32 @@ KeysValues = tuple[jax.Array, jax.Array]  # each [B, tokens, heads, width / head
 class Transformer(nnx.Module):
     """The transformer of "Attention is all you need" (arXiv 1706.03762).
 
-    Each sublayer of attention or mlp is followed by its norm, x ← norm(x + sublayer(x)), as
-    published; later transformers, and `Gpt`, normalize before. One embedding of width D serves
-    source, target and output: x = √D embed(tokens) + sinusoids, logits = x embedᵀ. Token 0 is
-    padding: no source position of it is seen. Target padding must follow the text, where
-    causality hides it.
+    It is post-norm, as published: x ← norm(x + sublayer(x)). The source, target and output share
+    one embedding of width D: x = √D embed(tokens) + sinusoids, and logits = x embedᵀ. Token 0 is
+    padding, and is masked in the source. Targets must be padded on the right, where the causal mask
+    hides the padding.
 
     With layers L, width D, mlp F and a vocabulary V there are VD + L(12D² + 4DF + 2F + 12D)
     parameters: at V = 37,000 63,045,632 in the base model and 214,171,648 in the big one
     (layers=6, heads=16, width=1024, mlp=4096), where the paper rounds to 65 and 213 million.
 
-    Projections start Glorot uniform, the embedding from N(0, 1/D).
+    Projections use Glorot uniform initialization, and the embedding N(0, 1/D).
 
     Args:
-      input_shape: (S, T), tokens of the longest source and target; sinusoids fit any.
+      input_shape: (S, T), the source and target lengths. The model also accepts other lengths.
       classes: size of the vocabulary that both languages share.
-      layers: of the encoder, and of the decoder.
-      heads: of the attention; a divisor of width.
-      width: of x, even.
-      mlp: units of the hidden layers.
-      dropout: rate, after the embeddings and each sublayer; above zero a call in train mode needs
-        `rngs`.
-      remat: keep only what enters a layer, and compute the layer again in the backward pass.
-      dtype: of the computation; parameters, norms, softmax and logits are float32.
-      rngs: of the initialization.
+      layers: the number of layers in each of the encoder and the decoder.
+      heads: the number of attention heads; must divide `width`.
+      width: the model dimension, which must be even.
+      mlp: the hidden size of the MLPs.
+      dropout: the dropout rate after the embeddings and each sublayer. If it is positive, calls in
+        training mode need `rngs`.
+      remat: whether to use gradient checkpointing on each layer.
+      dtype: the compute dtype; parameters, norms, softmax and logits are float32.
+      rngs: the random streams for initialization.
 
     Raises:
-      ValueError: heads that do not fit the width, or inputs that are no pairs of texts.
+      ValueError: `width` is odd or not divisible by `heads`, or `input_shape` is not a pair.
 
     >>> model = Transformer((4, 3), 50, layers=1, heads=2, width=8, mlp=16, rngs=nnx.Rngs(0))
     >>> model.eval()
@@ -91,12 +90,11 @@ class Transformer(nnx.Module):
     def __call__(
         self, inputs: Mapping[str, jax.Array], rngs: nnx.Rngs | jax.Array | None = None
     ) -> jax.Array:
-        """Logits of the token that follows each target position.
+        """Returns the next-token logits at each target position.
 
         Args:
-          inputs: "source" int32 [B, S] and "target" int32 [B, T], which starts with the
-            beginning of text: its position t is answered by the label of target token t + 1.
-          rngs: key of the dropout.
+          inputs: "source", int32 [B, S], and "target", int32 [B, T], which starts with BEGIN.
+          rngs: the dropout key.
 
         Returns:
           float32 [B, T, classes].
@@ -107,7 +105,7 @@ class Transformer(nnx.Module):
         return self.decode(inputs["target"], memory, seen_BxS, keys[1])
 
     def encode(self, source_BxS: jax.Array, key: jax.Array | None = None) -> jax.Array:
-        """What the decoder attends to: [B, S, width]."""
+        """Returns the encoder's output, [B, S, width]."""
         keys = attention.split_key(key, len(self.encoder) + 1)
         seen = _each_query(source_BxS != PAD, source_BxS.shape[1])
         x = self._embedded(source_BxS, jnp.arange(source_BxS.shape[1]), keys[0])
@@ -123,7 +121,7 @@ class Transformer(nnx.Module):
         seen_BxS: jax.Array,
         key: jax.Array | None = None,
     ) -> jax.Array:
-        """Logits [B, T, classes] of whole targets; `seen_BxS` is false on source padding."""
+        """Returns teacher-forced logits [B, T, classes]. `seen_BxS` is False on source padding."""
         keys = attention.split_key(key, len(self.decoder) + 1)
         batch, length = target_BxT.shape
         causal = jnp.broadcast_to(jnp.tri(length, dtype=bool), (batch, length, length))
@@ -137,15 +135,14 @@ class Transformer(nnx.Module):
     def start(
         self, memory_BxSxD: jax.Array, length: int
     ) -> tuple[list[KeysValues], list[KeysValues]]:
-        """The caches of a decoding by `step`.
+        """Initializes the key-value caches for autoregressive decoding with `step`.
 
         Args:
-          memory_BxSxD: from `encode`.
-          length: most tokens that will be decoded.
+          memory_BxSxD: the output of `encode`.
+          length: the maximum number of tokens to decode.
 
         Returns:
-          The past of each layer, keys and values of target positions, zeros as yet; and each
-          layer's keys and values of the memory.
+          The empty self-attention cache of each layer, and its cross-attention keys and values.
         """
         sources = [layer.cross.keys_values(memory_BxSxD) for layer in self.decoder]
         shape = (len(memory_BxSxD), length, *sources[0][0].shape[2:])
@@ -160,7 +157,7 @@ class Transformer(nnx.Module):
         sources: Sequence[KeysValues],
         seen_BxS: jax.Array,
     ) -> tuple[jax.Array, list[KeysValues]]:
-        """One position of `decode`: logits [B, classes], and the past with this position."""
+        """Decodes one position. Returns logits [B, classes] and the updated key-value cache."""
         x = self._embedded(token_B[:, jnp.newaxis], position[jnp.newaxis], None)
         batch, length = past[0][0].shape[:2]
         until = jnp.broadcast_to(jnp.arange(length) <= position, (batch, 1, length))
@@ -179,7 +176,7 @@ class Transformer(nnx.Module):
     def _embedded(
         self, tokens_BxT: jax.Array, positions_T: jax.Array, key: jax.Array | None
     ) -> jax.Array:
-        # Looked up in float32, so that the gradient's sums over equal tokens are float32 too.
+        # The lookup is in float32 so that the gradients of repeated tokens accumulate in float32.
         x = self.embed(tokens_BxT) * self.embed.features**0.5
         x += jnp.broadcast_to(sinusoids(positions_T, self.embed.features), x.shape)
         return self.drop(x, rngs=key).astype(self.dtype)
@@ -190,19 +187,21 @@ class Transformer(nnx.Module):
 
 
 def sinusoids(positions_T: jax.Array, width: int) -> jax.Array:
-    """[T, width]: sin(t / 10000^(2i/width)) in column 2i, the cosine in column 2i + 1.
+    """Returns sinusoidal position encodings, [T, width].
+
+    Column 2i holds sin(t / 10000^(2i/width)), and column 2i + 1 the cosine.
 
     >>> sinusoids(jnp.arange(2), 2).round(4).tolist()
     [[0.0, 1.0], [0.8414999842643738, 0.5403000116348267]]
     """
-    # The frequencies in float64: float32 powers would differ between devices.
+    # Computed in float64, because float32 powers differ between devices.
     frequencies = jnp.asarray(10_000.0 ** -(np.arange(0, width, 2) / width), jnp.float32)
     angles = jnp.outer(positions_T.astype(jnp.float32), frequencies)
     return jnp.stack([jnp.sin(angles), jnp.cos(angles)], axis=-1).reshape(-1, width)
 
 
 class EncoderLayer(nnx.Module):
-    """Self-attention and mlp, each added to x and normalized."""
+    """A post-norm encoder layer: self-attention and an MLP."""
 
     def __init__(
         self, heads: int, width: int, mlp: int, dropout: float, dtype: DTypeLike, rngs: nnx.Rngs
@@ -223,7 +222,7 @@ class EncoderLayer(nnx.Module):
 
 
 class DecoderLayer(nnx.Module):
-    """Self-attention, attention to the source, and mlp, each added to x and normalized."""
+    """A post-norm decoder layer: self-attention, cross-attention and an MLP."""
 
     def __init__(
         self, heads: int, width: int, mlp: int, dropout: float, dtype: DTypeLike, rngs: nnx.Rngs
@@ -265,11 +264,11 @@ def _decode_whole(
 
 
 class Attention(nnx.Module):
-    """Attention of many heads, without biases."""
+    """Multi-head attention without biases."""
 
     def __init__(self, heads: int, width: int, dtype: DTypeLike, rngs: nnx.Rngs):
         def linear(outputs: int) -> nnx.Linear:
-            # By its inputs: Glorot's for each of the square matrices that a kernel consists of.
+            # Fan-in scaling equals Glorot initialization of each square block of a fused kernel.
             init = nnx.initializers.variance_scaling(1.0, "fan_in", "uniform")
             return nnx.Linear(
                 width, outputs, use_bias=False, kernel_init=init, dtype=dtype, rngs=rngs
@@ -281,7 +280,7 @@ class Attention(nnx.Module):
         self.out = linear(width)
 
     def keys_values(self, x_BxKxD: jax.Array) -> KeysValues:
-        # Columns are ordered by head, so that a model axis may split them.
+        # Columns are ordered by head, so that tensor parallelism can shard them.
         both = self.key_value(x_BxKxD).reshape(*x_BxKxD.shape[:2], self.heads, 2, -1)
         return both[:, :, :, 0], both[:, :, :, 1]
 
@@ -305,7 +304,7 @@ class Mlp(nnx.Module):
 
 
 class PostNorm(nnx.Module):
-    """norm(x + dropout(y)), of a sublayer's input x and output y."""
+    """Computes norm(x + dropout(y)) from a sublayer's input x and output y."""
 
     def __init__(self, width: int, dropout: float, dtype: DTypeLike, rngs: nnx.Rngs):
         self.norm = nnx.LayerNorm(width, epsilon=1e-6, dtype=jnp.float32, rngs=rngs)

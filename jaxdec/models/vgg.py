@@ -22,8 +22,8 @@ class Vgg16(nnx.Module):
       input_shape: (H, W) or (H, W, C), H and W at least 32.
       classes: number of outputs.
       width_factor: multiplies the channels.
-      dtype: of the computation; parameters, batch statistics and logits are float32.
-      rngs: of the initialization.
+      dtype: the compute dtype; parameters, batch statistics and logits are float32.
+      rngs: the random streams for initialization.
 
     Raises:
       ValueError: the image is too small for five poolings.

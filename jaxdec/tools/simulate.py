@@ -1,9 +1,9 @@
-"""Train on a virtual clock: what slow workers, slow links and shared networks do to four methods.
+"""Trains on a virtual clock, to compare methods under slow workers, slow links or congestion.
 
 Run: jaxdec simulate --config=FILE --workdir=DIR [--config.field=value]
 
-Gradients and averages are those of the config; how long they take is what `config.clock` says. Two
-runs of a config are equal to the bit, virtual times included. `config.engine` goes by the method.
+Gradients and averages are really computed, but their durations come from `config.clock`. Runs are
+bitwise reproducible, including their virtual times. `config.clock.method` determines the engine.
 """
 
 from collections.abc import Sequence
@@ -14,14 +14,14 @@ from jaxdec.training.run_context import keep_compiled
 
 
 def main(_: Sequence[str]) -> None:
-    """Simulate. Exits: 2 a config that cannot run, 1 a run that failed."""
+    """Runs the simulation. Exits with 2 for an invalid config, and with 1 if the run fails."""
     keep_compiled()
     with command.failures():
         simulate(command.CONFIG.value, command.workdir())
 
 
 def start() -> None:
-    """Simulate by the flags of the command line."""
+    """Parses the command line and runs `jaxdec simulate`."""
     command.start(main, str(__doc__))
 
 

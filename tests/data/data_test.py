@@ -94,7 +94,7 @@ def test_a_node_sees_each_of_its_examples_once_an_epoch(digits):
 
 
 class NoisyPairs:
-    """Inputs of two arrays, one of them noise where it is augmented."""
+    """Examples with two input arrays, one of which is random under augmentation."""
 
     groups = np.arange(100) % 10
 

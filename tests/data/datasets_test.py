@@ -1,4 +1,4 @@
-"""Each prepared set, from its sources to examples: whole, repeatable, or one clear error."""
+"""Tests preparing and loading each built-in dataset, including damaged files."""
 
 import gzip
 import hashlib
@@ -30,7 +30,7 @@ def _quiet():
 
 
 def _write_idx(folder, rng, monkeypatch):
-    """Four small files as Fashion-MNIST's, and the arrays in them."""
+    """Writes four small files in Fashion-MNIST's format, and returns their arrays."""
     arrays, digests = {}, {}
     for prefix, count in (("train", 30), ("t10k", 20)):
         arrays[prefix] = rng.integers(0, 256, (count, 28, 28), np.uint8), np.arange(count) % 10
@@ -58,7 +58,7 @@ def _encoded(rng, shape, kind):
 
 
 def _write_tfds(name, data_dir, splits, examples):
-    """A set by TFDS's own specification of it, filled with `examples(split)`."""
+    """Writes a dataset with TFDS's real specification, filled with `examples(split)`."""
     builder = tfds.builder(name, data_dir=data_dir, file_format="array_record")
     builder._split_generators = lambda dl_manager: {
         split: enumerate(examples(split)) for split in splits
@@ -92,7 +92,7 @@ def photographs(tmp_path_factory):
             shade = rng.integers(0, 256, 3)
             buffer = io.BytesIO()
             Image.new("RGB", (80, 60), tuple(shade.tolist())).save(buffer, "JPEG", quality=95)
-            label = int(shade[0])  # told by the picture
+            label = int(shade[0])  # the image encodes its label
             yield {"file_name": f"{index}.JPEG", "image": buffer.getvalue(), "label": label}
 
     _write_tfds("imagenet2012", folder, ("train", "validation"), examples)
@@ -151,7 +151,7 @@ def test_fashion_mnist_downloads_where_nothing_else_is(idx, tmp_path, monkeypatc
     (folder / "t10k-images-idx3-ubyte.gz").write_bytes(good[:-9])
     with pytest.raises(data.DataError, match="truncated or corrupt"):
         fashion_mnist.prepare(tmp_path / "data", None)
-    (folder / "t10k-images-idx3-ubyte.gz").write_bytes(good)  # what came before is not kept
+    (folder / "t10k-images-idx3-ubyte.gz").write_bytes(good)  # a failed download is not cached
     fashion_mnist.prepare(tmp_path / "data", None)
     assert len(data.load("fashion_mnist", tmp_path / "data").train) == 30
 
@@ -206,7 +206,8 @@ def test_cifar10_by_the_real_specification_without_tensorflow(cifar):
 
 
 def test_imagenet_by_the_real_specification_without_tensorflow(photographs, capsys):
-    with pytest.raises(data.DataError, match="prepare imagenet2012"):  # TFDS's part alone
+    # The labels are not extracted yet.
+    with pytest.raises(data.DataError, match="prepare imagenet2012"):
         data.load("imagenet2012", photographs)
     assert command.main(["prepare", "imagenet2012", f"--data_dir={photographs}"]) == 0
     assert "validation" in capsys.readouterr().out
@@ -337,7 +338,7 @@ def test_another_format_is_refused_without_deleting_it(cifar, tmp_path):
         data.load("cifar10", tmp_path)
 
 
-def test_what_tfds_did_not_finish_does_not_count(cifar, tmp_path):
+def test_incomplete_tfds_folders_are_ignored(cifar, tmp_path):
     shutil.copytree(cifar[0], tmp_path, dirs_exist_ok=True)
     (version,) = (tmp_path / "cifar10").iterdir()
     version.rename(version.with_name(f"incomplete.AB12CD_{version.name}"))
@@ -352,7 +353,8 @@ def test_stdlib_holds_each_file_in_one_split(sources, tmp_path):
     seen = {}
     for name, examples in (("train", found.train), ("test", found.test)):
         batch = examples.take(np.arange(len(examples)))
-        np.testing.assert_array_equal(batch["inputs"], batch["labels"])  # each file one byte
+        # Each file repeats one byte.
+        np.testing.assert_array_equal(batch["inputs"], batch["labels"])
         np.testing.assert_array_equal(batch["inputs"].min(axis=1), batch["inputs"].max(axis=1))
         seen[name] = set(batch["inputs"][:, 0].tolist())
         for group in np.unique(examples.groups):
@@ -427,7 +429,7 @@ def test_damaged_streams_say_to_prepare_again(name, spoil, sources, tmp_path):
         data.load("stdlib", tmp_path, context=9)
 
 
-def test_a_kill_half_way_leaves_nothing_that_counts(sources, tmp_path, monkeypatch):
+def test_interrupted_preparation_leaves_no_dataset(sources, tmp_path, monkeypatch):
     def killed(folder, *args, **kwargs):
         (folder / "train.bin").write_bytes(b"half")
         raise KeyboardInterrupt
@@ -490,7 +492,7 @@ def _write_tokens(folder, train=1000, test=100):
 
 
 @pytest.mark.parametrize("absolute", [False, True])
-def test_token_files_are_read_as_windows_where_they_lie(absolute, tmp_path):
+def test_token_files_are_read_in_place(absolute, tmp_path):
     written = _write_tokens(tmp_path / "owt")
     folder = str(tmp_path / "owt") if absolute else "owt"
     found = data.load("tokens", tmp_path, folder=folder, vocabulary=500, context=9)

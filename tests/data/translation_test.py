@@ -23,7 +23,7 @@ VERBS = ["sieht", "hört", "findet", "sucht", "malt", "kennt"]
 
 
 def dictionary(count=300):
-    """Entries of a word and a sentence; more words, longer sentences."""
+    """Returns dictionary entries that each have a word and a sentence, of varying length."""
     lines = ["# Version :: test", "Aal {m} [zool.] | Aale {pl} :: eel | eels"]
     for number, (a, verb, b) in enumerate(itertools.product(NOUNS, VERBS, NOUNS)):
         if number == count:
@@ -97,7 +97,7 @@ def test_the_tokenizer_sees_the_training_split_alone(folder, tmp_path, monkeypat
     monkeypatch.setattr(translation, "_trained_tokenizer", spy)
     again = trans_de_en.prepare(tmp_path, folder.parent / "de-en", vocabulary=100)
     assert seen == texts_of(trans_de_en.load(tmp_path), "train")
-    # The same files, to the byte.
+    # The files are byte-identical.
     for path in (folder / trans_de_en.NAME).iterdir():
         assert path.read_bytes() == (again / path.name).read_bytes(), path.name
 
@@ -197,7 +197,7 @@ def test_a_missing_package_names_the_extra(folder, monkeypatch):
 
 
 def parallel():
-    """(English, German) of each split; three training pairs are not for training."""
+    """Returns (English, German) pairs for each split, including three that training must drop."""
     pairs = [
         (f"The {a} does {verb} the {b}.", f"Der {a} {verb} den {b}\x85\u2028\r.")
         for a, verb, b in itertools.product(NOUNS, VERBS, NOUNS)
@@ -244,7 +244,8 @@ def test_plain_files_are_the_splits_english_to_german(plain, tmp_path, capsys):
         "pairs": {"train": 200, "valid": 11, "test": 20},
         "dropped": 3,
     }
-    assert command.main(["prepare", "wmt14_en_de", f"--data_dir={tmp_path}"]) == 0  # it is
+    # Already prepared.
+    assert command.main(["prepare", "wmt14_en_de", f"--data_dir={tmp_path}"]) == 0
     assert "200 sentence pairs" in capsys.readouterr().out
 
 
@@ -416,7 +417,7 @@ def test_batches_are_a_function_of_seed_and_step():
 
 @pytest.mark.parametrize("buckets", [1, 2, 3, 4, 9])
 def test_bounds_leave_the_least_padding(buckets):
-    """Among all choices of bounds."""
+    """Compares with an exhaustive search over bucket bounds."""
     for seed in range(5):
         lengths = np.random.default_rng(seed).geometric(0.2, 30)
         values = np.unique(lengths)
@@ -430,7 +431,7 @@ def test_bounds_leave_the_least_padding(buckets):
         assert padded(bounds) == min(padded([*chosen, values[-1]]) for chosen in choices)
 
 
-def test_what_no_batch_can_hold_is_named():
+def test_impossible_batch_sizes_are_rejected():
     pairs = numbered(100)
     parts = np.array_split(np.argsort(longer(pairs)), 2)
     with pytest.raises(ValueError, match="node 1 has no example for the bucket of up to 7"):

@@ -59,7 +59,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_every_entrance_converts_alike(form):
+def test_all_source_types_convert_identically(form):
     given, expected = FORMS[form]
     data = sources.UserData(iter([given]), iter([given]), 8)
     assert_same(data.source_of(0, 8).first, expected)

@@ -1,4 +1,4 @@
-"""What each framework's adapter trains, carries between steps, and leaves alone."""
+"""Tests which arrays each framework's adapter trains, carries between steps, and freezes."""
 
 import functools
 import pickle

@@ -1,4 +1,4 @@
-"""Models: published sizes, dtypes, gradients, batch statistics, attention, both lifts."""
+"""Tests the built-in models: sizes, dtypes, gradients, state, and both execution modes."""
 
 import functools
 import math
@@ -73,12 +73,12 @@ REFERENCE = {
 
 
 def build(name: str, **fields: Any) -> nnx.Module:
-    """The small model, with these fields; the caller's own copy."""
+    """Returns a fresh copy of a small model with the given fields."""
     return filled(functools.partial(construct, name, **fields))
 
 
 def filled(factory: Any) -> nnx.Module:
-    """Kernels from NumPy, scaled by their inputs: to compile each one's own draw takes long."""
+    """Initializes kernels with NumPy, since compiling each JAX initializer is slow."""
     rng = np.random.default_rng(0)
 
     def fill(path, leaf):
@@ -124,14 +124,14 @@ def loss_and_statistics(graph, params, rest, batch, labels, key=None):
 
 
 def gradients(model, batch, labels):
-    """(loss, statistics), gradients."""
+    """Returns (loss, statistics) and the gradients."""
     graph, params, rest = nnx.split(model, nnx.Param, ...)
     f = functools.partial(loss_and_statistics, graph)
     return compiled(jax.value_and_grad(f, has_aux=True))(params, rest, batch, labels)
 
 
 def call(model, batch):
-    """Logits, the model left as it was."""
+    """Returns the logits without changing the model's state."""
     graph, state = nnx.split(model)
     return compiled(lambda batch: nnx.merge(graph, state, copy=True)(batch))(batch)
 
@@ -151,7 +151,7 @@ def flat(tree):
     ids=[f"{row[0].__name__}-{row[-2]}" for row in PUBLISHED],
 )
 def test_sizes_are_the_published(factory, shape, classes, fields, parameters, millions):
-    """In bfloat16: its products are, its parameters and logits are not."""
+    """With dtype bfloat16, matmuls use it, but parameters and logits stay in float32."""
     model = nnx.eval_shape(
         lambda: factory(shape, classes, **fields, dtype="bfloat16", rngs=nnx.Rngs(0))
     )
@@ -208,7 +208,7 @@ def test_a_step_reaches_every_parameter_and_statistic(name):
     assert name not in REFERENCE or loss == pytest.approx(REFERENCE[name], rel=1e-4)
     for path, gradient in flat(grads).items():
         assert np.isfinite(gradient).all(), path
-        # Batch norm takes away what a bias before it adds.
+        # Batch norm cancels the bias that precedes it.
         assert np.abs(gradient).max() > 1e-8 or "['conv']['bias']" in path, path
     for path, statistic in flat(statistics).items():
         assert np.isfinite(statistic).all(), path
@@ -235,7 +235,7 @@ def test_statistics_pass_through_in_eval_mode(name):
     assert set(jaxpr.outvars) <= set(jaxpr.invars)
 
 
-def test_in_eval_mode_an_example_is_alone():
+def test_eval_outputs_do_not_depend_on_other_examples():
     model, batch = build("resnet20"), inputs("resnet20", 4)
     assert np.abs(call(model, batch)[:2] - call(model, batch[:2])).max() > 1e-2
     model.eval()
@@ -264,8 +264,8 @@ def test_batch_norm_follows_the_batch():
         ("llama", dict(remat=True, dtype="bfloat16"), 1e-2),
     ],
 )
-def test_both_lifts_give_the_same_step(name, fields, tolerance):
-    """Nodes with other parameters, statistics, dropout and data, in a step of gradient descent."""
+def test_both_execution_modes_give_the_same_step(name, fields, tolerance):
+    """Takes one SGD step on nodes whose parameters, statistics, dropout and data all differ."""
     n = 3
     graph, params, rest = nnx.split(build(name, **fields), nnx.Param, ...)
 
@@ -423,7 +423,7 @@ def test_the_gradients_of_a_tied_head_are_those_of_its_product():
 
 @pytest.mark.slow
 def test_remat_takes_less_memory_once_compiled():
-    """XLA must not see that a block was computed before."""
+    """XLA must not eliminate the recomputation as a common subexpression."""
     tokens = jnp.zeros((4, 64), jnp.int32)
 
     def taken(remat):
@@ -473,7 +473,7 @@ def test_a_shorter_text_fits_and_a_longer_one_is_refused():
     model, tokens = build("gpt2"), inputs("gpt2", 2)
     shorter = call(model, tokens[:, :4])
     np.testing.assert_allclose(shorter, call(model, tokens)[:, :4], atol=1e-6)
-    with pytest.raises(ValueError, match="12 tokens do not fit"):
+    with pytest.raises(ValueError, match="12 tokens does not fit"):
         model(jnp.tile(tokens, (1, 2)))
 
 

@@ -1,4 +1,4 @@
-"""Which axis of each parameter the devices that share a replica share out."""
+"""Tests which axis of each parameter is sharded across a node's devices."""
 
 import jax
 import pytest
@@ -51,13 +51,13 @@ def test_a_padded_vocabulary_divides():
 @pytest.mark.parametrize(
     ("model", "message"),
     [
-        (Mlp((4,), 3, hidden=(8,), rngs=nnx.Rngs(0)), "Mlp does not say .*; write 'fsdp'"),
+        (Mlp((4,), 3, hidden=(8,), rngs=nnx.Rngs(0)), "Mlp has no split_axes .*; use 'fsdp'"),
         (
             Gpt((8,), 16, layers=1, heads=2, width=16, rngs=nnx.Rngs(0)),
             "heads=2 do not divide over 4 devices",
         ),
     ],
 )
-def test_what_cannot_be_split_is_named(model, message):
+def test_unshardable_models_are_rejected(model, message):
     with pytest.raises(ValueError, match=message):
         _specs(model, 4, "tensor")

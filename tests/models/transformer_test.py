@@ -36,7 +36,7 @@ def build(**fields):
 
 
 def texts(seed=0, rows=3):
-    """Sources of 7 tokens, a token shorter from row to row, the last empty; targets; labels."""
+    """Returns a batch whose sources shrink by one token per row, down to an empty one."""
     rng = np.random.default_rng(seed)
     source = rng.integers(4, CLASSES, (rows, 7))
     for row in range(rows):
@@ -99,7 +99,7 @@ def test_it_starts_at_a_uniform_guess_with_normalized_layers():
     assert np.abs(square).max() == pytest.approx(np.sqrt(6 / 128), rel=0.01)
     inputs, _ = texts()
     memory = compiled(lambda source: model.encode(source))(inputs["source"])
-    # Post-norm: what leaves the stack is normalized, with no norm of its own.
+    # With post-norm layers, the output is normalized without a final norm.
     np.testing.assert_allclose(memory.mean(-1), 0.0, atol=1e-5)
     np.testing.assert_allclose(memory.std(-1), 1.0, atol=1e-3)
 
@@ -117,7 +117,7 @@ def test_no_target_token_changes_the_logits_before_it():
 
 def test_padding_changes_neither_logits_nor_gradients():
     model, (inputs, labels) = build(), texts()
-    inputs["source"] = inputs["source"].at[-1, 0].set(4)  # an empty text has nothing to keep
+    inputs["source"] = inputs["source"].at[-1, 0].set(4)  # avoids an all-padding source
     padded = jax.tree.map(lambda x: jnp.pad(x, ((0, 0), (0, 5))), inputs)
     padded_labels = jnp.pad(labels, ((0, 0), (0, 5)), constant_values=-1)
     graph, params = nnx.split(model)
@@ -199,8 +199,8 @@ def test_every_dropout_draws_by_its_own_key(monkeypatch):
     assert len(np.unique(found, axis=0)) == len(found) == 2 + 2 * 2 + 2 * 3
 
 
-def test_both_lifts_give_the_same_logits():
-    """Of nodes with other parameters and other texts."""
+def test_both_execution_modes_give_the_same_logits():
+    """The nodes have different parameters and different inputs."""
     n = 2
     graph, params = nnx.split(build(remat=True))
     stacked = jax.tree.map(lambda x: jnp.stack([x * (1 + i / 4) for i in range(n)]), params)
@@ -254,7 +254,7 @@ def search_toy(table, limits, beam, alpha):
 
 
 def every_text(table, number, limit, alpha):
-    """Text → score, of each that ends with END within the limit."""
+    """Returns the score of every sequence that ends with END within the length limit."""
     scores = {}
     others = [token for token in range(table.shape[-1]) if token != END]
     for count in range(limit):
@@ -267,7 +267,7 @@ def every_text(table, number, limit, alpha):
 
 @pytest.mark.parametrize("alpha", [0.0, 0.6, 2.0])
 def test_a_beam_wide_enough_finds_the_best_of_all_texts(alpha):
-    """4³ beams: no text is dropped. Four texts with other limits, searched together."""
+    """With 4³ beams nothing is pruned. Four inputs with different limits share a batch."""
     limits, lengths = jnp.array([4, 3, 1, 4]), set()
     for seed in range(10):
         table = toy(seed)
@@ -282,11 +282,11 @@ def test_a_beam_wide_enough_finds_the_best_of_all_texts(alpha):
     assert lengths == {1, 2, 3, 4}
 
 
-def test_one_beam_is_greedy_whatever_its_companions():
+def test_one_beam_is_greedy_regardless_of_other_rows():
     limits, early = [4, 3, 1, 4], 0
     for seed in range(40):
         table = toy(seed)
-        # So large an α that a search which went on with its companions' would find better.
+        # With such a large α, a search that continued after END would find a higher score.
         found, _ = search_toy(jnp.asarray(table, jnp.float32), jnp.array(limits), 1, 8.0)
         for number, (tokens, limit) in enumerate(zip(found, limits, strict=True)):
             text: list[int] = []
@@ -314,7 +314,8 @@ def test_a_wider_beam_is_seldom_worse_and_longer_texts_win_by_alpha():
 
 def test_one_beam_of_a_model_is_its_greedy_text():
     model, (inputs, _) = build(), texts(rows=4)
-    model.embed.embedding[...] = model.embed.embedding[...].at[END].multiply(1.5)  # it does end
+    # Makes END likely.
+    model.embed.embedding[...] = model.embed.embedding[...].at[END].multiply(1.5)
     params = nnx.state(model, nnx.Param)
     search = decoding.searcher(model, beam=1, extra=5)
     tokens, _ = search(params, inputs["source"])
@@ -333,7 +334,7 @@ def test_one_beam_of_a_model_is_its_greedy_text():
 
 @pytest.mark.slow
 def test_an_overfitted_model_translates_back():
-    """Reversal of digits, of up to 6: trained on all, translated by beam search, BLEU 100."""
+    """The model memorizes reversing up to 6 digits, so beam search reaches BLEU 100."""
     rng = np.random.default_rng(0)
     forward = [rng.integers(4, CLASSES, rng.integers(2, 7)).tolist() for _ in range(24)]
     pairs = SentencePairs(

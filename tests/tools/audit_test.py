@@ -1,4 +1,4 @@
-"""The audit: what it reads of compiled programs, by hand; and that gossip is hidden."""
+"""Tests the HLO parser and roofline model on worked examples, and audits of real steps."""
 
 import dataclasses
 import importlib.util
@@ -21,8 +21,8 @@ from jaxdec.tools.audit.schedule import Operation, Schedule, Transfer, predict, 
 from jaxdec.training.configuration import factories
 from jaxdec.xla import compiler
 
-# A step of a GPU of two hosts of two: all leaves in one permute, two products beside it, a loop of
-# three products, and an all-reduce in another loop.
+# A GPU step on two hosts with two devices each: one combined permute that overlaps two matmuls, a
+# loop of three matmuls, and an all-reduce in another loop.
 GPU = """HloModule step, is_scheduled=true, num_partitions=4
 
 %sum (a: f32[], b: f32[]) -> f32[] {
@@ -73,7 +73,7 @@ backend_config={"known_trip_count":{"n":"2"}}
   ROOT %last = f32[4,8]{1,0} get-tuple-element(%done), index=0
 }
 """
-# A TPU's batched product: a convolution over a dilated batch. And a strided one with padding.
+# A TPU batched matmul, written as a dilated convolution, and a strided, padded convolution.
 TPU = """HloModule step, is_scheduled=true
 
 ENTRY %main (x: bf16[8,1024,64], y: bf16[8,64,512], z: f32[2,9,5,3]) -> f32[2,5,5,7] {
@@ -87,7 +87,7 @@ window={size=8 stride=7 lhs_dilate=8}, dim_labels=0bf_0io->0bf, operand_precisio
 window={size=3x3 stride=2x1 pad=1_1x1_1}, dim_labels=b01f_01io->b01f
 }
 """
-# Its loops, whose trips only the condition tells.
+# A TPU loop, whose trip count appears only in its condition.
 TPU_LOOP = """HloModule step, is_scheduled=true
 
 %counts (i: (s32[], f32[4,4])) -> pred[] {
@@ -136,7 +136,7 @@ def test_a_tpus_convolutions_are_counted_without_padding():
     assert found["padded"] == 2 * 2 * 7 * 3 * rows * columns
 
 
-def test_a_tpus_loop_runs_as_often_as_its_condition_lets_it():
+def test_tpu_trip_counts_come_from_the_loop_condition():
     module = hlo.Module(TPU_LOOP)
     *_, (name, loop) = module.scheduled()
     assert module.trips(loop) == 3
@@ -144,7 +144,7 @@ def test_a_tpus_loop_runs_as_often_as_its_condition_lets_it():
 
 
 def test_a_loops_operations_take_their_time_one_after_another():
-    """Three turns of a product, 1.28 s, and a sum, 0.192 s."""
+    """The loop runs three iterations of a matmul (1.28 s) and a sum (0.192 s)."""
     last = "ROOT %both = (s32[]{:T(128)}, f32[4,4]{1,0:T(4,128)}) tuple(%n, %xx)"
     assert last in TPU_LOOP
     text = TPU_LOOP.replace(
@@ -154,7 +154,7 @@ def test_a_loops_operations_take_their_time_one_after_another():
     assert predict(schedule, CHIP).step_s == pytest.approx(3 * (1.28 + 0.192))
 
 
-def test_a_librarys_convolution_is_the_forward_one_it_derives():
+def test_cudnn_backward_convolutions_have_the_forward_flops():
     line = (
         "%x = f32[2,4,4,3]{3,2,1,0} parameter(0)\n  %y = f32[2,4,4,7]{3,2,1,0} parameter(1)\n"
         "  ROOT %g = (f32[3,3,3,7]{3,2,1,0}, u8[0]{0}) custom-call(%x, %y), window={size=3x3 "
@@ -167,7 +167,7 @@ def test_a_librarys_convolution_is_the_forward_one_it_derives():
     assert found == 2 * 2 * 3 * 7 * (2 + 3 + 3 + 2) ** 2
 
 
-def test_of_what_a_fusion_slices_the_slices_are_read():
+def test_a_fusion_reads_only_its_slices():
     module = hlo.Module("""HloModule m, is_scheduled=true
 
 %taken (p: f32[100], q: f32[10], i: s32[]) -> f32[10] {
@@ -191,8 +191,8 @@ ENTRY %main (x: f32[100], y: f32[10], k: s32[]) -> f32[10] {
     assert module.bytes_read("main", module.computations["main"]["f"]) == 4 * (2 * 10 + 10 + 1)
 
 
-def test_of_what_is_updated_in_place_the_updates_are_written():
-    """As a TPU packs a model: leaf by leaf into a flat array."""
+def test_in_place_updates_write_only_the_update():
+    """TPUs pack a model this way, leaf by leaf into a flat array."""
     module = hlo.Module("""HloModule m, is_scheduled=true
 
 %packs (p: f32[100], q: f32[2,5], r: f32[7]) -> (f32[100], f32[7]) {
@@ -239,7 +239,7 @@ ENTRY %main (x: f32[100], y: f32[2,5], z: f32[7], k: s32[]) -> f32[100] {
     }
 
 
-def test_what_is_not_scheduled_is_refused():
+def test_unscheduled_modules_are_rejected():
     with pytest.raises(ValueError, match="not the text of a scheduled module: 'HloModule x'"):
         hlo.Module("HloModule x\n")
 
@@ -267,12 +267,12 @@ def _transfer(start, done, host_bytes=20.0, axes=("node",)):
     ("transfers", "step", "exposed"),
     [
         ([], 3.0, 0.0),
-        ([_transfer(0, 5)], 3.0, 0.0),  # 2.5 s beside 3 s
-        ([_transfer(3, 5)], 4.5, 1.5),  # beside the last second
-        ([_transfer(3, 3)], 5.5, 2.5),  # one operation, beside nothing
+        ([_transfer(0, 5)], 3.0, 0.0),  # 2.5 s of transfer overlap 3 s of compute
+        ([_transfer(3, 5)], 4.5, 1.5),  # overlaps only the last second
+        ([_transfer(3, 3)], 5.5, 2.5),  # a synchronous transfer overlaps nothing
         ([_transfer(0, 5), _transfer(1, 6)], 5.0, 2.0),  # they share a link
         ([_transfer(3, 3, axes=("model",))], 5.5, 0.0),
-        ([_transfer(0, 5), _transfer(1, 6, host_bytes=0.0)], 3.0, 0.0),  # inside hosts, at once
+        ([_transfer(0, 5), _transfer(1, 6, host_bytes=0.0)], 3.0, 0.0),  # separate links
     ],
 )
 def test_a_replay_takes_the_time_worked_out_by_hand(transfers, step, exposed):
@@ -284,7 +284,7 @@ def test_a_replay_takes_the_time_worked_out_by_hand(transfers, step, exposed):
     assert sum(span.seconds for span in found.spans if span.lane == "compute") == pytest.approx(3)
 
 
-def test_a_step_of_a_cpu_mesh_is_what_it_must_be():
+def test_audit_of_a_cpu_mesh_matches_expected_counts():
     config = quickstart.get_config()
     config.model.hidden = (32,)
     found = audit(config, targets.find("cpu:8"))
@@ -305,7 +305,7 @@ def test_a_step_of_a_cpu_mesh_is_what_it_must_be():
     assert report.timeline(found).axes[0].get_title(loc="left") == "phase 0"
 
 
-def test_hosts_that_gossip_as_one_send_one_model():
+def test_hierarchical_gossip_sends_one_model_per_host():
     config = quickstart.get_config()
     config.topology.name = "alternating_exponential_ring"
     config.topology.local = config.mesh.local = 4
@@ -342,7 +342,7 @@ def _options(config):
         ("dmsgd", None, 32),
     ],
 )
-def test_gossip_that_waits_for_the_gradient_travels_in_groups(name, order, in_flight):
+def test_gradient_dependent_gossip_is_sent_in_groups(name, order, in_flight):
     config = quickstart.get_config()
     config.algorithm.update({"name": name, "order": order})
     limit = "xla_gpu_experimental_parallel_collective_overlap_limit"
@@ -351,7 +351,7 @@ def test_gossip_that_waits_for_the_gradient_travels_in_groups(name, order, in_fl
     assert _options(config)[limit] == 1
 
 
-def test_what_devices_of_a_node_send_each_other_takes_no_turn_from_gossip():
+def test_collectives_within_a_node_do_not_block_gossip():
     config = quickstart.get_config()
     limit = "xla_gpu_experimental_parallel_collective_overlap_limit"
     found = []
@@ -372,15 +372,15 @@ def test_what_devices_of_a_node_send_each_other_takes_no_turn_from_gossip():
         ("exponential", {"algorithm.name": "allreduce"}, 2),
     ],
 )
-def test_as_many_neighbours_as_there_are_send_at_once(graph, fields, in_flight):
+def test_the_overlap_limit_covers_all_neighbours(graph, fields, in_flight):
     config = quickstart.get_config()
     config.update_from_flattened_dict({"topology.name": graph} | fields)
     limit = "xla_gpu_experimental_parallel_collective_overlap_limit"
     assert _options(config)[limit] == in_flight
 
 
-def test_only_a_chain_between_hosts_is_gathered_whole():
-    """Devices that share a model gather it where it is used, not all of it at once."""
+def test_only_hierarchical_gossip_combines_all_gathers():
+    """A sharded model is gathered layer by layer, not all at once."""
     config = quickstart.get_config()
     whole = "xla_gpu_all_gather_combine_threshold_bytes"
     found = []
@@ -398,19 +398,19 @@ def test_only_a_chain_between_hosts_is_gathered_whole():
         (
             {"topology.name": "alternating_exponential_ring", "topology.local": 2},
             False,
-        ),  # some rest
+        ),  # some nodes are idle
         ({"topology.name": "one_peer_exponential", "mesh.data": 2}, False),
         ({"algorithm.name": "allreduce"}, False),
     ],
 )
-def test_gpus_have_groups_for_those_that_exchange_where_all_do(fields, is_grouped):
-    """XLA would wait for ever for a device that sits a round out."""
+def test_nccl_subgroups_are_used_only_if_no_device_is_idle(fields, is_grouped):
+    """XLA would wait forever for a device that skips a round."""
     config = quickstart.get_config()
     config.update_from_flattened_dict(fields)
     found = _options(config)
     (option,) = compiler.IF_IN_GROUPS["gpu"]
     assert (option in found) is is_grouped
-    jax.jit(lambda x: x + 1, compiler_options={option: True})(1.0)  # XLA knows it
+    jax.jit(lambda x: x + 1, compiler_options={option: True})(1.0)  # XLA accepts the option
 
 
 AER = {"topology.name": "alternating_exponential_ring", "topology.local": 2}
@@ -434,7 +434,7 @@ AER = {"topology.name": "alternating_exponential_ring", "topology.local": 2}
     ],
     ids=str,
 )
-def test_a_model_travels_so_that_little_is_held(fields, parts, is_beside):
+def test_models_are_sent_in_chunks_to_save_memory(fields, parts, is_beside):
     config = quickstart.get_config()
     config.lift = "mesh"
     config.update_from_flattened_dict(fields)
@@ -450,8 +450,8 @@ CHOCO = {"name": "choco", "compressor": "top_k", "keep": 0.1, "consensus_rate": 
 
 
 @pytest.mark.parametrize("fields", [{"wire_dtype": "int8"}, {"algorithm": CHOCO}], ids=str)
-def test_what_is_compressed_leaves_a_host_so(fields):
-    """Rounding at random takes loops, which XLA on CPU calls."""
+def test_compression_reduces_the_bytes_per_host(fields):
+    """Stochastic rounding adds loops, which XLA on CPU wraps in calls."""
     config = quickstart.get_config()
     config.topology.name = "ring"
     config.model.hidden = (16,)
@@ -461,7 +461,7 @@ def test_what_is_compressed_leaves_a_host_so(fields):
     assert entry["host_bytes"] < 0.3 * 2 * 4 * (64 * 16 + 16 + 16 * 10 + 10)
 
 
-def test_devices_that_share_a_replica_are_no_gossip():
+def test_data_parallel_collectives_do_not_count_as_gossip():
     config = quickstart.get_config()
     config.nodes = 4
     config.mesh.data = 2
@@ -474,7 +474,7 @@ def test_devices_that_share_a_replica_are_no_gossip():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("style", ["fsdp", "tensor"])
-def test_devices_that_share_parameters_gossip_a_part_each(style):
+def test_each_device_gossips_its_own_shard(style):
     config = stdlib_gpt.get_config()
     fields = {"layers": 1, "heads": 4, "width": 32}
     config.update_from_flattened_dict({f"model.{name}": value for name, value in fields.items()})
@@ -486,7 +486,7 @@ def test_devices_that_share_parameters_gossip_a_part_each(style):
     assert entry["counts"]["gossip"].keys() == {"collective-permute"}
     assert model / 4 < entry["gossip_bytes"] < model / 4 + rest
     others = entry["counts"]["other"]
-    if style == "fsdp":  # split parameters are gathered, and no activation, which is larger
+    if style == "fsdp":  # only parameters are gathered, not the larger activations
         assert others.keys() == {"all-gather", "all-reduce"}
         gathered = [each["bytes"] for each in entry["collectives"] if each["kind"] == "all-gather"]
         assert max(gathered) == 4 * (256 * 32) / 4
@@ -499,7 +499,7 @@ def test_devices_that_share_parameters_gossip_a_part_each(style):
 @pytest.mark.slow
 @pytest.mark.skipif(importlib.util.find_spec("libtpu") is None, reason="audit-tpu is not installed")
 def test_gossip_is_hidden_on_a_tpu(tmp_path):
-    """As the compiler schedules it; in so small a model the packing comes beside products."""
+    """In such a small model, the compiler interleaves packing with the matmuls."""
     done = subprocess.run(
         [
             *(sys.executable, "-m", "jaxdec.audit", "--config=configs/quickstart.py"),
@@ -523,11 +523,11 @@ def test_gossip_is_hidden_on_a_tpu(tmp_path):
 @pytest.mark.parametrize(
     ("target", "message"),
     [
-        ("gpu", "is unknown; write cuda:h100:HOSTSxDEVICES"),
-        ("cpu:0", "is unknown; write"),
-        ("cuda:h10:2x8", "no cuda 'h10' is known; did you mean h100"),
-        ("cuda:h100:two", "'two' is no shape; write one such as 2x8"),
-        ("cuda:h100:2x2x2", "write cuda:h100:HOSTSxDEVICES"),
+        ("gpu", "is unknown; use cuda:h100:HOSTSxDEVICES"),
+        ("cpu:0", "is unknown; use"),
+        ("cuda:h10:2x8", "the cuda chip 'h10' is unknown; did you mean h100"),
+        ("cuda:h100:two", "'two' is not a valid shape; use one such as 2x8"),
+        ("cuda:h100:2x2x2", "use cuda:h100:HOSTSxDEVICES"),
         ("cpu:64", "JAX was started with 8 CPU devices; set JAX_NUM_CPU_DEVICES=64"),
     ],
 )
@@ -548,13 +548,13 @@ def test_a_missing_plug_in_is_named_with_its_extra(target, extra, monkeypatch):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"mesh.data": 2}, "take 2 devices each, .* has 8; write --config.nodes=4"),
-        ({"mesh.model": 3}, "take 3 devices each, .* has 8; write a config.mesh whose"),
-        ({"engine": "host"}, "config.engine='host' has no step .* write --config.engine=spmd"),
+        ({"mesh.data": 2}, "need 2 devices each, .* has 8; use --config.nodes=4"),
+        ({"mesh.model": 3}, "need 3 devices each, .* has 8; use a config.mesh whose"),
+        ({"engine": "host"}, "config.engine='host' cannot be audited, .* use --config.engine=spmd"),
         ({"compiler_options": "xla_nope=1"}, "No such compile option: 'xla_nope'; write options"),
     ],
 )
-def test_what_cannot_be_compiled_for_a_target_is_named(fields, message):
+def test_configs_that_do_not_match_the_target_are_rejected(fields, message):
     config = quickstart.get_config()
     config.update_from_flattened_dict(fields)
     with pytest.raises(ConfigError, match=message):
@@ -564,9 +564,9 @@ def test_what_cannot_be_compiled_for_a_target_is_named(fields, message):
 @pytest.mark.parametrize(
     ("name", "suffix", "message"),
     [
-        ("missing/audit.json", "", "No such file or directory; write another"),
-        ("", "", "Is a directory; write another"),
-        ("audit.txt", ".png", "write a name that ends in .png"),
+        ("missing/audit.json", "", "No such file or directory; choose another path"),
+        ("", "", "Is a directory; choose another path"),
+        ("audit.txt", ".png", "use a name that ends in .png"),
     ],
 )
 def test_a_file_that_cannot_be_written_is_named_before_compiling(name, suffix, message, tmp_path):

@@ -1,4 +1,4 @@
-"""How long steps take: the recursion against events and bounds, profiles, plans, calibration."""
+"""Tests the step-time model against event simulation and bounds, and the planning tools."""
 
 import dataclasses
 import gzip
@@ -42,7 +42,7 @@ GRAPHS = [
 
 
 def events(seconds, work, link, graph):
-    """When steps end, event by event; transfers beside the whole step. seconds: [steps, nodes]."""
+    """Returns step end times by event simulation with full overlap; seconds is [steps, nodes]."""
     steps, n = seconds.shape
     found = np.zeros((steps, n))
     queue, count = [], itertools.count()
@@ -106,7 +106,7 @@ def events(seconds, work, link, graph):
 
 @pytest.mark.parametrize("graph", GRAPHS, ids=lambda graph: graph.name)
 @pytest.mark.parametrize("size", [20.0, 100.0, 300.0])
-def test_the_recursion_is_what_happens_event_by_event(graph, size):
+def test_the_recursion_matches_an_event_simulation(graph, size):
     work = Work(Compute(1.0, 0.5), size, update=0.06, buckets=3)
     drawn = list(work.compute.draw(30, graph.n, 2, seed=1))
     ours = np.stack(list(ends(drawn, work, Network(LINK), graph, "previous")))
@@ -116,14 +116,14 @@ def test_the_recursion_is_what_happens_event_by_event(graph, size):
 
 
 def test_it_agrees_with_the_virtual_clock():
-    """Of pairs whose models travel within the gradient; and of all-reduce after it."""
+    """Covers pairwise gossip that overlaps the gradient, and all-reduce that follows it."""
     n, steps = 6, 20
     seconds = np.random.default_rng(0).uniform(0.5, 2.0, (n, steps))
 
     work, network = Work(Compute(1.0), 40.0), Network(Link(float("inf"), 0.4))
 
     def cluster():
-        times = GradientTimes(n, seconds.ravel())  # each begins at its own row
+        times = GradientTimes(n, seconds.ravel())  # each worker starts at its own row
         return Cluster(n, times, NicQueues(n, network), 40.0)
 
     pairs = topologies.one_peer_ring(n)
@@ -136,7 +136,7 @@ def test_it_agrees_with_the_virtual_clock():
 
 
 @pytest.mark.parametrize("bandwidth", [20.0, 200.0])
-def test_both_hide_all_reduce_behind_the_backward_pass_alike(bandwidth):
+def test_planner_and_simulator_agree_on_bucketed_all_reduce(bandwidth):
     n, steps, graph = 6, 20, topologies.complete(6)
     seconds = np.random.default_rng(0).uniform(0.5, 2.0, (n, steps))
     network = Network(Link(bandwidth))
@@ -187,12 +187,12 @@ def test_distributions_have_their_mean_deviation_and_correlation(distribution, c
     np.testing.assert_allclose(drawn.mean(), 2.0, rtol=5e-3)
     np.testing.assert_allclose(drawn.std(), 0.4, rtol=2e-2)
     found = np.corrcoef(drawn)[0, 1:]
-    np.testing.assert_allclose(found, correlation, atol=0.06)  # it is of z
+    np.testing.assert_allclose(found, correlation, atol=0.06)  # the parameter applies to z
     np.testing.assert_allclose(drawn.max(axis=0).mean(), compute.slowest(4), rtol=5e-3)
 
 
-def test_hosts_that_gossip_as_one_send_one_model():
-    """Flat, a round between two hosts of four sends four times as much."""
+def test_hierarchical_gossip_sends_one_model_per_host():
+    """Without hierarchy, a round between two hosts of four devices sends four times as much."""
     inside = Link(1e4)
     network = Network(Link(100.0), inside, devices=4)
     hosts = topologies.hierarchical(topologies.one_peer_exponential(2), 4)
@@ -218,14 +218,14 @@ def test_all_reduces_by_hand():
     np.testing.assert_allclose(tree, (4.0, 6.0))
 
 
-def test_the_centre_of_a_star_hears_one_after_the_other():
+def test_messages_queue_at_the_centre_of_a_star():
     star, network = topologies.star(5), Network(Link(100.0))
     arrived = Round(star, 0, network, 100.0).transfer(np.zeros((5, 1)), {})
     np.testing.assert_allclose(arrived.ravel(), 4.0)
 
 
 @pytest.mark.parametrize(("hidden", "seconds"), [(1.0, 1.0), (0.5, 1.1), (0.0, 1.6)])
-def test_what_is_not_hidden_is_exposed(hidden, seconds):
+def test_partial_overlap_exposes_the_remainder(hidden, seconds):
     work = Work(Compute(1.0), 30.0, hidden=hidden)  # twice, to two neighbours
     found = step_seconds(work, Network(Link(100.0)), topologies.ring(3), "step", draws=1)
     np.testing.assert_allclose(found, seconds)
@@ -273,13 +273,13 @@ def test_a_profile_is_read_as_it_was_saved(tmp_path):
         ({"between": {"bandwidth": -5}}, "between.bandwidth=-5 must be above 0"),
         (
             {"between": {"bandwidth": "fast"}},
-            "between.bandwidth=fast is no rate; write one such as",
+            "between.bandwidth=fast is not a bandwidth; use a value such as",
         ),
         ({"between": {"bandwidth": 1e9, "permute": 1.5}}, "between.permute=1.5 must be at most 1"),
         ({"engine": "hosts"}, "engine='hosts' is unknown; did you mean host?"),
         ({"compute": {"mean": 0.1, "sdt": 1}}, "compute.sdt is unknown; did you mean std?"),
         ({"compute": {"mean": True}}, "compute.mean=True must be a number"),
-        ({"devices": 4}, "inside is missing, and hosts have devices=4"),
+        ({"devices": 4}, "inside is missing, but hosts have devices=4"),
         ({"compute": {"mean": 1, "distribution": "empirical"}}, "needs compute.samples with two"),
     ],
 )
@@ -305,7 +305,7 @@ def test_gossip_wins_on_slow_links_and_all_reduce_where_nothing_is_to_gain(tmp_p
     assert "8 nodes: all-reduce wins" in report.reasons(profile, 8, fast)
 
 
-def test_what_diverges_is_refused(tmp_path):
+def test_unstable_topologies_are_marked(tmp_path):
     fields = {"algorithm.name": "decentlam", "algorithm.order": "awc"}
     fields |= {"algorithm.weight_decay": None, "algorithm.momentum": 0.9}
     _, found = planned(tmp_path, 8, fields)
@@ -322,11 +322,11 @@ def test_what_diverges_is_refused(tmp_path):
             8,
             {"model.hidden": (64,)},
             {},
-            "the profile is of model.name='mlp' with model.bytes=340008",
+            "the profile is for model.name='mlp' with model.bytes=340008",
         ),
         (8, {"algorithm.name": "allreduce"}, {}, "'allreduce' does not gossip"),
-        (8, {"engine": "host", "wire_compression": True}, {}, "which is not predicted"),
-        (8, {"algorithm.name": "dmsgd"}, {}, "sends what waits for the gradient"),
+        (8, {"engine": "host", "wire_compression": True}, {}, "True cannot be planned"),
+        (8, {"algorithm.name": "dmsgd"}, {}, "gossips after the gradient"),
         (6, {"topology.name": "hypercube"}, {}, "--nodes=6: config: topology hypercube: n=6 must"),
         (6, {}, {"devices": 4, "inside": {"bandwidth": 1e9}}, "--nodes=6 must be a multiple of"),
     ],
@@ -362,11 +362,11 @@ def test_the_picture_is_drawn(tmp_path):
 
 
 def test_a_machine_is_calibrated_and_planned_for(tmp_path, monkeypatch):
-    """Eight CPU devices in one process: links inside are measured, the NIC's rate is said."""
+    """With one process, links within the host are measured and the NIC's bandwidth is given."""
     config = quickstart.get_config()
     config.schedule.update(name="steps", boundaries=(100,))
     monkeypatch.setattr(calibrate, "STEPS", 5)
-    with pytest.raises(ConfigError, match="write --link=25Gbit/s, the rate of a NIC"):
+    with pytest.raises(ConfigError, match="NIC's bandwidth as --link=25Gbit/s"):
         calibrate.calibrate(config)
     profile = calibrate.calibrate(config, bandwidth=125e6)
     profile.save(tmp_path / "profile.json")
@@ -428,6 +428,6 @@ def test_seconds_of_a_trace(tmp_path):
         json.dump({"traceEvents": events}, file)
     assert traces.step_seconds(tmp_path).tolist() == [3.0, 1.5]
     with pytest.raises(
-        ConfigError, match=r"holds no trace; write one with --config\.profile_steps"
+        ConfigError, match=r"holds no trace; record one with --config\.profile_steps"
     ):
         traces.step_seconds(tmp_path / "nothing")

@@ -1,4 +1,4 @@
-"""Training on a virtual clock: when things happen, and that models are those of the live engine."""
+"""Tests the simulator's event timing, and that its models match those of the real engine."""
 
 import heapq
 import json
@@ -33,7 +33,7 @@ SMALL = {"steps": 40, "eval_every": 20, "clock.spread": 0.2}
 
 
 class Fixed:
-    """Seconds of a gradient by worker, without drawing."""
+    """Fixed gradient times for each worker."""
 
     def __init__(self, *seconds):
         self._seconds = seconds
@@ -62,7 +62,7 @@ def _measured(course, n):
 
 
 def _descent(X, A, B, mode="delta"):
-    """Replicas that descend, and their gradients, in float64."""
+    """Returns SGD replicas and their gradient function, in float64."""
 
     def replica(x):
         update = jax.jit(lambda grads, opt_state, params, step: (params - RATE * grads, opt_state))
@@ -77,7 +77,7 @@ def _descent(X, A, B, mode="delta"):
 
 
 def test_without_delays_it_is_the_recursion_of_the_paper():
-    """X ← W X − γ G, G of one worker at the model that it read before W; by hand, on a path."""
+    """Checks X ← W X − γ G on a path graph, where G is one worker's stale gradient."""
     n, total, seconds = 3, 40, (1.0, 2**0.5, 3**0.5)
     A, B = (np.asarray(each) for each in reference.least_squares(n, 5, 4, noise=0.1, seed=0))
     X = np.random.default_rng(1).normal(size=(n, 4))
@@ -107,7 +107,7 @@ def test_without_delays_it_is_the_recursion_of_the_paper():
 
 
 @pytest.mark.parametrize("mode", ["delta", "strict"])
-def test_a_live_engines_replay_of_its_events_is_equal_to_the_bit(mode):
+def test_the_real_engine_replays_simulated_events_bitwise(mode):
     n, total = 6, 300
     A, B = (np.float32(each) for each in reference.least_squares(n, 5, 4, noise=0.1, seed=0))
     X = np.random.default_rng(1).normal(size=(n, 4)).astype(np.float32)
@@ -123,7 +123,7 @@ def test_a_live_engines_replay_of_its_events_is_equal_to_the_bit(mode):
 
 
 def _exchanges(replica):
-    """What of its events is about exchanges."""
+    """Returns the events that concern exchanges."""
     return [event.kind for event in replica.events if event.kind in ("snapshot", "average")]
 
 
@@ -146,7 +146,7 @@ def test_a_gradient_waits_for_an_exchange_in_strict_mode_alone(mode):
     course = AdPsgd(cluster, replicas, gradient, 80, _pairs(jaxdec.topology.ring(n)), mode)
     summary = _measured(course, n)
     amid = sum(map(_amid, replicas))
-    for replica in replicas:  # one exchange after the other, also of those that are asked by many
+    for replica in replicas:  # exchanges never overlap, even with several requesters
         kinds = _exchanges(replica)
         assert kinds == ["snapshot", "average"] * (len(kinds) // 2)
     if mode == "delta":
@@ -217,7 +217,7 @@ def test_gossip_waits_for_the_neighbours_of_a_round_alone(waits):
 
 
 def test_a_parameter_servers_throughput_ends_at_its_nic():
-    """Pushes of 1 s each, gradients of 4 s: (n/6) a second, and never more than one."""
+    """With 1 s transfers and 4 s gradients, throughput is n/6 per second, capped at one."""
     rates = {}
     for n in (1, 3, 6, 24):
         cluster = Cluster(n, GradientTimes(n, Compute(4.0)), _nics(n, bandwidth=10.0), 10.0)
@@ -226,11 +226,12 @@ def test_a_parameter_servers_throughput_ends_at_its_nic():
         rates[n] = summary["gradients_per_virtual_second"]
         assert cluster.network.sent == 2 * 60 * n * 10.0
     np.testing.assert_allclose(list(rates.values()), [1 / 6, 0.5, 1.0, 1.0], rtol=0.02)
-    assert summary["staleness_max"] <= 6  # who waits for the server has not read its model yet
+    # A worker in the server's queue has not read the model yet.
+    assert summary["staleness_max"] <= 6
 
 
 def test_workers_of_a_host_share_its_nic():
-    """Exchanges between two hosts, one of whose NICs carries one at a time."""
+    """Exchanges between two hosts queue at their NICs."""
     asks = {i: (i + 2,) for i in (0, 1)}
     fields = {"mode": "strict", "bandwidth": 0.5}
     apart, _ = _timed(4, asks, 400, **fields)
@@ -241,8 +242,8 @@ def test_workers_of_a_host_share_its_nic():
     assert shared["virtual_seconds"] > 1.3 * apart["virtual_seconds"]
 
 
-def test_two_models_leave_one_after_the_other_and_wait_at_the_switch_alone():
-    """0 sends to 1 and 2; 3 sends to 1 half-way, whose NIC is free again before 0's other is."""
+def test_messages_queue_at_sender_and_receiver():
+    """Worker 0 sends to 1 and then to 2, while a message from 3 to 1 queues at the switch."""
     clock, nics, found = Clock(), _nics(4, latency=1.0, bandwidth=10.0), {}
 
     def send(source, target):
@@ -257,7 +258,7 @@ def test_two_models_leave_one_after_the_other_and_wait_at_the_switch_alone():
 
 
 def _sent(nics, sizes):
-    """When each model is there, one sent after the other."""
+    """Returns the arrival times of models that are sent in sequence."""
     clock, found = Clock(), []
     for size in sizes:
         nics.send(clock, 0, 1, size, lambda: found.append(clock.now))
@@ -275,7 +276,7 @@ def test_traffic_of_others_takes_its_share():
     np.testing.assert_allclose(np.diff(alone), sizes[1:] / 10)
     assert np.all(np.diff(shared) >= sizes[1:] / 10 - 1e-9)
     assert np.all(np.diff(shared) <= sizes[1:] + 1e-9)
-    # The slower of two NICs, each at a tenth half of the time.
+    # The slower of two NICs decides; each runs at a tenth of its speed half of the time.
     assert 1 / 0.55 < shared[-1] / alone[-1] < 1 / 0.3
 
 
@@ -302,7 +303,7 @@ def test_the_mean_mixing_matrix_and_its_gap():
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_run_writes_its_outputs_and_learns_twice_the_same(method, tmp_path):
+def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path):
     config = _config(**METHODS[method], **SMALL)
     summary = simulate(config, tmp_path / "one")
     assert summary["eval/accuracy"] > 0.8
@@ -375,16 +376,31 @@ def test_divergence_is_named(tmp_path):
         ({"clock.slow_link": 0.5}, "config.clock.slow_link=0.5 must be 1 or more"),
         ({"clock.model_bytes": -1.0}, "config.clock.model_bytes=-1.0 must be 0 or more"),
         ({"clock.traffic_share": 1.0}, r"config.clock.traffic_share=1.0 must be in \[0, 1\)"),
-        ({"clock.measured": "nowhere.txt"}, "config.clock.measured: nowhere.txt holds no seconds"),
-        ({"clock.method": "allreduce"}, "'dmsgd' is not for .*'allreduce'; write one of allreduce"),
-        (ALLREDUCE | {"clock.method": "dpsgd"}, "'allreduce' is not for .*; write one of .*decen"),
-        (DPSGD | {"clock.method": "ad_psgd"}, "'awc_dmsgd' is not for config.clock.method='ad_ps"),
-        (DPSGD | {"clock.method": "parameter_server"}, "'awc_dmsgd' is not for .*'parameter_ser"),
+        ({"clock.measured": "nowhere.txt"}, "clock.measured: cannot read .* from nowhere.txt"),
+        (
+            {"clock.method": "allreduce"},
+            "'dmsgd' is not supported .*'allreduce'; use one of allreduce",
+        ),
+        (
+            ALLREDUCE | {"clock.method": "dpsgd"},
+            "'allreduce' is not supported .*; use one of .*decen",
+        ),
+        (
+            DPSGD | {"clock.method": "ad_psgd"},
+            "'awc_dmsgd' is not supported by config.clock.method='ad_ps",
+        ),
+        (
+            DPSGD | {"clock.method": "parameter_server"},
+            "'awc_dmsgd' is not supported .*'parameter_ser",
+        ),
         (
             DPSGD | {"wire_dtype": "int8"},
-            "config.wire_dtype='int8' is not for config.clock.method='dpsgd'",
+            "config.wire_dtype='int8' is not supported by config.clock.method='dpsgd'",
         ),
-        (DPSGD | {"topology.mean_every": 4}, "topology.mean_every=4 is not for config.clock.meth"),
+        (
+            DPSGD | {"topology.mean_every": 4},
+            "topology.mean_every=4 is not supported by config.clock.meth",
+        ),
         ({"topology.name": "complete"}, "odd cycle"),
         ({"asynchronous.slow_factor": 0.5}, "slow_factor=0.5 must be 1 or more"),
     ],

@@ -1,1 +1,1 @@
-"""One adapter per framework, each of which splits a model into arrays and puts it together."""
+"""One adapter per framework, which splits a model into arrays and rebuilds it from them."""

@@ -19,7 +19,7 @@ Use = Callable[[Any], Any]
 
 
 class Arrays(NamedTuple):
-    """The arrays of a model, by what training does with them."""
+    """The arrays of a model, grouped by their role in training."""
 
     params: PyTree  # trained, and averaged with neighbours
     statistics: PyTree  # state that a forward pass changes; each node has its own
@@ -42,10 +42,10 @@ class Adapter(abc.ABC):
 
     @abc.abstractmethod
     def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
-        """Yields the trees that a training loop might give to optax, the most usual first."""
+        """Yields the parameter trees that a user's optax code may expect, most common first."""
 
     def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
-        """Returns the statistics `before`, updated with the state that a loss returned, or None.
+        """Updates the statistics `before` with the `state` that the loss returned, if any.
 
         Raises:
           ConfigError: That state does not match the model's explicit state.
@@ -85,7 +85,7 @@ def trace_on_one_node(f: Callable[..., Any], *args: Any) -> Any:
 
 
 def is_array(x: Any) -> bool:
-    """Returns whether `x` is an array or stands for one."""
+    """Returns whether `x` is an array or a ShapeDtypeStruct."""
     return isinstance(x, jax.Array | np.ndarray | jax.ShapeDtypeStruct)
 
 

@@ -1,4 +1,4 @@
-"""What the pytree adapter has to know about Equinox, whose modules are pytrees.
+"""Equinox support for the pytree adapter.
 
 Equinox is not a dependency. A model can only contain its classes if the user imported it.
 """

@@ -28,7 +28,7 @@ class LinenAdapter(Adapter):
         variables = {"params": _all_params(arrays), **arrays.statistics}
         if key is None and not train:
             return self.module.bind(variables)
-        # A stream without a key of its own draws from that of "params".
+        # Linen derives missing RNG streams from the "params" stream.
         rngs = None if key is None else {"params": key}
         mutable = self.sown.union(arrays.statistics) if train else self.sown
         return self.module.bind(variables, rngs=rngs, mutable=sorted(mutable))

@@ -105,7 +105,7 @@ def _variables(model: Any) -> dict[Path, Any]:
 
 
 def _sown_paths(model: Any, use: Use | None) -> set[Path]:
-    """Returns the variables that earlier calls sowed: tuples whose length a call changes."""
+    """Returns the paths of variables made by `sow`, found as tuples that grow during a call."""
 
     def lengths(model: Any) -> set[tuple[Path, int]]:
         return {
@@ -134,7 +134,8 @@ def _pinned(
     """Yields the layers that the user put in evaluation mode on purpose.
 
     A model that is entirely in evaluation mode, such as an earlier result, is meant to be trained.
-    So a layer stays only if it is frozen, or if other layers of its type are in training mode.
+    A layer stays in evaluation mode only if it is frozen, or if other layers of its type are in
+    training mode.
     """
     with_trained, with_frozen = (
         {path[:i] for path in paths for i in range(len(path))} for paths in (trained, frozen)
@@ -156,12 +157,12 @@ def _pinned(
 
 
 def _seeded(streams: PyTree, key: jax.Array) -> PyTree:
-    """Returns random streams that start again from `key`."""
+    """Returns the RNG streams reseeded from `key`."""
     numbers = itertools.count()
 
     def restart(x: jax.Array) -> jax.Array:
         if not is_key(x):
-            return jnp.zeros(x.shape, x.dtype)  # the count of draws
+            return jnp.zeros(x.shape, x.dtype)  # the stream's counter
         own = jax.random.fold_in(key, next(numbers))
         return jax.random.split(own, x.shape) if x.shape else own
 

@@ -32,15 +32,17 @@ class Stateful(NamedTuple):
     The loss receives this pair as its model and returns `(loss, metrics, new_state)`. The state is
     neither trained nor gossiped. An `equinox.nn.State` is recognized without this wrapper.
 
-    Attributes:
+    Args:
       model: The parameters, as any pytree of arrays.
       state: The initial state, as any pytree of arrays.
 
-    >>> def loss(pair, batch):
-    ...     params, state = pair
-    ...     return jnp.mean(params["w"] * batch), {}, {"calls": state["calls"] + 1}
-    >>> loss(Stateful({"w": jnp.ones(())}, {"calls": 0}), jnp.ones(4))[2]
-    {'calls': 1}
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> def loss(pair, batch):
+      ...     params, state = pair
+      ...     return jnp.mean(params["w"] * batch), {}, {"calls": state["calls"] + 1}
+      >>> loss(jaxdec.Stateful({"w": jnp.ones(())}, {"calls": 0}), jnp.ones(4))[2]
+      {'calls': 1}
     """
 
     model: Any
@@ -124,7 +126,8 @@ def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter,
             params[name] = x
         else:
             frozen[name] = x
-    if use is not None and not all(map(np.isscalar, leaves.values())):  # which is an error anyway
+    # A model of scalars only is rejected later, so it needs no warning.
+    if use is not None and not all(map(np.isscalar, leaves.values())):
         _warn_of_constants(
             {name: x for name, x in constants.items() if name not in fields}, trainable
         )

@@ -1,6 +1,7 @@
-"""Compile a config for machines that are not here, and tell whether its gossip is hidden there.
+"""Compiles a config for a target platform, and reports whether gossip overlaps computation.
 
-All figures are a compiler's and a roofline's: nothing is run.
+Nothing is executed, so the hardware is not needed. All figures come from the compiler and from a
+roofline model.
 """
 
 import dataclasses
@@ -25,7 +26,7 @@ from jaxdec.training.build import Run, build
 from jaxdec.training.configuration import factories
 from jaxdec.xla.compiler import Options
 
-# Without a device, kernels cannot be timed against each other.
+# Autotuning needs a real device.
 AHEAD_OF_TIME: dict[str, Options] = {
     "cuda": {"xla_gpu_enable_triton_gemm": False, "xla_gpu_autotune_level": 0},
 }
@@ -33,13 +34,13 @@ AHEAD_OF_TIME: dict[str, Options] = {
 
 @dataclasses.dataclass(frozen=True)
 class Compiled:
-    """One compiled step.
+    """The analysis of one compiled training step.
 
     Attributes:
-      schedule: in which order it computes and communicates.
-      prediction: its replay on the target.
-      memory: bytes a device, by kind, by the compiler's own figure.
-      seconds: that compiling took.
+      schedule: the order of its computation and communication.
+      prediction: its predicted timing on the target.
+      memory: the compiler's memory analysis, in bytes per device by kind of buffer.
+      seconds: the compile time.
     """
 
     schedule: Schedule
@@ -49,7 +50,7 @@ class Compiled:
 
     @property
     def peak_memory(self) -> int:
-        """Bytes a device: arguments and temporaries, and results that take no argument's place."""
+        """Peak bytes per device: arguments, temporaries, and outputs that alias no argument."""
         memory = self.memory
         return memory["argument"] + memory["output"] - memory["alias"] + memory["temporary"]
 
@@ -59,11 +60,12 @@ class Audit:
     """The audit of a config's step on a target.
 
     Attributes:
-      target: the machine.
-      options: of XLA, that the trainer would give too.
-      phases: each distinct round's compiled step.
-      least_host_bytes: for each of them, the fewest that must leave the busiest host.
-      allreduce: the same step with all-reduce in place of gossip; None: left out, or it is one.
+      target: the platform that was compiled for.
+      options: the XLA options, which are the same as in training.
+      phases: the compiled step for each distinct gossip round.
+      least_host_bytes: for each round, a lower bound on the bytes that the busiest host sends.
+      allreduce: the same step with all-reduce instead of gossip. None if the comparison was
+        skipped, or if the config already uses all-reduce.
     """
 
     target: Target
@@ -80,18 +82,18 @@ def audit(
     *,
     compares: bool = True,
 ) -> Audit:
-    """Compile distinct rounds of a config's step for a target.
+    """Compiles and analyzes the training step for each distinct gossip round.
 
-    Of sentence pairs, with the longest batch.
+    If batches have several shapes, the one with the longest sequences is used.
 
     Args:
       config: a complete config.
-      target: of `targets.find`.
-      phases: of the rounds; None: all of them.
-      compares: whether the step with all-reduce is compiled, too.
+      target: the platform, from `targets.find`.
+      phases: the rounds to compile; None means all.
+      compares: whether to also compile an all-reduce baseline.
 
     Raises:
-      ConfigError: the config cannot run, or not on that many devices.
+      ConfigError: the config is invalid, or does not match the target's number of devices.
     """
     run = _build(config, target)
     if phases is None:
@@ -111,16 +113,16 @@ def audit(
 def _build(config: ConfigDict, target: Target) -> Run:
     if config.engine != "spmd":
         raise ConfigError(
-            f"config.engine={config.engine!r} has no step over all devices to compile; write "
-            "--config.engine=spmd"
+            f"config.engine={config.engine!r} cannot be audited, because its communication is not "
+            "compiled; use --config.engine=spmd"
         )
     each = math.prod(factories.mesh_sizes(config).values()) // config.nodes
     nodes, rest = divmod(len(target.devices), each)
     if config.nodes != nodes or rest:
         remedy = "a config.mesh whose data × model divides that"
         raise ConfigError(
-            f"config.nodes={config.nodes} take {each} devices each, and --target={target.name} has "
-            f"{len(target.devices)}; write {remedy if rest else f'--config.nodes={nodes}'}"
+            f"config.nodes={config.nodes} need {each} devices each, but --target={target.name} has "
+            f"{len(target.devices)}; use {remedy if rest else f'--config.nodes={nodes}'}"
         )
     config = config.copy_and_resolve_references()
     config.lift = "mesh"
@@ -128,7 +130,7 @@ def _build(config: ConfigDict, target: Target) -> Run:
 
 
 def _allreduce(config: ConfigDict) -> ConfigDict:
-    """The baseline of a config: the same optimizer, its gradients averaged over all nodes."""
+    """Returns the baseline config: the same optimizer, with gradients averaged over all nodes."""
     config = config.copy_and_resolve_references()
     own = config.algorithm.to_dict()
     optimizer = "adamw" if "adam" in own["name"] else "momentum"
@@ -150,7 +152,7 @@ def _allreduce(config: ConfigDict) -> ConfigDict:
 
 
 def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compiled]:
-    """Compile the steps of runs and phases, several at a time: XLA mostly uses one core each."""
+    """Compiles (run, phase) pairs in parallel, since each compilation mostly uses one core."""
     pool = ThreadPoolExecutor(os.cpu_count())
     try:
         compiling = [
@@ -187,7 +189,7 @@ def _compile(lowered: jax.stages.Lowered, run: Run, target: Target) -> Compiled:
 
 
 def _hosts(run: Run, target: Target) -> tuple[int, ...]:
-    """The host of each device of the run's mesh, in its order."""
+    """Returns the host index of each device of the run's mesh, in mesh order."""
     mesh = run.placement.mesh
     assert mesh is not None
     host = {device.id: host for device, host in zip(target.devices, target.hosts, strict=True)}
@@ -207,13 +209,13 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
 
 
 def least_messages(topology: Topology, phase: int, hosts: tuple[int, ...]) -> int:
-    """The fewest models that must leave the busiest host in a round, and cross to others.
+    """Returns a lower bound on the number of models that the busiest host sends in a round.
 
-    What host a's nodes need of host b's is W[a, b] x_b: as many vectors as that block has ranks.
+    Host a needs W[a, b] x_b from host b, which takes rank(W[a, b]) model-sized messages.
 
     Args:
-      topology: over nodes.
-      phase: of the round.
+      topology: the communication topology.
+      phase: the index of the round.
       hosts: the host of each node.
 
     >>> import jaxdec

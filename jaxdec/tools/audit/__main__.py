@@ -1,4 +1,6 @@
-"""Audit a config: jaxdec audit --config=configs/NAME.py --target=cuda:h100:2x8.
+"""Compiles a config for a target platform, and reports overlap, step time and memory.
+
+Run: jaxdec audit --config=configs/NAME.py --target=cuda:h100:2x8
 
 Targets: cuda:h100|a100:HOSTSxDEVICES, tpu:v5e|v5p|v6e:AxB[xC], cpu:DEVICES.
 """
@@ -13,16 +15,16 @@ from jaxdec.tools import command
 from jaxdec.tools.audit import audit, report, targets
 from jaxdec.training.reporting.console import screen
 
-TARGET = flags.DEFINE_string("target", None, "The machine to compile for.")
-JSON = flags.DEFINE_string("json", None, "File for all that was found.")
-TIMELINE = flags.DEFINE_string("timeline", None, "File (.png) for a picture of the schedule.")
+TARGET = flags.DEFINE_string("target", None, "The platform to compile for; it need not be present.")
+JSON = flags.DEFINE_string("json", None, "Writes the full results to this JSON file.")
+TIMELINE = flags.DEFINE_string("timeline", None, "Plots the schedule to this .png file.")
 LINK = flags.DEFINE_string(
-    "link", None, "Rate at which bytes leave a host, or a TPU by one link, such as 25Gbit/s."
+    "link", None, "Outgoing bandwidth per host (on TPUs, per link), such as 25Gbit/s."
 )
 
 
 def main(_: Sequence[str]) -> None:
-    """Audit. Exits with 2 where the config or the target cannot be."""
+    """Runs the audit. Exits with 2 if the config or the target is invalid."""
     with command.failures():
         json_file, timeline_file = command.output(JSON), command.output(TIMELINE, ".png")
         target = targets.find(str(TARGET.value))
@@ -39,7 +41,7 @@ def main(_: Sequence[str]) -> None:
 
 
 def start() -> None:
-    """Audit by the flags of the command line."""
+    """Parses the command line and runs `jaxdec audit`."""
     command.start(main, str(__doc__), (command.CONFIG, TARGET))
 
 

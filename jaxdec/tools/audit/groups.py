@@ -1,4 +1,4 @@
-"""Groups of devices, as XLA writes them."""
+"""Parses the `replica_groups` attribute of HLO collectives."""
 
 import math
 import re
@@ -10,7 +10,7 @@ _MESH = re.compile(r"mesh\[((?:'[^']+'=\d+,?)+)\] \{((?:'[^']+',?)+)\}")
 
 
 def replica_groups(text: str, devices: int) -> list[list[int]]:
-    """The devices of each group; of an empty text, all in one.
+    """Returns the device ids of each replica group. Empty text means one group of all devices.
 
     >>> replica_groups("{{0,1},{2,3}}", 4), replica_groups("[2,2]<=[2,2]T(1,0)", 4)
     ([[0, 1], [2, 3]], [[0, 2], [1, 3]])
@@ -18,7 +18,7 @@ def replica_groups(text: str, devices: int) -> list[list[int]]:
     [[0, 2], [1, 3]]
 
     Raises:
-      ValueError: it is written in another way.
+      ValueError: the notation is not recognized.
     """
     if text.startswith("mesh"):
         return _along_axes(text)
@@ -34,10 +34,10 @@ def replica_groups(text: str, devices: int) -> list[list[int]]:
 
 
 def _along_axes(text: str) -> list[list[int]]:
-    """Of a mesh with named axes: those that differ along some of them alone."""
+    """Parses mesh notation, in which the devices of a group differ only along the listed axes."""
     found = _MESH.fullmatch(text)
     if found is None:
-        raise ValueError(f"groups of devices are written in a way that is not known: {text[:80]!r}")
+        raise ValueError(f"cannot parse the HLO replica groups {text[:80]!r}: unknown notation")
     sizes = {name: int(size) for name, size in re.findall(r"'([^']+)'=(\d+)", found[1])}
     names, along = list(sizes), re.findall(r"'([^']+)'", found[2])
     apart = [name for name in names if name not in along]
@@ -47,5 +47,5 @@ def _along_axes(text: str) -> list[list[int]]:
 
 
 def integers(text: str) -> tuple[int, ...]:
-    """The whole numbers of a text, in order."""
+    """Returns all non-negative integers in a string, in order."""
     return tuple(map(int, re.findall(r"\d+", text)))

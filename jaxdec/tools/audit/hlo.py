@@ -1,4 +1,4 @@
-"""Compiled programs, read from their text: instructions in scheduled order, FLOPs and bytes."""
+"""Parses compiled HLO text into scheduled instructions, and counts their FLOPs and bytes."""
 
 import dataclasses
 import functools
@@ -27,9 +27,9 @@ _CALLED = re.compile(
     r"(\{[^}]*\}|%?[\w.\-]+)"
 )
 _ARRAY = re.compile(r"\b([a-z]\w*)\[([\d,]*)\]")
-# Comments between operands; and what the source says, in which anything may stand.
+# Comments and source metadata, which may contain arbitrary text.
 _NOISE = re.compile(r'/\*.*?\*/|, metadata=\{(?:[^"}]|"(?:\\.|[^"\\])*")*\}')
-# What a matrix product is called once a library computes it.
+# Matmuls and convolutions that were lowered to cuBLAS or cuDNN calls.
 _LIBRARY_DOT = re.compile(r'custom_call_target="__cublas\$[^"]*')
 _LIBRARY_CONVOLUTION = re.compile(r'custom_call_target="__cudnn\$conv(\w+)"')
 
@@ -46,7 +46,7 @@ class Array(NamedTuple):
 
     @property
     def bytes(self) -> int:
-        """The bytes of the elements, without padding; a token has none."""
+        """The size in bytes, without padding; 0 for an HLO token."""
         if self.dtype == "pred":
             return self.size
         bits = re.search(r"\d+", self.dtype)
@@ -55,13 +55,13 @@ class Array(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Instruction:
-    """A line of a computation.
+    """One HLO instruction.
 
     Attributes:
-      name: unique in its module.
-      opcode: as in the text, "-start" and "-done" included.
-      result: its arrays, those of nested tuples in a row.
-      operands: the names of what it reads; of a parameter its number, of a constant its value.
+      name: its name, which is unique in the module.
+      opcode: the operation, including any "-start" or "-done" suffix.
+      result: its output arrays, with nested tuples flattened.
+      operands: the operand names; for a parameter its index, and for a constant its value.
       attributes: the rest of the line.
     """
 
@@ -73,40 +73,40 @@ class Instruction:
 
     @property
     def called(self) -> tuple[str, ...]:
-        """The computations that the instruction runs, but for a loop's condition."""
+        """The names of the computations that this instruction calls, except loop conditions."""
         found = _CALLED.findall(self.attributes)
         names = [name for text in found for name in text.strip("{}").split(",")]
         return tuple(name.strip(" %") for name in names)
 
     def attribute(self, name: str) -> str:
-        """The text of an attribute, up to the next one; empty: there is none."""
+        """Returns the text of an attribute's value, or "" if the attribute is absent."""
         found = re.search(rf"\b{name}=(.*?)(?=, \w+=|$)", self.attributes)
         return "" if found is None else found[1]
 
 
 @contextmanager
-def _whole() -> Iterator[None]:
-    """Names a text that refers to what it lacks, as one cut off does."""
+def _reporting_truncation() -> Iterator[None]:
+    """Converts lookup failures, such as those caused by truncated HLO text, to a ValueError."""
     try:
         yield
     except (IndexError, KeyError, RecursionError, StopIteration, ZeroDivisionError) as error:
         raise ValueError(
-            f"the module's text is not whole ({type(error).__name__}: {error}); compile it again"
+            f"the HLO text is incomplete ({type(error).__name__}: {error}); compile it again"
         ) from error
 
 
 class Module:
-    """A scheduled module: its computations, each in the order in which it runs.
+    """A parsed HLO module whose instructions are in execution order.
 
     Args:
       text: `compiled.as_text()`.
 
     Raises:
-      ValueError: it is not a scheduled module; and of all methods: it is not whole.
+      ValueError: the text is not a scheduled module. Methods raise it if the text is incomplete.
 
     Attributes:
-      computations: instructions by the name of the computation.
-      entry: the name of the one that runs first.
+      computations: {computation name: {instruction name: instruction}}.
+      entry: the name of the entry computation.
     """
 
     def __init__(self, text: str):
@@ -127,17 +127,17 @@ class Module:
                 try:
                     found = _instruction(line)
                 except (IndexError, ValueError) as error:
-                    raise ValueError(f"no instruction of a module: {line[:60]!r}") from error
+                    raise ValueError(f"cannot parse the HLO instruction {line[:60]!r}") from error
                 body[found.name] = found
 
     def scheduled(self, computation: str | None = None) -> Iterator[tuple[str, Instruction]]:
-        """(computation, instruction) as they run, those that hold collectives taken apart.
+        """Yields (computation name, instruction) in execution order.
 
-        A loop with a collective is unrolled; without, it is one instruction, and so is a fusion.
-        Of a conditional, the branch of most FLOPs runs.
+        Calls and loops that contain collectives are inlined and unrolled; others count as one
+        instruction. For a conditional, the branch with the most FLOPs is used.
         """
         name = self.entry if computation is None else computation
-        with _whole():
+        with _reporting_truncation():
             for instruction in self.computations[name].values():
                 below = instruction.called
                 if instruction.opcode == "conditional":
@@ -149,11 +149,11 @@ class Module:
                 for inner in itertools.chain.from_iterable(itertools.repeat(below, trips)):
                     yield from self.scheduled(inner)
 
-    @_whole()
+    @_reporting_truncation()
     def trips(self, loop: Instruction) -> int:
-        """How often the body of a while runs, whose counter begins at 0; 1 where nothing says it.
+        """Returns the trip count of a while loop that counts from 0, or 1 if it is unknown.
 
-        XLA notes it for GPUs and CPUs. For TPUs it is what the condition compares the counter with.
+        XLA records the count for GPUs and CPUs. For TPUs it is read from the loop condition.
         """
         if known := re.search(r'"known_trip_count":\{"n":"(\d+)"', loop.attributes):
             return int(known[1])
@@ -164,9 +164,9 @@ class Module:
         bound = condition[last.operands[1]]
         return int(bound.operands[0]) if bound.opcode == "constant" else 1
 
-    @_whole()
+    @_reporting_truncation()
     def collective(self, instruction: Instruction) -> str | None:
-        """The kind of collective that an instruction is or starts; None: it does not."""
+        """Returns the kind of collective that an instruction performs or starts, or None."""
         if instruction.opcode.endswith(("-done", "-update")):
             return None
         if instruction.opcode == "async-start":
@@ -175,15 +175,15 @@ class Module:
         kind = instruction.opcode.removesuffix("-start")
         return kind if kind in COLLECTIVES else None
 
-    @_whole()
+    @_reporting_truncation()
     def read(self, computation: str, instruction: Instruction) -> tuple[Array, ...]:
-        """The arrays that an instruction reads."""
+        """Returns the types of an instruction's operand arrays."""
         lines = self.computations[computation]
         return tuple(array for name in instruction.operands for array in lines[name].result)
 
-    @_whole()
+    @_reporting_truncation()
     def bytes_read(self, computation: str, instruction: Instruction) -> int:
-        """Bytes that an instruction reads: of what it slices the slices, of what it updates 0."""
+        """Returns the bytes read, not counting what a slice skips or what is updated in place."""
         lines = self.computations[computation]
         sizes = [_bytes(lines[name].result) for name in instruction.operands]
         match instruction.opcode:
@@ -200,7 +200,7 @@ class Module:
                 return sum(sizes)
 
     def _bytes_taken(self, computation: str, number: str) -> int | None:
-        """Bytes of the slices that a computation takes of a parameter; None: it takes it all."""
+        """Returns the bytes that a computation slices from a parameter; None if it reads all."""
         lines = self.computations[computation].values()
         names = {e.name for e in lines if e.opcode == "parameter" and e.operands == (number,)}
         taken = 0
@@ -217,22 +217,22 @@ class Module:
                 return None
         return taken
 
-    @_whole()
+    @_reporting_truncation()
     def bytes_written(self, computation: str, instruction: Instruction) -> int:
-        """Bytes that an instruction writes: of what it updates in place, the updates."""
+        """Returns the bytes written. For an in-place update, only the updated part counts."""
         match instruction.opcode:
             case "fusion":
                 inside = instruction.called[0]
                 return self._bytes_made(inside, next(reversed(self.computations[inside])))
             case "dynamic-update-slice":
                 return _bytes(self.read(computation, instruction)[1:2])
-            case "custom-call":  # a library's has its workspace as a second result
+            case "custom-call":  # the second result of a library call is its workspace
                 return _bytes(instruction.result[:1])
             case _:
                 return _bytes(instruction.result)
 
     def _bytes_made(self, computation: str, name: str) -> int:
-        """Bytes that a fusion adds to its parameters in a value."""
+        """Returns the bytes that a fusion writes for the value `name`, excluding reused inputs."""
         lines = self.computations[computation]
         each = lines[name]
         match each.opcode:
@@ -246,9 +246,9 @@ class Module:
             case _:
                 return _bytes(each.result)
 
-    @_whole()
+    @_reporting_truncation()
     def flops(self, computation: str, instruction: Instruction) -> float:
-        """Of its matrix products and convolutions, two for each multiplication and addition."""
+        """Returns an instruction's matmul and convolution FLOPs, at two per multiply-add."""
         if instruction.opcode == "while":
             return self.trips(instruction) * self._flops_of(instruction.called)
         if instruction.opcode == "conditional":
@@ -268,13 +268,13 @@ class Module:
             return _dot_flops(instruction.result[0], operands[0], contracted)
         if found := _LIBRARY_CONVOLUTION.search(instruction.attributes):
             given = (*operands[:2], instruction.result[0])
-            # As the forward convolution of which it is a derivative: (input, filter, output).
+            # Reorder a backward convolution's arrays to the forward one's (input, filter, output).
             order = {"BackwardInput": (2, 1, 0), "BackwardFilter": (0, 2, 1)}
             lhs, rhs, out = (given[i] for i in order.get(found[1], (0, 1, 2)))
             return _convolution_flops(instruction, lhs, rhs, out)
         return 0.0
 
-    @functools.cache  # noqa: B019 a module lives as short as its answers
+    @functools.cache  # noqa: B019 modules are few, and are used until the process ends
     def _computation_flops(self, name: str) -> float:
         return sum(self.flops(name, each) for each in self.computations[name].values())
 
@@ -290,7 +290,7 @@ class Module:
 
 
 def _instruction(line: str) -> Instruction:
-    """Read `  [ROOT] %name = type opcode(operands), attributes`."""
+    """Parses a line of the form `[ROOT] %name = type opcode(operands), attributes`."""
     left, _, right = _NOISE.sub("", line).partition(" = ")
     end = _closing(right, 0) + 1 if right.startswith("(") else right.index(" ")
     opening = right.index("(", end)
@@ -307,7 +307,7 @@ def _instruction(line: str) -> Instruction:
 
 
 def _closing(text: str, opening: int) -> int:
-    """The index of the parenthesis that closes the one at `opening`."""
+    """Returns the index of the parenthesis that closes the one at `opening`."""
     depth = 0
     for index in range(opening, len(text)):
         depth += (text[index] == "(") - (text[index] == ")")
@@ -325,7 +325,7 @@ def _bytes(arrays: Iterable[Array]) -> int:
 
 
 def _after(text: str, key: str) -> str:
-    """The list that follows a key of JSON."""
+    """Returns the text of the JSON list that follows `key`."""
     return text.partition(key)[2].partition("]")[0]
 
 
@@ -334,7 +334,7 @@ def _dot_flops(result: Array, lhs: Array, contracted: tuple[int, ...]) -> float:
 
 
 def _convolution_flops(convolution: Instruction, lhs: Array, rhs: Array, out: Array) -> float:
-    """Multiplications with padding, and with the zeros of dilated inputs, are not counted."""
+    """Returns a convolution's FLOPs, excluding products with padding and dilation zeros."""
     labels = re.split("_|->", convolution.attribute("dim_labels"))
     window = dict(part.split("=") for part in convolution.attribute("window").strip("{}").split())
     groups = [
@@ -363,13 +363,13 @@ def _convolution_flops(convolution: Instruction, lhs: Array, rhs: Array, out: Ar
 def _products(
     size: int, taps: int, outputs: int, low: int, stride: int, dilated: int, spread: int
 ) -> int:
-    """How many pairs of an output and a tap meet an element of the input, along one axis."""
+    """Counts the (output, kernel tap) pairs along one axis that hit a real input element."""
     at = np.arange(outputs)[:, None] * stride + np.arange(taps)[None] * spread - low
     return int(np.sum((at >= 0) & (at <= (size - 1) * dilated) & (at % dilated == 0)))
 
 
 def groups_of(instruction: Instruction, devices: int) -> list[list[int]]:
-    """Which devices a collective brings together: pairs for a permute, else replica groups.
+    """Returns a collective's device groups: (source, target) pairs, or replica groups.
 
     >>> [line] = Module('''HloModule m, is_scheduled=true
     ... ENTRY %main (x: f32[2]) -> f32[2] {

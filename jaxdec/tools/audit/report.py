@@ -1,4 +1,4 @@
-"""An audit as tables, as JSON, and as a picture of its schedule."""
+"""Formats an audit as tables, as JSON, or as a timeline plot."""
 
 import collections
 from typing import Any
@@ -16,7 +16,7 @@ OTHER = "#7f8c9a"
 
 
 def to_json(audit: Audit) -> dict[str, Any]:
-    """Everything that was found, in bytes, seconds and shares."""
+    """Returns the full results as JSON-compatible data, in bytes, seconds and fractions."""
     link_rate = audit.target.chip.leaving_rate
     return {
         "target": audit.target.name,
@@ -72,20 +72,20 @@ def _counts(transfers: list[Transfer]) -> dict[str, int]:
 
 
 def tables(audit: Audit) -> list[Table]:
-    """What is sent, and what a step takes: a row a phase, and one for it with all-reduce."""
+    """Returns the tables to print. Each gossip round has a row, as has the all-reduce baseline."""
     sent = titled(
         f"{audit.target.name}: collectives, as the compiler scheduled them",
-        "hidden: share of the step's matrix FLOPs scheduled while gossip is in flight"
-        + _groups(audit),
+        "overlap: the fraction of matmul FLOPs scheduled while gossip is in flight; exposed: "
+        "gossip that overlaps no matmul" + _groups(audit),
     )
-    takes = titled("a step in ms, by that schedule on a roofline; GB a device")
+    timing = titled("Predicted time per step in ms (roofline model), and memory per device")
     sent.add_column("phase")
     sent.add_column("collectives", ratio=1, overflow="fold")
-    for name in ("MB", "hidden", "exposed MB", "MB a host (least)"):
+    for name in ("MB", "overlap", "exposed MB", "MB/host (minimum)"):
         sent.add_column(name, justify="right")
-    takes.add_column("phase")
-    for name in ("step", "computing", "gossip", "exposed", "ideal", "GB", "compiled"):
-        takes.add_column(name, justify="right")
+    timing.add_column("phase")
+    for name in ("step", "compute", "gossip", "exposed", "ideal", "GB", "compile time"):
+        timing.add_column(name, justify="right")
     rows = {str(phase): compiled for phase, compiled in audit.phases.items()}
     least = {str(phase): size for phase, size in audit.least_host_bytes.items()}
     if audit.allreduce is not None:
@@ -103,17 +103,17 @@ def tables(audit: Audit) -> list[Table]:
             f"{schedule.host_bytes / 1e6:.1f}{lowest}",
         )
         times = (found.step_s, found.compute_s, found.transfer_s, found.exposed_s, found.ideal_s)
-        takes.add_row(
+        timing.add_row(
             name,
             *(f"{1e3 * seconds:.3g}" for seconds in times),
             f"{compiled.peak_memory / 1e9:.2f}",
             f"{compiled.seconds:.0f} s",
         )
-    return [sent, takes]
+    return [sent, timing]
 
 
 def _groups(audit: Audit) -> str:
-    """How NCCL's groups are made; elsewhere there are none."""
+    """Returns a caption about the NCCL communicators in use, or "" for non-CUDA targets."""
     if audit.target.platform != "cuda":
         return ""
     is_grouped = audit.options.keys() >= IF_IN_GROUPS["gpu"].keys()
@@ -122,7 +122,7 @@ def _groups(audit: Audit) -> str:
 
 
 def timeline(audit: Audit) -> Figure:
-    """What is computed and what is in flight over a step's time, a row a phase."""
+    """Plots predicted computation and communication over time, for up to four gossip rounds."""
     shown = list(audit.phases.items())[:4]
     figure = Figure(figsize=(9, 1.2 + 1.3 * len(shown)), layout="constrained")
     panels = figure.subplots(len(shown), 1, squeeze=False, sharex=True)[:, 0]
@@ -136,6 +136,6 @@ def timeline(audit: Audit) -> Figure:
         axes.set_yticks([-row for row in range(len(lanes))], list(lanes), fontsize=8)
         axes.set_title(f"phase {phase}", fontsize=9, loc="left")
         axes.spines[["top", "right"]].set_visible(False)
-    panels[-1].set_xlabel("ms, predicted")
-    figure.suptitle(f"a step on {audit.target.name}", fontsize=11)
+    panels[-1].set_xlabel("predicted time (ms)")
+    figure.suptitle(f"One training step on {audit.target.name}", fontsize=11)
     return figure

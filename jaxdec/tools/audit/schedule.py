@@ -1,4 +1,4 @@
-"""The schedule of a compiled step, and a replay that predicts its time on a machine."""
+"""Extracts the schedule of a compiled step, and predicts its duration with a roofline model."""
 
 import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
@@ -11,7 +11,7 @@ from jaxdec.nodes import MANUAL_AXES
 from jaxdec.tools.audit import hlo
 from jaxdec.tools.audit.targets import Chip
 
-# Nothing is computed by them, or it is done beside the rest (a TPU's own copies to fast memory).
+# Opcodes that cost no time: bookkeeping, and a TPU's background copies to fast memory.
 _FREE = frozenset(
     (
         *("parameter", "constant", "tuple", "get-tuple-element", "bitcast", "after-all"),
@@ -26,13 +26,13 @@ class Transfer:
     """A collective of the step.
 
     Attributes:
-      kind: of `hlo.COLLECTIVES`.
+      kind: one of `hlo.COLLECTIVES`.
       axes: the mesh axes over which it runs.
-      bytes: what a device puts in.
-      device_bytes: what a device sends, by a ring where there are many.
-      host_bytes: the most that leaves a host.
+      bytes: the size of its operands on one device.
+      device_bytes: the bytes that one device sends, assuming a ring algorithm for groups.
+      host_bytes: the bytes that the busiest host sends to other hosts.
       start: index of the operation that starts it.
-      done: index of the one that waits for it; `start` where they are one.
+      done: index of the operation that waits for it; equal to `start` if it is synchronous.
     """
 
     kind: str
@@ -50,7 +50,7 @@ class Transfer:
 
 
 class Operation(NamedTuple):
-    """Anything scheduled that is no collective: its matrix FLOPs, and bytes read and written."""
+    """The cost of a compute operation: its matmul FLOPs, and the bytes it reads and writes."""
 
     flops: float = 0.0
     bytes: float = 0.0
@@ -58,7 +58,7 @@ class Operation(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Schedule:
-    """A step's operations in scheduled order; those of transfers take no time of their own."""
+    """A step's operations in order. Starting or awaiting a transfer is a zero-cost operation."""
 
     operations: Sequence[Operation]
     transfers: Sequence[Transfer]
@@ -70,7 +70,7 @@ class Schedule:
 
     @property
     def gossip_bytes(self) -> int:
-        """The bytes that a device puts into gossip."""
+        """The total size of the gossip operands on one device."""
         return sum(transfer.bytes for transfer in self.gossip)
 
     @property
@@ -80,11 +80,11 @@ class Schedule:
 
     @property
     def host_bytes(self) -> float:
-        """The bytes of gossip that leave the busiest host of each transfer."""
+        """The gossip bytes that the busiest host sends to other hosts, summed over transfers."""
         return sum(transfer.host_bytes for transfer in self.gossip)
 
     def share_in_flight(self, transfers: Iterable[Transfer]) -> float:
-        """The share of the step's FLOPs that are scheduled while any of the transfers is."""
+        """Returns the fraction of the step's FLOPs that overlap at least one of `transfers`."""
         flops = np.array([operation.flops for operation in self.operations])
         covered = np.zeros(len(flops), bool)
         for transfer in transfers:
@@ -93,7 +93,7 @@ class Schedule:
         return float(flops[covered].sum() / total) if total else 0.0
 
     def spans_all_products(self, transfers: Sequence[Transfer]) -> bool:
-        """Whether transfers start before the first matrix product and end after the last."""
+        """Returns whether the transfers start before the first matmul and end after the last."""
         products = [i for i, operation in enumerate(self.operations) if operation.flops]
         if not products or not transfers:
             return False
@@ -102,12 +102,12 @@ class Schedule:
 
 
 def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int]) -> Schedule:
-    """The schedule of a compiled step.
+    """Extracts the schedule of a compiled step.
 
     Args:
-      module: of the compiled step.
-      mesh: that it was compiled for.
-      hosts: the host of each device of the mesh, in its order.
+      module: the parsed HLO of the step.
+      mesh: the mesh that it was compiled for.
+      hosts: the host index of each device, in mesh order.
     """
     operations: list[Operation] = []
     transfers: list[Transfer] = []
@@ -136,7 +136,7 @@ def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int]) -> Schedule:
 def _operations(
     module: hlo.Module, computation: str, instruction: hlo.Instruction, times: int = 1
 ) -> Iterator[Operation]:
-    """What an instruction does so many times; of a loop, all turns of each of its own at once."""
+    """Yields the cost of `times` executions of an instruction, descending into loops and calls."""
     if instruction.opcode in ("while", "call"):
         if instruction.opcode == "while":
             times *= module.trips(instruction)
@@ -171,14 +171,14 @@ def _transfer(
     axes = tuple(np.array(mesh.axis_names)[np.any(differ, axis=0)].tolist())
     leaving = np.zeros(max(hosts) + 1)
     for group in groups:
-        for host, sent in _leaving(kind, size, [hosts[device] for device in group]):
+        for host, sent in _host_traffic(kind, size, [hosts[device] for device in group]):
             leaving[host] += sent
     device_bytes = max(_sent(kind, size, len(group)) for group in groups)
     return Transfer(kind, axes, size, device_bytes, float(leaving.max()), start, done)
 
 
 def _sent(kind: str, size: float, members: int) -> float:
-    """Bytes that a member of a group sends, of `size` that it puts in."""
+    """Returns the bytes that each member of a collective sends, for an operand of `size` bytes."""
     match kind:
         case "collective-permute":
             return size
@@ -190,8 +190,8 @@ def _sent(kind: str, size: float, members: int) -> float:
             return (members - 1) / members * size
 
 
-def _leaving(kind: str, size: float, hosts: list[int]) -> list[tuple[int, float]]:
-    """(host, bytes that leave it) for a group whose members are on these hosts."""
+def _host_traffic(kind: str, size: float, hosts: list[int]) -> list[tuple[int, float]]:
+    """Returns (host, bytes sent to other hosts) for a group whose members are on `hosts`."""
     if kind == "collective-permute":
         source, target = hosts
         return [] if source == target else [(source, size)]
@@ -208,7 +208,7 @@ def _leaving(kind: str, size: float, hosts: list[int]) -> list[tuple[int, float]
 
 
 class Span(NamedTuple):
-    """Something that took time: on which lane, from when, for how long (seconds)."""
+    """An interval of the timeline, in seconds. Its lane is "compute" or a kind of link."""
 
     lane: str
     start: float
@@ -216,15 +216,15 @@ class Span(NamedTuple):
 
 
 class Prediction(NamedTuple):
-    """A replay of a schedule.
+    """The predicted timing of one step, in seconds.
 
     Attributes:
-      step_s: seconds a step.
-      exposed_s: of these, waiting for gossip.
-      compute_s: seconds of all that is no transfer.
-      transfer_s: seconds of gossip, were it alone.
-      ideal_s: the larger of computing, other waits included, and gossip.
-      spans: what took time, in order.
+      step_s: the total time.
+      exposed_s: the time spent waiting for gossip.
+      compute_s: the time spent computing.
+      transfer_s: the time that gossip would take on its own.
+      ideal_s: the step time if gossip overlapped perfectly with everything else.
+      spans: the intervals of the timeline, in order.
     """
 
     step_s: float
@@ -236,19 +236,18 @@ class Prediction(NamedTuple):
 
 
 def predict(schedule: Schedule, chip: Chip) -> Prediction:
-    """Replay a schedule on a roofline and links of given rates.
+    """Predicts the timing of a schedule on a chip.
 
-    An operation takes the longer of its FLOPs at the chip's rate and its bytes at its memory's, one
-    after another; a transfer takes a latency and its bytes at the link's rate, beside them, after
-    those that the same link had before.
+    Operations run in sequence, each limited by either peak FLOP/s or memory bandwidth. Transfers
+    run concurrently with them, take latency + bytes / bandwidth, and queue on each link.
     """
     begins = {transfer.start: i for i, transfer in enumerate(schedule.transfers)}
     ends: dict[int, list[int]] = {}
     for i, transfer in enumerate(schedule.transfers):
         ends.setdefault(transfer.done, []).append(i)
-    lasts = [seconds(transfer, chip) for transfer in schedule.transfers]
+    durations = [seconds(transfer, chip) for transfer in schedule.transfers]
     free: dict[str, float] = {}
-    until = [0.0] * len(lasts)
+    until = [0.0] * len(durations)
     now = exposed = other = 0.0
     spans: list[Span] = []
     for index, operation in enumerate(schedule.operations):
@@ -260,8 +259,8 @@ def predict(schedule: Schedule, chip: Chip) -> Prediction:
             i = begins[index]
             lane = _lane(schedule.transfers[i])
             start = max(now, free.get(lane, 0.0))
-            until[i] = free[lane] = start + lasts[i]
-            spans.append(Span(lane, start, lasts[i]))
+            until[i] = free[lane] = start + durations[i]
+            spans.append(Span(lane, start, durations[i]))
         for i in ends.get(index, ()):
             wait = max(0.0, until[i] - now)
             now += wait
@@ -271,13 +270,15 @@ def predict(schedule: Schedule, chip: Chip) -> Prediction:
                 other += wait
     compute = now - exposed - other
     gossip = sum(
-        last for transfer, last in zip(schedule.transfers, lasts, strict=True) if transfer.is_gossip
+        last
+        for transfer, last in zip(schedule.transfers, durations, strict=True)
+        if transfer.is_gossip
     )
     return Prediction(now, exposed, compute, gossip, max(compute + other, gossip), spans)
 
 
 def seconds(transfer: Transfer, chip: Chip) -> float:
-    """How long a transfer takes alone: a latency, and its bytes at the rate of its slowest link."""
+    """Returns a transfer's duration without contention, limited by its slowest link."""
     inside = transfer.device_bytes / chip.link_rate
     between = 0.0 if chip.network_rate is None else transfer.host_bytes / chip.network_rate
     return chip.latency + max(inside, between)

@@ -1,7 +1,7 @@
-"""The machines that programs are compiled for, none of which need be here.
+"""Target platforms for ahead-of-time compilation without their hardware.
 
-"cuda:h100:2x8" is two hosts of eight H100s each; "tpu:v5e:4x4" a slice of sixteen v5e; "cpu:8"
-eight CPU devices, as if each were a host.
+"cuda:h100:2x8" is two hosts with eight H100s each, "tpu:v5e:4x4" is a slice of sixteen v5e chips,
+and "cpu:8" is eight CPU devices that each count as a host.
 """
 
 import contextlib
@@ -50,17 +50,16 @@ PLUGINS = {"cuda": "jax_cuda12_plugin", "tpu": "libtpu"}
 
 @dataclasses.dataclass(frozen=True)
 class Chip:
-    """The roofline figures of a device, from its maker's data sheet.
+    """The roofline parameters of a device, from its manufacturer's data sheet.
 
     Attributes:
-      flops: dense products of bfloat16 a second.
-      memory_rate: bytes a second to its memory.
-      link_rate: bytes a second, one way, from a device to another of its host (TPU: by one link
-        of the interconnect).
-      network_rate: bytes a second, one way, that leave a host; None: its devices are linked to
-        those of other hosts as to their own.
-      latency: seconds before a message's first byte.
-      gpu: fields of `GPU_DESCRIPTION` beyond memory_rate.
+      flops: peak dense bfloat16 FLOP/s.
+      memory_rate: memory bandwidth in bytes/s.
+      link_rate: one-way bandwidth between devices of a host (on TPUs, of one link), in bytes/s.
+      network_rate: outgoing bandwidth of a host in bytes/s; None if `link_rate` also applies
+        between hosts.
+      latency: the latency of a message in seconds.
+      gpu: the remaining fields of `GPU_DESCRIPTION`.
     """
 
     flops: float
@@ -72,11 +71,11 @@ class Chip:
 
     @property
     def leaving_rate(self) -> float:
-        """Bytes a second that leave a host, or a device where hosts are no boundary."""
+        """The bandwidth between hosts in bytes/s: per host, or on TPUs per link."""
         return self.network_rate or self.link_rate
 
     def leaving_at(self, rate: float) -> "Chip":
-        """The same, with another `leaving_rate`.
+        """Returns a copy whose bandwidth between hosts is `rate`.
 
         >>> CHIPS["tpu"]["v5e"].leaving_at(1e9).link_rate
         1000000000.0
@@ -129,19 +128,19 @@ CHIPS = {
         "v6e": Chip(flops=918e12, memory_rate=1.64e12, link_rate=100e9, network_rate=None),
     },
 }
-# Not a machine's: so that shares and ratios can be told on any.
+# Nominal values, not measured ones. Only fractions and ratios are meaningful for a CPU target.
 CPU = Chip(flops=100e9, memory_rate=20e9, link_rate=1.25e9, network_rate=1.25e9, latency=50e-6)
 
 
 @dataclasses.dataclass(frozen=True)
 class Target:
-    """Devices to compile for, and what is known of them.
+    """The devices to compile for, and their performance parameters.
 
     Attributes:
-      name: as it was asked for.
+      name: the target string, such as "cuda:h100:2x8".
       platform: "cuda", "tpu" or "cpu".
-      chip: each of them.
-      devices: in the order of hosts.
+      chip: the parameters of each device.
+      devices: the devices, ordered by host.
       hosts: the host of each device.
     """
 
@@ -153,14 +152,14 @@ class Target:
 
 
 def rate(field: str, text: str) -> float:
-    """Parse a rate, such as 25Gbit/s, to bytes per second.
+    """Parses a bandwidth, such as 25Gbit/s, to bytes per second.
 
     Args:
-      field: where it stands, for the error.
+      field: the name of the flag or field, for error messages.
       text: a number with its unit.
 
     Raises:
-      ConfigError: it is no rate.
+      ConfigError: the text is not a positive bandwidth.
 
     >>> rate("--link", "25Gbit/s"), rate("--link", "400 MB/s")
     (3125000000.0, 400000000.0)
@@ -168,38 +167,40 @@ def rate(field: str, text: str) -> float:
     found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([kMGT]?)(bit|B)/s", text)
     if found is None or not 0 < float(found[1]) < 1e30:
         given = " ".join(text.split())
-        raise ConfigError(f"{field}={given} is no rate; write one such as 25Gbit/s or 400MB/s")
+        raise ConfigError(
+            f"{field}={given} is not a bandwidth; use a value such as 25Gbit/s or 400MB/s"
+        )
     number, prefix, unit = found.groups()
     return float(number) * UNITS.get(prefix, 1.0) / (8 if unit == "bit" else 1)
 
 
 def find(name: str) -> Target:
-    """The devices that a target names. Call it before JAX has looked for its own.
+    """Returns the target with the given name. Call it before JAX initializes its backends.
 
     Raises:
-      ConfigError: no such target, or what compiles for it is not installed.
+      ConfigError: the target is unknown, or its compiler plugin is not installed.
     """
     platform, *rest = name.split(":")
     if platform == "cpu" and len(rest) == 1 and rest[0].isdigit() and int(rest[0]) > 0:
         return _cpu(name, int(rest[0]))
     if platform not in CHIPS or len(rest) != 2:
         raise ConfigError(
-            f"--target={name} is unknown; write cuda:h100:HOSTSxDEVICES, cuda:a100:2x8, "
+            f"--target={name} is unknown; use cuda:h100:HOSTSxDEVICES, cuda:a100:2x8, "
             "tpu:v5e:4x4, tpu:v5p:2x2x2 or cpu:DEVICES"
         )
     kind, shape = rest
     if kind not in CHIPS[platform]:
         choices = errors.suggestion(kind, tuple(CHIPS[platform]))
-        raise ConfigError(f"--target={name}: no {platform} {kind!r} is known; {choices}")
+        raise ConfigError(f"--target={name}: the {platform} chip {kind!r} is unknown; {choices}")
     if not re.fullmatch(r"[1-9]\d*(x[1-9]\d*)+", shape):
-        raise ConfigError(f"--target={name}: {shape!r} is no shape; write one such as 2x8")
+        raise ConfigError(f"--target={name}: {shape!r} is not a valid shape; use one such as 2x8")
     sizes = [int(size) for size in shape.split("x")]
     return (_cuda if platform == "cuda" else _tpu)(name, CHIPS[platform][kind], kind, sizes)
 
 
 def _cpu(name: str, count: int) -> Target:
     jax.config.update("jax_platforms", "cpu")
-    with contextlib.suppress(RuntimeError):  # of a JAX that has looked for its devices
+    with contextlib.suppress(RuntimeError):  # raised if JAX is already initialized
         jax.config.update("jax_num_cpu_devices", count)
     devices = jax.devices("cpu")[:count]
     if len(devices) < count:
@@ -212,11 +213,13 @@ def _cpu(name: str, count: int) -> Target:
 
 def _cuda(name: str, chip: Chip, kind: str, sizes: list[int]) -> Target:
     if len(sizes) != 2:
-        raise ConfigError(f"--target={name}: write cuda:{kind}:HOSTSxDEVICES, such as 2x8")
+        raise ConfigError(
+            f"--target={name} needs two sizes; use cuda:{kind}:HOSTSxDEVICES, such as 2x8"
+        )
     os.environ["JAX_SKIP_CUDA_CONSTRAINTS_CHECK"] = "1"
     hosts, each = sizes
     assert chip.gpu is not None
-    found = _described(
+    found = _abstract_devices(
         name,
         platform="cuda",
         target_config=GPU_DESCRIPTION.format(memory_rate=chip.memory_rate, **chip.gpu),
@@ -226,24 +229,24 @@ def _cuda(name: str, chip: Chip, kind: str, sizes: list[int]) -> Target:
 
 
 def _tpu(name: str, chip: Chip, kind: str, sizes: list[int]) -> Target:
-    # So that libtpu neither asks a metadata server nor complains that it has none.
+    # These settings stop libtpu from querying a metadata server or warning about its absence.
     os.environ["TPU_SKIP_MDS_QUERY"] = "1"
-    os.environ["ALLOW_MULTIPLE_LIBTPU_LOAD"] = "1"  # no device is taken from another process
+    os.environ["ALLOW_MULTIPLE_LIBTPU_LOAD"] = "1"  # safe, since no device is opened
     for variable, value in (("ACCELERATOR_TYPE", f"{kind}-1"), ("WORKER_HOSTNAMES", "localhost")):
         os.environ.setdefault(f"TPU_{variable}", value)
     shape = "x".join(map(str, sizes))
-    found = _described(name, platform="tpu", topology_name=f"{kind}:{shape}")
+    found = _abstract_devices(name, platform="tpu", topology_name=f"{kind}:{shape}")
     return Target(name, "tpu", chip, found, tuple(device.process_index for device in found))
 
 
-def _described(name: str, *, platform: str, **fields: str) -> Sequence[jax.Device]:
+def _abstract_devices(name: str, *, platform: str, **fields: str) -> Sequence[jax.Device]:
     needed = PLUGINS[platform]
     if importlib.util.find_spec(needed) is None:
         raise ConfigError(
-            f"--target={name}: {needed}, which compiles for it, is not installed; "
-            f"pip install 'jaxdec[audit-{platform}]'"
+            f"--target={name}: the compiler plugin {needed} is not installed; pip install "
+            f"'jaxdec[audit-{platform}]'"
         )
-    # No device here is used; without this JAX would look for one, slowly.
+    # Skip JAX's slow search for local accelerators, which are not used.
     jax.config.update("jax_platforms", "cpu")
     try:
         return topologies.get_topology_desc(platform=platform, **fields).devices

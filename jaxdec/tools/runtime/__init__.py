@@ -1,1 +1,1 @@
-"""How long a step takes, and so when gossip pays: a model, its calibration, and a plan."""
+"""A model of step time, its calibration, and the planner that compares gossip with all-reduce."""

@@ -8,22 +8,24 @@ from jaxdec.topology import Topology
 
 
 def least_seconds(work: Work, network: Network, topology: Topology, overlap: str) -> float:
-    """A lower bound on the mean seconds of a step; without latencies.
+    """Returns a lower bound on the mean step time in seconds, ignoring latency.
 
-    With x the mean of a gradient's seconds, u the update, c_t a node's transfers of round t, and
-    means over rounds: beside the whole step ("previous") max(x + u, mean c_t); beside the gradient
-    ("step") mean max(x, c_t) + u; where buckets go out one by one ("backward"), mean
-    max(x + c_t/B, made + c_t) + u, with the first of B buckets made when the others are not; else
-    ("none") x + mean c_t + u. The node with the most to send decides; of the last, that with the
-    least. Where an exact mean follows gradients (the latter two), all wait for the slowest: x is
-    that one's.
+    Let x be the mean gradient time, u the update time, and c a node's transfer time in one round.
+    With means taken over rounds, the bound for each overlap mode is:
 
-    It is met where gradients take equal times and all rounds send alike.
+    - "previous": max(x + u, mean c).
+    - "step": mean max(x, c) + u.
+    - "backward": mean max(x + c/B, m + c) + u, where the first of B buckets is ready at time m.
+    - "none": x + mean c + u.
+
+    c is that of the busiest node, or for "none" of the least busy one. In the last two modes a
+    global average waits for all nodes, so x is then the slowest node's time. The bound is tight if
+    gradient times are constant and all rounds send the same amount.
 
     Args:
-      work: of a node.
-      network: between nodes.
-      topology: whose rounds they average by.
+      work: one node's work per step.
+      network: the network between the nodes.
+      topology: the communication topology.
       overlap: one of `model.OVERLAPS`.
 
     >>> import jaxdec
@@ -50,6 +52,6 @@ def least_seconds(work: Work, network: Network, topology: Topology, overlap: str
         case "backward":
             made = work.forward + (1 - work.forward) / work.buckets
             takes = np.maximum(x + busy / work.buckets, made * x + busy)
-        case _:  # who sends least does not wait for the others' messages to leave
+        case _:  # the least busy node does not wait for other nodes to finish sending
             takes = x + busy.min(axis=1, keepdims=True)
     return float(takes.mean(axis=0).max()) + work.update

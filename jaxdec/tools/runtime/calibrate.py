@@ -1,10 +1,11 @@
-"""Measure a machine for plans: jaxdec calibrate --config=FILE --out=profile.json.
+"""Measures a cluster for `jaxdec plan`: jaxdec calibrate --config=FILE --out=profile.json.
 
-Times the config's gradients and steps, and messages of many sizes between nodes. With
---config.engine=host under mpirun, a node a process; otherwise on all devices that JAX has, in one
-process or in several (as the trainer is started). --link=25Gbit/s is the rate that a NIC is said to
-have: links are then a share of it; one device alone has no other. --trace=WORKDIR takes the
-gradients' seconds from a run with config.profile_steps, in place of timing them.
+Times the config's gradients and updates, and messages of several sizes between nodes. Launch it
+like training: under mpirun with --config.engine=host, or else on all of JAX's devices.
+
+--link=25Gbit/s gives the nominal bandwidth of a NIC; measured rates are stored as fractions of it.
+It is required with a single process. --trace=WORKDIR reads gradient times from a run that used
+config.profile_steps, instead of measuring them.
 """
 
 import pathlib
@@ -33,22 +34,22 @@ from jaxdec.training import consistency
 from jaxdec.training.build import Run, build
 from jaxdec.training.reporting.console import screen
 
-OUT = flags.DEFINE_string("out", None, "File for the profile.")
-LINK = flags.DEFINE_string("link", None, "Rate that a NIC is said to have, such as 25Gbit/s.")
-TRACE = flags.DEFINE_string("trace", None, "Workdir with a trace of jax.profiler.")
+OUT = flags.DEFINE_string("out", None, "Writes the profile to this JSON file.")
+LINK = flags.DEFINE_string("link", None, "Nominal bandwidth of a NIC, such as 25Gbit/s.")
+TRACE = flags.DEFINE_string("trace", None, "A workdir that contains a jax.profiler trace.")
 
 WARM, STEPS = 4, 30
 SMALLEST, SIZES, REPEATS = 1 << 16, 5, 7
 
 
 def sizes_of(model: int) -> list[int]:
-    """The message sizes to time, up to a whole model."""
+    """Returns the message sizes to measure, spaced geometrically up to `model` bytes."""
     found = np.geomspace(min(SMALLEST, model), model, SIZES) // 4 * 4
     return sorted({int(each) for each in found})
 
 
 def time_transfers(messages: Messages, sizes: Sequence[int]) -> list[Point]:
-    """Time transfers of so many bytes between the processes that mpirun started, on all of them."""
+    """Times permutes and all-reduces of the given sizes in bytes. All processes must call it."""
     comm, n = messages.world.comm, messages.world.size
     graphs = {
         "permute": topologies.one_peer_exponential(n),
@@ -69,13 +70,13 @@ def of_processes(
     bandwidth: float | None = None,
     least: Callable[[int], float] = lambda step: 0.0,
 ) -> Profile:
-    """Measure the profile of the host engine; called on all processes that mpirun started.
+    """Measures a profile of the host engine. All MPI processes must call it.
 
     Args:
-      messages: between them.
-      run: of the config; `run.config.steps` of its steps are taken.
-      bandwidth: bytes a second that a NIC is said to have.
-      least: seconds that a gradient takes at least, by step.
+      messages: the connection between the processes.
+      run: the run to measure, for `run.config.steps` steps.
+      bandwidth: the nominal bandwidth of a NIC in bytes/s.
+      least: a function from the step number to a minimum gradient time in seconds.
     """
     comm = messages.world.comm
     steps = host.Engine(messages, run).time_steps(WARM, least)
@@ -87,21 +88,21 @@ def of_processes(
 
 
 def of_devices(run: Run, bandwidth: float | None = None, trace: str | None = None) -> Profile:
-    """Measure the profile of a mesh of all devices; called on every process.
+    """Measures a profile of the SPMD engine on all devices. All processes must call it.
 
     Args:
-      run: of the config.
-      bandwidth: bytes a second that a NIC is said to have.
-      trace: workdir whose trace has the gradients' seconds.
+      run: the run to measure.
+      bandwidth: the nominal bandwidth of a NIC in bytes/s.
+      trace: a workdir with a profiler trace to read gradient times from.
 
     Raises:
-      ConfigError: there is but one process, and no bandwidth is said; or the trace has no steps.
+      ConfigError: there is one process and no `bandwidth`, or the trace contains no steps.
     """
     several = jax.process_count() > 1
     if not several and bandwidth is None:
         raise ConfigError(
-            "one process has no links between hosts to measure; write --link=25Gbit/s, the rate of "
-            "a NIC, or start this on several hosts, as the trainer is"
+            "one process has no links between hosts to measure; pass the NIC's bandwidth as "
+            "--link=25Gbit/s, or launch this command on several hosts"
         )
     compute, update = spmd.time_gradients(run, STEPS)
     if trace is not None:
@@ -132,7 +133,7 @@ def _profile(
     bandwidth: float | None = None,
     buckets: int = 1,
 ) -> Profile:
-    """Fit a profile to seconds of gradients and of updates, [nodes, steps], and of transfers."""
+    """Fits a profile to gradient and update times, each [nodes, steps], and transfer times."""
     gradients, error = fitting.compute(compute)
     link, lines = fitting.link(between, bandwidth) if between else (Link(bandwidth or 0.0), {})
     link_inside, lines_inside = fitting.link(inside) if inside else (None, {})
@@ -165,7 +166,7 @@ def _profile(
 
 
 def _error(kind: str, *found: dict[str, Line]) -> float:
-    """The largest relative error of a kind of transfer."""
+    """Returns the largest relative error among the fits for one kind of transfer."""
     return max((lines[kind].error for lines in found if lines), default=0.0)
 
 
@@ -175,13 +176,13 @@ def calibrate(
     bandwidth: float | None = None,
     trace: str | None = None,
 ) -> Profile:
-    """Measure the profile of a config: on a world with config.engine="host", else on a mesh.
+    """Measures a profile: over MPI if config.engine="host", and otherwise on a device mesh.
 
     Args:
-      config: whose gradients and steps are timed.
+      config: the config whose gradients and updates are timed.
       world: the processes that mpirun started.
-      bandwidth: bytes a second that a NIC is said to have.
-      trace: workdir whose trace has the gradients' seconds.
+      bandwidth: the nominal bandwidth of a NIC in bytes/s.
+      trace: a workdir with a profiler trace to read gradient times from.
 
     Raises:
       ConfigError: the config cannot run here, or there are no links to measure.
@@ -189,12 +190,12 @@ def calibrate(
     config = config.copy_and_resolve_references()
     config.steps = WARM + STEPS
     config.schedule.update(name="constant", warmup_steps=0, boundaries=())
-    config.wire_compression = False  # what it saves is not the links'
+    config.wire_compression = False  # compression would distort the measured bandwidth
     if config.engine != "host":
         config.engine, config.lift = "spmd", "mesh" if jax.process_count() > 1 else "simulate"
         return of_devices(consistency.built(config, lambda: build(config)), bandwidth, trace)
     if world is None:
-        raise ConfigError("config.engine='host' is a node a process; start this with mpirun")
+        raise ConfigError("config.engine='host' needs one process per node; start this with mpirun")
     run = consistency.built(config, lambda: build(config), world)
     return of_processes(messages_of(world), run, bandwidth)
 
@@ -203,13 +204,13 @@ def _write(profile: Profile) -> None:
     profile.save(pathlib.Path(str(OUT.value)))
     link, compute = profile.between, profile.compute
     screen().print(
-        f"{OUT.value}: a gradient {1e3 * compute.mean:.3g} ms (± {100 * compute.std:.2g} %), "
-        f"links {8 * link.bandwidth / 1e9:.3g} Gbit/s, {1e6 * link.latency:.0f} µs"
+        f"{OUT.value}: gradient time {1e3 * compute.mean:.3g} ms (± {100 * compute.std:.2g} %), "
+        f"bandwidth {8 * link.bandwidth / 1e9:.3g} Gbit/s, latency {1e6 * link.latency:.0f} µs"
     )
 
 
 def main(_: Sequence[str]) -> None:
-    """Calibrate. Exits with 2 where the config cannot run here."""
+    """Runs the calibration. Exits with 2 if the config cannot run on this machine."""
     config = command.CONFIG.value
     with command.failures():
         bandwidth = None if LINK.value is None else rate("--link", LINK.value)
@@ -220,7 +221,7 @@ def main(_: Sequence[str]) -> None:
 
 
 def start() -> None:
-    """Calibrate by the flags of the command line."""
+    """Parses the command line and runs `jaxdec calibrate`."""
     command.start(main, str(__doc__), (command.CONFIG, OUT))
 
 

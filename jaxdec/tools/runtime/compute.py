@@ -1,4 +1,4 @@
-"""The compute times of planner and simulator: a distribution of gradients' seconds."""
+"""The distribution of gradient computation times, for the planner and the simulator."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -11,12 +11,14 @@ DISTRIBUTIONS = ("lognormal", "normal", "exponential", "empirical")
 
 @dataclasses.dataclass(frozen=True)
 class Compute:
-    """The distribution of a gradient's seconds, x = g(z) with z standard normal.
+    """The distribution of the time to compute a gradient, as g(z) with z standard normal.
 
-    With mean m and s = m · std: "lognormal", m exp(σz − σ²/2) with exp(σ²) = 1 + std²; "normal",
-    not below zero: m + s z; "exponential", shifted: m − s − s log Φ(−z); "empirical": the
-    Φ(z)-quantile of what was measured, moved and stretched to m and s. Over nodes, z has one
-    correlation.
+    With mean m and s = m · std, g(z) is:
+
+    - "lognormal": m exp(σz − σ²/2), where exp(σ²) = 1 + std².
+    - "normal": max(0, m + s z).
+    - "exponential": m − s − s log Φ(−z), a shifted exponential.
+    - "empirical": the Φ(z)-quantile of `samples`, shifted and scaled to m and s.
 
     >>> Compute(mean=2.0).seconds(np.array([-1.0, 0.0, 1.0])).tolist()
     [2.0, 2.0, 2.0]
@@ -25,11 +27,11 @@ class Compute:
     [1.0, 3.0]
 
     Attributes:
-      mean: seconds.
-      std: the standard deviation, as a share of the mean; 0: constant.
+      mean: the mean time in seconds.
+      std: the standard deviation as a fraction of the mean; 0 gives a constant time.
       distribution: one of `DISTRIBUTIONS`.
-      correlation: of z between any two nodes; 1: all take the same time.
-      samples: seconds that were measured, of "empirical".
+      correlation: the correlation of z between any two nodes; with 1, all take the same time.
+      samples: measured times in seconds, for "empirical".
     """
 
     mean: float
@@ -39,7 +41,7 @@ class Compute:
     samples: tuple[float, ...] = ()
 
     def seconds(self, z: np.ndarray) -> np.ndarray:
-        """The seconds g(z) of standard normal draws, of any shape."""
+        """Maps standard normal samples of any shape to times in seconds."""
         m, s = self.mean, self.mean * self.std
         if not s:
             return np.full(z.shape, m)
@@ -57,7 +59,7 @@ class Compute:
         return found[np.minimum(places, len(found) - 1)]
 
     def draw(self, steps: int, nodes: int, draws: int, seed: int = 0) -> Iterator[np.ndarray]:
-        """Draw the seconds of one step after the other: [nodes, draws] each."""
+        """Yields sampled gradient times for each step, with shape [nodes, draws]."""
         rng = np.random.default_rng(seed)
         own, shared = (1 - self.correlation) ** 0.5, self.correlation**0.5
         for _ in range(steps):
@@ -67,7 +69,7 @@ class Compute:
             yield self.seconds(z)
 
     def slowest(self, nodes: int) -> float:
-        """The mean of the slowest of so many: E max g(z), by quadrature.
+        """Returns the expected maximum time over `nodes` nodes, by numerical integration.
 
         >>> round(Compute(1.0, 1.0, "exponential").slowest(4), 2)  # 1 + 1/2 + 1/3 + 1/4
         2.08
@@ -75,7 +77,7 @@ class Compute:
         if not self.std:
             return self.mean
         own, common = np.linspace(-8.0, 8.0, 2001), np.linspace(-8.0, 8.0, 101)
-        # Of the largest of the nodes' own parts; and of what they share.
+        # Probability masses of the largest independent component, and of the shared component.
         largest, shared = np.diff(special.ndtr(own) ** nodes), np.diff(special.ndtr(common))
         own, common = (own[1:] + own[:-1]) / 2, (common[1:] + common[:-1]) / 2
         rho = self.correlation

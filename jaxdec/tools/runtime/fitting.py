@@ -1,4 +1,4 @@
-"""Fits links and the distribution of gradient times to measured seconds."""
+"""Fits link parameters and the distribution of gradient times to measurements."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -10,17 +10,17 @@ from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.network import Link
 
 MOST_SAMPLES = 200
-FAR = 0.03  # relative distance of a point from where on it counts less
+FAR = 0.03  # points with a larger relative residual are down-weighted as outliers
 
 
 class Point(NamedTuple):
     """A transfer that was timed.
 
     Attributes:
-      what: "permute", all nodes send a message and receive one; or "all_reduce", a sum over all.
-      nodes: how many took part.
+      what: "permute" (each node sends and receives one message) or "all_reduce".
+      nodes: the number of participating nodes.
       size: bytes of the message.
-      seconds: that it took.
+      seconds: the measured time.
     """
 
     what: str
@@ -35,24 +35,24 @@ class Point(NamedTuple):
 
     @property
     def sent(self) -> float:
-        """The bytes that leave a node."""
+        """The number of bytes that each node sends."""
         return self.size * self.rounds / (1 if self.what == "permute" else self.nodes)
 
 
 class Line(NamedTuple):
-    """Seconds = latency · rounds + bytes sent / rate; with the relative error of a point."""
+    """A fit of seconds = latency · rounds + bytes sent / rate, with its typical relative error."""
 
     latency: float
     rate: float
     error: float
 
     def seconds(self, point: Point) -> float:
-        """The seconds of a transfer by this line."""
+        """Returns the time that this fit predicts for a transfer."""
         return self.latency * point.rounds + point.sent / self.rate
 
 
 def line(points: Sequence[Point]) -> Line:
-    """The line through points of one kind, by their relative distances; a few may be far off.
+    """Fits latency and bandwidth to one kind of transfer, by robust relative least squares.
 
     >>> points = [Point("permute", 4, size, 0.5 + size / 100) for size in (100, 200, 400, 800)]
     >>> found = line([*points, Point("permute", 4, 600, 20.0)])
@@ -61,7 +61,7 @@ def line(points: Sequence[Point]) -> Line:
     """
     terms = np.array([[point.rounds, point.sent] for point in points])
     terms = terms / np.array([[point.seconds] for point in points])
-    units = terms.mean(axis=0)  # so that both unknowns are about one
+    units = terms.mean(axis=0)  # scales both unknowns to about one
 
     def distances(x: np.ndarray) -> np.ndarray:
         return terms / units @ x - 1
@@ -70,17 +70,17 @@ def line(points: Sequence[Point]) -> Line:
         distances, [0.1, 0.9], bounds=(0, np.inf), loss="cauchy", f_scale=FAR
     )
     latency, each = found.x / units
-    # Of most points: 1.48 median |x| is the standard deviation of normal ones.
+    # A robust estimate: for normal residuals, 1.48 median |x| is the standard deviation.
     error = 1.48 * float(np.median(np.abs(distances(found.x))))
     return Line(float(latency), float(1 / each), error)
 
 
 def link(points: Sequence[Point], bandwidth: float | None = None) -> tuple[Link, dict[str, Line]]:
-    """Fit a link to timed transfers; returns it, and the line of each kind of transfer.
+    """Returns a link fitted to timed transfers, and the fit for each kind of transfer.
 
     Args:
-      points: of both kinds.
-      bandwidth: bytes a second that it is said to have; None: the most that it reached.
+      points: timings of both permutes and all-reduces.
+      bandwidth: the nominal bandwidth in bytes/s; None uses the highest fitted rate.
 
     >>> points = [Point("permute", 2, size, size / 80) for size in (100, 200)]
     >>> points += [Point("all_reduce", 2, size, size / 100) for size in (100, 200)]
@@ -96,10 +96,10 @@ def link(points: Sequence[Point], bandwidth: float | None = None) -> tuple[Link,
 
 
 def compute(seconds: np.ndarray) -> tuple[Compute, float]:
-    """Fit the distribution of gradient times; returns it, and the relative error of its mean.
+    """Returns a distribution fitted to gradient times, and the relative error of its mean.
 
     Args:
-      seconds: [nodes, steps].
+      seconds: the measured times, [nodes, steps].
 
     >>> found, error = compute(np.array([[1.0, 2.0, 3.0], [1.0, 2.0, 3.0]]))
     >>> found.mean, round(found.std, 3), round(found.correlation, 3)

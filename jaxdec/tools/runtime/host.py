@@ -23,12 +23,12 @@ T = TypeVar("T")
 
 
 class Steps(NamedTuple):
-    """The seconds of a process's steps by what it did, [steps] each.
+    """A breakdown of one process's step times. Each array holds seconds, [steps].
 
     Attributes:
-      compute: taking gradients.
-      update: stepping, and packing what is sent.
-      wait: for what others send.
+      compute: the time spent computing gradients.
+      update: the time spent updating parameters and packing messages.
+      wait: the time spent waiting for messages.
     """
 
     compute: np.ndarray
@@ -55,17 +55,17 @@ class _Stopwatch(Exchange):
         return found
 
     def settle(self) -> None:
-        """Wait for all buckets that were sent."""
+        """Waits until all bucket exchanges that were started have finished."""
         while self._started:
             self.get(self._started.pop())
 
 
 class Engine:
-    """The steps of a config of engine="host" on one batch; nothing is written.
+    """Runs steps of the host engine on one fixed batch, without writing any output.
 
     Args:
-      messages: between the processes.
-      run: of the config.
+      messages: the connection between the processes.
+      run: the run to measure.
     """
 
     def __init__(self, messages: Messages, run: Run):
@@ -81,13 +81,13 @@ class Engine:
         least: Callable[[int], float] = lambda step: 0.0,
         overlaps: bool = True,
     ) -> Steps:
-        """Take the run's steps, all processes at once.
+        """Runs and times the steps. All processes must call it.
 
         Args:
-          warm: steps that are not returned: they compile, and fill the links.
-          least: seconds that a step's gradient takes at least: it sleeps for the rest, as an
-            accelerator would leave the CPU free.
-          overlaps: False: a gradient is begun once all models have come.
+          warm: the number of warm-up steps to leave out of the result.
+          least: a function from the step number to a minimum gradient time in seconds. The process
+            sleeps for the remainder, which emulates an accelerator.
+          overlaps: if False, each gradient starts only after all messages have arrived.
         """
         total, own = self._run.config.steps, self._stepper
         seconds = np.zeros((total, 3))
@@ -96,7 +96,7 @@ class Engine:
         with exchange, no_gc_of_existing_objects():
             own.begin(exchange, 0)
             for step in range(total):
-                if step == 2:  # all have compiled
+                if step == 2:  # synchronize once compilation is over
                     exchange.meet(None, lambda values: None)
                 exchange.waited = 0.0
                 if not overlaps:
@@ -116,13 +116,13 @@ class Engine:
 
 
 def time_messages(messages: Messages, graph: Topology, size: int, repeats: int) -> np.ndarray:
-    """Time exchanges of a model, one after another: seconds [repeats] of this process.
+    """Times consecutive model exchanges, and returns this process's seconds, [repeats].
 
     Args:
-      messages: between the processes.
-      graph: over them; the rounds of an exact mean sum over all.
-      size: bytes of the model; it travels in buckets, as in training.
-      repeats: how many are returned, after two more.
+      messages: the connection between the processes.
+      graph: the topology over the processes. Global-average rounds use an all-reduce.
+      size: the model size in bytes. It is sent in buckets, as in training.
+      repeats: the number of timed exchanges, which follow two warm-up exchanges.
     """
     count = max(1, size // BYTES)
     like = [np.zeros(size // 4 // count, np.float32)] * count

@@ -1,19 +1,19 @@
-"""The time of a step: a max-plus recursion over nodes, buckets and Monte-Carlo draws.
+"""Predicts step time with a max-plus recursion over nodes, buckets and Monte Carlo samples.
 
-F_i is when node i begins a step, x_i how long its gradient takes, u its update. Of bucket b, U_ib
-is when it can be sent, and C_ib when what i hears of it has come: the round's links decide that. By
-where an engine puts transfers:
+Node i starts a step at time F_i. Its gradient takes x_i seconds and its update u. Bucket b of B is
+ready to send at U_ib, and C_ib(U) is the time when node i has received it from all neighbours. The
+start F_i⁺ of the next step depends on how the engine overlaps communication:
 
-- "previous", beside the whole step, from the update before it: U_ib⁺ = max(U_i,b−1⁺ or F_i + x_i,
-  C_ib(U)) + u/B, and F_i⁺ is the last of them;
-- "step", beside the last share h of the gradient: F_i⁺ = max(F_i + x_i, C_i(F + (1 − h) x)) + u;
-- "backward", each bucket once going back has made it: F_i⁺ = max_b C_ib(F + m_b x) + u, with
-  m_b = f + (1 − f)(b + 1)/B and f the share of going forward;
-- "none": F_i⁺ = C_i(F + x) + u.
+- "previous": buckets are sent right after the previous update, and overlap the whole step. U_ib⁺ =
+  max(U_i,b−1⁺ or F_i + x_i, C_ib(U)) + u/B, and F_i⁺ is the last bucket's U⁺.
+- "step": transfers overlap the last fraction h of the gradient. F_i⁺ = max(F_i + x_i, C_i(F + (1 −
+  h) x)) + u.
+- "backward": each bucket is sent once the backward pass has produced it. F_i⁺ = max_b C_ib(F + m_b
+  x) + u, where m_b = f + (1 − f)(b + 1)/B and f is the forward fraction.
+- "none": nothing overlaps. F_i⁺ = C_i(F + x) + u.
 
-By "step" and "backward" a message leaves once its receiver is there too; else it may come early.
-
-All-reduce is a round of an exact mean.
+With "step" and "backward", a message is sent only when its receiver is ready too. All-reduce is
+modelled as a round that computes the global average.
 """
 
 import dataclasses
@@ -32,16 +32,16 @@ FORWARD = 1 / 3
 
 @dataclasses.dataclass(frozen=True)
 class Work:
-    """The computation and the messages of a node in a step.
+    """The computation and communication of one node in one step.
 
     Attributes:
-      compute: seconds of the gradient.
-      size: bytes of the model.
-      update: seconds of stepping.
-      buckets: parts that the model travels in.
-      forward: the share of the gradient's time before any of it is there.
-      hidden: the share of the gradient's time beside which transfers run, by "step".
-      wire: what is sent to a neighbour, as a share of the model; sums are of all of it.
+      compute: the distribution of the gradient time.
+      size: the model size in bytes.
+      update: the time of the optimizer update in seconds.
+      buckets: the number of buckets in which the model is sent.
+      forward: the fraction of the gradient time spent in the forward pass.
+      hidden: the fraction of the gradient time that transfers overlap, in "step" mode.
+      wire: the size of a gossip message relative to the model. All-reduce is not compressed.
     """
 
     compute: Compute
@@ -53,7 +53,7 @@ class Work:
     wire: float = 1.0
 
     def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[Round]:
-        """The rounds of a period, for one bucket of the model."""
+        """Returns one period's rounds, for messages that carry 1/`parts` of the model."""
         shares = [1.0 if topology.is_mean(phase) else self.wire for phase in range(topology.period)]
         return [
             Round(topology, phase, network, share * self.size / parts)
@@ -62,7 +62,7 @@ class Work:
 
 
 def made(part: int, parts: int, forward: float = FORWARD) -> float:
-    """The share of a gradient's time after which going back has made a part of it.
+    """Returns the fraction of the gradient time after which bucket `part` of `parts` is ready.
 
     >>> [round(made(part, 2), 2) for part in (0, 1)]
     [0.67, 1.0]
@@ -73,20 +73,20 @@ def made(part: int, parts: int, forward: float = FORWARD) -> float:
 def ends(
     seconds: Iterable[np.ndarray], work: Work, network: Network, topology: Topology, overlap: str
 ) -> Iterator[np.ndarray]:
-    """The times at which each node ends each step, [nodes, draws].
+    """Yields, for each step, the time at which each node finishes it, [nodes, draws].
 
     Args:
-      seconds: of the gradients, [nodes, draws] a step.
-      work: of a node; its distribution is not looked at.
-      network: between them.
-      topology: whose rounds they average by.
+      seconds: the gradient times, one array [nodes, draws] per step.
+      work: one node's work per step. `work.compute` is ignored.
+      network: the network between the nodes.
+      topology: the communication topology.
       overlap: one of `OVERLAPS`.
 
     >>> import jaxdec
     >>> from jaxdec.tools.runtime.network import Link
     >>> seconds = [np.array([[1.0], [5.0], [1.0], [1.0]]), np.ones((4, 1))]
     >>> work, network = Work(Compute(1.0), size=1.0), Network(Link(bandwidth=1.0))
-    >>> ring = jaxdec.topology.one_peer_ring(4)  # 1 hears 0, and then 2
+    >>> ring = jaxdec.topology.one_peer_ring(4)  # node 1 receives from 0, and then from 2
     >>> [end.ravel().tolist() for end in ends(seconds, work, network, ring, "previous")]
     [[1.0, 5.0, 1.0, 1.0], [2.0, 6.0, 6.0, 2.0]]
     """
@@ -128,16 +128,16 @@ def step_seconds(
     draws: int = 100,
     seed: int = 0,
 ) -> np.ndarray:
-    """The mean seconds per step, over nodes and the last four fifths of the steps: [draws].
+    """Returns the mean step time of each Monte Carlo run, ignoring its first 20% of steps.
 
     Args:
-      work: of a node.
-      network: between nodes.
-      topology: whose rounds they average by.
+      work: one node's work per step.
+      network: the network between the nodes.
+      topology: the communication topology.
       overlap: one of `OVERLAPS`.
-      steps: of each draw.
-      draws: how many.
-      seed: the same gives all methods the same gradients.
+      steps: the number of steps in each Monte Carlo run.
+      draws: the number of Monte Carlo runs.
+      seed: the random seed. Equal seeds give all methods the same gradient times.
     """
     first = steps // 5
     seconds = work.compute.draw(steps, topology.n, draws, seed)

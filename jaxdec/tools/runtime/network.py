@@ -1,4 +1,4 @@
-"""The network of planner and simulator: links inside and between hosts."""
+"""The network model of the planner and the simulator: links within and between hosts."""
 
 import dataclasses
 import math
@@ -13,14 +13,14 @@ ALL_REDUCES = ("ring", "tree", "hierarchical")
 
 @dataclasses.dataclass(frozen=True)
 class Link:
-    """A link, over which a message takes latency + bytes / (bandwidth · share).
+    """A link on which a message takes latency + bytes / (bandwidth · efficiency) seconds.
 
     Attributes:
-      bandwidth: bytes a second, in each direction.
-      latency: seconds of a message.
-      permute: the share of the bandwidth that messages between two nodes reach.
-      all_reduce: that which sums over all nodes reach.
-      all_reduce_latency: seconds of each of its rounds; None: `latency`.
+      bandwidth: bytes per second in each direction.
+      latency: seconds per message.
+      permute: the efficiency of point-to-point messages, as a fraction of `bandwidth`.
+      all_reduce: the efficiency of all-reduce.
+      all_reduce_latency: the latency of each all-reduce round; None uses `latency`.
     """
 
     bandwidth: float
@@ -35,12 +35,12 @@ class Link:
         return self.latency if self.all_reduce_latency is None else self.all_reduce_latency
 
     def seconds(self, size: float) -> float:
-        """The seconds that a message to one node keeps the link busy."""
+        """Returns how long a point-to-point message of `size` bytes occupies the link."""
         return size / (self.bandwidth * self.permute)
 
 
 class Cost(NamedTuple):
-    """The cost of a transfer: seconds that the link is busy, and seconds of latency after them."""
+    """The time for which a transfer occupies its link, and the latency after that, in seconds."""
 
     busy: float
     latency: float
@@ -48,16 +48,15 @@ class Cost(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Network:
-    """A network of hosts with several devices, a node each, and several NICs.
+    """A cluster whose hosts have one or more devices and NICs. Each device is one node.
 
     Attributes:
-      between: of a NIC, to other hosts.
-      inside: of a device, to others of its host; None: hosts have one device.
-      devices: of a host; node i is on host i // devices.
-      nics: of a host, which its devices share evenly.
-      all_reduce: how sums over all nodes travel: around one "ring" of them; down and up a "tree"
-        that is kept full, as NCCL's two; or "hierarchical", scattered inside each host first, so
-        that its NICs carry one model and not one a device.
+      between: the link from one NIC to other hosts.
+      inside: the link between the devices of a host; None if hosts have one device.
+      devices: the number of devices per host. Node i is on host i // devices.
+      nics: the number of NICs per host, shared evenly by its devices.
+      all_reduce: the all-reduce algorithm: "ring", "tree" (pipelined, like NCCL's double tree), or
+        "hierarchical" (a reduce-scatter within each host first, so each host sends one model).
     """
 
     between: Link
@@ -68,11 +67,11 @@ class Network:
 
     @property
     def within(self) -> Link:
-        """The links inside hosts; of hosts with one device they carry nothing."""
+        """The link within a host, or `between` if none is given."""
         return self.inside or self.between
 
     def sum_cost(self, nodes: int, size: float) -> Cost:
-        """The cost of an all-reduce of `size` bytes.
+        """Returns the cost of an all-reduce of `size` bytes.
 
         >>> Network(Link(bandwidth=100.0, latency=1.0)).sum_cost(4, 100.0)
         Cost(busy=1.5, latency=6.0)
@@ -93,7 +92,7 @@ class Network:
         return Cost(2 * (nodes - 1) / nodes * size / slowest, 2 * (nodes - 1) * latency)
 
     def sum_bytes(self, nodes: int, size: float) -> float:
-        """The bytes that leave a host in an all-reduce of `size` bytes."""
+        """Returns the bytes that each host sends in an all-reduce of `size` bytes."""
         hosts = -(-nodes // self.devices)
         if hosts == 1:
             return 0.0
@@ -103,20 +102,20 @@ class Network:
         return 2 * (members - 1) / members * size
 
 
-Free = dict[str, np.ndarray]  # when links are free again, by kind: [links, draws]
+Free = dict[str, np.ndarray]  # the time at which each link is next idle, by kind: [links, draws]
 
 
 class Round:
-    """The transfers of a topology's round on a network.
+    """Models the transfers of one gossip round on a network.
 
-    What one NIC sends at a time ends at the same time; what is sent later waits for it. Incoming
-    messages share a device's link likewise, where more come than their senders send.
+    Messages that a NIC sends together finish together, and later ones queue behind them. Incoming
+    messages also queue at a node that receives more messages than any of its senders sends.
 
     Args:
-      topology: over the nodes.
-      phase: of the round.
-      network: that it goes over.
-      size: bytes of each message.
+      topology: the communication topology.
+      phase: the index of the round.
+      network: the network between the nodes.
+      size: the size of each message in bytes.
     """
 
     def __init__(self, topology: Topology, phase: int, network: Network, size: float):
@@ -125,12 +124,12 @@ class Round:
         self._hosts = np.arange(topology.n) // network.devices
         self._merged: Round | None = None
         if topology.outer is not None and topology.local == network.devices > 1:
-            # Hosts gossip as one: each device sends its shard of their mean.
+            # Hierarchical gossip: each device sends its shard of the host's mean.
             alone = Network(network.between)
             self._merged = Round(topology.outer, phase, alone, size / network.nics)
         exchanges = [] if self._merged or self._is_sum else topology.rounds[phase]
         self._exchanges = [_Exchange.of(source, self._hosts) for source, _ in exchanges]
-        # Messages to others of the host, and to other hosts: [2, nodes, 1].
+        # The number of messages sent within the host and to other hosts: [2, nodes, 1].
         self._sent = np.zeros((2, topology.n, 1))
         received = np.zeros(topology.n)
         for each in self._exchanges:
@@ -156,7 +155,7 @@ class Round:
 
     @property
     def bytes_sent(self) -> float:
-        """The bytes that leave the busiest host."""
+        """The bytes that the busiest host sends to other hosts."""
         if self._is_sum:
             return self._network.sum_bytes(self._n, self._size)
         if self._merged is not None:
@@ -164,12 +163,13 @@ class Round:
         return float(np.bincount(self._hosts, self._sent[1, :, 0]).max() * self._size)
 
     def transfer(self, ready: np.ndarray, free: Free, meets: bool = False) -> np.ndarray:
-        """The times at which each node has received all models of the round: [nodes, draws].
+        """Returns the time at which each node has received all its messages, [nodes, draws].
 
         Args:
-          ready: when each can send, [nodes, draws].
-          free: when links are; it is changed.
-          meets: a message leaves once its receiver is ready too, and its sender waits for its end.
+          ready: the time at which each node can send, [nodes, draws].
+          free: the time at which each link is next idle; updated in place.
+          meets: whether to use a rendezvous protocol, in which a transfer starts only when both
+            sides are ready, and the sender waits for it to finish.
         """
         if self._is_sum:
             cost = self._network.sum_cost(self._n, self._size)
@@ -186,24 +186,24 @@ class Round:
         network, inside = self._network, ready
         if self._sent[0].any():
             inside = ready + self._sent[0] * network.within.seconds(self._size)
-        between = self._leave(ready, free)
+        between = self._send_times(ready, free)
         arrived = np.maximum(inside, between) if meets else ready
         for each in self._exchanges:
             came = between[each.source] + network.between.latency
             local = inside[each.source] + network.within.latency
             came = np.where(each.is_inside[:, np.newaxis], local, came)
             arrived = np.maximum(arrived, came, out=arrived.copy(), where=each.receives[:, None])
-        return self._crowded(arrived, between, free) if self._crowd.any() else arrived
+        return self._queue_incoming(arrived, between, free) if self._crowd.any() else arrived
 
-    def _leave(self, ready: np.ndarray, free: Free) -> np.ndarray:
-        """The times at which each node's messages to other hosts have left."""
+    def _send_times(self, ready: np.ndarray, free: Free) -> np.ndarray:
+        """Returns the time at which each node has finished sending to other hosts."""
         busy = self._sent[1] * self._network.between.seconds(self._size)
         shared = self._network.devices // self._network.nics
         before = free.get("out", np.full_like(ready, -np.inf))
         if shared == 1:
             free["out"] = np.maximum(ready, before) + busy
             return free["out"]
-        # Of each NIC: its devices', [NICs, devices, draws].
+        # Group the devices by NIC: [NICs, devices per NIC, draws].
         ready, busy = (x.reshape(-1, shared, x.shape[-1]) for x in (ready, busy))
         sends = busy > 0
         first = np.where(sends, ready, np.inf).min(axis=1)
@@ -213,8 +213,8 @@ class Round:
         free["out"] = np.repeat(left, shared, axis=0)
         return free["out"]
 
-    def _crowded(self, arrived: np.ndarray, left: np.ndarray, free: Free) -> np.ndarray:
-        """Delay the arrivals at devices that receive more than their link carries at once."""
+    def _queue_incoming(self, arrived: np.ndarray, left: np.ndarray, free: Free) -> np.ndarray:
+        """Returns arrival times, delayed at nodes whose incoming link is the bottleneck."""
         each_takes = self._network.between.seconds(self._size)
         began = left - self._sent[1] * each_takes
         first = np.full_like(left, np.inf)
@@ -228,7 +228,7 @@ class Round:
     def _transfer_merged(
         self, outer: "Round", ready: np.ndarray, free: Free, meets: bool
     ) -> np.ndarray:
-        """Scatter sums inside hosts, exchange shards between them, and gather these."""
+        """Models hierarchical gossip: reduce-scatter, exchange between hosts, then all-gather."""
         devices, link = self._network.devices, self._network.within
         share = (devices - 1) / devices * self._size / (link.bandwidth * link.all_reduce)
         half = share + (devices - 1) * link.round_latency
@@ -237,12 +237,12 @@ class Round:
 
 
 class _Exchange(NamedTuple):
-    """An exchange of a round, by receiver: [nodes] each."""
+    """One permutation of a gossip round, as arrays with one entry per node."""
 
     source: np.ndarray
     receives: np.ndarray
-    is_inside: np.ndarray  # it hears one of its own host
-    target: np.ndarray  # by sender; itself: nobody
+    is_inside: np.ndarray  # whether the node's source is on the same host
+    target: np.ndarray  # the node that it sends to, or itself if it does not send
 
     @classmethod
     def of(cls, source: tuple[int, ...], hosts: np.ndarray) -> "_Exchange":
@@ -253,5 +253,5 @@ class _Exchange(NamedTuple):
         return cls(sources, receives, hosts[sources] == hosts, target)
 
     def of_targets(self, ready: np.ndarray) -> np.ndarray:
-        """The times at which each node's receiver is ready."""
+        """Returns the time at which each node's receiver is ready."""
         return ready[self.target]

@@ -1,4 +1,4 @@
-"""The ways to train on a number of nodes, ranked by their time per step."""
+"""Ranks topologies and training methods by their predicted step time."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -32,21 +32,23 @@ GRAPHS = (
     "base_k",
 )
 LOCAL_STEPS = 8
-TIE = 0.03  # of a step: less is no reason to average less well
+TIE = 0.03  # step times within this fraction tie, and the faster-mixing option wins
 
 
 @dataclasses.dataclass(frozen=True)
 class Option:
-    """A way to train on a number of nodes, with its predicted time.
+    """A candidate topology or method, with its predicted performance.
 
     Attributes:
-      name: of the topology, or what it is in place of one.
-      seconds: of a step, predicted.
-      speedup: over all-reduce; then the least and the most that draws and calibration allow.
-      nic_bytes: that leave a host through each NIC, a step.
-      left: of disagreement after a step, the mean over a period: 0 as after an exact mean.
-      problem: why the config's algorithm cannot use it; None: it can.
-      is_own: it is the config's topology.
+      name: the name of the topology or method.
+      seconds: the predicted step time.
+      speedup: the speed-up over all-reduce as (median, low, high). The range covers sampling noise
+        and calibration error.
+      nic_bytes: the bytes sent per NIC and step.
+      left: the factor by which one step shrinks the consensus distance, averaged over a period; 0
+        for a global average.
+      problem: the reason why the config's algorithm cannot use it, or None.
+      is_own: whether this is the config's topology.
     """
 
     name: str
@@ -59,44 +61,45 @@ class Option:
 
 
 class Load(NamedTuple):
-    """The messages of a config's algorithm."""
+    """The communication pattern of a config's algorithm."""
 
     name: str
-    waits: bool  # for the gradient
-    wire: float  # bytes to a neighbour, as a share of the model's
+    waits: bool  # whether messages depend on the current gradient
+    wire: float  # the message size relative to the model size
 
 
 def load_of(config: ConfigDict, profile: Profile) -> Load:
-    """The messages of a config, once its model is known to be the profile's.
+    """Checks that a config matches a profile, and returns its communication pattern.
 
     Raises:
-      ConfigError: it is another, or the algorithm does not gossip, or not on the profile's engine.
+      ConfigError: the models differ, or the algorithm does not gossip, or the profile's engine does
+        not support it.
     """
     algorithm = config.algorithm
     if algorithm.name == "allreduce":
         raise ConfigError(
-            "config.algorithm.name='allreduce' does not gossip; write the algorithm that would, "
-            "such as decentralized_adamw: all-reduce is compared with it"
+            "config.algorithm.name='allreduce' does not gossip; set a gossip algorithm such as "
+            "decentralized_adamw, and the plan compares it with all-reduce"
         )
     if config.wire_compression:
         raise ConfigError(
-            "config.wire_compression=True saves as much as a model's values let it, which is not "
-            "predicted; write False"
+            "config.wire_compression=True cannot be planned, because its savings depend on the "
+            "model's values; set it to False"
         )
     name, model = model_of(config)
     ours = profile.model
     if name != ours.name or abs(model.bytes - ours.bytes) > 0.01 * model.bytes:
         raise ConfigError(
-            f"the profile is of model.name={ours.name!r} with model.bytes={ours.bytes:.0f}, and "
-            f"--config has {name!r} with {model.bytes}; calibrate with this config, "
-            "or write its model.name, model.bytes and compute.mean by --set"
+            f"the profile is for model.name={ours.name!r} with model.bytes={ours.bytes:.0f}, but "
+            f"--config has {name!r} with {model.bytes}; calibrate with this config, or override "
+            "model.name, model.bytes and compute.mean with --set"
         )
     waits = algorithms.waits_for_gradient(algorithm.name, algorithm.order)
     if waits and profile.engine == "host":
         raise ConfigError(
-            f"config.algorithm.name={algorithm.name!r} sends what waits for the gradient, and the "
-            "profile's engine='host' does not; write --set engine=serial, or an algorithm of "
-            "order 'awc'"
+            f"config.algorithm.name={algorithm.name!r} gossips after the gradient, which is not "
+            "modelled for the profile's engine='host'; use --set engine=serial, or an algorithm "
+            "of order 'awc'"
         )
     gossip = Gossip(topologies.ring(3), wire_dtype=config.wire_dtype)
     fields = {"compressor": algorithm.compressor, "keep": algorithm.keep}
@@ -113,18 +116,18 @@ def options(
     steps: int = 100,
     draws: int = 40,
 ) -> list[Option]:
-    """Rank all-reduce, all graphs for so many nodes, local steps and AD-PSGD; the best first.
+    """Returns all-reduce, gossip topologies, local steps and AD-PSGD, ranked best first.
 
     Args:
-      profile: of the machine and the model.
-      config: whose algorithm and topology are meant.
-      load: of `load_of`.
-      nodes: how many there are.
-      steps: of each draw.
-      draws: how many.
+      profile: the profile of the cluster and the model.
+      config: supplies the algorithm, and the topology to include.
+      load: the result of `load_of`.
+      nodes: the number of nodes.
+      steps: the number of steps in each Monte Carlo run.
+      draws: the number of Monte Carlo runs.
 
     Raises:
-      ConfigError: the config's topology, or the profile's hosts, cannot have so many nodes.
+      ConfigError: the topology or the profile's hosts do not support this number of nodes.
     """
     work = dataclasses.replace(profile.work, wire=load.wire)
     network = _network(profile, nodes)
@@ -132,7 +135,7 @@ def options(
     complete = topologies.complete(nodes)
 
     def spread(graph: Topology, overlap: str) -> np.ndarray:
-        """Seconds per step with links as calibrated, slower and faster: [3, draws]."""
+        """Returns step times for the calibrated, a slower and a faster network, [3, draws]."""
         return np.stack(
             [
                 step_seconds(work, each, graph, overlap, steps=steps, draws=draws)
@@ -144,8 +147,8 @@ def options(
         name: str, graph: Topology, overlap: str, problem: str | None = None, is_own: bool = False
     ) -> Option:
         seconds = spread(graph, overlap)
-        # At the ends, links are better than calibrated for all-reduce and worse for gossip; and the
-        # reverse.
+        # The low end pairs fast links for all-reduce with slow links for gossip; the high end does
+        # the reverse.
         ratios = baseline[0] / seconds[0], baseline[2] / seconds[1], baseline[1] / seconds[2]
         speedup = map(np.quantile, ratios, (0.5, 0.05, 0.95))
         sent = np.mean([each.bytes_sent for each in work.rounds(graph, network)]) / network.nics
@@ -170,14 +173,14 @@ def options(
         found.append(option(name, graph, overlap, problem, is_own=number == 0))
     if load.name in algorithms.LOCAL:
         rare = topologies.with_mean(topologies.isolated(nodes), LOCAL_STEPS)
-        name = f"local steps, a mean every {LOCAL_STEPS}"
+        name = f"local steps, averaging every {LOCAL_STEPS}"
         found.append(option(name, rare, "none"))
         found += _asynchronous(work, network, nodes, float(np.median(baseline[0])))
     return ranked(found)
 
 
 def ranked(found: list[Option]) -> list[Option]:
-    """Sort options: of those within `TIE` of the fastest, the one that averages best comes first.
+    """Sorts options by step time. Among those within `TIE` of the fastest, better mixing wins.
 
     >>> def option(name, seconds, left, problem=None):
     ...     return Option(name, seconds, (1.0, 1.0, 1.0), 0.0, left, problem)
@@ -198,13 +201,14 @@ def _network(profile: Profile, nodes: int) -> Network:
         return dataclasses.replace(network, devices=nodes, nics=1)
     if nodes % network.devices:
         raise ConfigError(
-            f"--nodes={nodes} must be a multiple of the profile's devices={network.devices} a host"
+            f"--nodes={nodes} must be a multiple of the profile's devices={network.devices} per "
+            "host"
         )
     return network
 
 
 def _errors(profile: Profile, network: Network) -> Iterator[Network]:
-    """The network as calibrated, then two standard errors slower, and two faster."""
+    """Yields the calibrated network, then versions two standard errors slower and faster."""
     calibration = profile.calibration
     yield network
     for sign in (2, -2):
@@ -224,13 +228,13 @@ def _errors(profile: Profile, network: Network) -> Iterator[Network]:
 
 
 def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
-    """The config's own topology, and those of `GRAPHS` that so many nodes can have."""
+    """Yields the config's topology, then each distinct one in `GRAPHS` that supports `nodes`."""
     config = config.copy_and_resolve_references()
     config.nodes = nodes
     try:
         own = factories.make_topology(config)
     except ConfigError as error:
-        raise ConfigError(f"--nodes={nodes}: {error}; or write other nodes") from error
+        raise ConfigError(f"--nodes={nodes}: {error}; or change --nodes") from error
     yield own
     seen = {own.rounds}
     hosts = nodes // devices
@@ -238,7 +242,7 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
         try:
             graph = topologies.by_name(name, hosts if devices > 1 else nodes)
             graph = topologies.hierarchical(graph, devices) if devices > 1 else graph
-        except ValueError:  # not for so many
+        except ValueError:  # the topology does not support this number of nodes
             continue
         if graph.rounds not in seen and hosts > 1:
             seen.add(graph.rounds)
@@ -246,7 +250,7 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
 
 
 def _name(graph: Topology, devices: int) -> str:
-    """The name of a graph without its number of nodes; of hierarchical ones, the graph of hosts."""
+    """Returns a topology's name without its size. For a hierarchy, it names the outer graph."""
     if graph.outer is not None and graph.local == devices > 1:
         graph = graph.outer
     name, _, fields = graph.name.partition("(")

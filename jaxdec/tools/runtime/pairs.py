@@ -1,4 +1,4 @@
-"""The pace of AD-PSGD for plans, simulated with the profile's compute and network."""
+"""Estimates AD-PSGD's step time for the planner, by event simulation."""
 
 from typing import NamedTuple
 
@@ -14,12 +14,12 @@ from jaxdec.topology import pairs as graph
 
 
 class Pace(NamedTuple):
-    """The cost of a step of AD-PSGD: as many gradients as there are nodes.
+    """The cost of one AD-PSGD step, defined as n gradient updates on n nodes.
 
     Attributes:
-      seconds: in which they are applied.
-      sent: bytes, by a worker.
-      left: of disagreement after it, in the root mean square.
+      seconds: the time per step.
+      sent: the bytes sent per worker and step.
+      left: the factor by which one step shrinks the root-mean-square consensus distance.
     """
 
     seconds: float
@@ -30,14 +30,14 @@ class Pace(NamedTuple):
 def pace(
     work: Work, network: Network, topology: Topology, *, steps: int = 100, seed: int = 0
 ) -> Pace:
-    """Simulate the pace of workers that average in pairs, on a virtual clock.
+    """Simulates AD-PSGD on a virtual clock, and returns its cost per step.
 
     Args:
-      work: of a node; its gradients are drawn without correlation.
-      network: between nodes.
-      topology: whose neighbours average in pairs; without odd cycles.
-      steps: gradients a node.
-      seed: of the gradients, and of who asks whom.
+      work: one node's work per step. Gradient times are sampled independently.
+      network: the network between the nodes.
+      topology: a bipartite topology, whose neighbours average in pairs.
+      steps: the number of gradients per node.
+      seed: the seed for gradient times and the choice of partners.
 
     Raises:
       ValueError: the topology has odd cycles.
@@ -57,7 +57,8 @@ def pace(
     replicas = [TimingOnlyReplica() for _ in range(n)]
     events = AdPsgd(cluster, replicas, no_gradient, n * steps, asks, seed=seed)
     *_, last = events
-    # Each average is a projection, so that the mean matrix is that of squared distances too.
+    # Each pairwise average is a projection (W² = W), so the mean matrix also gives the contraction
+    # of squared distances.
     exchanges = events.meetings.sum() / 2 / steps
     left = (1 - gap(mixing(events.meetings))) ** (exchanges / 2)
     return Pace(last.seconds / steps, cluster.network.sent / steps / n, float(left))

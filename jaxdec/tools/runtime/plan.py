@@ -1,10 +1,9 @@
-"""Rank topologies by the time of a step: jaxdec plan --profile=FILE --config=configs/NAME.py.
+"""Ranks topologies by predicted step time: jaxdec plan --profile=FILE --config=configs/NAME.py.
 
---nodes=8,16,32 asks for several clusters; --set bandwidth=25Gbit/s compute_std=0.2 for another
-machine than the profile's; --audit=FILE, the JSON of jaxdec audit, says beside how much of the
-gradient gossip runs, in place of all; --json=FILE has all that was found, --png=FILE the speed-up
-by bandwidth and variance. Profiles come from jaxdec calibrate, or are written by hand (see
-jaxdec/tools/runtime/profile.py). A node's own batch is the profile's, however many there are.
+Create the profile with `jaxdec calibrate`, or write it as jaxdec/tools/runtime/profile.py
+describes. --nodes=8,16,32 plans for several cluster sizes, with the same batch size per node. --set
+bandwidth=25Gbit/s compute_std=0.2 overrides fields of the profile. --audit=FILE takes the overlap
+of gossip and computation from `jaxdec audit --json`, instead of assuming full overlap.
 """
 
 import json
@@ -24,16 +23,18 @@ from jaxdec.topology import text_files
 from jaxdec.training.configuration import factories
 from jaxdec.training.reporting.console import screen
 
-PROFILE = flags.DEFINE_string("profile", None, "The machine and the model, a JSON file.")
-NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes; the config's by default.")
+PROFILE = flags.DEFINE_string("profile", None, "The JSON profile of the cluster and the model.")
+NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes to plan for; defaults to config.nodes.")
 SET = flags.DEFINE_multi_string("set", [], "Fields of the profile to change, NAME=VALUE.")
-AUDIT = flags.DEFINE_string("audit", None, "An audit's JSON, of the config on such a machine.")
-JSON = flags.DEFINE_string("json", None, "File for all that was found.")
-PNG = flags.DEFINE_string("png", None, "File (.png) for the speed-up by bandwidth and variance.")
+AUDIT = flags.DEFINE_string("audit", None, "The output of jaxdec audit --json for this config.")
+JSON = flags.DEFINE_string("json", None, "Writes the full results to this JSON file.")
+PNG = flags.DEFINE_string(
+    "png", None, "Plots speed-up against bandwidth and compute variance to this .png file."
+)
 
 
 def separated(argv: Sequence[str]) -> list[str]:
-    """Repeat --set for each NAME=VALUE that follows it.
+    """Expands `--set A=1 B=2` to `--set=A=1 --set=B=2`.
 
     >>> separated(["plan", "--set", "bandwidth=1Gbit/s", "compute_std=0.2", "--nodes=8"])
     ['plan', '--set=bandwidth=1Gbit/s', '--set=compute_std=0.2', '--nodes=8']
@@ -52,21 +53,23 @@ def separated(argv: Sequence[str]) -> list[str]:
 
 
 def numbers(given: Sequence[str]) -> list[int]:
-    """Parse the numbers of --nodes.
+    """Parses the values of --nodes.
 
     Raises:
-      ConfigError: one is none, or below two.
+      ConfigError: a value is not an integer of at least 2.
     """
     if not all(each.isdigit() and int(each) > 1 for each in given):
-        raise ConfigError(f"--nodes={','.join(given)} must be numbers from 2 on, such as 8,16,32")
+        raise ConfigError(
+            f"--nodes={','.join(given)} must be integers of at least 2, such as 8,16,32"
+        )
     return [int(each) for each in given]
 
 
 def hidden(path: pathlib.Path) -> float:
-    """Read from an audit the share of a step that overlaps with gossip, the least of all rounds.
+    """Returns the smallest overlapped fraction of any round in an audit's JSON file.
 
     Raises:
-      ConfigError: the file is no audit's.
+      ConfigError: the file was not written by `jaxdec audit`.
     """
     try:
         phases = json.loads(text_files.read(path))["phases"]
@@ -78,7 +81,7 @@ def hidden(path: pathlib.Path) -> float:
 
 
 def main(_: Sequence[str]) -> None:
-    """Plan. Exits with 2 where the profile, the config or a number of nodes cannot be."""
+    """Prints the plan. Exits with 2 if the profile, the config or --nodes is invalid."""
     with command.failures():
         json_file, picture = command.output(JSON), command.output(PNG, ".png")
         changes = dict(each.partition("=")[::2] for each in SET.value)
@@ -87,8 +90,8 @@ def main(_: Sequence[str]) -> None:
         profile = load(pathlib.Path(str(PROFILE.value)), changes)
         if AUDIT.value is not None and profile.engine != "spmd":
             raise ConfigError(
-                f"--audit={AUDIT.value} is of engine='spmd', and the profile of "
-                f"{profile.engine!r}; leave it out, or write --set engine=spmd"
+                f"--audit={AUDIT.value} applies to engine='spmd', but the profile has "
+                f"{profile.engine!r}; remove --audit, or add --set engine=spmd"
             )
         config = command.CONFIG.value
         nodes = numbers(NODES.value or [str(config.nodes)])
@@ -114,7 +117,7 @@ def main(_: Sequence[str]) -> None:
 
 
 def start() -> None:
-    """Plan by the flags of the command line."""
+    """Parses the command line and runs `jaxdec plan`."""
     sys.argv = separated(sys.argv)
     command.start(main, str(__doc__), (command.CONFIG, PROFILE))
 

@@ -1,14 +1,14 @@
-"""The profile of a machine and a model: a JSON file, measured or written by hand.
+"""Reads and validates profiles: JSON descriptions of a cluster and a model.
 
-The least that a file holds:
+A minimal profile:
 
     {"version": 1, "machine": "8 hosts, 25 Gbit/s", "engine": "spmd",
      "model": {"name": "gpt", "bytes": 497759232},
      "compute": {"mean": 0.21, "std": 0.05},
      "between": {"bandwidth": "25Gbit/s", "latency": 5e-5}}
 
-Every field, with its unit, is an attribute of `Profile` or of the class that its block is; one that
-is left out has its default.
+`Profile` and the classes of its attributes document every field and its unit. Omitted fields take
+their defaults.
 """
 
 import dataclasses
@@ -26,14 +26,13 @@ from jaxdec.tools.audit.targets import rate
 from jaxdec.tools.runtime.compute import DISTRIBUTIONS, Compute
 from jaxdec.tools.runtime.model import Work
 from jaxdec.tools.runtime.network import ALL_REDUCES, Link, Network
-from jaxdec.topology import text_files as text
+from jaxdec.topology import text_files
 
 VERSION = 1
 
-# Where engines put transfers, of `model.OVERLAPS`: gossip, gossip that waits for the gradient,
-# all-reduce. "spmd" is what `jaxdec.audit` sees in programs for GPUs and TPUs (where it saw less
-# of a config hidden, `Profile.hidden` says so); "serial" XLA on CPU; "host" is engine="host";
-# "buckets" is torch's: DDP, and decent-dp beside the whole step.
+# The overlap mode (see `model.OVERLAPS`) of each engine, for gossip, gossip that depends on the
+# gradient, and all-reduce. "spmd" is XLA on GPUs and TPUs, where `Profile.hidden` accounts for
+# partial overlap. "serial" is XLA on CPU. "buckets" is PyTorch's DDP and decent-dp.
 ENGINES = {
     "spmd": ("step", "backward", "backward"),
     "serial": ("none", "none", "none"),
@@ -47,9 +46,9 @@ class Model:
     """The model whose parameters are sent.
 
     Attributes:
-      name: of `jaxdec.models`.
-      bytes: of its parameters.
-      buckets: in which they travel.
+      name: its name in `jaxdec.models`.
+      bytes: the total size of its parameters.
+      buckets: the number of buckets in which they are sent.
     """
 
     name: str
@@ -62,13 +61,13 @@ class Calibration:
     """The measurements behind a profile; one written by hand has none.
 
     Attributes:
-      nodes: the fewest and the most.
-      bytes: the smallest and the largest message.
-      bandwidth: of the links then, bytes a second.
-      compute_error: relative standard error of the mean gradient's seconds.
-      permute_error: of the seconds that messages take by the fit.
-      all_reduce_error: likewise, of sums.
-      points: (what, nodes, bytes, seconds measured, seconds by the fit) of every size.
+      nodes: the smallest and largest number of nodes that were measured.
+      bytes: the smallest and largest message size.
+      bandwidth: the link bandwidth during calibration, in bytes/s.
+      compute_error: the relative standard error of the mean gradient time.
+      permute_error: the relative error of the fitted point-to-point times.
+      all_reduce_error: the relative error of the fitted all-reduce times.
+      points: (kind, nodes, bytes, measured seconds, fitted seconds) for each measurement.
     """
 
     nodes: tuple[int, int]
@@ -82,24 +81,24 @@ class Calibration:
 
 @dataclasses.dataclass(frozen=True)
 class Profile:
-    """A machine and a model on it.
+    """The performance parameters of one model on one cluster.
 
     Attributes:
-      machine: in words.
-      engine: of `ENGINES`.
-      model: what travels.
-      compute: seconds of a step's gradient on a node.
-      between: the links between hosts; of each NIC.
-      update: seconds of a step beside its gradient and its transfers.
-      forward: the share of the gradient's seconds before any of it is there.
-      hidden: the share of the gradient's work beside which gossip runs, of engine "spmd": the least
-        `flops_in_flight_share` of an audit's rounds.
-      inside: the links inside hosts, of each device; None: hosts have one.
-      devices: of a host, a node each.
-      nics: of a host.
-      all_reduce: how sums travel, of `network.ALL_REDUCES`.
-      calibration: what it was fitted to.
-      version: of this format.
+      machine: a free-form description of the cluster.
+      engine: a key of `ENGINES`.
+      model: the model's name and size.
+      compute: the distribution of one node's gradient time.
+      between: the link from one NIC to other hosts.
+      update: the seconds per step spent outside the gradient and the transfers.
+      forward: the fraction of the gradient time spent in the forward pass.
+      hidden: for "spmd", the fraction of the gradient that gossip overlaps. An audit reports it as
+        `flops_in_flight_share`.
+      inside: the link between the devices of a host; None if hosts have one device.
+      devices: the number of devices per host. Each is one node.
+      nics: the number of NICs per host.
+      all_reduce: the all-reduce algorithm, one of `network.ALL_REDUCES`.
+      calibration: the measurements that the profile was fitted to, if any.
+      version: the version of the file format.
     """
 
     machine: str
@@ -119,7 +118,7 @@ class Profile:
 
     @property
     def work(self) -> Work:
-        """The work of a node in a step."""
+        """The computation and communication of one node in one step."""
         model = self.model
         return Work(
             self.compute, model.bytes, self.update, model.buckets, self.forward, self.hidden
@@ -131,55 +130,57 @@ class Profile:
         return Network(self.between, self.inside, self.devices, self.nics, self.all_reduce)
 
     def save(self, path: pathlib.Path) -> None:
-        """Write the profile as JSON."""
+        """Writes the profile as JSON."""
         path.expanduser().write_text(json.dumps(dataclasses.asdict(self), indent=1) + "\n")
 
 
 _CHOICES = {"engine": ENGINES, "distribution": DISTRIBUTIONS, "all_reduce": ALL_REDUCES}
-# Numbers are at least 0, but these are more; and some are at most 1.
+# All numbers must be non-negative. These must also be positive, or at most 1, respectively.
 _POSITIVE = {"bandwidth", "bytes", "mean", "buckets", "devices", "nics", "permute", "all_reduce"}
 _SHARES = {"permute", "all_reduce", "correlation", "forward", "hidden"}
 
 
 def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profile:
-    """Read a profile.
+    """Reads and validates a profile.
 
     Args:
-      path: of the file.
-      changes: fields to take instead, "between.bandwidth" or, where it is clear, "bandwidth"; a
-        block's name and a field's, "compute_std", are one too.
+      path: the JSON file.
+      changes: overrides by field name, such as "between.bandwidth" or "compute_std". The names
+        "bandwidth" and "latency" refer to the link between hosts.
 
     Raises:
-      ConfigError: it cannot be read, or a field is missing, unknown or impossible.
+      ConfigError: the file cannot be read, or a field is missing, unknown or out of range.
     """
     try:
-        data = json.loads(text.read(path))
+        data = json.loads(text_files.read(path))
     except (OSError, ValueError) as error:
         raise ConfigError(f"profile {path} cannot be read: {error}") from error
     if not isinstance(data, dict):
-        raise ConfigError(f"profile {path} is no object; {__name__} shows one")
+        raise ConfigError(f"profile {path} is not a JSON object; see {__name__} for an example")
     if data.get("version") != VERSION:
         raise ConfigError(
-            f"profile {path}: version={data.get('version')!r} is not {VERSION}, which this jaxdec "
-            "reads; calibrate again"
+            f"profile {path}: version={data.get('version')!r} is not {VERSION}, the only "
+            "supported version; calibrate again"
         )
     for name, value in (changes or {}).items():
-        *blocks, field = _place(name)
+        *blocks, field = _field_path(name)
         block = data
         for each in blocks:
             if block.get(each) is None:
                 block[each] = {}
             block = block[each]
             if not isinstance(block, dict):
-                raise ConfigError(f"profile {path}: {each}={block!r} has no fields, such as {name}")
+                raise ConfigError(
+                    f"profile {path}: {each}={block!r} is not an object, so {name} cannot be set"
+                )
         block[field] = _parsed(value)
     profile = _read(Profile, data, f"profile {path}: ")
     _check(profile, f"profile {path}: ")
     return profile
 
 
-def _place(name: str) -> list[str]:
-    """The path of a field, by its whole name or a short one."""
+def _field_path(name: str) -> list[str]:
+    """Returns the path of a profile field, given its dotted name or a shorthand."""
     short = {"bandwidth": "between.bandwidth", "latency": "between.latency"}
     blocks = ("model", "compute", "between", "inside")
     for block in blocks:
@@ -196,7 +197,7 @@ def _parsed(text: str) -> Any:
 
 
 def _read(kind: Any, given: Any, where: str) -> Any:
-    """Read a value of a type; errors begin with `where`."""
+    """Converts a JSON value to the type `kind`. Error messages start with `where`."""
     if isinstance(kind, types.UnionType):
         return None if given is None else _read(typing.get_args(kind)[0], given, where)
     if dataclasses.is_dataclass(kind):
@@ -248,7 +249,9 @@ def _read_block(kind: Any, given: Any, where: str) -> Any:
             raise ConfigError(f"{prefix}{given_name} is unknown; {errors.suggestion(name, fields)}")
     for name, field in fields.items():
         if name not in given and field.default is dataclasses.MISSING:
-            raise ConfigError(f"{prefix}{name} is missing; {kind.__module__} says what it is")
+            raise ConfigError(
+                f"{prefix}{name} is missing; add it, as documented in {kind.__module__}"
+            )
     kinds = typing.get_type_hints(kind)
     return kind(**{name: _read(kinds[name], x, f"{prefix}{name}") for name, x in given.items()})
 
@@ -258,13 +261,13 @@ def _check(profile: Profile, where: str) -> None:
     if compute.distribution == "empirical" and (len(set(compute.samples)) < 2 or not compute.std):
         raise ConfigError(
             f"{where}compute.distribution='empirical' needs compute.samples with two different "
-            "seconds or more, and compute.std above 0; or write 'lognormal'"
+            "values or more, and compute.std above 0; or use 'lognormal'"
         )
     if compute.distribution == "exponential" and compute.std > 1:
-        raise ConfigError(f"{where}compute.std={compute.std} must be at most 1 of 'exponential'")
+        raise ConfigError(f"{where}compute.std={compute.std} must be at most 1 for 'exponential'")
     if devices % nics:
         raise ConfigError(f"{where}nics={nics} must divide devices={devices}")
     if devices > 1 and profile.inside is None:
         raise ConfigError(
-            f"{where}inside is missing, and hosts have devices={devices}; write its bandwidth"
+            f"{where}inside is missing, but hosts have devices={devices}; set inside.bandwidth"
         )

@@ -1,4 +1,4 @@
-"""A plan as tables, as words, as JSON, and as a picture."""
+"""Formats a plan as tables, a recommendation, JSON, or a plot."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -15,24 +15,28 @@ from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.tools.tables import titled
 from jaxdec.topology import Topology
 
-FAR = 2.0  # times what was calibrated: more is said to be far
+FAR = 2.0  # warn about extrapolating beyond the calibrated range by more than this factor
 
 
 def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
-    """The table of options, the best first, for a number of nodes and of devices per host."""
-    merged = f" on {nodes // devices} hosts, which gossip as one" if nodes > devices > 1 else ""
+    """Returns the table of ranked options for `nodes` nodes with `devices` devices per host."""
+    merged = (
+        f" on {nodes // devices} hosts, with hierarchical gossip" if nodes > devices > 1 else ""
+    )
     shown = titled(
-        f"{nodes} nodes{merged}", "speed-up: over all-reduce; left: of disagreement after a step"
+        f"{nodes} nodes{merged}",
+        "speed-up: relative to all-reduce; mixing: the fraction of the consensus distance that "
+        "remains after one step",
     )
     shown.add_column("", justify="right")
-    shown.add_column("averages by", overflow="fold")
-    for name in ("ms a step", "speed-up", "MB a NIC", "left"):
+    shown.add_column("method", overflow="fold")
+    for name in ("ms/step", "speed-up", "MB/NIC", "mixing"):
         shown.add_column(name, justify="right", no_wrap=True)
     for place, each in enumerate(found, start=1):
         middle, low, high = each.speedup
         shown.add_row(
             str(place) if each.problem is None else "–",
-            each.name if each.problem is None else f"{each.name}: refused",
+            each.name if each.problem is None else f"{each.name}: unstable",
             f"{1e3 * each.seconds:.4g}",
             f"{middle:.2f} ({low:.2f} … {high:.2f})",
             f"{each.nic_bytes / 1e6:.4g}",
@@ -43,7 +47,7 @@ def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
 
 
 def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
-    """The recommendation for a number of nodes, with its reasons."""
+    """Returns a few sentences that recommend an option and explain why."""
     best = found[0]
     baseline = next(each for each in found if each.name == ALL_REDUCE)
     mean, update = profile.compute.mean, profile.update
@@ -54,43 +58,43 @@ def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
         rival = min(others, key=lambda each: each.seconds)
         gain = 1 - rival.seconds / best.seconds
         why = (
-            f"the fastest gossip, {rival.name}, would save {100 * gain:.1f} % of a step, and up to "
-            f"{100 * TIE:.0f} % an exact mean is worth more"
+            f"the fastest gossip, {rival.name}, would save {100 * gain:.1f} % of a step, and a "
+            f"global average is preferred unless gossip saves over {100 * TIE:.0f} %"
             if gain > 0
             else f"the fastest gossip, {rival.name}, would take {-100 * gain:.1f} % longer"
         )
-        return f"{nodes} nodes: all-reduce wins: {why}.{_of_own(found)}"
+        return f"{nodes} nodes: all-reduce wins: {why}.{_config_topology_note(found)}"
     here = max(0.0, best.seconds - mean - update)
     text = (
-        f"{nodes} nodes: take {best.name}, {best.speedup[0]:.2f} times as fast as all-reduce. Of "
-        f"that one's {1e3 * baseline.seconds:.4g} ms a step, {1e3 * exposed:.3g} are transfers "
-        f"that nothing hides, and {1e3 * waits:.3g} waiting for the slowest node; here both "
-        f"together are {1e3 * here:.3g}."
+        f"{nodes} nodes: use {best.name}, {best.speedup[0]:.2f} times as fast as all-reduce. An "
+        f"all-reduce step takes {1e3 * baseline.seconds:.4g} ms, including {1e3 * exposed:.3g} ms "
+        f"of exposed communication and {1e3 * waits:.3g} ms of waiting for the slowest node. With "
+        f"{best.name}, these add up to {1e3 * here:.3g} ms."
     )
     faster = [each for each in found[1:] if each.seconds < best.seconds and each.problem is None]
     if faster:
-        text += f" {faster[0].name} is as fast within {100 * TIE:.0f} %, and averages less well."
+        text += f" {faster[0].name} is at most {100 * TIE:.0f} % faster, but mixes more slowly."
     if best.speedup[1] < 1:
-        text += " By the calibration's errors it may also be slower than all-reduce."
-    return text + _of_own(found)
+        text += " Within the calibration error, it could also be slower than all-reduce."
+    return text + _config_topology_note(found)
 
 
-def _of_own(found: Sequence[Option]) -> str:
-    """The remark on the config's own topology, if it is refused or slow."""
+def _config_topology_note(found: Sequence[Option]) -> str:
+    """Returns a sentence about the config's topology if it is unstable or slow, or else ""."""
     own = next(each for each in found if each.is_own)
     if own.problem is not None:
-        return f" The config's own topology is refused: {own.problem}."
+        return f" The config's topology is unstable: {own.problem}."
     if own.speedup[0] < 1:
         longer = 100 * (1 / own.speedup[0] - 1)
-        return f" The config's own, {own.name}, takes {longer:.0f} % longer than all-reduce."
+        return f" The config's topology, {own.name}, takes {longer:.0f} % longer than all-reduce."
     return ""
 
 
 def warnings(profile: Profile, nodes: Sequence[int]) -> list[str]:
-    """The notes on what lies far outside of the calibration."""
+    """Returns a warning for each quantity that is far outside the calibrated range."""
     calibration = profile.calibration
     if calibration is None:
-        return ["the profile was written by hand: nothing here was measured"]
+        return ["the profile was written by hand, so these predictions are not calibrated"]
     found = []
     for name, asked, (least, most) in (
         ("nodes", max(nodes), calibration.nodes),
@@ -100,12 +104,12 @@ def warnings(profile: Profile, nodes: Sequence[int]) -> list[str]:
     ):
         if not least / FAR <= asked <= FAR * most:
             told = f"{least:.4g}" if least == most else f"{least:.4g} … {most:.4g}"
-            found.append(f"{name}={asked:.4g} is far outside of what was calibrated, {told}")
+            found.append(f"{name}={asked:.4g} is far outside the calibrated range, {told}")
     return list(dict.fromkeys(found))
 
 
 def to_json(profile: Profile, plans: dict[int, list[Option]]) -> dict[str, Any]:
-    """All options of all plans, in seconds and bytes."""
+    """Returns all plans as JSON-compatible data, in seconds and bytes."""
     return {
         "profile": dataclasses.asdict(profile),
         "warnings": warnings(profile, list(plans)),
@@ -122,7 +126,7 @@ def to_json(profile: Profile, plans: dict[int, list[Option]]) -> dict[str, Any]:
 
 
 def picture(profile: Profile, graph: Topology, overlap: str) -> Figure:
-    """The speed-up of a topology over all-reduce, by bandwidth and by how much gradients vary."""
+    """Plots a topology's speed-up over all-reduce against bandwidth and compute variance."""
     work, network = profile.work, profile.network
     here, std = profile.between.bandwidth, work.compute.std
     rates = here * np.geomspace(1 / 16, 16, 13)
@@ -143,17 +147,14 @@ def picture(profile: Profile, graph: Topology, overlap: str) -> Figure:
     axes = figure.add_subplot()
     gigabits = rates * 8 / 1e9
     most = max(1.1, float(np.abs(np.log2(ratio)).max()))
-    filled = axes.contourf(
-        gigabits, spreads, np.log2(ratio), np.linspace(-most, most, 25), cmap="RdBu"
-    )
+    axes.contourf(gigabits, spreads, np.log2(ratio), np.linspace(-most, most, 25), cmap="RdBu")
     lines = axes.contour(
         gigabits, spreads, ratio, [0.8, 1.03, 1.25, 1.5, 2, 3, 4], colors="black", linewidths=0.7
     )
     axes.clabel(lines, fmt=lambda level: f"{level:g}×", fontsize=8)
-    del filled
     axes.plot([here * 8 / 1e9], [std], "o", color="black", label="the profile")
     axes.set_xscale("log")
-    axes.set_xlabel("Gbit/s a NIC")
+    axes.set_xlabel("bandwidth per NIC (Gbit/s)")
     axes.set_ylabel("standard deviation / mean of a gradient's time")
     axes.set_title(f"{graph.name}: speed-up over all-reduce", fontsize=11)
     axes.legend(frameon=False, fontsize=9, loc="upper right")

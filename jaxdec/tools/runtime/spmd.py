@@ -14,11 +14,11 @@ from jaxdec.gossip import exchange
 from jaxdec.tools.runtime.fitting import Point
 from jaxdec.training.build import Run
 
-IN_A_ROW = 5  # transfers of a program: its start is shared
+IN_A_ROW = 5  # transfers per executable, to amortize the dispatch overhead
 
 
 def time_gradients(run: Run, steps: int) -> tuple[np.ndarray, np.ndarray]:
-    """Time one node's gradients and updates on this process's first device: seconds [steps]."""
+    """Returns the gradient times and the update times on the first local device, in seconds."""
     gradient, update = build.make_gradient_fn(run), build.make_update_fn(run)
     batch = build.first_batch(run)
     model = Model(run.model.params, run.tx.init(run.model.params), run.model.statistics)
@@ -34,12 +34,12 @@ def time_gradients(run: Run, steps: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def time_transfers(sizes: list[int], repeats: int, inside: bool) -> list[Point]:
-    """Time messages between all devices: to one of the same process, or of the next.
+    """Times permutes and all-reduces between devices.
 
     Args:
-      sizes: bytes of each message.
-      repeats: of which the median is taken.
-      inside: between the devices of a process; sums are then over one's own.
+      sizes: the message sizes in bytes.
+      repeats: the number of measurements per size, of which the median is kept.
+      inside: whether to measure between this process's devices, instead of between processes.
     """
     each, count = jax.local_device_count(), jax.device_count()
     devices = jax.local_devices() if inside else jax.devices()
@@ -66,13 +66,13 @@ def time_transfers(sizes: list[int], repeats: int, inside: bool) -> list[Point]:
 def _seconds(
     f: Callable[[jax.Array], jax.Array], mesh: jax.sharding.Mesh, size: int, repeats: int
 ) -> float:
-    def often(x: jax.Array) -> jax.Array:
+    def repeated(x: jax.Array) -> jax.Array:
         return jax.lax.fori_loop(0, IN_A_ROW, lambda _, x: f(x), x)
 
-    step = nodes.on_mesh(often, mesh)
-    lies = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec("node"))
+    step = nodes.on_mesh(repeated, mesh)
+    sharding = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec("node"))
     shape = mesh.devices.size, size // 4
-    x = jax.jit(lambda: jnp.ones(shape), out_shardings=lies)()
+    x = jax.jit(lambda: jnp.ones(shape), out_shardings=sharding)()
     x = jax.block_until_ready(step(x))
     seconds = []
     for _ in range(repeats):

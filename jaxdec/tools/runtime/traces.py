@@ -1,4 +1,4 @@
-"""Seconds of steps from a trace of `jax.profiler`."""
+"""Extracts step times from a `jax.profiler` trace."""
 
 import json
 import pathlib
@@ -17,38 +17,40 @@ _COLLECTIVE = re.compile("|".join(COLLECTIVES))
 
 
 def step_seconds(folder: pathlib.Path) -> np.ndarray:
-    """Seconds of each execution of the program that took most of a trace: [executions].
+    """Returns the compute time in seconds of each run of a trace's most expensive executable.
 
-    They are those in which any operation ran that is no collective.
+    Time in which only collectives run is not counted.
 
     Args:
-      folder: a workdir of a run with config.profile_steps, or what `jax.profiler` wrote; the newest
-        trace below it is read.
+      folder: the workdir of a run with config.profile_steps, or a `jax.profiler` output folder. The
+        newest trace in it is used.
 
     Raises:
-      ConfigError: it holds no trace of programs.
+      ConfigError: there is no readable trace that contains XLA operations.
     """
     traces = sorted(folder.expanduser().rglob("*.trace.json.gz"))
     if not traces:
         raise ConfigError(
-            f"--trace={folder} holds no trace; write one with --config.profile_steps=20"
+            f"--trace={folder} holds no trace; record one with --config.profile_steps=20"
         )
     try:
         found = _executions(json.loads(text_files.read(traces[-1]))["traceEvents"])
         if not all(np.isfinite(seconds).all() for seconds in found.values()):
-            raise ValueError("a time is no number")
+            raise ValueError("a timestamp is not finite")
     except (AttributeError, KeyError, OSError, OverflowError, TypeError, ValueError) as error:
         reason = " ".join(str(error).split())
         raise ConfigError(
             f"--trace={folder}: {traces[-1].name} is damaged ({reason}); trace again"
         ) from error
     if not found:
-        raise ConfigError(f"--trace={folder}: no program runs in {traces[-1].name}; trace a run's")
+        raise ConfigError(
+            f"--trace={folder}: {traces[-1].name} contains no XLA operations; trace a training run"
+        )
     return max(found.values(), key=sum)
 
 
 def _executions(events: Iterable[dict[str, Any]]) -> dict[str, np.ndarray]:
-    """Seconds of each execution, by program."""
+    """Returns {executable name: compute seconds of each of its runs}."""
     spans: defaultdict[str, defaultdict[str, list[tuple[float, float]]]]
     spans = defaultdict(lambda: defaultdict(list))
     for event in events:
@@ -63,7 +65,7 @@ def _executions(events: Iterable[dict[str, Any]]) -> dict[str, np.ndarray]:
 
 
 def _covered(spans: list[tuple[float, float]]) -> float:
-    """The length of the union of time spans.
+    """Returns the total length of the union of (start, end) intervals.
 
     >>> _covered([(0.0, 2.0), (1.0, 3.0), (5.0, 6.0)])
     4.0

@@ -1,6 +1,6 @@
-"""AD-PSGD on a virtual clock: the events of workers in the order of their times.
+"""A discrete-event simulation of AD-PSGD.
 
-What happens to models is `Replica`'s; here is decided when it happens.
+This module decides when each event happens. `Replica` applies the events to the models.
 """
 
 import dataclasses
@@ -21,17 +21,17 @@ Gradient = Callable[[int, Model, int], tuple[PyTree, PyTree, PyTree]]
 
 
 class Applied(NamedTuple):
-    """A gradient that was applied."""
+    """The record of one applied gradient."""
 
     worker: int
-    seconds: float  # virtual, when it was
-    staleness: int  # updates of any worker between its read and its application
-    own_staleness: int  # averages of this worker meanwhile
+    seconds: float  # the virtual time at which it was applied
+    staleness: int  # updates by any worker between reading the model and applying the gradient
+    own_staleness: int  # pairwise averages by this worker in the same interval
     metrics: PyTree
 
 
 class TimingOnlyReplica(Replica):
-    """A replica without a model, for simulations of time alone."""
+    """A replica without a model, for simulations that only measure time."""
 
     def __init__(self) -> None:
         super().__init__(Model((), (), ()), lambda grads, opt_state, params, step: (params, ()))
@@ -50,7 +50,7 @@ class TimingOnlyReplica(Replica):
 
 
 def no_gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
-    """The gradient of `TimingOnlyReplica`."""
+    """Returns an empty gradient, for use with `TimingOnlyReplica`."""
     return (), (), ()
 
 
@@ -59,11 +59,11 @@ class Cluster:
     """The simulated machine: workers, their gradient times, and the network.
 
     Attributes:
-      workers: how many there are.
-      compute: seconds of gradients.
+      workers: the number of workers.
+      compute: the source of gradient times.
       network: the hosts' NICs.
-      model_bytes: of a model on the wire.
-      clock: of all that happens there.
+      model_bytes: the size of a model message.
+      clock: the virtual clock.
     """
 
     workers: int
@@ -76,7 +76,7 @@ class Cluster:
 class Asynchronous:
     """Workers that compute gradients independently of one another.
 
-    Iterating over it does everything, in the order of virtual time.
+    Iterating over an instance runs the simulation, and yields gradients as they are applied.
     """
 
     def __init__(self, cluster: Cluster, gradient: Gradient, total: int):
@@ -93,7 +93,7 @@ class Asynchronous:
             self._applied.clear()
 
     def begin(self, worker: int) -> None:
-        """Begin a worker's next gradient, if there are any left."""
+        """Starts a worker's next gradient, unless the run's budget of gradients is used up."""
         raise NotImplementedError
 
     def next_number(self, worker: int) -> int:
@@ -103,7 +103,7 @@ class Asynchronous:
     def apply(
         self, read: "Read", replica: Replica, number: int | None = None, averages: int = 0
     ) -> None:
-        """Compute the gradient of the model that was read, and apply it to the replica."""
+        """Computes the gradient at the model that was read, and applies it to the replica."""
         metrics, grads, statistics = self._gradient(read.worker, read.model, read.number)
         step = read.ticket // self.cluster.workers
         replica.apply(grads, statistics, read.number if number is None else number, step)
@@ -114,53 +114,53 @@ class Asynchronous:
 
 
 class Read(NamedTuple):
-    """A gradient under way: the model that it is computed at, and what was counted before."""
+    """A gradient in progress: the model that it uses, and the counters when it was read."""
 
     worker: int
     ticket: int
     number: int
     model: Model
-    applied: int  # gradients of all workers, before
-    averages: int = 0  # of this worker, before
+    applied: int  # gradients applied so far by all workers
+    averages: int = 0  # pairwise averages so far by this worker
 
 
 @dataclasses.dataclass
 class _Peer:
-    """The state of a worker of AD-PSGD, which both of its threads share."""
+    """The state of one simulated AD-PSGD worker."""
 
     number: int
     replica: Replica
     asks: tuple[int, ...]
     rng: np.random.Generator
     averages: int = 0
-    asked: int = 0  # exchanges that it began
+    asked: int = 0  # the number of exchanges that it has initiated
     backlog: int = 0  # gradients that were not followed by an exchange yet
     exchanging: bool = False
     ended: bool = False
-    waiting: Read | None = None  # for the end of an exchange
+    waiting: Read | None = None  # a gradient that waits for the current exchange to finish
     requests: deque = dataclasses.field(default_factory=deque)
 
 
 class AdPsgd(Asynchronous):
-    """Workers that average in pairs, as `Worker` does in two threads.
+    """Simulates AD-PSGD workers, mirroring the two threads of the real `Worker`.
 
-    A gradient is taken of the model as it is read, and applied to the model as it is at the end. An
-    active worker asks a random neighbour for one exchange a gradient, one after the other, with the
-    model that it has then; a passive one answers in the order of requests: once it is free, both
-    models travel at the same time.
+    Each gradient is computed at the model as it was read, and applied to the model as it is when
+    the computation ends. After each gradient, an active worker requests an exchange with a random
+    neighbour, one exchange at a time. A passive worker serves requests in order, and the two models
+    are sent simultaneously.
 
     Args:
-      cluster: what it runs on.
-      replicas: one a worker; they are changed.
-      gradient: of a worker.
-      total: gradients to take, of whichever worker is ready.
-      asks: of each active worker, the passive ones that it asks.
-      mode: "delta": gradients are applied while an exchange is under way; "strict": they wait for
-        its end, an asking worker's from its asking on.
-      seed: of the choice of neighbours.
+      cluster: the simulated cluster.
+      replicas: one replica per worker; updated in place.
+      gradient: computes a worker's gradient.
+      total: the total number of gradients, over all workers.
+      asks: the passive neighbours of each active worker.
+      mode: "delta" applies gradients during an exchange. "strict" delays them until it ends; for an
+        active worker, the exchange starts with its request.
+      seed: the seed for choosing neighbours.
 
     Attributes:
-      meetings: int [n, n]; how often two workers averaged.
+      meetings: the number of exchanges between each pair of workers, int [n, n].
     """
 
     def __init__(

@@ -1,6 +1,6 @@
 """The baselines of AD-PSGD on a virtual clock: parameter server, all-reduce, D-PSGD.
 
-Models of the latter two are those of a compiled step of all workers; here is when each ends.
+For all-reduce and D-PSGD, this module only computes timing; the usual compiled step trains them.
 """
 
 import math
@@ -18,16 +18,16 @@ from jaxdec.topology import Topology
 
 
 class ParameterServer(Asynchronous):
-    """A-PSGD: workers pull the server's model, take a gradient of it, and push that.
+    """Asynchronous SGD (A-PSGD): workers pull the server's model and push back a gradient.
 
-    The server applies gradients in the order in which they arrive. All that it sends and receives
-    queues at its NIC; a model is read when it begins to travel.
+    The server applies gradients in order of arrival. All its traffic queues at one NIC, and the
+    model is read when its transfer starts.
 
     Args:
-      cluster: what it runs on.
-      server: its replica; it is changed.
-      gradient: of a worker.
-      total: gradients to take.
+      cluster: the simulated cluster.
+      server: the server's replica; updated in place.
+      gradient: computes a worker's gradient.
+      total: the total number of gradients, over all workers.
     """
 
     def __init__(self, cluster: Cluster, server: Replica, gradient: Gradient, total: int):
@@ -63,15 +63,15 @@ class ParameterServer(Asynchronous):
 
 
 def allreduce_ends(cluster: Cluster, steps: int, bucket_bytes: float = math.inf) -> Iterator[float]:
-    """The times at which steps of all-reduce SGD end.
+    """Yields the virtual time at which each step of all-reduce SGD ends.
 
-    Buckets of gradients are summed over a ring, one after another, each once the slowest worker has
-    made it going back.
+    Gradient buckets are ring all-reduced in sequence, each as soon as the slowest worker's backward
+    pass has produced it.
 
     Args:
-      cluster: what it runs on.
-      steps: how many.
-      bucket_bytes: the largest bucket; ∞: all is sent at once, after the gradient.
+      cluster: the simulated cluster.
+      steps: the number of steps.
+      bucket_bytes: the maximum bucket size. With infinity, one transfer follows the gradient.
 
     >>> from jaxdec.tools.runtime.network import Link
     >>> from jaxdec.tools.simulator.clock import Compute, GradientTimes, Network, NicQueues
@@ -93,16 +93,17 @@ def allreduce_ends(cluster: Cluster, steps: int, bucket_bytes: float = math.inf)
 def dpsgd_ends(
     cluster: Cluster, topology: Topology, steps: int, waits: bool = False
 ) -> Iterator[np.ndarray]:
-    """The times at which workers end steps of synchronous gossip: F⁺ᵢ = max(Fᵢ + cᵢ, max_j Aⱼᵢ).
+    """Yields the time at which each worker finishes each step of synchronous gossip (D-PSGD).
 
-    Aⱼᵢ is when the model of j, which i receives in this round, is there; it leaves as j's step
-    begins, beside the gradient. Nobody waits for others than its neighbours of the round.
+    Worker i finishes at F⁺ᵢ = max(Fᵢ + cᵢ, max_j Aⱼᵢ), where cᵢ is its gradient time and Aⱼᵢ the
+    arrival of neighbour j's model. Models are sent at the start of a step, so they overlap the
+    gradient, and a worker waits only for its neighbours in that round.
 
     Args:
-      cluster: what it runs on.
-      topology: who receives from whom.
-      steps: how many.
-      waits: models leave when the gradient is there, of algorithms that send what it gave.
+      cluster: the simulated cluster.
+      topology: the communication topology.
+      steps: the number of steps.
+      waits: whether to send after the gradient instead, for algorithms whose messages depend on it.
 
     Yields:
       [n] virtual seconds.
@@ -127,14 +128,14 @@ def dpsgd_ends(
 
 
 class _Gossip:
-    """The events of synchronous gossip; `ends` has when a step ended, by step and worker."""
+    """Simulates synchronous gossip. `ends[step][worker]` is the time at which a step ended."""
 
     def __init__(self, cluster: Cluster, topology: Topology, steps: int, waits: bool):
         self.clock = cluster.clock
         self.ends: defaultdict[int, dict[int, float]] = defaultdict(dict)
         self._cluster, self._steps, self._waits = cluster, steps, waits
         self._period = topology.period
-        # What a worker's step takes beside its gradient, by phase; and whom it sends to.
+        # For each phase and worker: how many models it receives, and which workers it sends to.
         self._sources = np.zeros((topology.period, cluster.workers), int)
         self._targets: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
         for phase, exchanges in enumerate(topology.rounds):
@@ -143,7 +144,7 @@ class _Gossip:
                     if source != target:
                         self._sources[phase, target] += 1
                         self._targets[phase, source].append(target)
-        self._there: defaultdict[tuple[int, int], int] = defaultdict(int)
+        self._arrivals: defaultdict[tuple[int, int], int] = defaultdict(int)
 
     def begin(self, worker: int, step: int) -> None:
         if step < self._steps:
@@ -163,9 +164,9 @@ class _Gossip:
             network.send(self.clock, worker, target, size, partial(self._arrive, target, step))
 
     def _arrive(self, worker: int, step: int) -> None:
-        """Count a model, or the worker's own gradient, that is there; the last ends the step."""
-        self._there[worker, step] += 1
-        if self._there[worker, step] == 1 + self._sources[step % self._period, worker]:
-            del self._there[worker, step]
+        """Records a received model or a finished gradient, and ends the step after the last."""
+        self._arrivals[worker, step] += 1
+        if self._arrivals[worker, step] == 1 + self._sources[step % self._period, worker]:
+            del self._arrivals[worker, step]
             self.ends[step][worker] = self.clock.now
             self.begin(worker, step + 1)

@@ -1,4 +1,4 @@
-"""The rules of `config.clock`, which the simulator alone reads."""
+"""Validates `config.clock`, which only the simulator uses."""
 
 from ml_collections import ConfigDict
 
@@ -11,10 +11,10 @@ from jaxdec.training.configuration.validate import check_choice
 
 
 def check_clock(config: ConfigDict) -> None:
-    """Check `config.clock`, which `validate` leaves out.
+    """Validates `config.clock` and its compatibility with the rest of the config.
 
     Raises:
-      ConfigError: the first rule that does not hold.
+      ConfigError: a field is invalid.
     """
     fields = config.clock
     check_choice("clock.method", fields.method, clock.METHODS)
@@ -46,8 +46,8 @@ def check_clock(config: ConfigDict) -> None:
     wanted = of_method.get(fields.method, algorithms.LOCAL)
     if config.algorithm.name not in wanted:
         raise ConfigError(
-            f"config.algorithm.name={config.algorithm.name!r} is not for config.clock.method="
-            f"{fields.method!r}; write one of {', '.join(wanted)}"
+            f"config.algorithm.name={config.algorithm.name!r} is not supported by "
+            f"config.clock.method={fields.method!r}; use one of {', '.join(wanted)}"
         )
     for field, value in (
         ("topology.mean_every", config.topology.mean_every),
@@ -55,8 +55,8 @@ def check_clock(config: ConfigDict) -> None:
     ):
         if value is not None:
             raise ConfigError(
-                f"config.{field}={value!r} is not for config.clock.method={fields.method!r}; write "
-                "None"
+                f"config.{field}={value!r} is not supported by "
+                f"config.clock.method={fields.method!r}; set it to None"
             )
     with as_config_error():
         topology = make_topology(config)

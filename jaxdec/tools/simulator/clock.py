@@ -1,4 +1,4 @@
-"""A virtual clock, and the events whose times it needs: gradients and transfers."""
+"""A virtual clock, and timing models for gradients and network transfers."""
 
 import bisect
 import heapq
@@ -15,9 +15,9 @@ from jaxdec.tools.runtime.network import Network
 from jaxdec.topology import array_files
 
 METHODS = ("ad_psgd", "allreduce", "dpsgd", "parameter_server")
-SERVER = -1  # the number that stands for the parameter server, on a host of its own
+SERVER = -1  # the worker index of the parameter server, which has its own host
 
-# Conditions that methods are compared under; what they override of a config.
+# Named scenarios for comparing methods, as config overrides.
 _RESNET = {"clock.model_bytes": 102.2e6, "clock.seconds": 0.2, "clock.spread": 0.1}
 _SHARED = {"clock.traffic_share": 0.9, "clock.traffic_seconds": 5.0}
 PRESETS: dict[str, dict[str, float]] = {
@@ -29,7 +29,7 @@ PRESETS: dict[str, dict[str, float]] = {
 
 
 class Clock:
-    """Calls functions in the order of their virtual times; of equal times, in the order of adding.
+    """An event queue that runs callbacks in order of virtual time, and ties in insertion order.
 
     >>> clock, done = Clock(), []
     >>> for name, seconds in (("b", 2.0), ("a", 1.0), ("c", 2.0)):
@@ -49,11 +49,11 @@ class Clock:
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
 
     def at(self, seconds: float, act: Callable[[], None]) -> None:
-        """Add a function to call at a time."""
+        """Schedules `act` to be called at the virtual time `seconds`."""
         heapq.heappush(self._queue, (seconds, next(self._count), act))
 
     def advance(self) -> bool:
-        """Go to the next time and call its function; returns False if none is left."""
+        """Runs the next event. Returns False if there is none."""
         if not self._queue:
             return False
         self.now, _, act = heapq.heappop(self._queue)
@@ -62,18 +62,16 @@ class Clock:
 
 
 class GradientTimes:
-    """Draws the seconds of each worker's gradients, one after the other.
-
-    Worker 0 is slower by a factor; pauses are added last.
+    """Samples the duration of each worker's successive gradients.
 
     Args:
-      workers: how many there are.
-      compute: the distribution of seconds; or [k] measured seconds, which workers repeat in order,
-        each from an offset of its own.
-      slow_factor: of worker 0.
-      pause_probability: that a gradient is paused.
-      pause_seconds: for how long.
-      seed: of the draws.
+      workers: the number of workers.
+      compute: a distribution of times, or measured seconds that each worker cycles through from a
+        different offset.
+      slow_factor: the slowdown of worker 0. It does not apply to pauses.
+      pause_probability: the probability that a gradient includes a pause.
+      pause_seconds: the length of a pause.
+      seed: the random seed.
 
     >>> times = GradientTimes(2, [1.0, 2.0, 4.0], slow_factor=10.0)
     >>> [times.next(0), times.next(0), times.next(1), times.next(1)]
@@ -96,7 +94,7 @@ class GradientTimes:
         self._offsets = [worker * count // workers for worker in range(workers)]
 
     def next(self, worker: int) -> float:
-        """The seconds of a worker's next gradient."""
+        """Returns the duration of a worker's next gradient in seconds."""
         rng, (probability, pause) = self._rngs[worker], self._pause
         if isinstance(self._compute, Compute):
             seconds = self._compute.seconds(rng.standard_normal(1)).item()
@@ -108,41 +106,40 @@ class GradientTimes:
 
 
 def measured(path: str | os.PathLike[str]) -> np.ndarray:
-    """Read measured seconds from a .npy or a text file: [k], float64.
+    """Reads measured gradient times in seconds from a .npy or text file, as a float64 vector.
 
     Raises:
-      ValueError: it cannot be read, or holds what no time is.
+      ValueError: the file cannot be read, or is not a list of positive numbers.
     """
     try:
         found = np.atleast_1d(np.squeeze(array_files.load(path))).astype(np.float64)
     except ValueError as error:
-        raise ValueError(f"{path} holds no seconds: {error}") from error
+        raise ValueError(f"cannot read gradient times from {path}: {error}") from error
     if found.ndim != 1 or not found.size or not np.all(np.isfinite(found) & (found > 0)):
-        raise ValueError(f"{path} is to hold seconds above 0, one after the other")
+        raise ValueError(f"{path} must hold one row or column of positive times in seconds")
     return found
 
 
 class NicQueues:
-    """The queues at the hosts' NICs, one each, full duplex, at a switch that is never full.
+    """Simulates one full-duplex NIC per host, connected by a non-blocking switch.
 
-    Models queue at the NIC that they leave by, and at the one that they come in by, in the order in
-    which they get there; each carries one at a time in either direction, in bytes/bandwidth.
-    What has begun to leave begins to come in at once, or waits at the switch. A latency is added to
-    the end. Between workers of one host there is the latency alone.
+    Messages queue first-in first-out at the sender's NIC and at the receiver's. Each NIC carries
+    one message per direction at a time, for bytes/bandwidth seconds. Reception starts as soon as
+    sending does, if the receiver is idle, and the latency is added at the end. Messages within a
+    host incur only the latency.
 
-    Where traffic of others shares the network, each NIC by turns has all of its bandwidth and what
-    they leave of it, for exponentially distributed times.
+    Background traffic switches on and off at each NIC after exponentially distributed times.
 
     Args:
-      workers: how many there are; the parameter server has a host of its own.
-      network: its links between hosts, and how many workers share one.
-      slow_link: the NIC of worker 0's host is slower by this factor.
-      traffic_share: of the bandwidth, that others take while they do.
-      traffic_seconds: the mean time that they take it for, or do not.
-      seed: of the traffic.
+      workers: the number of workers. The parameter server has an additional host.
+      network: the link between hosts, and the number of workers per host.
+      slow_link: the slowdown of the NIC of worker 0's host.
+      traffic_share: the fraction of the bandwidth that background traffic uses while it is on.
+      traffic_seconds: the mean length of its on and off periods.
+      seed: the seed for background traffic.
 
     Attributes:
-      sent: bytes that workers have sent.
+      sent: the total number of bytes sent.
 
     >>> from jaxdec.tools.runtime.network import Link
     >>> clock = Clock()
@@ -170,13 +167,13 @@ class NicQueues:
         self._share, self._traffic_seconds = traffic_share, traffic_seconds
         self._free: defaultdict[tuple[int, str], float] = defaultdict(float)
         self._rngs = [np.random.default_rng([seed, host, 1]) for host in range(self._hosts + 1)]
-        # When the traffic of others begins or ends, by host; before the first there is none.
+        # The times at which background traffic toggles on each host. It starts switched off.
         self._switches: list[list[float]] = [[0.0] for _ in self._rngs]
 
     def send(
         self, clock: Clock, source: int, target: int, size: float, then: Callable[[], None]
     ) -> float:
-        """Send a model; call `then` when it has arrived. Returns when it begins to leave."""
+        """Queues a message, and calls `then` on arrival. Returns the time when sending starts."""
         self.sent += size
         link, devices = self._network.between, self._network.devices
         host, other, seconds = source // devices, target // devices, link.seconds(size)
@@ -184,14 +181,14 @@ class NicQueues:
             clock.at(clock.now + link.latency, then)
             return clock.now
         begin = max(clock.now, self._free[host, "out"])
-        left = self._free[host, "out"] = self._passed(host, begin, seconds)
+        left = self._free[host, "out"] = self._finish_time(host, begin, seconds)
         clock.at(begin, partial(self._receive, clock, other, seconds, left, then))
         return begin
 
     def exchange(
         self, clock: Clock, one: int, other: int, size: float, then: Callable[[], None]
     ) -> None:
-        """Send two models, one in each direction; call `then` when both have arrived."""
+        """Sends one model in each direction, and calls `then` when both have arrived."""
         under_way = [one, other]
 
         def arrive() -> None:
@@ -206,17 +203,20 @@ class NicQueues:
         self, clock: Clock, host: int, seconds: float, left: float, then: Callable[[], None]
     ) -> None:
         begin = max(clock.now, self._free[host, "in"])
-        self._free[host, "in"] = self._passed(host, begin, seconds)
+        self._free[host, "in"] = self._finish_time(host, begin, seconds)
         clock.at(max(left, self._free[host, "in"]) + self._network.between.latency, then)
 
     def all_reduce(self, now: float, workers: int, size: float) -> float:
-        """The time at which an all-reduce has ended on the slowest NIC."""
+        """Returns the time at which an all-reduce that starts `now` ends on the slowest NIC."""
         self.sent += 2 * (workers - 1) * size
         cost = self._network.sum_cost(workers, size)
-        return max(self._passed(host, now, cost.busy) for host in range(self._hosts)) + cost.latency
+        return (
+            max(self._finish_time(host, now, cost.busy) for host in range(self._hosts))
+            + cost.latency
+        )
 
-    def _passed(self, host: int, begin: float, seconds: float) -> float:
-        """The time at which a NIC has sent what takes it so many seconds if nothing slows it."""
+    def _finish_time(self, host: int, begin: float, seconds: float) -> float:
+        """Returns when a transfer that nominally takes `seconds` ends, given any slowdowns."""
         left = seconds * (self._slow_link if host == 0 else 1.0)
         if not self._share:
             return begin + left

@@ -1,4 +1,4 @@
-"""Builds the simulation of a config's method, with models that it trains or none."""
+"""Builds the simulation for `config.clock.method`, with or without real training."""
 
 import dataclasses
 import itertools
@@ -37,13 +37,13 @@ Metrics = dict[str, float]
 
 @dataclasses.dataclass(frozen=True)
 class Method:
-    """The simulation of a method.
+    """A simulation that is ready to run.
 
     Attributes:
-      cluster: what it runs on.
-      events: gradients, as they are applied; to iterate over them does everything.
-      state: gives that of all workers, now; of a parameter server, its own.
-      asks: who asks whom; empty: nobody does.
+      cluster: the simulated cluster.
+      events: the gradients in the order in which they are applied. Iterating runs the simulation.
+      state: returns the current state of all workers, or of the parameter server.
+      asks: the passive neighbours of each active worker; empty except for AD-PSGD.
     """
 
     cluster: Cluster
@@ -53,11 +53,11 @@ class Method:
 
     @property
     def mixing(self) -> np.ndarray | None:
-        """The mean mixing matrix, of workers that average in pairs: [n, n]."""
+        """The mean mixing matrix [n, n] for AD-PSGD, and None for other methods."""
         return mixing(self.events.meetings) if isinstance(self.events, AdPsgd) else None
 
     def summary(self) -> dict[str, Any]:
-        """The bytes sent, and of AD-PSGD its exchanges."""
+        """Returns the bytes sent and, for AD-PSGD, the exchange count and spectral gaps."""
         found: dict[str, Any] = {"bytes_sent": self.cluster.network.sent}
         if isinstance(self.events, AdPsgd):
             found["exchanges"] = int(self.events.meetings.sum()) // 2
@@ -67,11 +67,11 @@ class Method:
 
 
 def make(config: ConfigDict, run: Run | None) -> Method:
-    """Build the simulation of a config that was checked.
+    """Builds the simulation for a config.
 
     Args:
-      config: of the run.
-      run: what trains; None: nothing does, and time passes alone.
+      config: a validated config.
+      run: the model, data and optimizer to train; None simulates timing only.
     """
     n, total = config.nodes, config.steps * config.nodes
     cluster = _cluster(config, run)
@@ -126,7 +126,7 @@ def _cluster(config: ConfigDict, run: Run | None) -> Cluster:
 
 
 def _gradient(run: Run) -> Gradient:
-    """The gradient of each worker on its own batches, one after the other."""
+    """Returns a function that computes a worker's gradient on its next batch."""
     gradient_fn = build.make_gradient_fn(run)
     batches = [build.batches(run, worker, 0) for worker in range(run.config.nodes)]
 
@@ -137,7 +137,7 @@ def _gradient(run: Run) -> Gradient:
 
 
 class _Steps:
-    """Synchronous steps of all workers, by the config's algorithm."""
+    """Runs synchronous training steps, and pairs them with their simulated end times."""
 
     def __init__(self, config: ConfigDict, cluster: Cluster, run: Run | None):
         self._n, self._run = cluster.workers, run
@@ -157,7 +157,7 @@ class _Steps:
                 yield Applied(worker, seconds, 0, 0, metrics[worker])
 
     def _trained(self, run: Run) -> Iterator[list[Metrics]]:
-        """Train step by step; gives each step's metrics, by worker."""
+        """Trains, and yields a list of per-worker metrics for each step."""
         self.state = run.initial_state()
         train_step = run.train_step()
         for batch, phase in zip(run.batches(), itertools.cycle(run.phases), strict=False):

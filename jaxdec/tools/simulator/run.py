@@ -25,12 +25,13 @@ from jaxdec.training.reporting.reporter import due
 
 
 def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
-    """Run a config on its virtual clock and write its outputs; one that was cut off begins anew.
+    """Runs a config on a virtual clock and writes its outputs. Interrupted runs start over.
 
     Args:
       config: a complete config.
-      folder: gets config.json, metrics.jsonl, TensorBoard events, plots/, summary.json, and of
-        AD-PSGD the mean mixing matrix, mixing.npy. A run that it holds, finished, is left alone.
+      folder: the workdir. It receives config.json, metrics.jsonl, TensorBoard events, plots/,
+        summary.json and, for AD-PSGD, the mean mixing matrix mixing.npy. A finished run is not
+        repeated.
 
     Returns:
       The summary.
@@ -63,7 +64,7 @@ def _simulate(
 
 
 def timed(config: ConfigDict) -> dict[str, Any]:
-    """The summary of a config's time alone: throughput, staleness, exchanges and bytes.
+    """Simulates timing without training, and returns throughput, staleness and traffic.
 
     Raises:
       ConfigError: the config cannot run.
@@ -72,7 +73,7 @@ def timed(config: ConfigDict) -> dict[str, Any]:
     >>> config = default.get_config()
     >>> config.clock.method, config.algorithm.name = "parameter_server", "dsgd"
     >>> config.clock.model_bytes = 1.25e8
-    >>> round(timed(config)["gradients_per_virtual_second"], 1)  # of 80: the server's NIC is full
+    >>> round(timed(config)["gradients_per_virtual_second"], 1)  # not 80: the server is congested
     10.0
     """
     config = resolved(config)
@@ -80,10 +81,10 @@ def timed(config: ConfigDict) -> dict[str, Any]:
 
 
 def resolved(config: ConfigDict) -> ConfigDict:
-    """A copy of a config with its preset's fields, and with the engine of its method.
+    """Returns a copy of a config with its preset applied and the engine set for its method.
 
     Raises:
-      ConfigError: of the preset or the block `config.clock`.
+      ConfigError: the preset is unknown, or `config.clock` is invalid.
     """
     config = config.copy_and_resolve_references()
     preset = config.clock.preset
@@ -113,7 +114,7 @@ def _trained(run: Run, method: Method, folder: storage.Path, console: Console) -
             when = f"virtual second {applied.seconds:.6g}"
             check_finite(applied.metrics, f"worker {applied.worker}", when)
             window.append(applied)
-            # A step is as many gradients as there are workers, of whichever.
+            # One step is n gradients, regardless of which workers computed them.
             if throughput.gradients % n:
                 continue
             step, now = throughput.gradients // n, {"virtual_seconds": throughput.seconds}

@@ -9,16 +9,16 @@ from jaxdec.tools.simulator.ad_psgd import Applied
 
 
 class Throughput:
-    """Counts gradients in virtual time, and their staleness.
+    """Accumulates throughput and staleness statistics over applied gradients.
 
     Args:
-      workers: how many there are.
+      workers: the number of workers.
     """
 
     def __init__(self, workers: int):
         self._counts = np.zeros(workers, int)
-        self._staleness = np.zeros((2, 2), int)  # sum and most, of all updates and of one's own
-        self.seconds = 0.0  # virtual, at the last gradient
+        self._staleness = np.zeros((2, 2), int)  # [sum, max] × [staleness, own staleness]
+        self.seconds = 0.0  # the virtual time of the latest gradient
 
     @property
     def gradients(self) -> int:
@@ -33,7 +33,7 @@ class Throughput:
         self._staleness[1] = np.maximum(self._staleness[1], staleness)
 
     def summary(self) -> dict[str, Any]:
-        """The statistics of all gradients so far."""
+        """Returns the statistics of all gradients so far."""
         means = (self._staleness[0] / self.gradients).tolist()
         most = self._staleness[1].tolist()
         return {
@@ -48,13 +48,13 @@ class Throughput:
 
 
 def mixing(meetings: np.ndarray) -> np.ndarray:
-    """The mean mixing matrix over exchanges, each W = I − ½(e_i − e_j)(e_i − e_j)ᵀ.
+    """Returns the mean of the pairwise mixing matrices W = I − ½(e_i − e_j)(e_i − e_j)ᵀ.
 
     Args:
-      meetings: [n, n], symmetric; how often, or how probably, i and j average.
+      meetings: the count or probability of exchanges between i and j; symmetric, [n, n].
 
     Returns:
-      float64 [n, n]; I where nobody met.
+      A float64 matrix [n, n], which is the identity if there were no exchanges.
 
     >>> mixing(np.array([[0, 3], [3, 0]]))
     array([[0.5, 0.5],
@@ -66,7 +66,7 @@ def mixing(meetings: np.ndarray) -> np.ndarray:
 
 
 def gap(matrix: np.ndarray) -> float:
-    """The spectral gap 1 − ρ of a symmetric mixing matrix, ρ its second largest eigenvalue.
+    """Returns the spectral gap of a symmetric mixing matrix: 1 − its second largest eigenvalue.
 
     >>> gap(np.eye(4))
     0.0
@@ -75,9 +75,9 @@ def gap(matrix: np.ndarray) -> float:
 
 
 def odds(asks: Mapping[int, tuple[int, ...]], workers: int) -> np.ndarray:
-    """The probabilities of meetings where all active workers ask equally often: [n, n].
+    """Returns each pair's exchange probability, [n, n], if all active workers are equally fast.
 
-    With them, ρ = 1 − ½λ₂(Σ p_e L_e) is that of the mean mixing matrix.
+    The second eigenvalue of the mean mixing matrix is then 1 − ½λ₂(Σ p_e L_e).
 
     >>> odds({0: (1, 2)}, 3).tolist()
     [[0.0, 0.5, 0.5], [0.5, 0.0, 0.0], [0.5, 0.0, 0.0]]
