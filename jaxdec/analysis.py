@@ -1,4 +1,4 @@
-"""What a topology does to disagreement, and whether an algorithm is stable on it."""
+"""Measures how fast a topology reaches consensus, and whether an algorithm is stable on it."""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -13,21 +13,38 @@ from jaxdec.topology.core import GIVEN_TOLERANCE, TOLERANCE
 
 
 def consensus_factor(topology: Topology) -> float:
-    """‖W_{p−1} … W_0 − 11ᵀ/n‖₂: what is left of disagreement after one period.
+    """Computes the worst-case factor by which one period shrinks deviations from the mean model.
 
-    >>> import jaxdec
-    >>> round(consensus_factor(jaxdec.topology.one_peer_ring(8)), 3)
-    0.707
+    Args:
+      topology: The communication graph, with mixing matrices W_0, …, W_{p−1}.
+
+    Returns:
+      ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, which is zero if one period computes the global average.
+
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.analysis import consensus_factor
+      >>> round(consensus_factor(jaxdec.topology.one_peer_ring(8)), 3)
+      0.707
     """
     return spectrum.norm(topology)
 
 
 def spectral_gap(topology: Topology) -> float:
-    """1 − ρ, ρ = consensus_factor^(1/period): of a static W, one less its second singular value.
+    """Computes the spectral gap per step. A larger gap means faster consensus.
 
-    >>> import jaxdec
-    >>> round(spectral_gap(jaxdec.topology.exponential(16)), 3)
-    0.4
+    Args:
+      topology: The communication graph.
+
+    Returns:
+      1 − consensus_factor^(1/period). For a static graph, this is one minus the second largest
+      singular value of the mixing matrix.
+
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.analysis import spectral_gap
+      >>> round(spectral_gap(jaxdec.topology.exponential(16)), 3)
+      0.4
     """
     return 1 - consensus_factor(topology) ** (1 / topology.period)
 
@@ -40,28 +57,33 @@ def spectral_radius(
     mu: float | None = None,
     nesterov: bool = False,
 ) -> float:
-    """How fast an algorithm's disagreement grows or shrinks over a period, a step, no gradient.
+    """Computes the factor by which differences between nodes grow per step, at zero gradient.
 
-    The largest |eigenvalue|^(1/period) of one period's linear map on disagreement (all
-    nodes' models and buffers, less what is the same on all nodes). Below one: stable, at any small
-    enough learning rate; one or above: at none.
+    Without gradients, an algorithm is a linear map of the nodes' parameters and optimizer states.
+    This function analyses that map over one period, restricted to deviations from the mean.
 
     Args:
-      algorithm: a name of `jaxdec.algorithms`; `allreduce` does not gossip and has none.
-      topology: the mixing schedule.
-      momentum: β; None: the algorithm's default.
-      mu: of `qg_dmsgd`; None: β.
-      nesterov: of `decentlam`.
+      algorithm: A key of `jaxdec.algorithms.NAMES`.
+      topology: The communication graph.
+      momentum: The momentum coefficient, or None for the algorithm's default.
+      mu: The `mu` argument of `qg_dmsgd`. It defaults to `momentum`.
+      nesterov: The `nesterov` argument of `decentlam`.
+
+    Returns:
+      The largest |eigenvalue|^(1/period). The algorithm is stable for small enough learning rates
+      if and only if this is below one.
 
     Raises:
-      ValueError: an algorithm without a mixing matrix.
+      ValueError: If the algorithm does not gossip, as with "allreduce".
 
-    >>> import jaxdec
-    >>> ring, directed = jaxdec.topology.ring(8), jaxdec.topology.exponential(8)
-    >>> round(spectral_radius("decentlam", ring, 0.9), 3)
-    0.949
-    >>> round(spectral_radius("decentlam", directed, 0.9), 3)
-    1.237
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.analysis import spectral_radius
+      >>> ring, directed = jaxdec.topology.ring(8), jaxdec.topology.exponential(8)
+      >>> round(spectral_radius("decentlam", ring, 0.9), 3)
+      0.949
+      >>> round(spectral_radius("decentlam", directed, 0.9), 3)
+      1.237
     """
     if momentum is None:
         momentum = _default_momentum(algorithm)
@@ -74,22 +96,22 @@ def _step(algorithm: str, nesterov: bool) -> Step:
     if step is None:
         name = f"{algorithm} with nesterov=True" if nesterov else algorithm
         choices = [name for name, row in algorithms.TABLE.items() if row.zero_gradient is not None]
-        raise ValueError(f"{name!r} mixes no models; choices: {', '.join(choices)}")
+        raise ValueError(f"{name!r} is not a gossip algorithm; choices: {', '.join(choices)}")
     return step
 
 
-def _at(step: Step, beta: float, mu: float | None) -> iteration.Step:
-    """The step's map by its mixing matrix alone."""
+def _bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:
+    """Binds the momentum coefficients of `step`, leaving a function of the mixing matrix."""
     return lambda W: step(W, beta, beta if mu is None else mu)
 
 
 def _radii(step: Step, topology: Topology, mu: float | None) -> Callable[[float], float]:
-    """The spectral radius of a step's map at any momentum."""
+    """Returns a function from the momentum coefficient to the algorithm's spectral radius."""
     modes = functools.cache(lambda: spectrum.disagreement(topology))
     iterates = iteration.is_faster(topology)
 
     def radius(beta: float) -> float:
-        map_ = _at(step, beta, mu)
+        map_ = _bind_momentum(step, beta, mu)
         found = iteration.radius(topology, map_) if iterates else None
         return _radius(map_, modes()) if found is None else found
 
@@ -97,7 +119,7 @@ def _radii(step: Step, topology: Topology, mu: float | None) -> Callable[[float]
 
 
 def _radius(step: iteration.Step, modes: Sequence[np.ndarray]) -> float:
-    """The spectral radius of a step's map, from what `spectrum.disagreement` gives."""
+    """Returns the spectral radius per step, given the blocks from `spectrum.disagreement`."""
     largest = 0.0
     for matrices in modes:
         product = spectrum.product(step(matrices))
@@ -114,11 +136,25 @@ def _default_momentum(algorithm: str) -> float:
 def largest_stable_momentum(
     algorithm: str, topology: Topology, *, mu: float | None = None, nesterov: bool = False
 ) -> float:
-    """The largest β below one at which `spectral_radius` is below one, to 0.001.
+    """Finds the largest momentum with which an algorithm is stable on a topology, by bisection.
 
-    >>> import jaxdec
-    >>> round(largest_stable_momentum("decentlam", jaxdec.topology.one_peer_exponential(8)), 2)
-    0.71
+    Args:
+      algorithm: A key of `jaxdec.algorithms.NAMES`.
+      topology: The communication graph.
+      mu: The `mu` argument of `qg_dmsgd`. It defaults to the momentum.
+      nesterov: The `nesterov` argument of `decentlam`.
+
+    Returns:
+      The largest momentum in [0, 1) whose `spectral_radius` is below one, to within 0.001.
+
+    Raises:
+      ValueError: If the algorithm does not gossip, as with "allreduce".
+
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.analysis import largest_stable_momentum
+      >>> round(largest_stable_momentum("decentlam", jaxdec.topology.one_peer_exponential(8)), 2)
+      0.71
     """
     radius = _radii(_step(algorithm, nesterov), topology, mu)
     low, high = 0.0, 1.0
@@ -136,42 +172,48 @@ def check(
     mu: float | None = None,
     nesterov: bool = False,
 ) -> None:
-    """Refuse a topology that the algorithm cannot use, and name one that it can.
+    """Checks that an algorithm can be used on a topology.
 
     Args:
-      algorithm: a name of `jaxdec.algorithms`.
-      topology: the mixing schedule.
-      momentum: β; None: the algorithm's default.
-      mu: of `qg_dmsgd`; None: β.
-      nesterov: of `decentlam`.
+      algorithm: A key of `jaxdec.algorithms.NAMES`.
+      topology: The communication graph.
+      momentum: The momentum coefficient, or None for the algorithm's default.
+      mu: The `mu` argument of `qg_dmsgd`. It defaults to `momentum`.
+      nesterov: The `nesterov` argument of `decentlam`.
 
     Raises:
-      ValueError: the topology is not connected over its period, or not doubly stochastic; or lacks
-        what the algorithm needs of it (static, symmetric, λ_min); or the pair is unstable.
+      ValueError: If the topology is not connected or not doubly stochastic, lacks a property that
+        the algorithm requires, or makes the algorithm unstable. The message suggests an
+        alternative.
 
-    >>> import jaxdec
-    >>> check("decentlam", jaxdec.topology.one_peer_exponential(8), momentum=0.9)
-    Traceback (most recent call last):
-    ValueError: decentlam with momentum=0.9 is unstable on one_peer_exponential(8): ...
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.analysis import check
+      >>> check("decentlam", jaxdec.topology.ring(8), momentum=0.9)
+      >>> try:
+      ...     check("decentlam", jaxdec.topology.one_peer_exponential(8), momentum=0.9)
+      ... except ValueError as error:
+      ...     print(error)
+      decentlam with momentum=0.9 is unstable on one_peer_exponential(8): ...
     """
     row = algorithms.TABLE[algorithm]
     if row.zero_gradient is None or topology.n == 1:
         return
     rounds = [edges(topology, phase) for phase in topology.distinct_phases]
-    hears = np.zeros((topology.n, topology.n), bool)
+    adjacency = np.zeros((topology.n, topology.n), bool)
     for each in rounds:
-        hears[each.receiver, each.source] = True
-    if not is_connected(hears):
+        adjacency[each.receiver, each.source] = True
+    if not is_connected(adjacency):
         raise ValueError(
-            f"{topology.name} is not connected over its period: some nodes never hear of others; "
-            "add edges, or use ring or one_peer_exponential"
+            f"{topology.name} is not connected over its period: some nodes cannot reach "
+            "others; add edges, or use ring or one_peer_exponential"
         )
     for each in rounds:
         off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
         if off > GIVEN_TOLERANCE:
             raise ValueError(
                 f"{topology.name} is not doubly stochastic (a column is off by {off:.2g}), so "
-                f"{algorithm} would not keep the mean model; give it columns that sum to one"
+                f"{algorithm} would not preserve the mean model; make every column sum to one"
             )
     if row.needs_static_symmetric:
         _check_static_symmetric(algorithm, topology)
@@ -179,11 +221,14 @@ def check(
         _check_d2(topology)
     if momentum is None:
         momentum = _default_momentum(algorithm)
-    map_, iterates = _at(_step(algorithm, nesterov), momentum, mu), iteration.is_faster(topology)
+    map_, iterates = (
+        _bind_momentum(_step(algorithm, nesterov), momentum, mu),
+        iteration.is_faster(topology),
+    )
     if iterates and iteration.surely_decays(topology, map_):
         return
     radius = spectral_radius(algorithm, topology, momentum, mu=mu, nesterov=nesterov)
-    if iterates and radius < 1 - TOLERANCE:  # found, and not proven
+    if iterates and radius < 1 - TOLERANCE:  # The iterative estimate may be too low.
         radius = _radius(map_, spectrum.disagreement(topology))
     if radius >= 1 - TOLERANCE:
         raise ValueError(
@@ -208,8 +253,8 @@ def _check_d2(topology: Topology) -> None:
     smallest = min(modes.min() for modes in spectrum.disagreement(topology))
     if smallest <= -1 / 3 + TOLERANCE:
         raise ValueError(
-            f"d2_dmsgd needs λ_min > -1/3; {topology.name} has {smallest:.4f}; "
-            "use lazy of it (topology.lazy=True)"
+            "d2_dmsgd needs a mixing matrix with smallest eigenvalue λ_min > -1/3; "
+            f"{topology.name} has {smallest:.4f}; use its lazy version (topology.lazy=True)"
         )
 
 

@@ -1,7 +1,7 @@
-"""The two lifts of a per-node function, and the arrays and meshes they work on.
+"""Runs a per-node function on all nodes, either simulated on one device or on a device mesh.
 
-A per-node function has no leading node axis. `simulate` runs all nodes on one device by `vmap`;
-`on_mesh` runs one node a device by `shard_map`. Stacked arrays carry the nodes first: [n, ...].
+A per-node function is written for a single node, so its arrays have no node axis. `simulate` and
+`on_mesh` turn it into a compiled function of stacked arrays, whose shape is [nodes, ...].
 """
 
 import functools
@@ -16,7 +16,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from jaxdec._typing import PyTree
 from jaxdec.gossip.wire import sum_dtype
 from jaxdec.xla import device_order, replicated
-from jaxdec.xla.dispatch import Lifted, of_one_node
+from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.per_node import Simulated
 
 MANUAL_AXES = ("node", "local")
@@ -31,29 +31,33 @@ def simulate(
     vmapped: bool | None = None,
     compiler_options: dict[str, Any] | None = None,
 ) -> Simulated:
-    """Lift a per-node function to n nodes on one device, compiled.
+    """Compiles a per-node function to run all nodes on one device.
 
-    All replicas lie on the axis "node": a hierarchical topology is gossiped flat here, by the same
-    matrices, without `local_axis`.
+    All replicas are on the axis "node". To simulate a hierarchical topology, create its `Gossip`
+    without `local_axis`. The mixing matrices are the same.
 
     Args:
-      f: function of one node's arguments; it may use the axis name "node". `phase`, if it takes
-        one, is passed as a keyword and is static. Other keyword arguments are whole on each node.
-      in_axes: prefix tree of the positional arguments, as in `jax.vmap`; None: replicated, and a
-        gradient by it is still each node's own.
-      out_axes: likewise of the result; None: the same on all nodes.
-      donate_argnums: arguments whose buffers the result may take over; the state, first, by
-        default. A donated array cannot be used again: write () for a function like `tx.init`,
-        whose argument lives on.
-      vmapped: whether all nodes are one program, by `jax.vmap`. False: what a node computes before
-        it needs its neighbours is a program of its own, on as many threads as there are cores; the
-        rest, with the gossip, is one for all. None: the quicker of both, by the work of a node.
-      compiler_options: XLA's, where all nodes are one program, see `compiler.options`; None: its
-        own defaults.
+      f: The per-node function. It may use the axis name "node". Keyword arguments are shared by all
+        nodes, and the keyword `phase` is static.
+      in_axes: The node axis of each positional argument, as in `jax.vmap`. None marks a shared
+        argument. Gradients with respect to it are still computed per node.
+      out_axes: The node axis of each result. None marks a result that is equal on all nodes.
+      donate_argnums: The arguments to donate, by default the first. Donated arrays cannot be used
+        again, so pass () for a function such as `tx.init`.
+      vmapped: If True, the whole function runs under `jax.vmap`. If False, local computation runs
+        node by node, on one thread per core, and only the rest is vmapped. None chooses the mode
+        that is expected to be faster.
+      compiler_options: XLA options, used if the whole function is vmapped.
 
-    >>> deviation = simulate(lambda x: x - jax.lax.pmean(x, "node"))
-    >>> deviation(jnp.array([1.0, 3.0]))
-    Array([-1.,  1.], dtype=float32)
+    Returns:
+      A compiled function that takes and returns arrays stacked over nodes.
+
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jaxdec.nodes import simulate
+      >>> deviation = simulate(lambda x: x - jax.lax.pmean(x, "node"))
+      >>> deviation(jnp.array([1.0, 3.0]))
+      Array([-1.,  1.], dtype=float32)
     """
     return Simulated(f, in_axes, out_axes, donate_argnums, vmapped, compiler_options)
 
@@ -68,28 +72,36 @@ def on_mesh(
     out_shardings: PyTree = None,
     compiler_options: dict[str, Any] | None = None,
 ) -> Lifted:
-    """Lift a per-node function to one node a device (or group of devices), compiled.
+    """Compiles a per-node function to run each node on its own device or group of devices.
 
-    Manual over the axes "node" and "local" of the mesh; its other axes stay automatic, so that a
-    node's arrays may be sharded over them.
+    The function runs under `jax.shard_map`, with "node" and "local" as manual axes. Other mesh axes
+    stay automatic, so a node's arrays may be sharded over them.
 
     Args:
-      f: as in `simulate`; it may use the mesh's axis names "node" and "local".
-      mesh: has an axis "node"; the stacked axis has node × local entries.
-      in_axes: as in `simulate`.
-      out_axes: as in `simulate`; None is checked to be the same on all nodes.
-      donate_argnums: as in `simulate`.
-      out_shardings: of the stacked results, a prefix tree, where they are to lie in a way of their
-        own over the automatic axes; None: as the compiler finds best.
-      compiler_options: XLA's, see `compiler.options`; None: its own defaults.
+      f: The per-node function. It may use the axis names "node" and "local". Keyword arguments are
+        shared by all nodes, and the keyword `phase` is static.
+      mesh: A mesh with an axis "node". Stacked arrays have node × local rows.
+      in_axes: The node axis of each positional argument. None marks a shared argument.
+      out_axes: The node axis of each result. None marks a result that is equal on all nodes, which
+        is checked during tracing.
+      donate_argnums: The arguments to donate, by default the first.
+      out_shardings: The shardings of the stacked results. By default the compiler chooses them.
+      compiler_options: XLA options, such as those from `jaxdec.xla.compiler.options`.
+
+    Returns:
+      A compiled function that takes and returns arrays stacked over nodes.
 
     Raises:
-      ValueError: the mesh has no axis "node", or an axis is negative.
+      ValueError: If the mesh has no axis "node", or `in_axes` or `out_axes` is negative.
 
-    >>> mesh = make_mesh(node=2)
-    >>> deviation = on_mesh(lambda x: x - jax.lax.pmean(x, "node"), mesh)
-    >>> deviation(shard(jnp.array([1.0, 3.0]), mesh))
-    Array([-1.,  1.], dtype=float32)
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jaxdec.nodes import make_mesh, on_mesh, shard
+      >>> n = jax.device_count()
+      >>> mesh = make_mesh(node=n)
+      >>> total = on_mesh(lambda x: jax.lax.psum(x, "node"), mesh, out_axes=None, donate_argnums=())
+      >>> int(total(shard(jnp.ones(n), mesh))) == n
+      True
     """
     manual = _manual_axes(mesh)
     spec = functools.partial(_axis_spec, manual=manual)
@@ -98,12 +110,12 @@ def on_mesh(
     )
     for field, axes in (("in_axes", in_axes), ("out_axes", out_axes)):
         if any(axis < 0 for axis in jax.tree.leaves(axes)):
-            raise ValueError(f"{field}={axes} counts from the end; on a mesh count from 0")
+            raise ValueError(f"{field}={axes} has a negative axis; on a mesh, count axes from 0")
 
     def lifted(*args: Any, **static: Any) -> Any:
         def per_device(*blocks: Any) -> Any:
             args = _map_prefix(lambda axis, x: jnp.squeeze(x, axis), in_axes, blocks)
-            per_node = of_one_node(f, static, manual)
+            per_node = bind_keywords(f, static, manual)
             result = replicated.call(per_node, args, in_axes, out_axes, manual)
             return _map_prefix(lambda axis, x: jnp.expand_dims(x, axis), out_axes, result)
 
@@ -128,23 +140,29 @@ def make_mesh(
     model: int = 1,
     devices: Sequence[jax.Device] | None = None,
 ) -> Mesh:
-    """A mesh ("node", "local", "data", "model"), without the axes beyond "node" that are 1.
+    """Creates a device mesh for `on_mesh`.
 
     The mesh may span hosts and TPU slices. The axes "local", "data" and "model" stay within one
     host if they fit, and otherwise within one slice if they fit.
 
     Args:
-      node: hosts, or nodes where local is 1.
-      local: replicas a host.
-      data: devices that share one replica, each with a part of its batch.
-      model: devices that share one replica, each with a part of its parameters.
-      devices: node × local × data × model of them, or more; None: all of JAX's.
+      node: The number of nodes, or of hosts if `local` is greater than 1.
+      local: The number of replicas per host, for hierarchical gossip.
+      data: The number of devices over which each replica splits its batch.
+      model: The number of devices over which each replica splits its parameters.
+      devices: At least node × local × data × model devices. The default is `jax.devices()`.
+
+    Returns:
+      A mesh with the axis "node", followed by those of "local", "data" and "model" that exceed 1.
 
     Raises:
-      ValueError: too few devices.
+      ValueError: If there are too few devices.
 
-    >>> make_mesh(node=4, model=2).axis_names
-    ('node', 'model')
+    Examples:
+      >>> import jax
+      >>> from jaxdec.nodes import make_mesh
+      >>> make_mesh(node=jax.device_count()).axis_names
+      ('node',)
     """
     available = list(jax.devices() if devices is None else devices)
     sizes = {"node": node, "local": local, "data": data, "model": model}
@@ -152,7 +170,7 @@ def make_mesh(
     if needed > len(available):
         raise ValueError(
             f"a mesh of {' × '.join(f'{axis}={size}' for axis, size in sizes.items())} needs "
-            f"{needed} devices, {len(available)} are here; on CPU set "
+            f"{needed} devices, but found {len(available)}; on CPU set "
             f"JAX_NUM_CPU_DEVICES={needed}, or use simulate"
         )
     sizes = {axis: size for axis, size in sizes.items() if axis == "node" or size > 1}
@@ -161,12 +179,22 @@ def make_mesh(
 
 
 def stack(tree: PyTree, n: int) -> PyTree:
-    """n identical replicas of every leaf, [...] → [n, ...]; but of a random key, a key a node.
+    """Replicates a pytree for `n` nodes.
 
-    Node i gets fold_in(key, i) of a typed key, so that nodes draw other dropout masks.
+    Typed PRNG keys are not copied. Node i gets `fold_in(key, i)`, so dropout masks differ.
 
-    >>> stack(jnp.ones(2), 3).shape
-    (3, 2)
+    Args:
+      tree: One node's pytree.
+      n: The number of nodes.
+
+    Returns:
+      The tree with a leading axis of size `n` on every leaf.
+
+    Examples:
+      >>> import jax.numpy as jnp
+      >>> from jaxdec.nodes import stack
+      >>> stack(jnp.ones(2), 3).shape
+      (3, 2)
     """
 
     def replicas(x: Any) -> jax.Array:
@@ -179,13 +207,22 @@ def stack(tree: PyTree, n: int) -> PyTree:
 
 
 def mean(tree: PyTree) -> PyTree:
-    """The mean model: every leaf [n, ...] → [...], summed in float32 at least.
+    """Averages a stacked pytree over nodes.
 
-    Of what has no mean, the first node's is taken: random keys and truth values. The mean of
-    integers is the nearest one, and exact where all nodes have the same.
+    Floats are summed in at least float32. The mean of integers is rounded, and is exact if all
+    nodes agree. PRNG keys and booleans are taken from node 0.
 
-    >>> mean(jnp.array([[1.0], [2.0]]))
-    Array([1.5], dtype=float32)
+    Args:
+      tree: A pytree whose leaves have a leading node axis.
+
+    Returns:
+      The tree without the node axis, in the same dtypes.
+
+    Examples:
+      >>> import jax.numpy as jnp
+      >>> from jaxdec.nodes import mean
+      >>> mean(jnp.array([[1.0], [2.0]]))
+      Array([1.5], dtype=float32)
     """
 
     def leaf_mean(x: jax.Array) -> jax.Array:
@@ -200,16 +237,26 @@ def mean(tree: PyTree) -> PyTree:
 
 
 def shard(tree: PyTree, mesh: Mesh, specs: PyTree | None = None) -> PyTree:
-    """Put stacked arrays [n, ...] on a mesh, each node's on its device.
+    """Places stacked arrays on a mesh, so that each node's devices hold that node's row.
 
     Args:
-      tree: stacked arrays.
-      mesh: as for `on_mesh`.
-      specs: PartitionSpec of each leaf's trailing axes over the mesh's automatic axes, a prefix
-        tree; None: replicated over them.
+      tree: A pytree whose leaves have a leading node axis.
+      mesh: A mesh with an axis "node".
+      specs: A prefix tree with the `PartitionSpec` of each leaf's remaining axes. By default,
+        leaves are replicated over the devices of a node.
 
-    >>> shard(jnp.zeros((2, 3)), make_mesh(node=2)).sharding.spec[0]
-    'node'
+    Returns:
+      The tree of sharded arrays.
+
+    Raises:
+      ValueError: If the mesh has no axis "node".
+
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jaxdec.nodes import make_mesh, shard
+      >>> n = jax.device_count()
+      >>> shard(jnp.zeros((n, 3)), make_mesh(node=n)).addressable_shards[0].data.shape
+      (1, 3)
     """
     nodes = _axis_spec(0, _manual_axes(mesh))
 
@@ -245,7 +292,7 @@ def _map_axes(f: Callable[[int | None], Any], axes: Any) -> Any:
 
 
 def _map_prefix(f: Callable[[int, jax.Array], jax.Array], axes: Any, tree: PyTree) -> PyTree:
-    """f(axis, leaf) on every leaf below an axis of the prefix tree; None leaves it alone."""
+    """Applies `f(axis, leaf)` to every leaf whose entry in the prefix tree `axes` is not None."""
 
     def below(axis: int | None, subtree: PyTree) -> PyTree:
         return subtree if axis is None else jax.tree.map(lambda x: f(axis, x), subtree)

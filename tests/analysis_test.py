@@ -1,4 +1,4 @@
-"""Spectral figures against published and closed forms, and stability against running it."""
+"""Compares spectral quantities with published values, closed forms and simulated runs."""
 
 import numpy as np
 import pytest
@@ -49,7 +49,7 @@ def test_spectral_gap_of_the_exponential_graph():
         assert gap == pytest.approx(1 - rho)
 
 
-def test_spectral_gap_is_a_step_s():
+def test_spectral_gap_is_per_step():
     topology = topologies.one_peer_ring(8)
     assert analysis.spectral_gap(topology) == pytest.approx(1 - 0.5**0.25, abs=1e-6)
 
@@ -169,7 +169,7 @@ def test_quasi_global_momentum_has_its_own_decay():
 
 
 def test_slowmo_is_dmsgd_between_its_means():
-    """At a mean of every 6th step no disagreement of the models is left, only of the momenta."""
+    """A global average every sixth step equalizes the models, but not the momenta."""
     topology = topologies.with_mean(topologies.ring(8), every=6)
     ours, base = (analysis.spectral_radius(name, topology, 0.9) for name in ("slowmo", "dmsgd"))
     assert ours == base == pytest.approx(0.9, abs=1e-6)
@@ -187,6 +187,6 @@ def test_columns_may_be_off_by_what_float32_rounds(off, refused):
         analysis.check("dsgd", topology)
 
 
-def test_unknown_algorithm_is_named():
-    with pytest.raises(ValueError, match="'allreduce' mixes no models"):
+def test_unknown_algorithm_is_rejected():
+    with pytest.raises(ValueError, match="'allreduce' is not a gossip algorithm"):
         analysis.spectral_radius("allreduce", jaxdec.topology.ring(4))

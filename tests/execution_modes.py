@@ -1,4 +1,4 @@
-"""Both lifts of one update, for tests that compare them with each other and with the oracle."""
+"""Helpers that run an update on simulated nodes or on a mesh."""
 
 from collections.abc import Callable
 from typing import Any
@@ -12,17 +12,16 @@ import jaxdec
 
 LIFTS = ("simulate", "mesh")
 
-# Made of optax's own Adam, trust ratio and clipping, which fail under strict dtype promotion.
+# These use optax's Adam, trust ratio or clipping, which fail under strict dtype promotion.
 PROMOTE = ("allreduce", "adamw", "lars")
 
 
 def promotion_of(key: str) -> str:
-    """How strictly the update of a row of the table must keep to its dtypes."""
+    """Returns the dtype promotion mode for an entry of `ALGORITHMS`."""
     return "standard" if any(part in key for part in PROMOTE) else "strict"
 
 
-# Every algorithm of the table with hyperparameters that leave nothing at a neutral value. The
-# oracle takes the same names.
+# Every algorithm with non-neutral hyperparameters. The reference uses the same names.
 ALGORITHMS: dict[str, tuple[str, dict[str, Any]]] = {
     "allreduce_momentum": ("allreduce", dict(optimizer="momentum", momentum=0.8)),
     "allreduce_adamw": ("allreduce", dict(optimizer="adamw", b1=0.9, b2=0.95, eps=1e-6)),
@@ -60,9 +59,9 @@ ALGORITHMS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 def lift(f: Callable[..., Any], name: str, n: int, **kwargs: Any) -> Callable[..., Any]:
-    """`f` under the lift called `name`, without donation unless asked.
+    """Compiles `f` for an execution mode, without donation by default.
 
-    Beside those of `LIFTS`, "apart": what simulated nodes compute is a program a node.
+    `name` is "simulate" (vmap), "apart" (simulated node by node) or "mesh".
     """
     kwargs.setdefault("donate_argnums", ())
     if name in ("simulate", "apart"):
@@ -71,7 +70,7 @@ def lift(f: Callable[..., Any], name: str, n: int, **kwargs: Any) -> Callable[..
 
 
 def placed(tree: Any, name: str, n: int) -> Any:
-    """Stacked arrays where the lift called `name` wants them."""
+    """Places stacked arrays on the devices of an execution mode."""
     if name in ("simulate", "apart"):
         return jax.tree.map(jnp.asarray, tree)
     return jaxdec.nodes.shard(tree, jaxdec.nodes.make_mesh(node=n))
@@ -80,7 +79,7 @@ def placed(tree: Any, name: str, n: int) -> Any:
 def least_squares_step(
     tx: optax.GradientTransformationExtraArgs, promotion: str = "standard"
 ) -> Callable[..., Any]:
-    """A per-node step on ½‖A x − b‖²: ((x, state), (A, b), key, phase=) → (x, state)."""
+    """Returns a per-node step on ½‖A x − b‖²: ((x, state), (A, b), key, phase=) → (x, state)."""
 
     def step(carry: Any, data: Any, key: Any = None, *, phase: Any) -> Any:
         x, state = carry
@@ -102,9 +101,9 @@ def run(
     promotion: str = "standard",
     key: jax.Array | None = None,
 ) -> np.ndarray:
-    """The models of all nodes after each step: [steps + 1, n, d]; step t has fold_in(key, t).
+    """Returns the models after each step, with shape [steps + 1, n, d].
 
-    On the way, no step may change the state's types, nor be compiled again for a phase it has seen.
+    Step t uses `fold_in(key, t)`. Asserts that state types are stable and no round recompiles.
     """
     n = topology.n
     init = lift(tx.init, lift_name, n)

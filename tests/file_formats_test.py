@@ -139,7 +139,7 @@ def test_matrices_from_matlab(tmp_path):
         scipy.io.savemat(path, {"W": saved, "n": 4, "title": "ring"})
         np.testing.assert_allclose(from_matrices(path).matrix(1), W)
     scipy.io.savemat(path, {"W": W, "A": W.T})
-    with pytest.raises(ValueError, match=r"one real array, and has \['W', 'A'\]"):
+    with pytest.raises(ValueError, match=r"one real array, but has \['W', 'A'\]"):
         from_matrices(path)
     path.write_bytes(b"MATLAB 7.3".ljust(124) + b"\0\2IM")
     with pytest.raises(ValueError, match="'-v7'"):

@@ -53,7 +53,7 @@ def test_a_code_page_is_named_and_not_guessed(tmp_path, capsys):
     arguments = [f"--data_dir={tmp_path / 'data'}", f"--source={tmp_path / 'de-en'}"]
     assert command.main(["prepare", "trans_de_en", *arguments]) == 2
     error = capsys.readouterr().err
-    assert "de-en is no UTF-8 text (line 2: 'Fl\ufffdsse | Sieh'); convert it" in error
+    assert "de-en is not UTF-8 text (line 2: 'Fl\ufffdsse | Sieh'); convert it" in error
     assert error.count("\n") == 1
     assert trans_de_en.sentence_pairs(entries) == [
         ("Siehst du die Flüsse?", "Do you see the rivers?")
@@ -86,13 +86,13 @@ def test_tables_of_any_dialect(written, numbers, tmp_path):
     ("written", "message"),
     [
         ("0,25\n0,5", "line 1: '0,25' may be one number or two; write 0.25 or 0;25"),
-        ("seconds\nn/a\n0.5", "line 2: 'n/a' are no numbers"),
-        ("0.5\n#REF!", "line 2: '#REF!' are no numbers"),
-        ("ca. 0.5\n0.5", "line 1: 'ca. 0.5' are no numbers"),
-        ("1 2\n3", "line 2 has 1 numbers, and the first 2"),
+        ("seconds\nn/a\n0.5", "line 2: cannot parse 'n/a'"),
+        ("0.5\n#REF!", "line 2: cannot parse '#REF!'"),
+        ("ca. 0.5\n0.5", "line 1: cannot parse 'ca. 0.5'"),
+        ("1 2\n3", "line 2 has 1 numbers, but the first row has 2"),
         ("seconds\n", "holds no numbers"),
-        ("PK\3\4", "is an archive, as .npz and .xlsx are"),
-        ("\x93NUMPY", "is no whole .npy of numbers"),
+        ("PK\3\4", "is an archive, such as .npz or .xlsx"),
+        ("\x93NUMPY", "is not a complete numeric .npy"),
     ],
 )
 def test_invalid_tables_give_a_one_line_error(written, message, tmp_path):
@@ -144,7 +144,7 @@ def test_profiles_and_audits_may_have_a_byte_order_mark(tmp_path):
         path.write_text('{"phases": [{"flops_in_flight_share": 0.5}]}', encoding=encoding)
         assert plan.hidden(path) == 0.5
     path.write_text(json.dumps(written, ensure_ascii=False), encoding="latin-1")
-    with pytest.raises(ConfigError, match="is no UTF-8 text"):
+    with pytest.raises(ConfigError, match="is not UTF-8 text"):
         profile.load(path)
 
 

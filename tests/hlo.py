@@ -1,10 +1,10 @@
-"""Collectives of a compiled program."""
+"""Inspects the collectives in compiled HLO."""
 
 from jaxdec.tools.audit.hlo import Module
 
 
 def collectives(text: str) -> dict[str, int]:
-    """Bytes that one device puts into each kind of collective, by kind; absent: none."""
+    """Returns the input bytes per device for each kind of collective that occurs."""
     module, total = Module(text), {}
     for computation, each in module.scheduled():
         if kind := module.collective(each):

@@ -1,4 +1,4 @@
-"""The lifts: axes, static phase, donation, meshes and placement."""
+"""Tests `simulate` and `on_mesh`: axes, static phases, donation and placement."""
 
 import jax
 import jax.numpy as jnp
@@ -36,7 +36,7 @@ def test_axes_may_be_a_list(lift):
 
 @pytest.mark.parametrize("axes", [{"in_axes": -1}, {"in_axes": (0, -2)}, {"out_axes": -1}], ids=str)
 def test_axes_from_the_end_are_refused_on_a_mesh(axes):
-    with pytest.raises(ValueError, match=r"(in|out)_axes=.* counts from the end"):
+    with pytest.raises(ValueError, match=r"(in|out)_axes=.* has a negative axis"):
         execution_modes.lift(lambda x, y: x, "mesh", 4, **axes)
 
 
@@ -82,7 +82,7 @@ def test_phase_is_static(lift):
     assert seen == [1, 2]
 
 
-def test_randomness_is_the_same_under_both_lifts():
+def test_randomness_is_the_same_in_both_execution_modes():
     def draw(key, step):
         key = jax.random.fold_in(jax.random.fold_in(key, step), jax.lax.axis_index("node"))
         return jax.random.normal(key, (3,))
@@ -142,15 +142,15 @@ def test_a_local_axis_numbers_replicas_host_by_host():
     np.testing.assert_array_equal(lifted(x), [0, 1, 10, 11])
 
 
-def test_bad_meshes_are_named():
-    with pytest.raises(ValueError, match="needs 16 devices, 8 are here"):
+def test_bad_meshes_are_rejected():
+    with pytest.raises(ValueError, match="needs 16 devices, but found 8"):
         jaxdec.nodes.make_mesh(node=16)
     with pytest.raises(ValueError, match="use make_mesh"):
         jaxdec.nodes.on_mesh(lambda x: x, jax.make_mesh((2,), ("data",)))
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
-def test_a_gradient_by_what_all_nodes_share_is_each_nodes_own(lift):
+def test_gradient_of_a_shared_argument_is_per_node(lift):
     def step(shared, x):
         loss, gradient = jax.value_and_grad(lambda w: jnp.sum(w["a"] * x) * w["b"])(shared)
         return loss, gradient, {"twice": 2 * shared["a"], "mean": jax.lax.pmean(loss, "node")}
@@ -165,16 +165,16 @@ def test_a_gradient_by_what_all_nodes_share_is_each_nodes_own(lift):
     np.testing.assert_allclose(alike["mean"], np.mean(loss))
 
 
-def test_a_result_that_differs_by_node_is_not_taken_for_one_that_all_share():
+def test_a_varying_result_cannot_be_declared_shared():
     def gradient(w, x):
         return {"w": jax.grad(lambda w: w * x)(w)}
 
     lifted = execution_modes.lift(gradient, "mesh", 4, in_axes=(None, 0), out_axes=None)
-    with pytest.raises(ValueError, match=r"result\['w'\] differs by node.* write out_axes=0"):
+    with pytest.raises(ValueError, match=r"result\['w'\] differs between nodes.* set out_axes=0"):
         lifted(1.0, np.arange(4, dtype=np.float32))
 
 
-def test_every_node_drops_units_of_its_own_and_the_same_under_both_lifts():
+def test_dropout_differs_by_node_but_not_by_execution_mode():
     graph, state = nnx.split(nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
 
     def dropped(state, x):
@@ -225,10 +225,12 @@ def _until_large(x):
     ],
 )
 def test_a_node_that_would_leave_a_round_out_is_refused_on_a_mesh(f):
-    """There its neighbours would wait for it for ever."""
+    """The node's neighbours would deadlock."""
     x, mesh = jnp.arange(4.0)[:, None], jaxdec.nodes.make_mesh(node=4)
     assert jaxdec.nodes.simulate(f, donate_argnums=())(x).shape == x.shape
-    with pytest.raises(ValueError, match=r"condition differs by node.*write one condition for all"):
+    with pytest.raises(
+        ValueError, match=r"condition differs between nodes; use one condition for all"
+    ):
         jaxdec.nodes.on_mesh(f, mesh, donate_argnums=())(jaxdec.nodes.shard(x, mesh))
 
 
@@ -273,5 +275,5 @@ def test_shared_results_are_told_from_others_through_control_flow(f):
     mesh, x = jaxdec.nodes.make_mesh(node=2), jnp.arange(2.0)
     shared, own = jaxdec.nodes.on_mesh(f, mesh, out_axes=(None, 0)).eval_shape(x)
     assert (shared.shape, own.shape) == ((), (2,))
-    with pytest.raises(ValueError, match=r"result\[1\] differs by node"):
+    with pytest.raises(ValueError, match=r"result\[1\] differs between nodes"):
         jaxdec.nodes.on_mesh(f, mesh, out_axes=None).eval_shape(x)

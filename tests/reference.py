@@ -1,9 +1,8 @@
-"""Dense NumPy oracle: every algorithm written as `W @ X`, in float64, one node a row.
+"""Dense NumPy reference implementations of all algorithms, in float64 with one row per node.
 
-It is written from the recursions alone and shares no code with the package, so that a test which
-compares the two never compares a thing with itself. Row i of a mixing matrix holds the weights
-node i gives to what it holds and receives. Hyperparameters without a neutral value have no
-defaults here: a test states what it compares.
+They follow the update equations and share no code with the package. Row i of a mixing matrix holds
+the weights of node i's average. Hyperparameters without a neutral value have no defaults, so each
+test must state them.
 """
 
 from collections import defaultdict
@@ -25,7 +24,7 @@ def _equal_weights(n: int, sources: Callable[[int], Iterable[int]]) -> Array:
 
 
 def metropolis(adjacency: Array) -> Array:
-    """Returns w_ij = 1 / (1 + max(d_i, d_j)) on the edges of a 0/1 matrix, the rest at home."""
+    """Returns the Metropolis weights 1 / (1 + max(d_i, d_j)) of an adjacency matrix."""
     degree = adjacency.sum(axis=1)
     W = adjacency / (1.0 + np.maximum(degree[:, None], degree[None, :]))
     return W + np.diag(1.0 - W.sum(axis=1))
@@ -184,7 +183,7 @@ def _slowmo(s, t, X, G, W, lr, *, every, momentum, slow_momentum, slow_learning_
     if lr != 0:
         s["u"] = slow_momentum * s["u"] + drift / lr
         drift = lr * s["u"]
-    # At lr = 0 the drift itself is the limit of lr * u, and u, which has none, stays.
+    # As lr approaches 0, lr * u approaches the drift. u has no limit and is left unchanged.
     s["x0"] = s["x0"] - slow_learning_rate * drift
     return s["x0"]
 
@@ -228,11 +227,11 @@ def top_k(V: Array, k: int) -> Array:
 
 
 def int8(V: Array, noise: Array, block: int = 256) -> Array:
-    """Returns each row [d] rounded, by noise [d] in [0, 1), to integers times a block's scale."""
+    """Quantizes each row to multiples of its blocks' scales, using `noise` in [0, 1)."""
     rounded = np.empty_like(V)
     for start in range(0, V.shape[1], block):
         part = V[:, start : start + block]
-        # The scale travels as a float32.
+        # The scale is sent as a float32.
         scale = np.float32(np.abs(part).max(axis=1, keepdims=True) / 127).astype(np.float64)
         steps = np.floor(part / scale + noise[start : start + block])
         rounded[:, start : start + block] = scale * np.clip(steps, -127, 127)
@@ -259,7 +258,7 @@ def _deep_squeeze(s, t, X, G, W, lr, *, consensus_rate, compress):
 
 def _decentralized_adamw(s, t, X, G, W, lr, *, b1, b2, eps, weight_decay, order="awc"):
     direction = _adam(s, t, G, b1, b2, eps)
-    # A scalar commutes with W: in the order awc too it is the mixed models that decay.
+    # A scalar commutes with W, so this also decays the mixed models in "awc" order.
     return _adapt_and_mix(W, (1 - lr * weight_decay) * X, lr * direction, order)
 
 
@@ -281,7 +280,7 @@ COUPLED = {
     "choco": _choco,
     "deep_squeeze": _deep_squeeze,
 }
-# These place the weight decay themselves.
+# These algorithms apply weight decay themselves.
 OWN_DECAY = {
     "allreduce": _allreduce,
     "decentralized_adamw": _decentralized_adamw,
@@ -348,7 +347,7 @@ def least_squares(
 
 
 def least_squares_gradient(A: Array, b: Array) -> Gradient:
-    """Returns the gradient of f_i(x_i) = |A_i x_i - b_i|^2 / 2, a node a row; t is not used."""
+    """Returns a function for the gradients of |A_i x_i - b_i|^2 / 2, with one row per node."""
     return lambda X, t: np.einsum("nrd,nr->nd", A, np.einsum("nrd,nd->nr", A, X) - b)
 
 

@@ -28,7 +28,12 @@ MOVED: dict[str, str] = {
     "distributed.waiting": "distributed.watchdog",
     "evaluate": "_compat.apply training.evaluate training.tasks.classification",
     "export": "tools.export",
+    "gossip.checks": "_compat.gossip.checks",
+    "gossip.compressed": "_compat.gossip.compressed",
     "gossip.delivered": "gossip.precomputed",
+    "gossip.hierarchical": "_compat.gossip.hierarchical",
+    "gossip.overlapped": "_compat.gossip.overlapped",
+    "gossip.phases": "_compat.gossip.phases",
     "gossip.pieces": "gossip.packing",
     "gossip.wrappers": "gossip.stack_inspection",
     "gradient": "_compat.apply training.step",
@@ -96,6 +101,7 @@ MOVED: dict[str, str] = {
 
 # Old name: its current name in the same module, or the full path of its current definition.
 RENAMED: dict[str, str] = {
+    "algorithms.blocks.together": "gradient_barrier",
     "asynchronous.build.Taker": "GradientFn",
     "asynchronous.build.pairing": "pairwise_average",
     "asynchronous.build.taker": "make_gradient_fn",
@@ -129,7 +135,12 @@ RENAMED: dict[str, str] = {
     "data.sources.SCANNED_BYTES": "data.indexed.SCANNED_BYTES",
     "data.sources.numeric": "data.normalize.numeric",
     "data.sources.sampled": "data.indexed.sampled",
+    "gossip.packing.keys_of": "leaf_keys",
+    "gossip.packing.parts_of": "partition_leaves",
+    "gossip.packing.replaced": "update_chunk",
     "gossip.permute.PyTree": "_typing.PyTree",
+    "gossip.permute.arriving": "send_and_receive",
+    "gossip.permute.this_nodes": "select_for_node",
     "gradient.UNROLLED": "MAX_UNROLLED_MICROBATCHES",
     "host.buckets.apart": "unravel",
     "host.buckets.in_a_row": "ravel",
@@ -168,4 +179,8 @@ RENAMED: dict[str, str] = {
     "training.validate.check_node_axis": "_compat.config.check_node_axis",
     "workdir.claim": "create_or_resume",
     "workdir.source_nodes": "num_nodes_of",
+    "xla.dispatch.meet": "record_topology",
+    "xla.dispatch.of_one_node": "bind_keywords",
+    "xla.jaxpr_split.cut": "split",
+    "xla.jaxprs.written_by": "bytes_written",
 }

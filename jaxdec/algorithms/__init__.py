@@ -1,11 +1,15 @@
-"""Decentralized algorithms as optax transforms, and the allreduce baselines beside them.
+"""Decentralized optimizers and all-reduce baselines, as optax transforms.
 
-Each is `name(gossip, learning_rate, **hyperparameters)`, and `update(grads, state, params, *,
-phase=None, key=None)` runs on one node, under one of the two lifts. A phase that is a Python int
-compiles its round alone; without one, as Flax's `TrainState` calls it, an update takes the round of
-the steps that its state has counted. What draws at random (the wire format "int8", some
-compressors) needs a key, the same on all nodes and another in every step. G is the gradient at X; γ
-the learning rate; β momentum; W the mixing matrix of the phase.
+Each is created by `name(gossip, learning_rate, **hyperparameters)`. Call its `update(grads, state,
+params, *, phase=None, key=None)` inside a per-node function (see `jaxdec.nodes`).
+
+`phase` is the step number, which selects the gossip round. A Python int compiles only that round.
+If it is omitted, as by Flax's `TrainState`, the step count in the optimizer state is used. The
+"int8" wire format and randomized compressors need a `key`, which must be equal on all nodes and new
+in every step.
+
+In the formulas, X holds the parameters of all nodes, X⁺ their next value, and G the gradients at X.
+W is the mixing matrix of the step, γ the learning rate and β the momentum coefficient.
 """
 
 from jaxdec.algorithms.accumulated import scale_by_accumulated_adam

@@ -12,52 +12,52 @@ from jaxdec.algorithms import blocks
 class AccumulatedAdamState(NamedTuple):
     """State of `scale_by_accumulated_adam`."""
 
-    steps: jax.Array  # int32 []; steps taken
-    mu: optax.Updates  # like params; M, first moment of the windows' means
-    nu: optax.Updates  # like params; V, second moment of the windows' means
-    window_mean: optax.Updates  # like params; b, the open window's gradients over its length
+    steps: jax.Array  # The number of completed steps, an int32 scalar.
+    mu: optax.Updates  # The first moment M of the window-averaged gradients.
+    nu: optax.Updates  # The second moment V of the window-averaged gradients.
+    window_mean: optax.Updates  # The current window's gradient sum, divided by the window length.
 
 
 def scale_by_accumulated_adam(
     window: int = 1, b1: float = 0.9, b2: float = 0.999, eps: float = 1e-8
 ) -> optax.GradientTransformation:
-    """Adam's direction, with moments that remember means over windows of s steps.
+    """Rescales gradients like Adam, but updates the stored moments once per window of s steps.
 
-    Step t, k = ⌊t/s⌋ + 1, M = V = b = 0 at first:
+    Starting from M = V = b = 0, step t with gradient g and k = ⌊t/s⌋ + 1 computes
 
-    m = β₁ M + (1 − β₁) g;  v = β₂ V + (1 − β₂) g²;
-    u = (m / (1 − β₁ᵏ)) / (√(v / (1 − β₂ᵏ)) + ε);  b ← b + g/s;
-    at a window's end: M ← β₁ M + (1 − β₁) b;  V ← β₂ V + (1 − β₂) b²;  b ← 0.
+        m = β₁ M + (1 − β₁) g;  v = β₂ V + (1 − β₂) g²;  b ← b + g/s
+        u = (m / (1 − β₁ᵏ)) / (√(v / (1 − β₂ᵏ)) + ε)
 
-    The square of a window's mean has less of the variance of small local batches than the mean of
-    squares, and moments remember s times as many steps, as with β nearer to 1. window = 1 is Adam.
+    At the end of a window, M ← β₁ M + (1 − β₁) b, V ← β₂ V + (1 − β₂) b² and b ← 0. Averaging
+    before squaring reduces the noise from small per-node batches, and the moments span s times as
+    many steps (arXiv 2410.11998).
 
     Args:
-      window: s, steps a window; grows with the number of nodes (4 at 8 nodes, 8 at 16).
-      b1: β₁ in [0, 1).
-      b2: β₂ in [0, 1).
-      eps: ε, outside the root.
+      window: The window length s. Use about 4 for 8 nodes and 8 for 16. A window of 1 is Adam.
+      b1: The decay rate β₁ of the first moment, in [0, 1).
+      b2: The decay rate β₂ of the second moment, in [0, 1).
+      eps: The constant ε that is added to the denominator, outside the square root.
 
     Returns:
-      A transform from gradients to u.
+      An optax transform that maps the gradient g to the direction u.
 
     Raises:
-      ValueError: a window below 1, or a decay outside [0, 1).
+      ValueError: If a hyperparameter is out of range.
 
-    Source: arXiv 2410.11998.
-
-    >>> import jax.numpy as jnp
-    >>> tx = scale_by_accumulated_adam(window=2)
-    >>> state = tx.init(jnp.zeros(()))
-    >>> for gradient in (1.0, -1.0, 2.0):
-    ...     update, state = tx.update(jnp.asarray(gradient), state)
-    ...     print(f"{update:.3f}")
-    1.000
-    -1.000
-    0.744
+    Examples:
+      >>> import jax.numpy as jnp
+      >>> from jaxdec.algorithms import scale_by_accumulated_adam
+      >>> tx = scale_by_accumulated_adam(window=2)
+      >>> state = tx.init(jnp.zeros(()))
+      >>> for gradient in (1.0, -1.0, 2.0):
+      ...     update, state = tx.update(jnp.asarray(gradient), state)
+      ...     print(f"{update:.3f}")
+      1.000
+      -1.000
+      0.744
     """
     if not blocks.is_traced(window) and window < 1:
-        raise ValueError(f"window={window} must be at least 1; 1 is Adam")
+        raise ValueError(f"window={window} must be at least 1; use window=1 for plain Adam")
     blocks.check_momentum(b1=b1, b2=b2)
     blocks.check_not_negative(eps=eps)
 

@@ -22,24 +22,40 @@ def decentralized_adamw(
     clip_norm: float | None = None,
     l2: float = 0.0,
 ) -> optax.GradientTransformationExtraArgs:
-    """Decentralized AdamW ("awc"): X⁺ = (1 − γ λ) W X − γ m̂ / (√v̂ + ε).
+    """Creates decentralized AdamW, in which each node keeps its own moments (arXiv 2410.11998).
 
-    The gradient is taken at the unmixed X, so that mixing runs beside it; moments stay local.
-    weight_decay = 0 is decentralized Adam.
+    With the gradient taken at the parameters X, and the Adam direction u = m̂ / (√v̂ + ε):
+
+    - "awc" computes X⁺ = (1 − γ λ) W X − γ u. Gossip overlaps with the gradient computation.
+    - "atc" computes X⁺ = W ((1 − γ λ) X − γ u).
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      b1: β₁ in [0, 1).
-      b2: β₂ in [0, 1).
-      eps: ε, outside the root.
-      order: "awc", or "atc": X⁺ = W ((1 − γ λ) X − γ m̂ / (√v̂ + ε)).
-      weight_decay: λ, decoupled.
-      decay: which parameters: "all", or "matrices", leaves of two axes or more.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
-      l2: coupled decay, added to the clipped gradient of what decays: G ← G + l2 · X.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      b1: The decay rate β₁ of the first moment, in [0, 1).
+      b2: The decay rate β₂ of the second moment, in [0, 1).
+      eps: The constant ε that is added to the denominator, outside the square root.
+      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      weight_decay: The decoupled weight decay λ.
+      decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+      l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
 
-    Source: arXiv 2410.11998.
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.decentralized_adamw(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])).round(2))
+      [1.5 1.5]
     """
     blocks.check_momentum(b1=b1, b2=b2)
     blocks.check_not_negative(eps=eps)
@@ -60,24 +76,39 @@ def accumulated_adamw(
     clip_norm: float | None = None,
     l2: float = 0.0,
 ) -> optax.GradientTransformationExtraArgs:
-    """Decentralized AdamW with accumulated moments: see `scale_by_accumulated_adam`.
+    """Creates decentralized AdamW with moments accumulated over several steps (arXiv 2410.11998).
 
-    Parameters move and gossip at every step; only the moments' memory is windowed.
+    This is `decentralized_adamw` with the direction from `scale_by_accumulated_adam`. Parameters
+    are still updated and averaged in every step.
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      window: s, steps a window; 1 is `decentralized_adamw`.
-      b1: β₁ in [0, 1).
-      b2: β₂ in [0, 1).
-      eps: ε, outside the root.
-      order: "awc" or "atc".
-      weight_decay: λ, decoupled; in "awc" it acts on the mixed parameters.
-      decay: which parameters: "all", or "matrices", leaves of two axes or more.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
-      l2: coupled decay, added to the clipped gradient of what decays: G ← G + l2 · X.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      window: The number of steps between moment updates. A window of 1 is `decentralized_adamw`.
+      b1: The decay rate β₁ of the first moment, in [0, 1).
+      b2: The decay rate β₂ of the second moment, in [0, 1).
+      eps: The constant ε that is added to the denominator, outside the square root.
+      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      weight_decay: The decoupled weight decay λ.
+      decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+      l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
 
-    Source: arXiv 2410.11998.
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.accumulated_adamw(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])).round(2))
+      [1.5 1.5]
     """
     direction = scale_by_accumulated_adam(window, b1, b2, eps)
     return _adamw(direction, gossip, learning_rate, order, weight_decay, decay, clip_norm, l2)

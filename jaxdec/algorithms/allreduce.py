@@ -1,4 +1,4 @@
-"""Data parallelism, the baseline: any optimizer on the gradient averaged over all nodes."""
+"""The data-parallel baseline, which applies an optimizer to the gradient averaged over nodes."""
 
 from typing import Any, Literal
 
@@ -13,15 +13,17 @@ from jaxdec.gossip import Gossip, axis_size, stack_inspection
 
 
 def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
-    """Replace the gradients by their mean over the axes that hold replicas: one psum.
+    """Returns a transform that averages gradients over all nodes with one `psum`.
 
     If `update` is given the keyword `weight`, such as this node's number of tokens, the result is
     Σᵢ wᵢ Gᵢ / Σᵢ wᵢ, the gradient of the pooled batch. It is zero if all weights are.
 
-    >>> import jax, jax.numpy as jnp, jaxdec
-    >>> tx = mean_gradients(jaxdec.Gossip(jaxdec.topology.complete(2)))
-    >>> jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="node")(jnp.array([1.0, 3.0]))
-    Array([2., 2.], dtype=float32)
+    Examples:
+      >>> import jax, jax.numpy as jnp, jaxdec
+      >>> from jaxdec.algorithms.allreduce import mean_gradients
+      >>> tx = mean_gradients(jaxdec.Gossip(jaxdec.topology.complete(2)))
+      >>> jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="node")(jnp.array([1.0, 3.0]))
+      Array([2., 2.], dtype=float32)
     """
 
     def update_fn(
@@ -33,7 +35,8 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
         **extra: Any,
     ) -> Any:
         del params, extra
-        stack_inspection.check_none_skips(gossip.axes)
+        if not gossip.explicit_phase:
+            stack_inspection.check_none_skips(gossip.axes)
         for axis in gossip.axes:
             axis_size(axis)
         if weight is None:
@@ -46,7 +49,7 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
 
 
 def divided_by_weight(sums: optax.Updates, weight: jax.Array) -> optax.Updates:
-    """Returns the means of weighted sums, which are zero where the total weight is."""
+    """Divides weighted sums by their total weight, or by one if that weight is zero."""
     divisor = jnp.where(weight == 0, 1, weight)
     return jax.tree.map(lambda x: x / divisor.astype(x.dtype), sums)
 
@@ -64,24 +67,37 @@ def allreduce(
     clip_norm: float | None = None,
     l2: float = 0.0,
 ) -> optax.GradientTransformationExtraArgs:
-    """Synchronous data parallelism: one model, its gradient the mean over all nodes.
+    """Creates a synchronous data-parallel optimizer, which averages gradients over all nodes.
 
     Args:
-      gossip: only its axes are used.
-      learning_rate: γ, a number or an optax schedule.
-      optimizer: "momentum" (m ← β m + G + λ X), "lars", "lamb" or "adamw".
-      momentum: β of "momentum" and "lars"; None: 0.9.
-      b1: first moment's decay of "lamb" and "adamw"; None: 0.9.
-      b2: second moment's decay of "lamb" and "adamw"; None: 0.999.
-      eps: of "lamb" (None: 1e-6) and "adamw" (None: 1e-8).
-      weight_decay: λ; coupled for "momentum", inside the trust ratio for "lars" and "lamb",
-        decoupled for "adamw".
-      decay: which parameters: "all", or "matrices", leaves of two axes or more.
-      clip_norm: largest global norm of the mean gradient; None: no clipping.
-      l2: coupled decay, added to the clipped gradient of what decays: G ← G + l2 · X.
+      gossip: The gossip operator, which supplies the axis names. Its topology is not used.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      optimizer: "momentum" (SGD with momentum), "lars", "lamb" or "adamw".
+      momentum: The momentum coefficient for "momentum" and "lars". The default is 0.9.
+      b1: The decay rate of the first moment for "lamb" and "adamw". The default is 0.9.
+      b2: The decay rate of the second moment for "lamb" and "adamw". The default is 0.999.
+      eps: The constant in the denominator. The default is 1e-6 for "lamb" and 1e-8 for "adamw".
+      weight_decay: The weight decay. It is added to the gradient for "momentum", included in the
+        trust ratio for "lars" and "lamb", and decoupled for "adamw".
+      decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
+      clip_norm: If set, the averaged gradient is clipped to this global norm.
+      l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
 
     Raises:
-      ValueError: an unknown optimizer, or a field that the optimizer does not take.
+      ValueError: If the optimizer is unknown, or a hyperparameter is invalid for it.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.allreduce(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [0. 2.]
     """
     adaptive = {"b1": b1, "b2": b2, "eps": eps}
     takes = {
@@ -91,7 +107,7 @@ def allreduce(
         "adamw": set(adaptive),
     }
     if optimizer not in takes:
-        raise ValueError(f"optimizer={optimizer!r} is unknown; write one of {', '.join(takes)}")
+        raise ValueError(f"optimizer={optimizer!r} is unknown; use one of {', '.join(takes)}")
     given = {k: v for k, v in {"momentum": momentum, **adaptive}.items() if v is not None}
     for name in given.keys() - takes[optimizer]:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""What several algorithms share: gradient preparation, schedules and tree arithmetic."""
+"""Building blocks of the algorithms: clipping, weight decay, step counting and tree arithmetic."""
 
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -15,22 +15,24 @@ Order = Literal["awc", "atc"]
 
 
 def check_order(order: Order) -> None:
-    """Refuse an unknown order of adapting and communicating."""
+    """Raises ValueError unless `order` is "awc" or "atc"."""
     if order not in ("awc", "atc"):
-        raise ValueError(f'order={order!r} is unknown; write "awc" or "atc"')
+        raise ValueError(f'order={order!r} is unknown; use "awc" or "atc"')
 
 
 def decay_mask(decay: Decay) -> Callable[[PyTree], PyTree] | None:
-    """Which parameters of one node decay, as optax's `mask`; None: all.
+    """Returns the optax `mask` for weight decay, or None if all parameters decay.
 
-    "matrices" are leaves of two axes or more: kernels and embeddings, not biases and scales.
+    "matrices" selects leaves with at least two axes, which excludes biases and norm scales.
 
-    >>> import numpy as np
-    >>> decay_mask("matrices")({"kernel": np.ones((2, 2)), "bias": np.ones(2)})
-    {'bias': False, 'kernel': True}
+    Examples:
+      >>> import numpy as np
+      >>> from jaxdec.algorithms.blocks import decay_mask
+      >>> decay_mask("matrices")({"kernel": np.ones((2, 2)), "bias": np.ones(2)})
+      {'bias': False, 'kernel': True}
     """
     if decay not in ("all", "matrices"):
-        raise ValueError(f'decay={decay!r} is unknown; write "all" or "matrices"')
+        raise ValueError(f'decay={decay!r} is unknown; use "all" or "matrices"')
     if decay == "all":
         return None
     return lambda params: jax.tree.map(lambda x: jnp.ndim(x) >= 2, params)
@@ -42,10 +44,9 @@ def prepared(
     clip_norm: float | None,
     decay: Decay = "all",
 ) -> optax.GradientTransformationExtraArgs:
-    """Clip the gradient, add coupled weight decay, and hand it to `core`.
+    """Returns a transform that clips the gradient, adds L2 weight decay, and then applies `core`.
 
-    G ← G · min(1, clip_norm / ‖G‖) over all leaves of one node, then G ← G + weight_decay · X, in
-    the leaves of `decay_mask`.
+    Clipping uses the global norm of one node's gradient. `decay` selects the leaves that decay.
     """
     if clip_norm is not None and not is_traced(clip_norm) and not clip_norm > 0:
         raise ValueError(f"clip_norm={clip_norm} must be above 0, or None for no clipping")
@@ -54,17 +55,17 @@ def prepared(
     blocks: list[optax.GradientTransformation] = []
     if clip_norm is not None:
         blocks.append(optax.clip_by_global_norm(clip_norm))
-    # As an array it may be another in the next step, and the state has to stay as it is.
+    # An injected array may become nonzero later, and the structure of the state must not change.
     if isinstance(weight_decay, jax.Array) or weight_decay:
         blocks.append(optax.add_decayed_weights(weight_decay, mask))
     return optax.with_extra_args_support(optax.chain(*blocks, core)) if blocks else core
 
 
 class SteppedState(NamedTuple):
-    """State of a `stepped` algorithm."""
+    """The state of an algorithm, together with its step count."""
 
-    steps: jax.Array  # int32 []; steps taken
-    inner: Any  # the algorithm's own
+    steps: jax.Array  # The number of completed steps, an int32 scalar.
+    inner: Any  # The algorithm's own state.
 
 
 def stepped(
@@ -72,14 +73,19 @@ def stepped(
     init_fn: Callable[[optax.Params], Any],
     step_fn: Callable[..., tuple[optax.Updates, Any]],
     learning_rate: optax.ScalarOrSchedule,
+    explicit_phase: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
-    """A transform from a step at a given learning rate; gradients come to it like parameters.
+    """Builds an optax transform from an algorithm's step function.
+
+    The transform counts steps, evaluates the learning rate schedule, chooses the gossip round, and
+    casts gradients to the dtypes of the parameters.
 
     Args:
-      name: of the algorithm, for errors.
-      init_fn: parameters → the algorithm's own state.
-      step_fn: (gradients, own state, parameters, γ, phase, key) → (updates, own state).
-      learning_rate: γ, a number or a schedule of the steps taken.
+      name: The algorithm's name, for error messages.
+      init_fn: Maps parameters to the algorithm's initial state.
+      step_fn: Maps (gradients, state, parameters, learning rate, phase, key) to (updates, state).
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      explicit_phase: Whether to use a given phase without looking for an enclosing `MultiSteps`.
     """
 
     def init(params: optax.Params) -> SteppedState:
@@ -90,13 +96,13 @@ def stepped(
         state: SteppedState,
         params: optax.Params | None = None,
         *,
-        phase: Any = None,
+        phase: int | jax.Array | None = None,
         key: jax.Array | None = None,
         **extra: Any,
     ) -> tuple[optax.Updates, SteppedState]:
         del extra
         need_params(name, params)
-        if phase is None or stack_inspection.completed_steps() is not None:
+        if phase is None or (not explicit_phase and stack_inspection.completed_steps() is not None):
             phase = state.steps
         updates = jax.tree.map(lambda g, x: jnp.asarray(g, jnp.result_type(x)), updates, params)
         rate = learning_rate(state.steps) if callable(learning_rate) else learning_rate
@@ -109,82 +115,84 @@ def stepped(
 def compressor(
     algorithm: str, gossip: Gossip, consensus_rate: float, name: str | None, keep: float | None
 ) -> wire.Format:
-    """The compressor of an algorithm, once its gossip leaves the messages to it.
+    """Validates the arguments of a compressed algorithm and returns its compressor.
 
     Raises:
-      ValueError: a rate outside (0, 1], a bad compressor, or a gossip with a format or hosts.
+      ValueError: If `consensus_rate` or the compressor is invalid, or `gossip` has a `wire_dtype`
+        or `local_axis`.
     """
     if not is_traced(consensus_rate) and not 0 < consensus_rate <= 1:
         raise ValueError(f"consensus_rate={consensus_rate} must be in (0, 1]")
     if gossip.wire_dtype is not None:
         raise ValueError(
-            f"wire_dtype={gossip.wire_dtype!r} is set, but what {algorithm} sends is its "
-            "compressor's; write wire_dtype=None, and compressor='int8' for bytes"
+            f"wire_dtype={gossip.wire_dtype!r} is set, but {algorithm} encodes messages with "
+            "its own compressor; set wire_dtype=None, and use compressor='int8' to quantize "
+            "them"
         )
     if gossip.local_axis is not None:
         raise ValueError(
-            f"local_axis={gossip.local_axis!r} is set, but {algorithm} compresses every replica's "
-            "own messages; write local_axis=None (config.mesh.local=1), over the flat topology"
+            f"local_axis={gossip.local_axis!r} is set, but {algorithm} does not support "
+            "hierarchical gossip; set local_axis=None (config.mesh.local=1)"
         )
     return wire.compressor(name, keep)
 
 
-def together(gradients: PyTree) -> PyTree:
-    """The gradients, of which none is used before all are there.
+def gradient_barrier(gradients: PyTree) -> PyTree:
+    """Returns the gradients behind a barrier, so that none is used before all are computed.
 
-    A model that travels beside the gradient may arrive as one transfer. A leaf whose gradient came
-    first, once the compiler fuses the two, would have the device wait for it early.
+    Otherwise XLA may fuse an early gradient with the result of gossip. The device would then wait
+    for the transfer in the middle of the backward pass.
     """
     return jax.lax.optimization_barrier(gradients)
 
 
-def scale(factor: Any, tree: PyTree) -> PyTree:
-    """Factor · tree, in the dtype of each leaf."""
+def scale(factor: float | jax.Array, tree: PyTree) -> PyTree:
+    """Multiplies every leaf by `factor`, keeping its dtype."""
     return jax.tree.map(lambda x: jnp.asarray(factor, x.dtype) * x, tree)
 
 
 def add(*trees: PyTree) -> PyTree:
-    """The sum of trees of one structure, in the dtypes of the first."""
+    """Adds pytrees leaf by leaf, in the dtypes of the first."""
     return jax.tree.map(lambda x, *rest: x + sum(y.astype(x.dtype) for y in rest), *trees)
 
 
 def subtract(a: PyTree, b: PyTree) -> PyTree:
-    """A − b, in the dtypes of a."""
+    """Returns a − b leaf by leaf, in the dtypes of `a`."""
     return jax.tree.map(lambda x, y: x - y.astype(x.dtype), a, b)
 
 
-def divisor(rate: Any, dtype: Any) -> tuple[jax.Array, jax.Array]:
-    """Whether γ is above zero in a dtype, and γ in it, or one where it is not."""
+def divisor(rate: float | jax.Array, dtype: jax.typing.DTypeLike) -> tuple[jax.Array, jax.Array]:
+    """Returns whether `rate` is positive in `dtype`, and a safe divisor: the rate if so, else 1."""
     gamma = jnp.asarray(rate, dtype)
     moves = gamma >= jnp.finfo(dtype).tiny
     return moves, jnp.where(moves, gamma, jnp.ones_like(gamma))
 
 
 def zeros_like(tree: PyTree) -> PyTree:
-    """Zeros of the shapes and dtypes of a tree."""
+    """Returns a tree of zeros with the same shapes and dtypes."""
     return jax.tree.map(jnp.zeros_like, tree)
 
 
 def need_params(name: str, params: PyTree | None) -> None:
-    """Refuse an update without the models that it averages."""
+    """Raises ValueError if `update` was called without parameters."""
     if params is None:
         raise ValueError(f"{name}.update averages parameters; call update(grads, state, params)")
 
 
 def is_traced(value: Any) -> bool:
-    """Whether a hyperparameter is known only when the program runs, as under `jax.vmap`."""
+    """Returns whether a hyperparameter is a JAX tracer, whose value cannot be validated."""
     return isinstance(value, jax.core.Tracer)
 
 
 def check_not_negative(**values: float) -> None:
-    """Refuse a value that is negative or not finite."""
+    """Raises ValueError if a value is negative or not finite."""
     for name, value in values.items():
         if not is_traced(value) and not 0 <= value < float("inf"):
             raise ValueError(f"{name}={value} must be 0 or more, and finite")
 
 
 def check_momentum(**values: float) -> None:
-    """Refuse a momentum outside [0, 1)."""
+    """Raises ValueError if a value is outside [0, 1)."""
     for name, value in values.items():
         if not is_traced(value) and not 0 <= value < 1:
             raise ValueError(f"{name}={value} must be in [0, 1)")

@@ -1,6 +1,6 @@
-"""CHOCO: nodes send what is new about their models, compressed."""
+"""CHOCO-SGD, in which nodes send compressed changes of their models."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,8 +13,9 @@ from jaxdec.gossip import Gossip, wire
 class ChocoState(NamedTuple):
     """State of `choco`."""
 
-    copy: optax.Params  # like params, float32 at least; x̂, what the neighbours have of x
-    mixing: optax.Updates  # likewise; (W − I) x̂
+    # The neighbours' estimate x̂ of this node's parameters, in float32 or wider.
+    copy: optax.Params
+    mixing: optax.Updates  # The gossip term (W − I) x̂, in float32 or wider.
 
 
 def choco(
@@ -27,80 +28,85 @@ def choco(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """CHOCO-SGD: gossip on copies x̂, to which compressed differences q are added.
+    """Creates CHOCO-SGD, which gossips model estimates that are updated by compressed differences.
 
-    With x½ = X − γ G, and x̂ = 0 at first:
+    With x½ = X − γ G, and estimates x̂ that start at zero:
 
     - "atc": q = Q(x½ − x̂); x̂ ← x̂ + q; X⁺ = x½ + α (W − I) x̂;
     - "awc": X⁺ = x½ + α (W − I) x̂; q = Q(X⁺ − x̂); x̂ ← x̂ + q.
 
-    Only q travels, so a node keeps (W − I) x̂ as the sum of what (W − I) q added, and W is the same
-    in every step. At a fixed point x̂ is x½ ("atc") or X ("awc"): whatever Q is, the limits are
-    those of ATC-DSGD and CTA-DSGD with I + α (W − I). A large α with a coarse Q diverges: with the
-    largest tenth of the entries α = 1 does and 0.3 works; a random tenth takes less.
+    Only q is sent. At a fixed point, x̂ equals x½ ("atc") or X ("awc"), so for any Q the limit is
+    that of `dsgd` in the same order with the matrix I + α (W − I). Strong compression needs a small
+    α. With the largest 10 % of entries, α = 1 diverges and 0.3 works. A random 10 % needs less.
+
+    See Koloskova et al., arXiv 1902.00340 ("atc") and 1907.09356 ("awc"). Unlike the papers, this
+    version accumulates (W − I) x̂ instead of W x̂, so identical replicas stay bitwise identical.
 
     Args:
-      gossip: the averaging; W static, symmetric, doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      consensus_rate: α in (0, 1], smaller for a coarser Q.
-      order: "atc" or "awc".
-      compressor: Q: "top_k", "random_k", "int8" (unbiased); None: the identity.
-      keep: share of a leaf's entries that "top_k" and "random_k" send, one entry at least.
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its matrix W must be static, symmetric and doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      consensus_rate: The gossip step size α, in (0, 1].
+      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      compressor: The compressor Q: "top_k", "random_k", "int8", or None for no compression.
+      keep: The fraction of each leaf's entries that "top_k" and "random_k" send.
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
 
     Raises:
-      ValueError: a graph that changes, a bad rate, order or compressor, or a gossip with a
+      ValueError: If the graph is time-varying, a hyperparameter is invalid, or `gossip` has a
         `wire_dtype` or `local_axis`.
 
-    Source: Koloskova et al., arXiv 1902.00340 ("atc") and 1907.09356 ("awc").
-    Differs from them: (W − I) x̂ is kept instead of W x̂, so that identical replicas stay so to the
-    bit.
-
-    >>> import jaxdec
-    >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
-    >>> tx = choco(gossip, 0.5, consensus_rate=0.5, compressor="top_k", keep=0.5)
-    >>> def step(x):
-    ...     updates, state = tx.update(0 * x, tx.init(x), x, phase=0)
-    ...     return optax.apply_updates(x, updates), state.inner.copy
-    >>> x, copy = jax.vmap(step, axis_name="node")(jnp.array([[1.0, 8.0], [3.0, 4.0]]))
-    >>> x.tolist(), copy.tolist()
-    ([[1.0, 7.0], [3.0, 5.0]], [[0.0, 8.0], [0.0, 4.0]])
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax, jaxdec
+      >>> from jaxdec.algorithms import choco
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
+      >>> tx = choco(gossip, 0.5, consensus_rate=0.5, compressor="top_k", keep=0.5)
+      >>> def step(x):
+      ...     updates, state = tx.update(0 * x, tx.init(x), x, phase=0)
+      ...     return optax.apply_updates(x, updates), state.inner.copy
+      >>> x, copy = jax.vmap(step, axis_name="node")(jnp.array([[1.0, 8.0], [3.0, 4.0]]))
+      >>> x.tolist(), copy.tolist()
+      ([[1.0, 7.0], [3.0, 5.0]], [[0.0, 8.0], [0.0, 4.0]])
     """
     blocks.check_order(order)
     form = blocks.compressor("choco", gossip, consensus_rate, compressor, keep)
     if len(gossip.topology.distinct_phases) > 1:
         raise ValueError(
-            f"choco keeps (W − I) x̂ of a static graph; {gossip.topology.name} changes over "
-            f"{gossip.topology.period} steps; use one such as ring, grid or symmetric_exponential"
+            f"choco needs a static graph; {gossip.topology.name} changes over "
+            f"{gossip.topology.period} steps; use ring, grid or symmetric_exponential"
         )
 
     def init_fn(params: optax.Params) -> ChocoState:
         zeros = jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(x.dtype)), params)
         return ChocoState(zeros, zeros)
 
-    def published(models: optax.Params, state: ChocoState, phase: Any, key: Any) -> ChocoState:
-        news = jax.tree.map(
+    def send_changes(
+        models: optax.Params, state: ChocoState, phase: int | jax.Array, key: jax.Array | None
+    ) -> ChocoState:
+        changes = jax.tree.map(
             lambda x, c: (x.astype(c.dtype) - c).astype(x.dtype), models, state.copy
         )
-        q, mixing = gossip.compressed(news, phase, form, key)
+        q, mixing = gossip.compressed(changes, phase, form, key)
         return ChocoState(blocks.add(state.copy, q), blocks.add(state.mixing, mixing))
 
     def step_fn(
         updates: optax.Updates,
         state: ChocoState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, ChocoState]:
         step = blocks.scale(-rate, updates)
         if order == "atc":
-            state = published(optax.apply_updates(params, step), state, phase, key)
+            state = send_changes(optax.apply_updates(params, step), state, phase, key)
         step = blocks.add(step, blocks.scale(consensus_rate, state.mixing))
         if order == "awc":
-            state = published(optax.apply_updates(params, step), state, phase, key)
+            state = send_changes(optax.apply_updates(params, step), state, phase, key)
         return step, state
 
-    core = blocks.stepped("choco", init_fn, step_fn, learning_rate)
+    core = blocks.stepped("choco", init_fn, step_fn, learning_rate, gossip.explicit_phase)
     return blocks.prepared(core, weight_decay, clip_norm)

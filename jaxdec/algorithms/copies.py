@@ -1,4 +1,4 @@
-"""Copies of the model in an optimizer's state: they are averaged as the model is."""
+"""Finds and averages copies of the parameters in optimizer states, as in Schedule-Free."""
 
 import dataclasses
 from typing import Any
@@ -9,7 +9,7 @@ from jax.extend import core
 
 from jaxdec.gossip import Gossip
 
-# What leaves values as they are, but for rounding.
+# Primitives that preserve values, up to rounding.
 SAME = ("convert_element_type", "copy")
 
 
@@ -20,59 +20,74 @@ def find(
     params: optax.Params,
     **extra: Any,
 ) -> dict[int, int]:
-    """Which leaves of a state are models that move on their own: leaf → leaf of the parameters.
+    """Finds the leaves of an optimizer state that are evolving copies of the parameters.
 
-    They begin as the parameters, and updates change them. Moments begin at zero. A model that stays
-    as it is may serve to measure how far the parameters came.
+    Such a leaf is initialized to a parameter and changed by updates. This excludes moments, which
+    start at zero, and constant copies that only measure the distance from the initial parameters.
+
+    Returns:
+      A mapping from the index of each such state leaf to the index of its parameter leaf.
 
     Raises:
-      ValueError: parameters are computed anew from where they began, whatever gossip made of them.
+      ValueError: If the optimizer recomputes parameters from their initial values, undoing gossip.
 
-    >>> import jax.numpy as jnp
-    >>> x = jnp.ones(3)
-    >>> free = optax.contrib.schedule_free(optax.sgd(0.1), 0.1)
-    >>> [find(tx, x, tx.init(x), x) for tx in (optax.adam(0.1), optax.contrib.dog(), free)]
-    [{}, {}, {4: 0}]
+    Examples:
+      >>> import jax.numpy as jnp, optax
+      >>> from jaxdec.algorithms.copies import find
+      >>> x = jnp.ones(3)
+      >>> free = optax.contrib.schedule_free(optax.sgd(0.1), 0.1)
+      >>> [find(tx, x, tx.init(x), x) for tx in (optax.adam(0.1), optax.contrib.dog(), free)]
+      [{}, {}, {4: 0}]
     """
-    begins = jax.make_jaxpr(inner.init)(params).jaxpr
-    origin = {x: i for i, x in enumerate(begins.invars)}
-    for equation in begins.eqns:
+    init_jaxpr = jax.make_jaxpr(inner.init)(params).jaxpr
+    origin = {x: i for i, x in enumerate(init_jaxpr.invars)}
+    for equation in init_jaxpr.eqns:
         source = equation.invars[0] if equation.primitive.name in SAME else None
         if _is_var(source) and source in origin:
             origin[equation.outvars[0]] = origin[source]
-    found = {i: origin[x] for i, x in enumerate(begins.outvars) if _is_var(x) and x in origin}
+    found = {i: origin[x] for i, x in enumerate(init_jaxpr.outvars) if _is_var(x) and x in origin}
     if not found:
         return {}
 
     def step(state: optax.OptState) -> tuple[optax.OptState, optax.Updates]:
         return inner.update(updates, state, params, **extra)[::-1]
 
-    then = jax.make_jaxpr(step)(state).jaxpr
-    moves = {i: parameter for i, parameter in found.items() if then.outvars[i] != then.invars[i]}
-    stays = {then.invars[i] for i in found.keys() - moves.keys() if _shape(then.invars[i])}
-    if _by_entry(then, stays) & {x for x in then.outvars[len(then.invars) :] if _is_var(x)}:
+    update_jaxpr = jax.make_jaxpr(step)(state).jaxpr
+    evolving = {
+        i: parameter
+        for i, parameter in found.items()
+        if update_jaxpr.outvars[i] != update_jaxpr.invars[i]
+    }
+    constant = {
+        update_jaxpr.invars[i]
+        for i in found.keys() - evolving.keys()
+        if _shape(update_jaxpr.invars[i])
+    }
+    if _elementwise_dependents(update_jaxpr, constant) & {
+        x for x in update_jaxpr.outvars[len(update_jaxpr.invars) :] if _is_var(x)
+    }:
         raise ValueError(
-            "this optimizer computes parameters from those it began with, and would undo every "
-            "average; write another, such as optax.adamw or optax.contrib.schedule_free"
+            "this optimizer recomputes parameters from their initial values and would undo "
+            "every average; use another, such as optax.adamw or optax.contrib.schedule_free"
         )
-    return moves
+    return evolving
 
 
 def mix(
     gossip: Gossip,
     state: optax.OptState,
     copies: dict[int, int],
-    phase: Any,
+    phase: int | jax.Array,
     key: jax.Array | None,
 ) -> optax.OptState:
-    """The state, with W x in place of each copy x."""
+    """Returns the optimizer state after one gossip round on its copies of the parameters."""
     if not copies:
         return state
     leaves, structure = jax.tree.flatten(state)
     if gossip.specs is not None:
         specs = jax.tree.leaves(gossip.specs)
         gossip = dataclasses.replace(gossip, specs=[specs[i] for i in copies.values()])
-    # Another than that of any leaf of the parameters.
+    # Derive a key that differs from the keys of all parameter leaves.
     key = None if key is None else jax.random.fold_in(key, len(leaves) + max(copies.values()))
     deltas = gossip([leaves[i] for i in copies], phase, key)
     for i, delta in zip(copies, deltas, strict=True):
@@ -80,8 +95,8 @@ def mix(
     return jax.tree.unflatten(structure, leaves)
 
 
-def _by_entry(jaxpr: core.Jaxpr, values: set[Any]) -> set[Any]:
-    """What is computed of some values entry by entry: not by way of a norm."""
+def _elementwise_dependents(jaxpr: core.Jaxpr, values: set[Any]) -> set[Any]:
+    """Returns the variables that depend on `values` through shape-preserving operations only."""
     found = set(values)
     for equation in jaxpr.eqns if values else ():
         shapes = {_shape(x) for x in equation.invars if _is_var(x) and x in found}

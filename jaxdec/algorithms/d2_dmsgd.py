@@ -1,7 +1,8 @@
-"""D² with momentum: no bias from heterogeneous data, on static symmetric graphs."""
+"""D² with momentum, which removes the bias from non-IID data on static symmetric graphs."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+import jax
 import optax
 
 from jaxdec.algorithms import blocks
@@ -11,8 +12,8 @@ from jaxdec.gossip import Gossip
 class D2DmsgdState(NamedTuple):
     """State of `d2_dmsgd`."""
 
-    momentum: optax.Updates  # like params
-    correction: optax.Updates  # like params; c = X − X₋ + γ₋ m₋
+    momentum: optax.Updates  # The momentum buffer m.
+    correction: optax.Updates  # The correction c = X − X₋ + γ₋ m₋.
 
 
 def d2_dmsgd(
@@ -22,19 +23,35 @@ def d2_dmsgd(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """D² on momentum: m ← β m + G; X⁺ = W (2X − X₋ − (γ m − γ₋ m₋)), X₁ = W (X₀ − γ m).
+    """Creates D² with momentum, which converges to the optimum even with non-IID data.
 
-    Held with one buffer: X⁺ = W (X − γ m + c); c ← X⁺ − X + γ m, so that under a schedule each m
-    keeps the learning rate of its own step. Its limit is the optimum itself.
+    The update is m ← β m + G; X⁺ = W (2X − X₋ − (γ m − γ₋ m₋)), where ₋ marks the previous step. It
+    is computed as X⁺ = W (X − γ m + c); c ← X⁺ − X + γ m, with c starting at zero. This is the
+    algorithm of Tang et al. (arXiv 1803.07068), with the momentum m in place of the gradient G.
 
     Args:
-      gossip: the averaging; W static, symmetric, doubly stochastic, λ_min > −1/3 (`lazy` helps).
-      learning_rate: γ, a number or an optax schedule.
-      momentum: β in [0, 1).
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its matrix W must be static, symmetric and doubly stochastic,
+        with all eigenvalues above −1/3. `topology.lazy` ensures the last condition.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
 
-    Source: Tang et al., arXiv 1803.07068, with m in place of G.
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.d2_dmsgd(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
     """
     blocks.check_momentum(momentum=momentum)
 
@@ -46,9 +63,9 @@ def d2_dmsgd(
         updates: optax.Updates,
         state: D2DmsgdState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, D2DmsgdState]:
         new_momentum = blocks.add(blocks.scale(momentum, state.momentum), updates)
         descent = blocks.scale(rate, new_momentum)
@@ -56,5 +73,5 @@ def d2_dmsgd(
         step = blocks.add(step, gossip(optax.apply_updates(params, step), phase, key))
         return step, D2DmsgdState(new_momentum, blocks.add(step, descent))
 
-    core = blocks.stepped("d2_dmsgd", init_fn, step_fn, learning_rate)
+    core = blocks.stepped("d2_dmsgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
     return blocks.prepared(core, weight_decay, clip_norm)

@@ -1,6 +1,6 @@
 """Doubly averaged momentum SGD: the momentum is gossiped too."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import optax
@@ -12,7 +12,7 @@ from jaxdec.gossip import Gossip
 class DaDmsgdState(NamedTuple):
     """State of `da_dmsgd`."""
 
-    momentum: optax.Updates  # like params
+    momentum: optax.Updates  # The momentum buffer m.
 
 
 def da_dmsgd(
@@ -22,14 +22,32 @@ def da_dmsgd(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Doubly averaged momentum SGD: m ← W (β m + G); X⁺ = W (X − γ m). Two models on the wire.
+    """Creates doubly averaged momentum SGD, which gossips both momentum and parameters.
+
+    The update is m ← W (β m + G); X⁺ = W (X − γ m). It sends twice as many bytes as `dmsgd`.
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      momentum: β in [0, 1).
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.da_dmsgd(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
     """
     blocks.check_momentum(momentum=momentum)
 
@@ -40,9 +58,9 @@ def da_dmsgd(
         updates: optax.Updates,
         state: DaDmsgdState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, DaDmsgdState]:
         first, second = (None, None) if key is None else jax.random.split(key)
         local = blocks.add(blocks.scale(momentum, state.momentum), updates)
@@ -51,5 +69,5 @@ def da_dmsgd(
         delta = gossip(optax.apply_updates(params, step), phase, second)
         return blocks.add(step, delta), DaDmsgdState(mixed)
 
-    core = blocks.stepped("da_dmsgd", init_fn, step_fn, learning_rate)
+    core = blocks.stepped("da_dmsgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
     return blocks.prepared(core, weight_decay, clip_norm)

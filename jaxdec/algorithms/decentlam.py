@@ -1,7 +1,8 @@
 """DecentLaM: momentum SGD without the bias that momentum adds at large batches."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+import jax
 import optax
 
 from jaxdec.algorithms import blocks
@@ -11,7 +12,7 @@ from jaxdec.gossip import Gossip
 class DecentlamState(NamedTuple):
     """State of `decentlam`."""
 
-    velocity: optax.Updates  # like params; v = γ m
+    velocity: optax.Updates  # The momentum times the learning rate, v = γ m.
 
 
 def decentlam(
@@ -24,40 +25,45 @@ def decentlam(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """DecentLaM: v ← β v + X − W (X − γ G); X⁺ = X − v.
+    """Creates DecentLaM, a momentum SGD whose bias on non-IID data does not grow with momentum.
 
-    At constant γ this is X⁺ = W (X − γ G) + β (X − X₋), heavy ball outside W, whose limit is that
-    of ATC-DSGD at γ, whatever β. Not every W is stable at every β: see `analysis.check`.
+    The update is X⁺ = X − v, where v ← β v + d and
 
-    With order="awc", v ← β v + X − W X + γ G: gossip does not wait for the gradient, and overlaps
-    with it. At a fixed point v = 0, so (I − W) X = −γ G: the limit is that of CTA-DSGD at γ,
-    whatever β. An eigenvalue t of W acts as t − γ h on a mode of curvature h, where "atc" has
-    t (1 − γ h): a graph near the edge of stability takes a smaller γ.
+    - d = X − W (X − γ G) for "atc";
+    - d = X − W X + γ G for "awc", in which gossip overlaps with the gradient computation.
+
+    For any β, the limit is that of `dsgd` with the same order and learning rate. Not every graph is
+    stable with every β (see `analysis.check`). Near the stability limit "awc" needs a smaller γ: at
+    curvature h, an eigenvalue t of W acts as t − γ h instead of t (1 − γ h).
+
+    See Yuan et al., arXiv 2104.11981, algorithm 2. The paper has only "atc", and stores m = v/γ.
+    Storing v allows a warm-up from γ = 0, and a decaying γ does not rescale earlier contributions.
 
     Args:
-      gossip: the averaging; W symmetric, best positive definite.
-      learning_rate: γ, a number or an optax schedule.
-      momentum: β in [0, 1).
-      nesterov: X⁺ = X − (β v + X − W (X − γ G)) with the new v.
-      lars: scale each leaf's G (decay included) by 0.001 ‖X‖/‖G‖.
-      order: "atc", the paper's, or "awc".
-      weight_decay: λ; G ← G + λ X, before gossip.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its matrix W should be symmetric, and ideally positive definite.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      nesterov: Whether to use Nesterov momentum, X⁺ = X − (β v + d) with the new v.
+      lars: Whether to scale each leaf's gradient, including weight decay, by 0.001 ‖X‖/‖G‖.
+      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
 
     Raises:
-      ValueError: an unknown order, or a momentum outside [0, 1).
+      ValueError: If a hyperparameter is out of range.
 
-    Source: Yuan et al., arXiv 2104.11981, algorithm 2.
-    Differs from it under a schedule: v = γ m is stored instead of m, so that no step divides by
-    γ; a warm-up may start at zero, and a falling γ does not shrink what v holds. "awc" is ours.
-
-    >>> import jax, jax.numpy as jnp, jaxdec, optax
-    >>> tx = decentlam(jaxdec.Gossip(jaxdec.topology.complete(2)), learning_rate=0.5)
-    >>> def step(x):
-    ...     updates, _ = tx.update(2 * x, tx.init(x), x, phase=0)
-    ...     return optax.apply_updates(x, updates)
-    >>> jax.vmap(step, axis_name="node")(jnp.array([1.0, 3.0]))
-    Array([0., 0.], dtype=float32)
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.decentlam(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
     """
     blocks.check_momentum(momentum=momentum)
     blocks.check_order(order)
@@ -69,23 +75,23 @@ def decentlam(
         updates: optax.Updates,
         state: DecentlamState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, DecentlamState]:
         if order == "awc":
-            updates = blocks.together(updates)
+            updates = blocks.gradient_barrier(updates)
         step = blocks.scale(-rate, updates)
         sent = optax.apply_updates(params, step) if order == "atc" else params
         step = blocks.add(step, gossip(sent, phase, key))
-        # step = W (X − γ G) − X, or W X − γ G − X; the update −v is its heavy ball.
+        # `step` is now the DSGD update. Apply heavy-ball momentum to it.
         velocity = blocks.subtract(blocks.scale(momentum, state.velocity), step)
         moved = blocks.scale(-1.0, velocity)
         if nesterov:
             moved = blocks.subtract(step, blocks.scale(momentum, velocity))
         return moved, DecentlamState(velocity)
 
-    core = blocks.stepped("decentlam", init_fn, step_fn, learning_rate)
+    core = blocks.stepped("decentlam", init_fn, step_fn, learning_rate, gossip.explicit_phase)
     if lars:
         core = optax.with_extra_args_support(
             optax.chain(optax.scale_by_trust_ratio(trust_coefficient=0.001), core)

@@ -1,4 +1,4 @@
-"""Any optax optimizer, decentralized; and the named algorithms that are just that."""
+"""Combines any optax optimizer with gossip, and defines the SGD variants built that way."""
 
 from typing import Any
 
@@ -13,35 +13,39 @@ from jaxdec.gossip import Gossip
 def decentralize(
     inner: optax.GradientTransformation, gossip: Gossip, order: blocks.Order = "awc"
 ) -> optax.GradientTransformationExtraArgs:
-    """Make an optax optimizer decentralized.
+    """Makes an optax optimizer decentralized.
 
-    With u(G; X) the update that `inner` makes of gradients G at parameters X:
+    Let u(G; X) be the update of `inner` for gradients G at parameters X, and W the mixing matrix.
 
     - "awc", adapt while communicating: X⁺ = W X + u(G; W X). The exchange is independent of the
       gradient and overlaps with its computation; decoupled decay acts on the mixed parameters.
     - "atc", adapt, then combine: X⁺ = W (X + u(G; X)).
 
+    `update` raises ValueError if `inner` recomputes parameters from their initial values. It also
+    does so if the graph is time-varying, `phase` is omitted, and `inner` has no step counter.
+
     Args:
-      inner: an optax optimizer. Its state stays local, but for copies of the model that move on
-        their own, such as those of `optax.contrib.schedule_free`: W X takes their place too.
-      gossip: the averaging.
+      inner: An optax optimizer. Its state stays local to each node, except that evolving copies of
+        the parameters, as in `optax.contrib.schedule_free`, are averaged too.
+      gossip: The gossip operator.
       order: "awc" or "atc".
 
     Returns:
       A transform with the state of `inner`, whose `update` takes the keywords `phase` and `key`.
 
     Raises:
-      ValueError: an unknown order; by `update`: an optimizer that computes parameters from those
-        it began with, or no phase where the graph changes and `inner` counts no steps.
+      ValueError: If `order` is unknown.
 
-    >>> import jax, jax.numpy as jnp, jaxdec, optax
-    >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
-    >>> tx = decentralize(optax.sgd(0.5), gossip)
-    >>> def step(x):
-    ...     updates, _ = tx.update(2 * x, tx.init(x), x, phase=0)
-    ...     return optax.apply_updates(x, updates)
-    >>> jax.vmap(step, axis_name="node")(jnp.array([1.0, 3.0]))
-    Array([ 1., -1.], dtype=float32)
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax, jaxdec
+      >>> from jaxdec.algorithms import decentralize
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
+      >>> tx = decentralize(optax.sgd(0.5), gossip)
+      >>> def step(x):
+      ...     updates, _ = tx.update(2 * x, tx.init(x), x, phase=0)
+      ...     return optax.apply_updates(x, updates)
+      >>> jax.vmap(step, axis_name="node")(jnp.array([1.0, 3.0]))
+      Array([ 1., -1.], dtype=float32)
     """
     blocks.check_order(order)
     inner_ = optax.with_extra_args_support(inner)
@@ -51,24 +55,24 @@ def decentralize(
         state: optax.OptState,
         params: optax.Params | None = None,
         *,
-        phase: Any = None,
+        phase: int | jax.Array | None = None,
         key: jax.Array | None = None,
         **extra: Any,
     ) -> tuple[optax.Updates, optax.OptState]:
         blocks.need_params("decentralize", params)
         phase = round_of(gossip, phase, state)
-        second = copies.find(inner_, updates, state, params, **extra)
+        param_copies = copies.find(inner_, updates, state, params, **extra)
         if order == "awc":
             delta = gossip(params, phase, key)
-            state = copies.mix(gossip, state, second, phase, key)
+            state = copies.mix(gossip, state, param_copies, phase, key)
             mixed = optax.apply_updates(params, delta)
-            updates = blocks.together(updates)
+            updates = blocks.gradient_barrier(updates)
             updates, state = inner_.update(updates, state, mixed, **extra)
         else:
             updates, state = inner_.update(updates, state, params, **extra)
             delta = gossip(optax.apply_updates(params, updates), phase, key)
-            state = copies.mix(gossip, state, second, phase, key)
-        # In the dtypes of the parameters: a bfloat16 gradient must not round the mixing.
+            state = copies.mix(gossip, state, param_copies, phase, key)
+        # Add in the dtypes of the parameters, so that bfloat16 updates do not round the average.
         return blocks.add(delta, updates), state
 
     return optax.GradientTransformationExtraArgs(inner_.init, update_fn)
@@ -81,14 +85,32 @@ def dsgd(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Decentralized SGD: X⁺ = W (X − γ G) ("atc"), or X⁺ = W X − γ G ("awc").
+    """Creates decentralized SGD, which combines a local gradient step with a gossip round.
+
+    The update is X⁺ = W (X − γ G) for "atc", and X⁺ = W X − γ G for "awc".
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      order: "atc" or "awc".
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.dsgd(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
     """
     core = decentralize(optax.sgd(learning_rate), gossip, order)
     return blocks.prepared(core, weight_decay, clip_norm)
@@ -101,17 +123,33 @@ def dmsgd(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Decentralized momentum SGD: m ← β m + G; X⁺ = W (X − γ m).
+    """Creates decentralized momentum SGD, in which each node keeps its own momentum.
 
-    Its limit is that of ATC-DSGD at learning rate γ/(1 − β): momentum amplifies the bias that
-    heterogeneous data bring (arXiv 2104.11981).
+    The update is m ← β m + G; X⁺ = W (X − γ m). Its limit is that of `dsgd` with the learning rate
+    γ/(1 − β), so momentum amplifies the bias from non-IID data (arXiv 2104.11981).
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      momentum: β in [0, 1).
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.dmsgd(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
     """
     return _momentum_sgd(gossip, learning_rate, "atc", momentum, weight_decay, clip_norm)
 
@@ -123,14 +161,32 @@ def awc_dmsgd(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Momentum SGD that adapts while communicating: m ← β m + G; X⁺ = W X − γ m.
+    """Creates decentralized momentum SGD whose gossip overlaps with the gradient computation.
+
+    The update is m ← β m + G; X⁺ = W X − γ m ("adapt while communicating").
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      momentum: β in [0, 1).
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.awc_dmsgd(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1.5 0.5]
     """
     return _momentum_sgd(gossip, learning_rate, "awc", momentum, weight_decay, clip_norm)
 

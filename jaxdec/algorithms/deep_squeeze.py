@@ -1,6 +1,6 @@
-"""DeepSqueeze: compressed models, with what compression left out carried to the next step."""
+"""DeepSqueeze, which gossips compressed models with error feedback."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +13,7 @@ from jaxdec.gossip import Gossip, wire
 class DeepSqueezeState(NamedTuple):
     """State of `deep_squeeze`."""
 
-    error: optax.Updates  # like params, float32 at least; e
+    error: optax.Updates  # The compression error e of the last step, in float32 or wider.
 
 
 def deep_squeeze(
@@ -25,33 +25,38 @@ def deep_squeeze(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """DeepSqueeze: v = X − γ G + e; c = Q(v); e ← v − c; X⁺ = X − γ G + α (W − I) c.
+    """Creates DeepSqueeze, which sends compressed models and carries the error to the next step.
 
-    e = 0 at first. With the identity for Q this is ATC-DSGD with I + α (W − I).
+    The update is v = X − γ G + e; c = Q(v); e ← v − c; X⁺ = X − γ G + α (W − I) c, with e starting
+    at zero (Tang et al., arXiv 1907.07346). Without compression, this is `dsgd` with the mixing
+    matrix I + α (W − I).
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      consensus_rate: α in (0, 1]; small with a coarse Q, since Q is of whole models.
-      compressor: Q: "top_k", "random_k", "int8" (unbiased); None: the identity.
-      keep: share of a leaf's entries that "top_k" and "random_k" send, one entry at least.
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      consensus_rate: The gossip step size α, in (0, 1]. Strong compression needs a small value.
+      compressor: The compressor Q: "top_k", "random_k", "int8", or None for no compression.
+      keep: The fraction of each leaf's entries that "top_k" and "random_k" send.
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
 
     Raises:
-      ValueError: a bad rate or compressor, or a gossip with a `wire_dtype` or `local_axis`.
+      ValueError: If a hyperparameter is invalid, or `gossip` has a `wire_dtype` or `local_axis`.
 
-    Source: Tang et al., arXiv 1907.07346.
-
-    >>> import jaxdec
-    >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
-    >>> tx = deep_squeeze(gossip, 0.5, consensus_rate=0.5, compressor="top_k", keep=0.5)
-    >>> def step(x):
-    ...     updates, state = tx.update(0 * x, tx.init(x), x, phase=0)
-    ...     return optax.apply_updates(x, updates), state.inner.error
-    >>> x, error = jax.vmap(step, axis_name="node")(jnp.array([[1.0, 8.0], [3.0, 4.0]]))
-    >>> x.tolist(), error.tolist()
-    ([[1.0, 7.0], [3.0, 5.0]], [[1.0, 0.0], [3.0, 0.0]])
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax, jaxdec
+      >>> from jaxdec.algorithms import deep_squeeze
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
+      >>> tx = deep_squeeze(gossip, 0.5, consensus_rate=0.5, compressor="top_k", keep=0.5)
+      >>> def step(x):
+      ...     updates, state = tx.update(0 * x, tx.init(x), x, phase=0)
+      ...     return optax.apply_updates(x, updates), state.inner.error
+      >>> x, error = jax.vmap(step, axis_name="node")(jnp.array([[1.0, 8.0], [3.0, 4.0]]))
+      >>> x.tolist(), error.tolist()
+      ([[1.0, 7.0], [3.0, 5.0]], [[1.0, 0.0], [3.0, 0.0]])
     """
     form = blocks.compressor("deep_squeeze", gossip, consensus_rate, compressor, keep)
 
@@ -64,9 +69,9 @@ def deep_squeeze(
         updates: optax.Updates,
         state: DeepSqueezeState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, DeepSqueezeState]:
         step = blocks.scale(-rate, updates)
         value = blocks.add(state.error, optax.apply_updates(params, step))
@@ -75,5 +80,5 @@ def deep_squeeze(
         step = blocks.add(step, blocks.scale(consensus_rate, mixing))
         return step, DeepSqueezeState(blocks.subtract(value, c))
 
-    core = blocks.stepped("deep_squeeze", init_fn, step_fn, learning_rate)
+    core = blocks.stepped("deep_squeeze", init_fn, step_fn, learning_rate, gossip.explicit_phase)
     return blocks.prepared(core, weight_decay, clip_norm)

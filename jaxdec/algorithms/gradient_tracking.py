@@ -1,6 +1,6 @@
-"""Gradient tracking: every node follows the mean gradient, and no bias is left."""
+"""Gradient tracking, which removes the bias from non-IID data."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import optax
@@ -12,8 +12,8 @@ from jaxdec.gossip import Gossip
 class GradientTrackingState(NamedTuple):
     """State of `gradient_tracking`."""
 
-    tracker: optax.Updates  # like params; Y, whose mean over nodes is that of the gradients
-    gradient: optax.Updates  # like params; of the step before
+    tracker: optax.Updates  # The estimate Y of the mean gradient over nodes.
+    gradient: optax.Updates  # The gradient of the previous step.
 
 
 def gradient_tracking(
@@ -22,18 +22,34 @@ def gradient_tracking(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Gradient tracking: Y ← W Y + G − G₋; X⁺ = W (X − γ Y). Two models on the wire.
+    """Creates gradient tracking, in which each node follows an estimate Y of the mean gradient.
 
-    Y and G₋ begin at zero, so that Y is G in the first step. With full gradients the limit is the
-    optimum itself, on any graph, whatever the data of each node.
+    The update is Y ← W Y + G − G₋; X⁺ = W (X − γ Y), where Y and the previous gradient G₋ start at
+    zero. It sends twice as many bytes as `dsgd`. With full-batch gradients it converges to the
+    optimum on any connected graph, even with non-IID data. This is the adapt-then-combine form of
+    the method of Nedić, Olshevsky and Shi (arXiv 1607.03218).
 
     Args:
-      gossip: the averaging; W doubly stochastic.
-      learning_rate: γ, a number or an optax schedule.
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
 
-    Source: Nedić, Olshevsky & Shi, arXiv 1607.03218, adapting before it combines.
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.gradient_tracking(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
     """
 
     def init_fn(params: optax.Params) -> GradientTrackingState:
@@ -44,9 +60,9 @@ def gradient_tracking(
         updates: optax.Updates,
         state: GradientTrackingState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, GradientTrackingState]:
         first, second = (None, None) if key is None else jax.random.split(key)
         mixed = blocks.add(state.tracker, gossip(state.tracker, phase, first))
@@ -55,5 +71,7 @@ def gradient_tracking(
         delta = gossip(optax.apply_updates(params, step), phase, second)
         return blocks.add(step, delta), GradientTrackingState(tracker, updates)
 
-    core = blocks.stepped("gradient_tracking", init_fn, step_fn, learning_rate)
+    core = blocks.stepped(
+        "gradient_tracking", init_fn, step_fn, learning_rate, gossip.explicit_phase
+    )
     return blocks.prepared(core, weight_decay, clip_norm)

@@ -1,6 +1,6 @@
-"""Quasi-global momentum: the momentum follows the models instead of the local gradients."""
+"""Quasi-global momentum, which is computed from parameter changes instead of local gradients."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +13,7 @@ from jaxdec.gossip import Gossip
 class QgDmsgdState(NamedTuple):
     """State of `qg_dmsgd`."""
 
-    momentum: optax.Updates  # like params; m̂
+    momentum: optax.Updates  # The quasi-global momentum m̂.
 
 
 def qg_dmsgd(
@@ -24,19 +24,35 @@ def qg_dmsgd(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """QG-DmSGD: X⁺ = W (X − γ (G + β m̂)); m̂ ← μ m̂ + (1 − μ)(X − X⁺)/γ.
+    """Creates SGD with quasi-global momentum (Lin et al., arXiv 2102.04761).
 
-    A step with γ = 0 leaves m̂ as it is.
+    The momentum follows the change in the parameters, including gossip: X⁺ = W (X − γ (G + β m̂));
+    m̂ ← μ m̂ + (1 − μ)(X − X⁺)/γ. A step with γ = 0 leaves m̂ unchanged. The graph may be
+    time-varying.
 
     Args:
-      gossip: the averaging; W doubly stochastic, time-varying too.
-      learning_rate: γ, a number or an optax schedule.
-      momentum: β in [0, 1).
-      mu: μ in [0, 1); None: β.
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      mu: The decay rate μ of the momentum buffer, in [0, 1). It defaults to `momentum`.
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
 
-    Source: Lin et al., arXiv 2102.04761.
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.complete(2)
+      >>> tx = jaxdec.algorithms.qg_dmsgd(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
     """
     mu_ = momentum if mu is None else mu
     blocks.check_momentum(momentum=momentum, mu=mu_)
@@ -48,9 +64,9 @@ def qg_dmsgd(
         updates: optax.Updates,
         state: QgDmsgdState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, QgDmsgdState]:
         direction = blocks.add(updates, blocks.scale(momentum, state.momentum))
         step = blocks.scale(-rate, direction)
@@ -62,5 +78,5 @@ def qg_dmsgd(
 
         return step, QgDmsgdState(jax.tree.map(follow, state.momentum, step))
 
-    core = blocks.stepped("qg_dmsgd", init_fn, step_fn, learning_rate)
+    core = blocks.stepped("qg_dmsgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
     return blocks.prepared(core, weight_decay, clip_norm)

@@ -1,4 +1,4 @@
-"""Which round an update exchanges where nobody says so: its own count of steps decides."""
+"""Selects the gossip round for an optimizer update."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ import optax
 from jaxdec.algorithms.accumulated import AccumulatedAdamState
 from jaxdec.gossip import Gossip, stack_inspection
 
-# States of optax that count every update; those of `apply_every` and others start again.
+# Optax states whose `count` is the number of updates. Others, such as `apply_every`, reset it.
 COUNTING = (
     optax.EmaState,
     optax.FactoredState,
@@ -22,32 +22,34 @@ COUNTING = (
 )
 
 
-def round_of(gossip: Gossip, phase: Any, state: optax.OptState) -> Any:
-    """The phase of an update: the caller's, or the steps that the optimizer's state has counted.
+def round_of(
+    gossip: Gossip, phase: int | jax.Array | None, state: optax.OptState
+) -> int | jax.Array:
+    """Returns the step number that selects the gossip round of an update.
 
-    `optax.MultiSteps` around an update undoes all but every k-th: there the steps that it has
-    completed count, whatever the caller says.
+    This is `phase` if given, and otherwise the step count in `state`. An enclosing
+    `optax.MultiSteps` keeps only every k-th update, so its own count takes precedence unless
+    `gossip.explicit_phase` is set.
 
     Args:
-      gossip: of the update.
-      phase: as the caller gave it; None: not at all, as by Flax's `TrainState`.
-      state: of an optax optimizer.
+      gossip: The gossip operator.
+      phase: The caller's step number, or None.
+      state: The state of an optax optimizer.
 
     Raises:
-      ValueError: there is no phase, the graph changes, and the state counts no steps.
+      ValueError: If the graph is time-varying and no step number is available.
 
-    >>> import jax.numpy as jnp, jaxdec
-    >>> gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(8))
-    >>> int(round_of(gossip, None, optax.adam(0.1).init(jnp.ones(3))))
-    0
-    >>> round_of(gossip, None, optax.sgd(0.1).init(jnp.ones(3)))
-    Traceback (most recent call last):
-    ValueError: update got no phase, and one_peer_exponential(8) has 3 rounds; write ...
+    Examples:
+      >>> import jax.numpy as jnp, optax, jaxdec
+      >>> from jaxdec.algorithms.rounds import round_of
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(8))
+      >>> int(round_of(gossip, None, optax.adam(0.1).init(jnp.ones(3))))
+      0
     """
     rounds = len(gossip.topology.distinct_phases)
     if rounds == 1:
         return 0 if phase is None else phase
-    completed = stack_inspection.completed_steps()
+    completed = None if gossip.explicit_phase else stack_inspection.completed_steps()
     if completed is not None:
         return completed
     if phase is not None:
@@ -55,15 +57,15 @@ def round_of(gossip: Gossip, phase: Any, state: optax.OptState) -> Any:
     steps = _steps(state)
     if steps is None:
         raise ValueError(
-            f"update got no phase, and {gossip.topology.name} has {rounds} rounds; write "
-            "update(..., phase=step), or give the optimizer a schedule, whose state counts steps: "
-            "learning_rate=optax.constant_schedule(0.1)"
+            f"update needs a step number, because {gossip.topology.name} has {rounds} rounds; "
+            "call update(..., phase=step), or give the optimizer a schedule, whose state "
+            "counts steps: learning_rate=optax.constant_schedule(0.1)"
         )
     return steps
 
 
 def _steps(state: Any) -> jax.Array | None:
-    """How often an optimizer was updated, where its state says so for certain."""
+    """Returns the number of updates recorded in an optax state, or None if it has no counter."""
     match state:
         case AccumulatedAdamState():
             return state.steps
@@ -75,6 +77,6 @@ def _steps(state: Any) -> jax.Array | None:
             return _steps(tuple(state.inner_states.values()))
         case _ if isinstance(state, COUNTING):
             return state.count
-        case _ if type(state) is tuple:  # of a chain
+        case _ if type(state) is tuple:  # The state of `optax.chain`.
             return next((steps for part in state if (steps := _steps(part)) is not None), None)
     return None

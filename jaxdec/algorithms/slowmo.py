@@ -1,6 +1,6 @@
-"""SlowMo: decentralized momentum SGD with a slow outer momentum at exact means."""
+"""SlowMo: decentralized momentum SGD with an outer momentum step after each global average."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,9 +13,9 @@ from jaxdec.gossip import Gossip
 class SlowmoState(NamedTuple):
     """State of `slowmo`."""
 
-    momentum: optax.Updates  # like params; of the base steps
-    slow_momentum: optax.Updates  # like params; u
-    anchor: optax.Params  # like params; x₀, the model at the last mean
+    momentum: optax.Updates  # The inner momentum m.
+    slow_momentum: optax.Updates  # The outer momentum u.
+    anchor: optax.Params  # The parameters x₀ after the last outer step.
 
 
 def slowmo(
@@ -27,34 +27,46 @@ def slowmo(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """SlowMo over DmSGD: m ← β m + G; X⁺ = W (X − γ m); and at every exact mean x̄ = X⁺
+    """Creates SlowMo, which adds an outer momentum step to `dmsgd` after each global average.
 
-    u ← β_s u + (x₀ − x̄)/γ; x₀ ← x₀ − α γ u; X⁺ = x₀,
-
-    with γ the learning rate of that step; at γ = 0 its limit: x₀ ← x₀ − α (x₀ − x̄), u as it was.
-    Base momentum buffers stay local and are kept across means.
+    Every step computes m ← β m + G; X⁺ = W (X − γ m). If the result is a global average x̄, then u
+    ← β_s u + (x₀ − x̄)/γ; x₀ ← x₀ − α γ u; X⁺ = x₀. If γ is zero, x₀ ← x₀ − α (x₀ − x̄) and u is
+    unchanged. The inner momentum m stays local and is never reset. See Wang et al., arXiv
+    1910.00643, algorithm 1.
 
     Args:
-      gossip: the averaging, over `topology.with_mean(topology, every=τ)`.
-      learning_rate: γ, a number or an optax schedule.
-      momentum: β in [0, 1), of the base steps.
-      slow_momentum: β_s in [0, 1).
-      slow_learning_rate: α.
-      weight_decay: λ; G ← G + λ X.
-      clip_norm: largest global norm of a node's gradient; None: no clipping.
+      gossip: The gossip operator. Its topology must come from `topology.with_mean`.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      slow_momentum: The outer momentum coefficient β_s, in [0, 1).
+      slow_learning_rate: The outer learning rate α.
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
 
     Raises:
-      ValueError: the topology takes no exact mean.
+      ValueError: If the topology has no periodic global average, or a hyperparameter is invalid.
 
-    Source: Wang et al., arXiv 1910.00643, algorithm 1.
-    """  # noqa: D415 (the recursion has two lines)
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.with_mean(jaxdec.topology.isolated(2), every=1)
+      >>> tx = jaxdec.algorithms.slowmo(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
+    """
     blocks.check_momentum(momentum=momentum, slow_momentum=slow_momentum)
     blocks.check_not_negative(slow_learning_rate=slow_learning_rate)
     every = gossip.topology.mean_every
     if every is None:
         raise ValueError(
-            f"slowmo needs exact means, and {gossip.topology.name} takes none; write "
-            "topology.with_mean(topology, every=12), or topology.mean_every=12 in a config"
+            f"slowmo needs periodic global averages, but {gossip.topology.name} has none; use "
+            "topology.with_mean(topology, every=12), or set topology.mean_every=12 in a "
+            "config"
         )
 
     def init_fn(params: optax.Params) -> SlowmoState:
@@ -65,9 +77,9 @@ def slowmo(
         updates: optax.Updates,
         state: SlowmoState,
         params: optax.Params,
-        rate: Any,
-        phase: Any,
-        key: Any,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
     ) -> tuple[optax.Updates, SlowmoState]:
         fast = blocks.add(blocks.scale(momentum, state.momentum), updates)
         step = blocks.scale(-rate, fast)
@@ -91,5 +103,5 @@ def slowmo(
         )
         return step, SlowmoState(fast, slow_momentum_, anchor)
 
-    core = blocks.stepped("slowmo", init_fn, step_fn, learning_rate)
+    core = blocks.stepped("slowmo", init_fn, step_fn, learning_rate, gossip.explicit_phase)
     return blocks.prepared(core, weight_decay, clip_norm)

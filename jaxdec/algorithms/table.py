@@ -1,4 +1,4 @@
-"""Every algorithm by its name, with the facts that all else reads."""
+"""The registry of algorithms and their properties."""
 
 import inspect
 from collections.abc import Callable
@@ -23,20 +23,21 @@ from jaxdec.gossip import Gossip, all_reduce_bytes, wire
 
 
 class Row(NamedTuple):
-    """An algorithm.
+    """The constructor and properties of one algorithm.
 
     Attributes:
-      factory: (gossip, learning_rate, **hyperparameters) → transform.
-      zero_gradient: its linear map where all gradients are zero, see `linear`; None: it does not
-        gossip.
-      models_sent: messages of a model's size to each neighbour in a step; 0: gradients are summed.
-      overlaps: its models can travel while the gradient is taken, where its order is "awc".
-      is_local: it gossips parameters alone: without neighbours, it is the optimizer of one worker.
-      uses_only_mixed: X⁺ depends on X by W X alone, so that W X can take the place of X.
-      compresses: it sends what its compressor makes of a model.
-      needs_static_symmetric: of W.
-      has_exact_means: its graph needs a mean over all nodes now and then.
-      nesterov: its linear map with nesterov=True.
+      factory: Creates the transform from (gossip, learning_rate, **hyperparameters).
+      zero_gradient: Its transition matrix (see `linear`), or None if it does not gossip.
+      models_sent: The number of model-sized messages per neighbour and step, or 0 for all-reduce.
+      overlaps: Whether gossip can overlap with the gradient computation, in "awc" order.
+      is_local: Whether it is a local optimizer plus parameter averaging, so that a single worker
+        can run its update without neighbours.
+      uses_only_mixed: Whether the update needs only the averaged parameters W X, which may
+        therefore overwrite X.
+      compresses: Whether it encodes messages with a compressor.
+      needs_static_symmetric: Whether the mixing matrix must be static and symmetric.
+      has_exact_means: Whether the topology must include periodic global averages.
+      nesterov: Its transition matrix with `nesterov=True`, if it has that option.
     """
 
     factory: Callable[..., optax.GradientTransformationExtraArgs]
@@ -78,10 +79,18 @@ NAMES = {name: row.factory for name, row in TABLE.items()}
 
 
 def having(**facts: bool | int) -> tuple[str, ...]:
-    """The names of the algorithms that have these facts.
+    """Lists the algorithms that have the given properties.
 
-    >>> having(is_local=True, overlaps=False)
-    ('dmsgd',)
+    Args:
+      **facts: The required values of fields in the rows of `TABLE`.
+
+    Returns:
+      The names of the matching algorithms.
+
+    Examples:
+      >>> from jaxdec.algorithms import having
+      >>> having(is_local=True, overlaps=False)
+      ('dmsgd',)
     """
     return tuple(
         name
@@ -93,22 +102,27 @@ def having(**facts: bool | int) -> tuple[str, ...]:
 def by_name(
     name: str, gossip: Gossip, learning_rate: optax.ScalarOrSchedule, **fields: Any
 ) -> optax.GradientTransformationExtraArgs:
-    """The algorithm that a config names.
+    """Creates an algorithm from its name.
 
     Args:
-      name: a key of `NAMES`.
-      gossip: the averaging.
-      learning_rate: γ, a number or an optax schedule.
-      **fields: the algorithm's hyperparameters, those set to None left out.
+      name: A key of `NAMES`.
+      gossip: The gossip operator.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      **fields: The algorithm's hyperparameters. Values of None are ignored.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
 
     Raises:
-      ValueError: an unknown name, a field that the name does not take, or a bad value.
+      ValueError: If the name is unknown, or a hyperparameter is invalid for this algorithm.
 
-    >>> import jaxdec
-    >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(4))
-    >>> by_name("dmsgd", gossip, learning_rate=0.1, b1=0.9)
-    Traceback (most recent call last):
-    ValueError: algorithm.b1 is set, but algorithm 'dmsgd' does not take it; ...
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> from jaxdec.algorithms import by_name
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(4))
+      >>> tx = by_name("decentlam", gossip, learning_rate=0.1, momentum=0.8)
+      >>> tx.init(jnp.ones(2)).inner.velocity.tolist()
+      [0.0, 0.0]
     """
     given = {field: value for field, value in fields.items() if value is not None}
     factory = errors.lookup("algorithm", NAMES, name, given, given=2)
@@ -116,24 +130,38 @@ def by_name(
 
 
 def default_of(name: str, field: str) -> Any:
-    """The default of a hyperparameter; None where the algorithm has none such.
+    """Looks up the default value of an algorithm's hyperparameter.
 
-    >>> default_of("decentlam", "momentum"), default_of("dsgd", "momentum")
-    (0.9, None)
+    Args:
+      name: A key of `NAMES`.
+      field: The name of the hyperparameter.
+
+    Returns:
+      The default, or None if the algorithm has no such hyperparameter.
+
+    Examples:
+      >>> from jaxdec.algorithms import default_of
+      >>> default_of("decentlam", "momentum"), default_of("dsgd", "momentum")
+      (0.9, None)
     """
     parameter = inspect.signature(NAMES[name]).parameters.get(field)
     return None if parameter is None else parameter.default
 
 
 def waits_for_gradient(name: str, order: str | None = None) -> bool:
-    """Whether what an algorithm sends is known only once the step's gradient is.
+    """Tells whether an algorithm's messages depend on the gradient of the same step.
 
     Args:
-      name: a key of `NAMES`.
-      order: of the algorithms that have one; None: its default.
+      name: A key of `NAMES`.
+      order: "awc" or "atc", or None for the algorithm's default.
 
-    >>> waits_for_gradient("decentlam"), waits_for_gradient("decentlam", order="awc")
-    (True, False)
+    Returns:
+      True if communication has to wait for the gradient.
+
+    Examples:
+      >>> from jaxdec.algorithms import waits_for_gradient
+      >>> waits_for_gradient("decentlam"), waits_for_gradient("decentlam", order="awc")
+      (True, False)
     """
     return name != "awc_dmsgd" and (order or default_of(name, "order")) != "awc"
 
@@ -141,26 +169,31 @@ def waits_for_gradient(name: str, order: str | None = None) -> bool:
 def bytes_sent(
     name: str,
     gossip: Gossip,
-    params: Any,
+    params: optax.Params,
     phase: int,
     *,
     compressor: str | None = None,
     keep: float | None = None,
 ) -> float:
-    """Bytes that a node sends in a step, the mean over nodes.
+    """Counts the bytes that a node sends in one step of an algorithm.
 
     Args:
-      name: a key of `NAMES`.
-      gossip: the averaging.
-      params: one node's parameters.
-      phase: of the step.
-      compressor: of the algorithms that take one.
-      keep: likewise.
+      name: A key of `NAMES`.
+      gossip: The gossip operator.
+      params: One node's parameters.
+      phase: The step number, which selects the gossip round.
+      compressor: The name of the compressor, for `choco` and `deep_squeeze`.
+      keep: The fraction of entries that the compressor sends.
 
-    >>> import jax.numpy as jnp, jaxdec
-    >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(8))
-    >>> [bytes_sent(name, gossip, jnp.zeros(100), 0) for name in ("dmsgd", "da_dmsgd", "allreduce")]
-    [800.0, 1600.0, 700.0]
+    Returns:
+      The number of bytes, averaged over nodes.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> from jaxdec.algorithms import bytes_sent
+      >>> gossip, x = jaxdec.Gossip(jaxdec.topology.ring(8)), jnp.zeros(100)
+      >>> [bytes_sent(name, gossip, x, 0) for name in ("dmsgd", "da_dmsgd", "allreduce")]
+      [800.0, 1600.0, 700.0]
     """
     row = TABLE[name]
     if not row.models_sent:

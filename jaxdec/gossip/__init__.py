@@ -1,4 +1,4 @@
-"""Averaging with neighbours: W x − x by `lax.ppermute`, as it is or compressed."""
+"""Gossip: averages each node's values with those of its neighbours, optionally compressed."""
 
 from jaxdec.gossip.gossip import Gossip, PyTree
 from jaxdec.gossip.permute import axis_size, difference, exchange

@@ -1,64 +1,82 @@
-"""One round of a topology as `jax.lax.ppermute`: the only place where models are exchanged.
+"""Runs the communication rounds of a topology with `jax.lax.ppermute`.
 
-The code is written for one node and runs under `jax.vmap(axis_name=...)` (nodes simulated on one
-device) and under `jax.shard_map` (one node a device) alike.
+The code is written for one node. It runs under `jax.vmap(axis_name=...)`, which simulates all nodes
+on one device, and under `jax.shard_map`, which gives each node its own devices.
 """
 
 import dataclasses
+import functools
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip import checks, compressed, hierarchical, overlapped, wire
-from jaxdec.gossip.packing import by_shard, map_leaves, pack
-from jaxdec.gossip.permute import Links, links_of, mixed_messages
-from jaxdec.gossip.phases import switch
+from jaxdec.gossip import permute, stack_inspection, wire
+from jaxdec.gossip.packing import (
+    by_shard,
+    leaf_keys,
+    map_leaves,
+    pack,
+    partition_leaves,
+    update_chunk,
+)
+from jaxdec.gossip.permute import Links, axis_size, links_of, mixed_messages
 from jaxdec.topology import Topology
+from jaxdec.xla import dispatch
 
 
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
 class Gossip:
-    r"""Mixes a tree with the neighbours' trees: (tree, phase) → W_phase x − x.
+    r"""Averages a pytree with the neighbours' copies of it, and returns the change.
 
-    With q the rounding to `wire_dtype` (none: q(x) = x), node i gets
-    δ_i = Σ_j W[i, j] (q(x_j) − q(x_i)), summed in float32 at least and returned in the dtype of
-    x_i. A doubly stochastic W keeps the mean whatever q does, and the differences keep identical
-    replicas identical to the bit, which a weighted sum would not. Where q rounds, so does each
-    W[i, j] q(x_j), to two units in the last place of q(x_j) in float32: nodes that agree to within
-    q never stop exchanging differences, and x + δ is then exact, not a drift of the mean.
+    Call it inside a per-node function (see `jaxdec.nodes`). With W the mixing matrix of the step
+    and q the rounding to `wire_dtype`, node i gets δ_i = Σ_j W[i, j] (q(x_j) − q(x_i)), so x + δ is
+    the average. The sum uses at least float32 and is returned in the dtype of x.
 
-    "int8" rounds at random, by `jaxdec.wire.Int8`: about a quarter of float32's bytes. It needs a
-    key, the same on all nodes, and draws from fold_in(key, l) for the l-th leaf.
+    Summing differences keeps identical replicas bitwise identical, and a doubly stochastic W
+    preserves the mean over nodes for any q. If q is lossy, each term W[i, j] q(x_j) is also rounded
+    to two float32 units in the last place of q(x_j). This makes x + δ exact for nodes that nearly
+    agree, so rounding errors do not make the mean drift.
 
-    An exact mean (`complete`, the steps of `with_mean`) is one `psum` in float32 instead of n − 1
-    exchanges: it leaves all nodes with the same model, but may move that model by its rounding.
+    A global average (`topology.complete`, or the averaging steps of `topology.with_mean`) runs as
+    one `psum` instead of n − 1 exchanges. It preserves the mean up to float32 rounding.
 
-    >>> import jaxdec
-    >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3))
-    >>> jax.vmap(lambda x: x + gossip(x, phase=0), axis_name="node")(jnp.array([0.0, 3.0, 6.0]))
-    Array([3., 3., 3.], dtype=float32)
+    Args:
+      topology: The communication graph over all replicas.
+      axis_name: The name of the node axis, or of the host axis if `local_axis` is set.
+      wire_dtype: The dtype in which values are sent, one of `jaxdec.wire.DTYPES`. None sends each
+        leaf in its own dtype. "int8" uses stochastic rounding (`jaxdec.wire.Int8`) and needs a PRNG
+        key, from which leaf l derives `fold_in(key, l)`.
+      local_axis: The name of the axis of replicas within a host, for a hierarchical topology. The
+        replicas average by reduce-scatter, exchange their shards with other hosts, and all-gather
+        the result. Each link between hosts then carries one model in total.
+      specs: The `PartitionSpec` of each leaf, if the model is sharded within a node. Hierarchical
+        gossip, "int8" and compressors then process each shard on the device that holds it.
+      buckets: The number of flat arrays into which leaves are packed for sending, or 0 to send each
+        leaf separately. Packing costs a copy and does not change the result. It is not used with
+        "int8" or `specs`.
+      parts: The number of consecutive transfers into which `mixed` splits the tree. More parts need
+        smaller receive buffers.
+      by_permutes: Whether hierarchical gossip builds its reduce-scatter and all-gather from
+        `ppermute`, for backends that overlap no other collective with computation.
+      explicit_phase: Whether the caller guarantees that every node runs every update, with the
+        correct `phase`. If False, the call stack is inspected for wrappers that discard or skip
+        updates, such as an enclosing `optax.MultiSteps`. If True, it is never inspected.
 
-    Attributes:
-      topology: over all replicas.
-      axis_name: of the nodes; with `local_axis`, of the hosts.
-      wire_dtype: what travels, one of `jaxdec.wire.DTYPES`; None: the leaf's own dtype.
-      local_axis: axis of the replicas inside a host, for a hierarchical topology: averages inside
-        the host by reduce-scatter, exchanges shards between hosts, gathers back, so that a link
-        between hosts carries one model and not one a replica.
-      specs: the PartitionSpec of each leaf over further automatic mesh axes, so that `local_axis`
-        scatters, and "int8" and compressors take, each model shard where it lies; None: no such
-        axes.
-      buckets: flat arrays, of about equal size, in which the leaves of a tree travel, at the price
-        of copying them; 0: each leaf on its own. The sums are the same. "int8", whose blocks are a
-        leaf's own, and trees with `specs` keep their leaves.
-      parts: of about equal size, in which `mixed` lets a tree travel, one after another: a node
-        then holds little of what its neighbours send. See `overlap.interleave_collectives`.
-      by_permutes: whether reduce-scatter and gathering under `local_axis` are made of permutes,
-        for back ends that run nothing else beside compute. The bytes are the same.
+    Raises:
+      ValueError: If `wire_dtype` is unknown, or `local_axis` is set and the topology is not
+        hierarchical.
+
+    Examples:
+      >>> import jax, jax.numpy as jnp, jaxdec
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3))
+      >>> jax.vmap(lambda x: x + gossip(x, phase=0), axis_name="node")(jnp.array([0.0, 3.0, 6.0]))
+      Array([3., 3., 3.], dtype=float32)
     """
 
     topology: Topology
@@ -69,6 +87,7 @@ class Gossip:
     buckets: int = 0
     parts: int = 1
     by_permutes: bool = False
+    explicit_phase: bool = dataclasses.field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.wire_dtype is not None:
@@ -76,17 +95,17 @@ class Gossip:
         if self.local_axis is not None and self.topology.outer is None:
             raise ValueError(
                 f"local_axis={self.local_axis!r} needs a hierarchical topology, got "
-                f"{self.topology.name}; write hierarchical(topology, local)"
+                f"{self.topology.name}; use topology.hierarchical(outer, local)"
             )
 
     @property
     def axes(self) -> tuple[str, ...]:
-        """The mesh axes that hold replicas."""
+        """The names of the mesh axes over which replicas are distributed."""
         return (self.axis_name,) if self.local_axis is None else (self.axis_name, self.local_axis)
 
     @property
     def between(self) -> Topology:
-        """Who exchanges messages: the nodes, or with `local_axis` the hosts."""
+        """The topology between hosts if `local_axis` is set, and otherwise between nodes."""
         between = self.topology if self.local_axis is None else self.topology.outer
         assert between is not None
         return between
@@ -94,29 +113,30 @@ class Gossip:
     def __call__(
         self, tree: PyTree, phase: int | jax.Array | None = None, key: jax.Array | None = None
     ) -> PyTree:
-        """W_phase x − x of every leaf x.
+        """Runs one gossip round.
 
         Args:
-          tree: floating-point leaves, this node's.
-          phase: a Python int (the step, or its phase) compiles that round's exchanges only; a
-            traced integer, the same on all nodes, compiles every round behind a `lax.switch`,
-            which is right but cannot overlap with compute.
-          key: of a wire format that rounds at random ("int8"), the same on all nodes; another for
-            every call.
+          tree: This node's pytree of floating-point arrays.
+          phase: The step number, which selects the round of the topology. A Python int compiles
+            only that round. A traced integer, which must be equal on all nodes, compiles all rounds
+            into a `lax.switch`, which cannot overlap with computation.
+          key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
+
+        Returns:
+          W x − x for every leaf x, where W is the mixing matrix of the round.
 
         Raises:
-          TypeError: a leaf is not floating-point, or there is no phase.
-          ValueError: an axis has another number of nodes than the topology, or the wire format
-            needs a key.
+          TypeError: If a leaf is not floating-point, or `phase` is missing.
+          ValueError: If the axis size does not match the topology, or a required key is missing.
         """
         if phase is None:
-            # `optax.inject_hyperparams` takes what can be called for a schedule of the count.
+            # `optax.inject_hyperparams` calls every callable with the step count, as a schedule.
             if isinstance(tree, jax.Array) and jnp.issubdtype(tree.dtype, jnp.integer):
                 return self
-            raise TypeError("gossip(tree) lacks a phase; write gossip(tree, phase=step)")
-        checks.check_key(self, key)
-        checks.check_tree(self, tree)
-        return switch(self, self.round, phase, tree, key)
+            raise TypeError("gossip(tree) needs a phase; call gossip(tree, phase=step)")
+        self._check_key(key)
+        self._check_tree(tree)
+        return self._select_round(self.round, phase, tree, key)
 
     def mixed(
         self,
@@ -125,35 +145,43 @@ class Gossip:
         key: jax.Array | None = None,
         piece: tuple[int | jax.Array, int] = (0, 1),
     ) -> PyTree:
-        """W_phase x of every leaf x, in `parts`: each can take the place of x once it has arrived.
+        """Runs one gossip round in `parts` consecutive transfers and returns the averaged tree.
+
+        Each part can overwrite its input as soon as it has arrived, which saves memory.
 
         Args:
-          tree: as for a call.
-          phase: likewise.
-          key: likewise.
-          piece: (i, n): only the i-th of n pieces of every leaf is exchanged, and mixed.
+          tree: This node's pytree of floating-point arrays.
+          phase: The step number, which selects the round of the topology.
+          key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
+          piece: A pair (i, n). Every leaf is split into n chunks, and only chunk i is averaged.
+
+        Returns:
+          W x for every leaf x, where W is the mixing matrix of the round.
 
         Raises:
-          TypeError: as a call does.
-          ValueError: likewise; or there are pieces of leaves with `specs`, or of "int8".
+          TypeError: If a leaf is not floating-point.
+          ValueError: If the axis size does not match the topology, a required key is missing, or
+            `piece` is combined with `specs` or "int8".
 
-        >>> import jaxdec
-        >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3))
-        >>> x = jnp.array([[0.0, 0.0], [3.0, 3.0], [6.0, 6.0]])
-        >>> jax.vmap(lambda x: gossip.mixed(x, 0, piece=(1, 2)), axis_name="node")(x).tolist()
-        [[0.0, 3.0], [3.0, 3.0], [6.0, 3.0]]
+        Examples:
+          >>> import jax, jax.numpy as jnp, jaxdec
+          >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3))
+          >>> x = jnp.array([[0.0, 0.0], [3.0, 3.0], [6.0, 6.0]])
+          >>> jax.vmap(lambda x: gossip.mixed(x, 0, piece=(1, 2)), axis_name="node")(x).tolist()
+          [[0.0, 3.0], [3.0, 3.0], [6.0, 3.0]]
         """
-        checks.check_key(self, key)
-        checks.check_tree(self, tree)
+        self._check_key(key)
+        self._check_tree(tree)
         if piece[1] > 1 and not self.cuts_leaves:
             raise ValueError(
-                f"piece={piece}: leaves with specs, or sent as int8, are mixed whole; write (0, 1)"
+                f"piece={piece} splits leaves into chunks, which is not supported with specs "
+                "or wire_dtype='int8'; use piece=(0, 1)"
             )
 
         def round_(phase: int, tree: PyTree) -> PyTree:
-            return overlapped.mix(self, phase, tree, key, *piece)
+            return self._mix_in_parts(phase, tree, key, *piece)
 
-        return switch(self, round_, phase, tree)
+        return self._select_round(round_, phase, tree)
 
     def compressed(
         self,
@@ -162,45 +190,61 @@ class Gossip:
         compressor: wire.Format,
         key: jax.Array | None = None,
     ) -> tuple[PyTree, PyTree]:
-        """Q(x) and W_phase q(x) − q(x) of every leaf x, with nothing but messages on the wire.
+        """Runs one gossip round with compressed messages.
 
-        An exact mean too is n − 1 exchanges here, and `wire_dtype` has no say.
+        This method ignores `wire_dtype` and does not support `local_axis`. A global average takes n
+        − 1 exchanges, because compressed messages cannot be summed by `psum`.
 
         Args:
-          tree: as for a call, without `local_axis`.
-          phase: likewise.
-          compressor: q, of `jaxdec.wire`.
-          key: of a compressor that draws, the same on all nodes; another for every call.
+          tree: This node's pytree of floating-point arrays.
+          phase: The step number, which selects the round of the topology.
+          compressor: The compression operator q, a format from `jaxdec.wire`.
+          key: A PRNG key for a randomized compressor, equal on all nodes and new in every call.
 
         Returns:
-          Two trees in the dtypes of sums: float32 at least.
+          The trees q(x) and W q(x) − q(x), in float32 or wider.
 
         Raises:
-          TypeError, ValueError: as a call does.
+          TypeError: If a leaf is not floating-point.
+          ValueError: If the axis size does not match the topology, or a required key is missing.
 
-        >>> import jaxdec
-        >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3))
-        >>> def largest(x):
-        ...     return gossip.compressed(x, 0, jaxdec.wire.TopK(keep=0.5))
-        >>> x = jnp.array([[1.0, 3.0], [1.0, 3.0], [6.0, 0.0]])
-        >>> q, delta = jax.vmap(largest, axis_name="node")(x)
-        >>> q.tolist(), delta.tolist()
-        ([[0.0, 3.0], [0.0, 3.0], [6.0, 0.0]], [[2.0, -1.0], [2.0, -1.0], [-4.0, 2.0]])
+        Examples:
+          >>> import jax, jax.numpy as jnp, jaxdec
+          >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3))
+          >>> def largest(x):
+          ...     return gossip.compressed(x, 0, jaxdec.wire.TopK(keep=0.5))
+          >>> x = jnp.array([[1.0, 3.0], [1.0, 3.0], [6.0, 0.0]])
+          >>> q, delta = jax.vmap(largest, axis_name="node")(x)
+          >>> q.tolist(), delta.tolist()
+          ([[0.0, 3.0], [0.0, 3.0], [6.0, 0.0]], [[2.0, -1.0], [2.0, -1.0], [-4.0, 2.0]])
         """
         if key is None and compressor.draws:
-            raise ValueError(checks.needs_key(f"compressor {compressor}"))
-        checks.check_tree(self, tree)
+            raise ValueError(_missing_key_message(f"compressor {compressor}"))
+        self._check_tree(tree)
 
         def round_(phase: int, tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
-            return compressed.mix(self, phase, tree, key, compressor)
+            return self._mix_compressed(phase, tree, key, compressor)
 
-        return switch(self, round_, phase, tree, key)
+        return self._select_round(round_, phase, tree, key)
 
     def bytes_sent(self, tree: PyTree, phase: int, compressor: wire.Format | None = None) -> float:
-        """Bytes that a node sends in a round, the mean over nodes; with a compressor, `compressed`.
+        """Counts the bytes that a node sends in one round.
 
-        With `local_axis`, those between hosts, a replica; what a host's own links carry is left
-        out. An exact mean counts as a ring all-reduce in the dtype of its sums.
+        With `local_axis`, only traffic between hosts counts. A global average counts as a ring
+        all-reduce in float32 or wider.
+
+        Args:
+          tree: One node's arrays, or their shapes and dtypes.
+          phase: The step number, which selects the round of the topology.
+          compressor: The compressor, if the round is run by `compressed`.
+
+        Returns:
+          The number of bytes, averaged over replicas.
+
+        Examples:
+          >>> import jax.numpy as jnp, jaxdec
+          >>> jaxdec.Gossip(jaxdec.topology.ring(8)).bytes_sent(jnp.zeros(100), phase=0)
+          800.0
         """
         replicas = self.topology.local if self.local_axis is not None else 1
         if compressor is None and self.between.is_mean(phase):
@@ -213,27 +257,27 @@ class Gossip:
 
     @property
     def is_int8(self) -> bool:
-        """Whether leaves travel in blocks that are rounded at random."""
+        """Whether values are quantized to int8 for sending."""
         return self.wire_dtype is not None and jnp.dtype(self.wire_dtype) == jnp.int8
 
     @property
     def cuts_leaves(self) -> bool:
-        """Whether leaves may travel in pieces, and with others."""
+        """Whether leaves may be split into chunks or packed into buckets for sending."""
         return self.specs is None and not self.is_int8
 
     @property
     def by_shards(self) -> bool:
-        """Whether each shard of a leaf has to be taken where it lies."""
+        """Whether each shard of a leaf must be processed on the device that holds it."""
         return self.specs is not None and (self.local_axis is not None or self.is_int8)
 
     def format(self, dtype: DTypeLike) -> wire.Floating | wire.Int8:
-        """Of the messages of a leaf."""
+        """Returns the wire format in which a leaf of the given dtype is sent."""
         return (
             wire.Floating(dtype) if self.wire_dtype is None else wire.wire_format(self.wire_dtype)
         )
 
     def round(self, phase: int, tree: PyTree, key: jax.Array | None) -> PyTree:
-        """W x − x of every leaf, for a Python phase."""
+        """Returns W x − x for every leaf x. The phase must be static, and nothing is validated."""
 
         def leaves(tree: PyTree, key: jax.Array | None) -> PyTree:
             links = self.links(phase)
@@ -245,7 +289,7 @@ class Gossip:
         return (by_shard(leaves, self.specs, self.specs) if self.by_shards else leaves)(tree, key)
 
     def links(self, phase: int) -> Links:
-        """The exchanges of a round as this node sees them."""
+        """Returns this node's exchanges in a round, or None if the round is a global average."""
         if self.between.is_mean(phase):
             return None
         return links_of(self.between.rounds[phase % self.between.period], self.axis_name)
@@ -255,13 +299,13 @@ class Gossip:
             return x
         if self.local_axis is None:
             return self.delta(x, links, x.dtype, key).astype(x.dtype)
-        mixed = hierarchical.mix(self, x, links, key)
+        mixed = self._mix_hierarchical(x, links, key)
         return (mixed - x.astype(mixed.dtype)).astype(x.dtype)
 
     def delta(
         self, x: jax.Array, links: Links, dtype: DTypeLike, key: jax.Array | None
     ) -> jax.Array:
-        """W q(x) − q(x) in the dtype of sums, for x that holds values of `dtype`."""
+        """Returns W q(x) − q(x) in float32 or wider. `dtype` is the original dtype of `x`."""
         form = self.format(dtype)
         if links is None:
             own, _ = mixed_messages(x, form, [], key, self.axis_name, is_lossy=False)
@@ -269,3 +313,135 @@ class Gossip:
         return mixed_messages(
             x, form, links, key, self.axis_name, is_lossy=form.rounds(dtype), waits=self.parts > 1
         )[1]
+
+    def _select_round(
+        self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
+    ) -> PyTree:
+        """Calls `round_(phase, *operands)` with a static phase, using `lax.switch` if needed."""
+        topology = self.topology
+        distinct = topology.distinct_phases
+        if len(distinct) == 1:
+            return round_(distinct[0], *operands)
+        if isinstance(phase, int | np.integer):
+            dispatch.record_topology(topology)
+            return round_(topology.phase(phase), *operands)
+        if self.axis_name not in jax.sharding.get_abstract_mesh().manual_axes:
+            # Make the phase unbatched. Otherwise `vmap` would compute every round and select one.
+            phase = lax.pmax(phase, self.axes)
+        index = [distinct.index(topology.phase(p)) for p in range(topology.period)]
+        branches = [functools.partial(round_, p) for p in distinct]
+        return lax.switch(jnp.asarray(index)[phase % topology.period], branches, *operands)
+
+    def _mix_hierarchical(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
+        """Averages `x` within the host, gossips one shard per replica, and gathers the result."""
+        axis_name = self.local_axis
+        assert axis_name is not None
+        local = lax.axis_size(axis_name)
+        flat = x.astype(wire.sum_dtype(x.dtype)).reshape(-1)
+        flat = jnp.pad(flat, (0, -flat.size % local))
+        if self.by_permutes:
+            shard = permute.psum_scatter(flat, axis_name) / local
+        else:
+            shard = lax.psum_scatter(flat, axis_name, tiled=True) / local
+        shard = shard + self.delta(shard, links, x.dtype, key)
+        if self.by_permutes:
+            whole = permute.all_gather(shard, axis_name)
+        else:
+            whole = lax.all_gather(shard, axis_name, tiled=True)
+        return whole[: x.size].reshape(x.shape)
+
+    def _mix_compressed(
+        self, phase: int, tree: PyTree, key: jax.Array | None, compressor: wire.Format
+    ) -> tuple[PyTree, PyTree]:
+        """Implements `compressed` for a static phase."""
+
+        def leaves(tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
+            rounds = self.topology.rounds
+            links = links_of(rounds[phase % len(rounds)], self.axis_name)
+
+            def leaf(x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+                if x.size == 0:
+                    empty = x.astype(wire.sum_dtype(x.dtype))
+                    return empty, empty
+                return mixed_messages(x, compressor, links, key, self.axis_name, is_lossy=False)
+
+            pairs = map_leaves(leaf, tree, key)
+            return jax.tree.transpose(jax.tree.structure(tree), jax.tree.structure((0, 0)), pairs)
+
+        if self.specs is None:
+            return leaves(tree, key)
+        return by_shard(leaves, self.specs, (self.specs, self.specs))(tree, key)
+
+    def _mix_in_parts(
+        self,
+        phase: int,
+        tree: PyTree,
+        key: jax.Array | None,
+        i: int | jax.Array,
+        pieces: int,
+    ) -> PyTree:
+        """Implements `mixed` for a static phase, on chunk `i` of `pieces` of every leaf."""
+        if self.by_shards:
+            return jax.tree.map(jnp.add, tree, self.round(phase, tree, key))
+        leaves, structure = jax.tree.flatten(tree)
+        keys = leaf_keys(key, len(leaves))
+        links = self.links(phase)
+        exchanges = self.topology.rounds[phase % self.topology.period]
+        is_whole = not exchanges or self.topology.is_mean(phase)
+        parts = partition_leaves(
+            leaves, 1 if is_whole else self.parts, cuts_leaves=self.cuts_leaves
+        )
+        before: set[int] = set()
+        for part in parts:
+            now = {index for index, _, _ in part}
+            # Finish the previous part and free its buffers before sending more. The barrier also
+            # keeps XLA from fusing the sum into a much later use of the same leaf.
+            if len(parts) > 1:
+                both = sorted(before | now)
+                held = lax.optimization_barrier([leaves[index] for index in both])
+                for index, leaf in zip(both, held, strict=True):
+                    leaves[index] = leaf
+            for index, j, cuts in part:
+                mixed = functools.partial(self._mix_leaf, links=links, key=keys[index])
+                leaves[index] = update_chunk(leaves[index], mixed, i * cuts + j, pieces * cuts)
+            before = now
+        return jax.tree.unflatten(structure, leaves)
+
+    def _mix_leaf(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
+        """Returns the averaged leaf W x. Hierarchical gossip can free `x` before it finishes."""
+        if x.size == 0:
+            return x
+        if self.local_axis is None:
+            return x + self.delta(x, links, x.dtype, key).astype(x.dtype)
+        return self._mix_hierarchical(x, links, key).astype(x.dtype)
+
+    def _check_tree(self, tree: PyTree) -> None:
+        """Checks that leaves are floating-point and that all nodes of the topology take part."""
+        for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
+            if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
+                raise TypeError(
+                    f"gossip averages floating-point leaves; {jax.tree_util.keystr(path)} has "
+                    f"dtype {jnp.result_type(leaf)}: leave it out of the tree"
+                )
+        if not any(self.topology.rounds):  # Without edges, no axis needs to be bound.
+            return
+        if not self.explicit_phase:
+            stack_inspection.check_none_skips(self.axes)
+        for axis, size in zip(self.axes, (self.between.n, self.topology.local), strict=False):
+            if axis_size(axis) != size:
+                raise ValueError(
+                    f"{self.topology.name} has {size} nodes for the axis {axis!r}, whose size is "
+                    f"{axis_size(axis)}; use a topology of that size"
+                )
+
+    def _check_key(self, key: jax.Array | None) -> None:
+        """Raises ValueError if the wire format needs a PRNG key and none is given."""
+        if key is None and self.is_int8:
+            raise ValueError(_missing_key_message(f"wire_dtype={self.wire_dtype!r}"))
+
+
+def _missing_key_message(what: str) -> str:
+    return (
+        f"{what} is randomized and needs a key that is equal on all nodes and new in every step; "
+        "pass key=jax.random.fold_in(jax.random.key(seed), step) to gossip or update"
+    )

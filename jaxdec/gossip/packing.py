@@ -1,4 +1,4 @@
-"""Trees in the pieces in which they travel: leaves, parts of leaves, and several in a row."""
+"""Splits pytrees into chunks, or packs them into flat buckets, for sending."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -14,20 +14,24 @@ from jaxdec._typing import PyTree
 def map_leaves(
     f: Callable[[jax.Array, jax.Array | None], Any], tree: PyTree, key: jax.Array | None
 ) -> PyTree:
-    """f(leaf, its own key) of every leaf."""
+    """Applies `f(leaf, leaf_key)` to every leaf, with a separate PRNG key for each."""
     leaves, structure = jax.tree.flatten(tree)
-    return jax.tree.unflatten(structure, map(f, leaves, keys_of(key, len(leaves))))
+    return jax.tree.unflatten(structure, map(f, leaves, leaf_keys(key, len(leaves))))
 
 
-def keys_of(key: jax.Array | None, leaves: int) -> list[jax.Array | None]:
-    """A key for each leaf, or None."""
+def leaf_keys(key: jax.Array | None, leaves: int) -> list[jax.Array | None]:
+    """Returns one PRNG key per leaf, or a list of None if `key` is None."""
     return [None if key is None else jax.random.fold_in(key, i) for i in range(leaves)]
 
 
-def parts_of(
+def partition_leaves(
     leaves: Sequence[jax.Array], parts: int, *, cuts_leaves: bool
 ) -> list[list[tuple[int, int, int]]]:
-    """About equally large parts, each of (leaf, i, n): the i-th of n pieces of a leaf."""
+    """Divides leaves into about `parts` groups with similar sizes in bytes.
+
+    Each group is a list of (leaf index, i, n), which stands for chunk i of n of that leaf. Large
+    leaves are split into several chunks only if `cuts_leaves` is set.
+    """
     sizes = [x.size * x.dtype.itemsize for x in leaves]
     share = max(1.0, sum(sizes) / parts)
     found: dict[int, list[tuple[int, int, int]]] = {}
@@ -42,26 +46,30 @@ def parts_of(
     return [found[part] for part in sorted(found)]
 
 
-def replaced(
+def update_chunk(
     x: jax.Array,
     f: Callable[[jax.Array], jax.Array],
     i: int | jax.Array,
     pieces: int,
 ) -> jax.Array:
-    """x, of which f of the i-th of equally long pieces takes the place of that."""
+    """Splits the flattened `x` into `pieces` chunks and applies `f` to chunk `i` only."""
     if pieces == 1:
         return f(x)
     row, size = x.reshape(-1), -(-x.size // pieces)
     start = jnp.minimum(i * size, x.size - size)
     own = lax.dynamic_slice_in_dim(row, start, size)
     new = f(own)
-    if x.size % pieces:  # the last piece begins in the one before
+    if x.size % pieces:  # The last slice overlaps the previous chunk, which must not change.
         new = jnp.where(start + jnp.arange(size) < i * size, own, new)
     return lax.dynamic_update_slice_in_dim(row, new, start, axis=0).reshape(x.shape)
 
 
 def pack(tree: PyTree, buckets: int) -> tuple[list[jax.Array], Callable[..., PyTree]]:
-    """Leaves of a dtype in a row, cut where a bucket is full, and what takes results apart."""
+    """Concatenates leaves of equal dtype into flat buckets of similar size.
+
+    Returns:
+      The buckets, and a function that converts such buckets back into a tree.
+    """
     leaves, structure = jax.tree.flatten(tree)
     share = sum(x.size * x.dtype.itemsize for x in leaves) / buckets
     members: list[list[int]] = []
@@ -88,12 +96,12 @@ def pack(tree: PyTree, buckets: int) -> tuple[list[jax.Array], Callable[..., PyT
 
 
 def by_shard(f: Callable[..., PyTree], specs: PyTree, out_specs: PyTree) -> Callable[..., PyTree]:
-    """f(tree, key), with each model shard taken where it lies.
+    """Wraps `f(tree, key)` in `shard_map`, so that it runs on each model shard separately.
 
     Args:
-      f: of a tree and a key.
-      specs: the PartitionSpec of each leaf.
-      out_specs: likewise, of the results.
+      f: A function of a pytree and a PRNG key.
+      specs: The `PartitionSpec` of each input leaf.
+      out_specs: The `PartitionSpec` of each output leaf.
     """
     axes = {axis for spec in jax.tree.leaves(specs) for axis in _axes_of(spec)}
     in_specs = (specs, jax.sharding.PartitionSpec())

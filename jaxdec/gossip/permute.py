@@ -1,4 +1,4 @@
-"""One exchange of a round: what each node receives, and what it makes of that."""
+"""Exchanges arrays between nodes with `lax.ppermute` and combines the received values."""
 
 import math
 from collections.abc import Sequence
@@ -15,26 +15,32 @@ from jaxdec.topology.core import Round
 
 
 def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
-    """What each node receives: x of node source[i], or its own x where source[i] == i.
+    """Sends an array between nodes according to a full or partial permutation.
 
-    A partial permutation sends nothing for idle nodes on a mesh. `vmap` knows full permutations
-    only, so there the idle ones are paired up; either way an idle node selects its own value, and
-    no other node's NaN can reach it.
+    On a mesh, nothing is sent to an idle node. `vmap` supports only full permutations, so there the
+    idle nodes are paired up and discard what they receive, including any NaN.
 
     Args:
-      x: any shape; this node's value.
-      source: [n], distinct among the nodes that receive.
-      axis_name: the node axis.
+      x: This node's array.
+      source: For each node i, the node from which it receives, or i itself if it is idle. A node
+        may send to at most one other node.
+      axis_name: The name of the node axis.
 
-    >>> shift = (3, 0, 1, 2)
-    >>> jax.vmap(lambda x: exchange(x, shift, "node"), axis_name="node")(jnp.arange(4)).tolist()
-    [3, 0, 1, 2]
+    Returns:
+      On node i, the value that `x` has on node `source[i]`.
+
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jaxdec.gossip import exchange
+      >>> shift = (3, 0, 1, 2)
+      >>> jax.vmap(lambda x: exchange(x, shift, "node"), axis_name="node")(jnp.arange(4)).tolist()
+      [3, 0, 1, 2]
     """
-    return select_received(arriving(x, source, axis_name), x, receives(source, axis_name))
+    return select_received(send_and_receive(x, source, axis_name), x, receives(source, axis_name))
 
 
-def arriving(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
-    """What arrives of x; anything at all where nothing does."""
+def send_and_receive(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
+    """Returns `x` from node `source[i]` on node i. The result on idle nodes is arbitrary."""
     n = len(source)
     sends = [(sender, i) for i, sender in enumerate(source) if sender != i]
     pairs = sends
@@ -50,50 +56,57 @@ def arriving(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array
 
 
 def receives(source: tuple[int, ...], axis_name: str) -> jax.Array | None:
-    """Whether anything arrives at this node; None: at all of them."""
+    """Returns whether this node receives a message, or None if all nodes do."""
     receives = np.array([sender != i for i, sender in enumerate(source)])
-    return None if receives.all() else this_nodes(receives, axis_name)
+    return None if receives.all() else select_for_node(receives, axis_name)
 
 
 def select_received(arrived: jax.Array, x: jax.Array, hears: jax.Array | None) -> jax.Array:
-    """What arrived, or one's own x where nothing did."""
+    """Returns `arrived` if this node received a message (`hears`), and otherwise its own `x`."""
     return arrived if hears is None else lax.select(hears, arrived, x)
 
 
-def this_nodes(values: np.ndarray, axis_name: str) -> jax.Array:
-    """This node's of one value a node; traced at a fraction of the cost of `values[...]`."""
+def select_for_node(values: np.ndarray, axis_name: str) -> jax.Array:
+    """Returns `values[i]` on node i. This traces much faster than NumPy-style indexing."""
     return lax.dynamic_index_in_dim(values, lax.axis_index(axis_name), keepdims=False)
 
 
 def _permute(x: jax.Array, pairs: list[tuple[int, int]], axis_name: str) -> jax.Array:
-    # XLA on CPU would widen two-byte floats to four on the wire.
+    # Send 16-bit floats as integers, because XLA on CPU would widen them to 32 bits.
     if jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize == 2:
         bits = _permute(lax.bitcast_convert_type(x, jnp.uint16), pairs, axis_name)
         return lax.bitcast_convert_type(bits, x.dtype)
-    # For a TPU's scheduler: start as early and wait as late as may be. A transfer that waits for
-    # another would start when the compiler believes it must, beside no product at all.
+    # Ask the TPU scheduler to start the transfer early and wait for it late. Otherwise a transfer
+    # that depends on another one overlaps with no computation.
     with set_xla_metadata(scheduler_hint="force_delay_async"):
         return lax.ppermute(x, axis_name, pairs)
 
 
 class Link(NamedTuple):
-    """An exchange as this node sees it; the same for all leaves."""
+    """One exchange of a gossip round, as seen by this node.
+
+    Attributes:
+      source: For each node, the node from which it receives.
+      weight: The mixing weight, either shared by all nodes or one per node.
+      mine: This node's mixing weight.
+      hears: Whether this node receives a message, or None if all nodes do.
+    """
 
     source: tuple[int, ...]
-    weight: float | tuple[float, ...]  # as the topology has it
+    weight: float | tuple[float, ...]
     mine: float | jax.Array
     hears: jax.Array | None
 
 
-Links = list[Link] | None  # of a round; None: an exact mean
+Links = list[Link] | None  # The exchanges of a round. None stands for a global average.
 
 
 def links_of(exchanges: Round, axis_name: str) -> list[Link]:
-    """The exchanges of a round as this node sees them."""
+    """Returns a `Link`, with this node's mixing weight, for each exchange of a round."""
     found = []
     for source, weight in exchanges:
         mine: float | jax.Array = (
-            this_nodes(np.asarray(weight, jnp.result_type(float)), axis_name)
+            select_for_node(np.asarray(weight, jnp.result_type(float)), axis_name)
             if isinstance(weight, tuple)
             else weight
         )
@@ -111,20 +124,23 @@ def mixed_messages(
     is_lossy: bool,
     waits: bool = False,
 ) -> tuple[jax.Array, jax.Array]:
-    """q(x) and W q(x) − q(x) in the dtype of sums: what all gossip of a leaf comes down to.
+    """Encodes one array, exchanges it with the neighbours and combines their messages.
 
     Args:
-      x: a leaf, this node's.
-      form: q.
-      links: of the round.
-      key: of a q that draws, the same on all nodes.
-      axis_name: the node axis.
-      is_lossy: see `difference`.
-      waits: nothing is added up before all has arrived. Else a compiler does so where it next reads
-        the parameters, maybe much later.
+      x: This node's array.
+      form: The wire format q.
+      links: The exchanges of the round.
+      key: A PRNG key for a randomized format, equal on all nodes.
+      axis_name: The name of the node axis.
+      is_lossy: Whether q loses precision. See `difference`.
+      waits: Whether to put an optimization barrier between receiving and summing. Without it, the
+        compiler may postpone the sum until the parameters are next read.
+
+    Returns:
+      q(x) and W q(x) − q(x), in float32 or wider.
     """
     message, decode = form.encode(x, key)
-    arrived = [arriving(message, link.source, axis_name) for link in links]
+    arrived = [send_and_receive(message, link.source, axis_name) for link in links]
     if waits and links:
         message, arrived = lax.optimization_barrier((message, arrived))
     own = decode(message)
@@ -141,24 +157,26 @@ def difference(
     *,
     is_lossy: bool,
 ) -> jax.Array:
-    """Σ w (q_j − q_i), of what a node received in a round.
+    """Returns the weighted sum of differences Σ_j w_j (q_j − q_i) over the neighbours j.
 
     Args:
-      own: q_i, in the dtype of sums.
-      received: of each exchange q_j, this node's weight w, and the weight as the topology has it.
-      is_lossy: whether q rounds; see `Gossip`.
+      own: This node's decoded message q_i, in float32 or wider.
+      received: For each exchange, the neighbour's decoded message q_j, this node's weight w_j, and
+        the static `Exchange.weight`.
+      is_lossy: Whether the wire format loses precision. If so, each term is rounded in a way that
+        preserves the mean over nodes. See `Gossip`.
     """
     delta = jnp.zeros_like(own)
     for theirs, mine, weight in received:
         if is_lossy:
-            delta += _on_grid(mine * theirs, weight) - _on_grid(mine * own, weight)
+            delta += _round_product(mine * theirs, weight) - _round_product(mine * own, weight)
         else:
             delta += mine * (theirs - own)
     return delta
 
 
-def _on_grid(weighted: jax.Array, weight: float | tuple[float, ...]) -> jax.Array:
-    """W q, rounded to multiples of two units in the last place of q in the dtype of sums."""
+def _round_product(weighted: jax.Array, weight: float | tuple[float, ...]) -> jax.Array:
+    """Rounds the product w·q to a multiple of two units in the last place of q."""
     smallest = min((w for w in np.atleast_1d(weight) if w > 0), default=1.0)
     finfo = jnp.finfo(weighted.dtype)
     bits = max(0, finfo.nmant - 1 + math.floor(math.log2(smallest)))
@@ -166,15 +184,46 @@ def _on_grid(weighted: jax.Array, weight: float | tuple[float, ...]) -> jax.Arra
 
 
 def axis_size(axis_name: str) -> int:
-    """Nodes, or replicas of a host, on an axis of the lift.
+    """Returns the size of a named axis.
 
     Raises:
-      NameError: there is no such axis.
+      NameError: If the axis is not bound, as happens outside a per-node function.
     """
     try:
         return lax.axis_size(axis_name)
     except NameError:
         raise NameError(
-            f"there is no axis {axis_name!r} here; call gossip and update inside a function of one "
-            "node, lifted by jaxdec.nodes.simulate (which has no axis 'local') or on_mesh"
+            f"axis {axis_name!r} is not bound; call gossip and update inside a per-node "
+            "function wrapped by jaxdec.nodes.simulate (which has no axis 'local') or "
+            "jaxdec.nodes.on_mesh"
         ) from None
+
+
+def psum_scatter(x: jax.Array, axis_name: str) -> jax.Array:
+    """Computes a tiled `lax.psum_scatter` with one `ppermute` per peer."""
+    members, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
+    size = x.size // members
+
+    def shard_for(member: jax.Array) -> jax.Array:
+        return lax.dynamic_slice_in_dim(x, member % members * size, size)
+
+    received = [
+        exchange(shard_for(me + offset), _cyclic_sources(members, offset), axis_name)
+        for offset in range(1, members)
+    ]
+    return sum(received, start=shard_for(me))
+
+
+def all_gather(shard: jax.Array, axis_name: str) -> jax.Array:
+    """Computes a tiled `lax.all_gather` with one `ppermute` per peer."""
+    members, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
+    whole = jnp.concatenate([shard] * members)
+    for offset in range(1, members):
+        theirs = exchange(shard, _cyclic_sources(members, offset), axis_name)
+        start = (me - offset) % members * shard.size
+        whole = lax.dynamic_update_slice_in_dim(whole, theirs, start, axis=0)
+    return whole
+
+
+def _cyclic_sources(size: int, offset: int) -> tuple[int, ...]:
+    return tuple((i - offset) % size for i in range(size))

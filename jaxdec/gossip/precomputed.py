@@ -1,4 +1,4 @@
-"""A gossip whose exchange was done elsewhere."""
+"""A replacement for `Gossip` when the communication has already happened."""
 
 import dataclasses
 
@@ -9,7 +9,10 @@ from jaxdec.gossip.gossip import Gossip, PyTree
 
 @dataclasses.dataclass(frozen=True)
 class Delivered(Gossip):
-    """A round that is over: its W q(x) − q(x), or mean gradients, came from outside."""
+    """A `Gossip` that returns a precomputed `delta` (W x − x) instead of communicating.
+
+    It has no node axes, so `allreduce` treats its gradients as already averaged.
+    """
 
     delta: PyTree = None
 

@@ -1,74 +1,136 @@
-"""What surrounds an update, and tells it nothing: read from the call stack."""
+"""Detects optax wrappers and JAX control flow that a user has put around gossip.
 
+`optax.MultiSteps` discards most updates, which would skip gossip rounds. `optax.apply_if_finite`
+and `lax.cond` can skip an update on one node, which would deadlock its neighbours. None of them
+informs the code it calls, so this module reads the Python call stack during tracing.
+
+That depends on private names in optax and JAX. Each detector is therefore tested against the
+installed library before it is first relied on. `Gossip(explicit_phase=True)` bypasses this module.
+"""
+
+import functools
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
+from jax import lax
 
 from jaxdec.xla.replicated import divergent_exchange
 
 
 def completed_steps() -> jax.Array | None:
-    """Steps that an `optax.MultiSteps` around this call has completed; None: there is none.
-
-    It undoes all updates but every k-th.
-    """
-    return next((state.gradient_step for state in _multi_steps()), None)
+    """Returns the step count of an enclosing `optax.MultiSteps`, or None if there is none."""
+    if any(_frames("optax")):
+        _verify_optax_detectors()
+    return next((state.gradient_step for state in _multi_steps_states()), None)
 
 
 def check_none_skips(axes: Collection[str]) -> None:
-    """Refuse what leaves out updates of a node, for which its neighbours would wait.
+    """Checks that no enclosing wrapper can skip this call on only some of the nodes.
 
     Args:
-      axes: that hold nodes.
+      axes: The names of the node axes.
 
     Raises:
-      ValueError: there is an `optax.apply_if_finite`, or a `MultiSteps` that may skip; or, on a
-        mesh, a branch or a loop by a value that differs by node.
+      ValueError: If the call is inside `optax.apply_if_finite`, a `MultiSteps` that may skip
+        updates, or control flow on a mesh whose condition differs between nodes.
+      RuntimeError: If these cannot be detected with the installed optax or JAX.
     """
-    skips = [
-        "optax.apply_if_finite"
-        for frame in _frames(optax.apply_if_finite.__module__)
-        if frame.f_code.co_qualname.startswith("apply_if_finite.")
-    ] + ["should_skip_update_fn" for state in _multi_steps() if jax.tree.leaves(state.skip_state)]
-    if skips:
+    if any(_frames("optax")):
+        _verify_optax_detectors()
+    for wrapper in _skipping_wrappers():
         raise ValueError(
-            f"{skips[0]} around gossip would leave a node out while its neighbours wait for it; "
-            "write it inside, decentralize(optax.apply_if_finite(optimizer, 5), gossip), or put "
-            "optax.zero_nans() before: optax.chain(optax.zero_nans(), ...)"
+            f"{wrapper} around gossip could skip one node's update while its neighbours wait for "
+            "it; move it inside, as in decentralize(optax.apply_if_finite(optimizer, 5), gossip), "
+            "or use optax.chain(optax.zero_nans(), ...)"
         )
-    # For a caller's own `shard_map`. `nodes.on_mesh` has no varying types, and checks its jaxpr.
-    for name, condition in _conditions():
-        if not condition.mat.varying.isdisjoint(axes):
-            raise divergent_exchange(name, next(iter(axes)))
+    # This covers a user's own `shard_map`. `nodes.on_mesh` checks its jaxpr instead.
+    if jax.sharding.get_abstract_mesh().manual_axes:
+        _verify_jax_detectors()
+        for name, varying in _conditions():
+            if not varying.isdisjoint(axes):
+                raise divergent_exchange(name, next(iter(axes)))
 
 
-def _conditions() -> Iterator[tuple[str, Any]]:
-    """The types of what decides whether, or how often, this call is made by the program."""
-    decides = {"cond": "pred", "switch": "index"}
-    for frame in _frames("jax._src.lax.control_flow.conditionals"):
-        name = frame.f_code.co_name
-        if name in decides:
-            yield name, jax.typeof(frame.f_locals[decides[name]])
-    for frame in _frames("jax._src.lax.control_flow.loops"):
-        if "cond_jaxpr" in frame.f_locals:
-            yield "while_loop", frame.f_locals["cond_jaxpr"].out_avals[0]
-
-
-def _multi_steps() -> Iterator[optax.MultiStepsState]:
+def _multi_steps_states() -> Iterator[optax.MultiStepsState]:
     for frame in _frames(optax.MultiSteps.__module__):
         state = frame.f_locals.get("state")
         if isinstance(state, optax.MultiStepsState):
             yield state
 
 
-def _frames(module: str) -> Iterator[FrameType]:
-    """The calls of a module's functions that led here, the latest first."""
+def _skipping_wrappers() -> Iterator[str]:
+    for frame in _frames(optax.apply_if_finite.__module__):
+        if frame.f_code.co_qualname.startswith("apply_if_finite."):
+            yield "optax.apply_if_finite"
+    for state in _multi_steps_states():
+        if jax.tree.leaves(state.skip_state):
+            yield "should_skip_update_fn"
+
+
+def _conditions() -> Iterator[tuple[str, frozenset[str]]]:
+    """Yields each enclosing branch or loop, with the mesh axes along which its condition varies."""
+    variables = {"cond": "pred", "switch": "index"}
+    for frame in _frames("jax._src.lax.control_flow"):
+        name = frame.f_code.co_name
+        if variables.get(name) in frame.f_locals:
+            yield name, jax.typeof(frame.f_locals[variables[name]]).mat.varying
+        elif "cond_jaxpr" in frame.f_locals:
+            yield "while_loop", frame.f_locals["cond_jaxpr"].out_avals[0].mat.varying
+
+
+def _frames(package: str) -> Iterator[FrameType]:
+    """Yields the stack frames that belong to a module or package, innermost first."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if frame.f_globals.get("__name__") == module:
+        if f"{frame.f_globals.get('__name__')}.".startswith(f"{package}."):
             yield frame
         frame = frame.f_back
+
+
+@functools.cache
+def _verify_optax_detectors() -> None:
+    def update_inside(wrapper: Callable[..., Any], f: Callable[..., Any], x: jax.Array) -> Any:
+        tx = wrapper(optax.stateless(lambda updates, _: f(updates)), 2)
+        return tx.update(x, tx.init(x), x)
+
+    for name, wrapper, detector in (
+        ("optax.MultiSteps", optax.MultiSteps, _multi_steps_states),
+        ("optax.apply_if_finite", optax.apply_if_finite, _skipping_wrappers),
+    ):
+        _verify(name, detector, functools.partial(update_inside, wrapper))
+
+
+@functools.cache
+def _verify_jax_detectors() -> None:
+    _verify("lax.cond", _conditions, lambda f, x: lax.cond(x > 0, f, f, x))
+    _verify("lax.switch", _conditions, lambda f, x: lax.switch(jnp.int32(x), [f, f], x))
+    _verify("lax.while_loop", _conditions, lambda f, x: lax.while_loop(jnp.isnan, f, x))
+
+
+def _verify(name: str, detector: Callable[[], Iterator[Any]], wrap: Callable[..., Any]) -> None:
+    """Raises RuntimeError unless `detector` finds the wrapper in which `wrap(f, x)` calls f."""
+    detected: list[Any] = []
+
+    def probe(x: jax.Array) -> jax.Array:
+        detected.extend(detector())
+        return x
+
+    def trace() -> None:
+        with jax.numpy_dtype_promotion("standard"), jax.disable_jit(False):
+            jax.eval_shape(lambda x: wrap(probe, x), jax.ShapeDtypeStruct((), jnp.float32))
+
+    # A new thread has none of the caller's wrappers on its stack.
+    with ThreadPoolExecutor(1) as new_thread:
+        new_thread.submit(trace).result()
+    if not detected:
+        raise RuntimeError(
+            f"jaxdec cannot detect {name} around gossip with jax {jax.__version__} and optax "
+            f"{optax.__version__}; upgrade jaxdec, or, if nothing skips or discards updates, use "
+            "Gossip(..., explicit_phase=True)"
+        )

@@ -1,6 +1,7 @@
-"""Who talks to whom, and when. Mixing matrices are row-stochastic: row i is what node i gives.
+"""Communication graphs, which define the nodes that average with each other at each step.
 
-`by_name` takes the names and fields that configs use; the constructors are the same names.
+Row i of a mixing matrix W holds the weights of node i's average, and sums to one. Each constructor
+returns a `Topology`. `by_name` creates one from the name and fields of a config.
 """
 
 from collections.abc import Callable
@@ -78,20 +79,25 @@ NAMES: dict[str, Callable[..., Topology]] = {
 def by_name(
     name: str, n: int, *, lazy: bool = False, mean_every: int | None = None, **fields: Any
 ) -> Topology:
-    """The topology that a config names.
+    """Creates a topology from its name.
 
     Args:
-      name: a key of `NAMES`.
-      n: number of nodes.
-      lazy: take (I + W)/2 of it.
-      mean_every: put an exact mean every so many steps (after `lazy`); None: never.
-      **fields: the constructor's own, those set to None left out.
+      name: A key of `NAMES`, such as "ring".
+      n: The number of nodes.
+      lazy: Whether to replace each mixing matrix W by (I + W)/2.
+      mean_every: If set, the number of steps between global averages. It is applied after `lazy`.
+      **fields: Further arguments of the constructor. Values of None are ignored.
+
+    Returns:
+      The topology.
 
     Raises:
-      ValueError: an unknown name, a field that the name does not take, or an impossible n.
+      ValueError: If the name is unknown, or the topology does not support `n` or one of the fields.
 
-    >>> by_name("random_matching", 4, lazy=True, period=2, seed=None).matrix(0).max()
-    np.float64(0.75)
+    Examples:
+      >>> from jaxdec.topology import by_name
+      >>> by_name("random_matching", 4, lazy=True, period=2, seed=None).matrix(0).max()
+      np.float64(0.75)
     """
     given = {field: value for field, value in fields.items() if value is not None}
     factory = errors.lookup("topology", NAMES, name, given, given=1)

@@ -1,4 +1,4 @@
-"""Reads an array from a .npy or .mat file, or from text as spreadsheets and people write it."""
+"""Reads a numeric array from a .npy, .mat or delimited text file."""
 
 import csv
 import os
@@ -11,27 +11,27 @@ import numpy as np
 from jaxdec.topology import text_files
 
 _NUMBER = re.compile(r"[-+]?[\d.,]+([eE][-+]?\d+)?")
-_COMMA = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")  # 0,25
-# What no heading has: a cell that begins as a number, or is missing; or decimals.
+_COMMA = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")  # A number with a decimal comma: 0,25.
+# Tells data rows from headers: a cell starts with a number, is missing, or contains a decimal.
 _VALUE = re.compile(
     r"""(^|[;,\t])[\s"']*([-+]?[.,]?\d|([-?]*|#.*|n/?a|nan|none|null|[-+]?inf)[\s"']*($|[;,\t]))|\d[.,]\d""",
     re.IGNORECASE,
 )
-_COMMENT = re.compile(r"#(?!DIV/0|N/A|NAME\?|NULL|NUM!|REF!|VALUE!).*")  # no error of a spreadsheet
+_COMMENT = re.compile(r"#(?!DIV/0|N/A|NAME\?|NULL|NUM!|REF!|VALUE!).*")  # Skips spreadsheet errors.
 
 
 def load(path: str | os.PathLike[str], *, square: bool = False) -> np.ndarray:
-    """Returns the array in a .npy or .mat file, or in a text: float64 [rows, columns].
+    """Returns the array in a .npy, .mat or text file. Text is read as a float64 matrix.
 
-    A text has its numbers between semicolons, tabs, spaces or commas; where they are not between
-    commas, these may stand for points. What follows a # is left out, and so are headings.
+    Numbers in a text file are separated by semicolons, tabs, spaces or commas. Decimal commas are
+    accepted unless the separator is a comma. Header lines and comments after # are skipped.
 
     Args:
-      path: the file.
-      square: whether a text holds a square matrix. Its row and column labels are then dropped.
+      path: The file.
+      square: Whether a text file holds a square matrix. Its row and column labels are then dropped.
 
     Raises:
-      ValueError: it cannot be read, holds no numbers, or such as may be read in two ways.
+      ValueError: If the file cannot be read, contains no numbers, or is ambiguous.
     """
     path = pathlib.Path(path).expanduser()
     try:
@@ -43,11 +43,11 @@ def load(path: str | os.PathLike[str], *, square: bool = False) -> np.ndarray:
             return _numbers(path, square)
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror or error}") from error
-    raise ValueError(f"{path} is an archive, as .npz and .xlsx are; save one array, .npy or .csv")
+    raise ValueError(f"{path} is an archive, such as .npz or .xlsx; save one array as .npy or .csv")
 
 
 def is_npy(path: pathlib.Path) -> bool:
-    """Whether a file is what `numpy.save` writes, whatever its name."""
+    """Returns whether a file is in .npy format, judging by its first bytes."""
     return _begins(path, b"\x93NUMPY")
 
 
@@ -61,9 +61,11 @@ def _array(path: pathlib.Path) -> np.ndarray:
         found = np.load(path, allow_pickle=False)
     except (EOFError, MemoryError, ValueError) as error:
         reason = " ".join(str(error).split())
-        raise ValueError(f"{path} is no whole .npy of numbers ({reason}); save it again") from error
+        raise ValueError(
+            f"{path} is not a complete numeric .npy file ({reason}); save it again"
+        ) from error
     if found.dtype.kind not in "fiub":
-        raise ValueError(f"{path} holds {found.dtype}, and not real numbers; save these")
+        raise ValueError(f"{path} has dtype {found.dtype}; save an array of real numbers")
     return found
 
 
@@ -84,7 +86,7 @@ def _matlab(path: pathlib.Path) -> np.ndarray:
         if not name.startswith("__") and x.dtype.kind in "fiub" and x.shape != (1, 1)
     }
     if len(arrays) != 1:
-        raise ValueError(f"{path} must hold one real array, and has {list(arrays)}; {remedy}")
+        raise ValueError(f"{path} must hold one real array, but has {list(arrays)}; {remedy}")
     (array,) = arrays.values()
     is_stack = array.ndim == 3 and array.shape[0] == array.shape[1]
     return np.moveaxis(array, 2, 0) if is_stack else array
@@ -108,10 +110,13 @@ def _numbers(path: pathlib.Path, square: bool) -> np.ndarray:
         try:
             rows.append([float(cell.replace(",", ".")) for cell in cells])
         except ValueError as error:
-            raise ValueError(f"{path}, line {number}: {line[:60]!r} are no numbers") from error
+            raise ValueError(
+                f"{path}, line {number}: cannot parse {line[:60]!r} as numbers"
+            ) from error
         if len(cells) != len(rows[0]):
             raise ValueError(
-                f"{path}, line {number} has {len(cells)} numbers, and the first {len(rows[0])}"
+                f"{path}, line {number} has {len(cells)} numbers, but the first row has "
+                f"{len(rows[0])}"
             )
     return np.array(rows)
 
@@ -154,7 +159,7 @@ def check_labels(name: str, rows: list[str], columns: list[str]) -> None:
 
 
 def _separator(path: pathlib.Path, body: list[tuple[int, str]]) -> str | None:
-    """What stands between numbers; None: spaces or tabs."""
+    """Detects the column separator. Returns None for whitespace."""
     if any(";" in line for _, line in body):
         return ";"
     if not any("," in line for _, line in body):

@@ -1,4 +1,4 @@
-"""The base-(k+1) graph: the exact mean for any n in finitely many rounds of degree at most k."""
+"""The base-(k+1) graph, which reaches the global average in finitely many rounds for any n."""
 
 from collections.abc import Sequence
 
@@ -7,25 +7,33 @@ import numpy as np
 from jaxdec.topology.core import Topology, rounds_from_matrices
 from jaxdec.topology.static import at_least
 
-Edges = dict[tuple[int, int], float]  # undirected edge → weight; the rest stays with the node
+Edges = dict[tuple[int, int], float]  # Maps each undirected edge to its mixing weight.
 
 
 def base_k(n: int, k: int = 1) -> Topology:
-    """Any n, exact mean after one period, at most k neighbours a round.
+    """Creates a time-varying graph that reaches the global average in one period, for any `n`.
 
-    The shorter of two constructions: the simple base-(k+1) graph on all nodes, or, with n = p q
-    and p the largest divisor whose prime factors are at most k + 1, the simple graph inside p
-    groups of q and then hyper-hypercubes across them.
+    This is the base-(k+1) graph of Takezawa et al. (arXiv 2305.11420, algorithms 1 to 3). It uses
+    the shorter of two schedules. One is the simple base-(k+1) graph on all nodes. The other runs
+    that graph within p groups and then hyper-hypercubes across them, where p is the largest divisor
+    of n with no prime factor above k + 1.
 
     Args:
-      n: number of nodes, at least 2.
-      k: largest degree of a round, in [1, n − 1].
+      n: The number of nodes, at least 2.
+      k: The maximum number of neighbours per round, from 1 to n − 1.
 
-    Source: Takezawa et al., arXiv 2305.11420, algorithms 1 to 3.
+    Returns:
+      A time-varying, symmetric topology.
 
-    >>> topology = base_k(5, k=1)
-    >>> topology.period, bool(np.allclose(topology.period_matrix(), 1 / 5))
-    (5, True)
+    Raises:
+      ValueError: If `n` or `k` is out of range.
+
+    Examples:
+      >>> import numpy as np
+      >>> from jaxdec.topology import base_k
+      >>> topology = base_k(5, k=1)
+      >>> topology.period, bool(np.allclose(topology.period_matrix(), 1 / 5))
+      (5, True)
     """
     at_least("base_k", n, 2)
     if not 1 <= k < n:
@@ -37,14 +45,14 @@ def base_k(n: int, k: int = 1) -> Topology:
         size = n // smooth
         groups = [nodes[g * size : (g + 1) * size] for g in range(smooth)]
         across = [[group[i] for group in groups] for i in range(size)]
-        grouped = _together([_simple(group, k) for group in groups])
-        grouped += _together([_hyper_hypercube(members, k) for members in across])
+        grouped = _in_parallel([_simple(group, k) for group in groups])
+        grouped += _in_parallel([_hyper_hypercube(members, k) for members in across])
         rounds = min(rounds, grouped, key=len)
     return Topology(f"base_k({n}, k={k})", n, rounds_from_matrices([_dense(n, e) for e in rounds]))
 
 
 def _factors(n: int, largest: int) -> list[int]:
-    """Prime factors of n that are at most `largest`, with multiplicity."""
+    """Returns the prime factors of `n` up to `largest`, with multiplicity."""
     factors = []
     for prime in range(2, largest + 1):
         while n % prime == 0:
@@ -54,11 +62,14 @@ def _factors(n: int, largest: int) -> list[int]:
 
 
 def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[Edges]:
-    """Exact mean of a (k+1)-smooth number of nodes: one mixed-radix digit a round."""
+    """Returns rounds that average `nodes` exactly, along one axis of a grid per round.
+
+    The number of nodes must have no prime factor above k + 1.
+    """
     rounds: list[Edges] = []
     factors = _factors(len(nodes), k + 1)
     merged: list[int] = []
-    for factor in sorted(factors):  # fewer rounds: multiply small factors while they fit
+    for factor in sorted(factors):  # Merging small factors saves rounds.
         if merged and merged[-1] * factor <= k + 1:
             merged[-1] *= factor
         else:
@@ -76,12 +87,12 @@ def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[Edges]:
 
 
 def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
-    """The simple base-(k+1) graph.
+    """Returns the rounds of the simple base-(k+1) graph.
 
-    n = Σ_l a_l (k+1)^{p_l} with falling p_l splits the nodes into V_1, V_2, …, and each V_l into
-    a_l blocks of (k+1)^{p_l}. First every V_l takes its own mean. Then, for each l, every node
-    of V_{l+1}, V_{l+2}, … meets one node of each block of V_l, with the weight that makes
-    the mean of each block, and that of the rest, the mean of all; the blocks finish alone.
+    Writing n = Σ_l a_l (k+1)^{p_l} with decreasing p_l splits the nodes into groups V_l, each of
+    a_l blocks of size (k+1)^{p_l}. First, every group averages internally. Then, for each l, every
+    node of the later groups exchanges with one node in each block of V_l. The weights give each
+    block, and the remaining nodes, the global mean. Finally, each block averages internally.
     """
     parts: list[tuple[list[int], int]] = []
     start, left = 0, len(nodes)
@@ -92,7 +103,7 @@ def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
         count = left // block * block
         parts.append((list(nodes[start : start + count]), block))
         start, left = start + count, left - count
-    first = _together([_hyper_hypercube(part, k) for part, _ in parts])
+    first = _in_parallel([_hyper_hypercube(part, k) for part, _ in parts])
     if len(parts) == 1:
         return first
     finishing: list[list[Edges]] = []
@@ -106,14 +117,14 @@ def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
             for i, node in enumerate(rest)
         }
         idle: list[Edges] = [{} for _ in range(level)]
-        alone = _together([_hyper_hypercube(members, k) for members in blocks])
+        alone = _in_parallel([_hyper_hypercube(members, k) for members in blocks])
         finishing.append([*idle, meeting, *alone])
         remaining = len(rest)
-    return first + _together(finishing)
+    return first + _in_parallel(finishing)
 
 
-def _together(schedules: Sequence[list[Edges]]) -> list[Edges]:
-    """Schedules of disjoint edges side by side; the shorter ones idle at their end."""
+def _in_parallel(schedules: Sequence[list[Edges]]) -> list[Edges]:
+    """Merges schedules with disjoint edges so that they run in parallel, round by round."""
     length = max(map(len, schedules))
     return [
         {edge: w for rounds in schedules if r < len(rounds) for edge, w in rounds[r].items()}

@@ -1,8 +1,8 @@
-"""Mixing matrices in blocks: small ones, of graphs that look the same from every b-th node.
+"""Block-diagonalizes the mixing matrices of graphs with rotational symmetry.
 
-Such matrices are block-circulant, and a Fourier transform over the nodes leaves n/b blocks of
-[b, b], with all their eigenvalues and singular values: of a ring, n numbers. Nothing of [n, n] is
-made on the way.
+If shifting all node indices by b leaves a graph unchanged, its matrices are block-circulant. A
+Fourier transform reduces each to n/b blocks of shape [b, b] with the same eigenvalues and singular
+values, without building an [n, n] matrix. For a ring, b is 1.
 """
 
 import functools
@@ -14,41 +14,45 @@ import numpy as np
 
 from jaxdec.topology.core import Topology
 
-_EQUAL = 1e-14  # what the order of a sum leaves between equal weights
+_EQUAL = 1e-14  # Weights that differ by less than this rounding error count as equal.
 
 
 class Edges(NamedTuple):
-    """A round as edges: each receiver takes `weight` of what its source holds; [edges] each."""
+    """A mixing matrix in sparse coordinate format: W[receiver, source] = weight."""
 
     receiver: np.ndarray
     source: np.ndarray
-    weight: np.ndarray  # float64, not zero
+    weight: np.ndarray  # Nonzero float64 values.
 
 
 def edges(topology: Topology, phase: int) -> Edges:
-    """The weights of a round, row by row, those that nodes keep for themselves included.
+    """Returns the nonzero entries of a round's mixing matrix, with the diagonal, sorted by row.
 
-    >>> import jaxdec
-    >>> edges(jaxdec.topology.one_peer_ring(2), 0).weight
-    array([0.5, 0.5, 0.5, 0.5])
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology.blocks import edges
+      >>> edges(jaxdec.topology.one_peer_ring(2), 0).weight
+      array([0.5, 0.5, 0.5, 0.5])
     """
     n, nodes = topology.n, np.arange(topology.n)
-    places, weights, given = [nodes * (n + 1)], [], np.zeros(n)
+    flat_indices, weights, given = [nodes * (n + 1)], [], np.zeros(n)
     for source_, weight_ in topology.rounds[phase]:
         source = np.asarray(source_)
         weight = np.where(source == nodes, 0.0, np.asarray(weight_, np.float64))
         given += weight
-        places.append(nodes * n + source)
+        flat_indices.append(nodes * n + source)
         weights.append(weight)
-    return _sorted(np.concatenate(places), np.concatenate([1.0 - given, *weights]), n)
+    return _sorted(np.concatenate(flat_indices), np.concatenate([1.0 - given, *weights]), n)
 
 
 def width(topology: Topology) -> int:
-    """The least b that divides n and by which all nodes can move on, in every round.
+    """Returns the smallest cyclic shift of the node indices that leaves every round unchanged.
 
-    >>> import jaxdec
-    >>> [width(jaxdec.topology.by_name(name, 8)) for name in ("ring", "one_peer_ring", "star")]
-    [1, 2, 8]
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology.blocks import width
+      >>> [width(jaxdec.topology.by_name(name, 8)) for name in ("ring", "one_peer_ring", "star")]
+      [1, 2, 8]
     """
     n = topology.n
     phases = [phase for phase in topology.distinct_phases if not topology.is_mean(phase)]
@@ -61,11 +65,11 @@ def width(topology: Topology) -> int:
         )
         return all(are_equal(one, other, _EQUAL) for one, other in zip(rounds, moved, strict=True))
 
-    return _least(n, is_same)
+    return _smallest_divisor(n, is_same)
 
 
 def are_equal(one: Edges, other: Edges, tolerance: float) -> bool:
-    """Whether two rounds have the same edges, and weights that differ by so much at most."""
+    """Returns whether two rounds have the same edges, and the same weights within `tolerance`."""
     return (
         np.array_equal(one.receiver, other.receiver)
         and np.array_equal(one.source, other.source)
@@ -74,9 +78,10 @@ def are_equal(one: Edges, other: Edges, tolerance: float) -> bool:
 
 
 def blocks(topology: Topology, width: int) -> np.ndarray:
-    """The matrices of a period: [blocks, period, b, b], where b divides `width`, of `width`.
+    """Returns the Fourier blocks of all mixing matrices, with shape [blocks, period, b, b].
 
-    The mean of all nodes is in block 0 alone, as the mean of its b rows.
+    `width` is a shift that leaves the graph unchanged, and b divides it. The mean over nodes
+    corresponds to the constant vector of block 0.
     """
     n = topology.n
     rows = np.zeros((1, topology.period, width, n))
@@ -90,22 +95,25 @@ def blocks(topology: Topology, width: int) -> np.ndarray:
     while True:
         rows = _transformed(rows)
         width = rows.shape[-1]
-        smaller = _least(width, functools.partial(_is_circulant, rows))
+        smaller = _smallest_divisor(width, functools.partial(_is_circulant, rows))
         if smaller == width:
             return rows
-        rows = rows[..., :smaller, :]  # as of pairs i XOR 2^k, which repeat within their blocks
+        rows = rows[..., :smaller, :]  # The blocks are block-circulant too, as for a hypercube.
 
 
-def _sorted(places: np.ndarray, weights: np.ndarray, n: int) -> Edges:
-    """The edges at places receiver · n + source, of which some may be there several times."""
-    found, where = np.unique(places, return_inverse=True)
+def _sorted(flat_indices: np.ndarray, weights: np.ndarray, n: int) -> Edges:
+    """Builds sorted `Edges` from flat indices (receiver · n + source), summing duplicates."""
+    found, where = np.unique(flat_indices, return_inverse=True)
     summed = np.bincount(where, weights)
     receiver, source = np.divmod(found[np.abs(summed) > _EQUAL], n)
     return Edges(receiver, source, summed[np.abs(summed) > _EQUAL])
 
 
-def _least(n: int, is_same: Callable[[int], bool]) -> int:
-    """The least divisor of n that `is_same` holds for; it holds for multiples of such."""
+def _smallest_divisor(n: int, is_same: Callable[[int], bool]) -> int:
+    """Returns the smallest divisor of `n` that satisfies `is_same`.
+
+    If the predicate holds for a number, it must hold for its multiples.
+    """
     least, rest, factor = n, n, 2
     while rest > 1:
         if factor > math.isqrt(rest):
@@ -120,7 +128,7 @@ def _least(n: int, is_same: Callable[[int], bool]) -> int:
 
 
 def _transformed(rows: np.ndarray) -> np.ndarray:
-    """The blocks of block-circulant matrices by their first b rows, [..., b, n]."""
+    """Returns the Fourier blocks of block-circulant matrices, given their first b rows."""
     count, period, width, n = rows.shape
     if width == n:
         return rows
@@ -130,6 +138,6 @@ def _transformed(rows: np.ndarray) -> np.ndarray:
 
 
 def _is_circulant(matrices: np.ndarray, shift: int) -> bool:
-    """Whether moving rows and columns on leaves all matrices as they are."""
+    """Returns whether rolling rows and columns by `shift` leaves all matrices unchanged."""
     moved = np.roll(matrices, (shift, shift), (-2, -1))
     return bool(np.abs(moved - matrices).max() <= _EQUAL * matrices.shape[-1])

@@ -1,4 +1,4 @@
-"""The `Topology` type: who averages with whom, at each step."""
+"""The `Topology` class, and the conversion of mixing matrices into rounds of messages."""
 
 import dataclasses
 import functools
@@ -8,15 +8,27 @@ from typing import NamedTuple
 import numpy as np
 
 TOLERANCE = 1e-9
-# Weights that a person wrote, perhaps in float32.
+# The tolerance for user-supplied weights, which may have been rounded to float32.
 GIVEN_TOLERANCE = 1e-6
 
 
 class Exchange(NamedTuple):
-    """One message for each node at most: a (partial) permutation, and what it weighs."""
+    """A set of simultaneous messages in which each node sends and receives at most once.
 
-    source: tuple[int, ...]  # [n]; node i receives from source[i]; source[i] == i: nothing
-    weight: float | tuple[float, ...]  # one for all receivers, or [n], one for each
+    Args:
+      source: For each node i, the node from which it receives, or i itself if it receives nothing.
+      weight: The mixing weight of the received value, either one number or one per node.
+
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology import Exchange
+      >>> swap = Exchange(source=(1, 0), weight=0.25)
+      >>> jaxdec.topology.Topology("pair", 2, rounds=((swap,),)).matrix(0).tolist()
+      [[0.75, 0.25], [0.25, 0.75]]
+    """
+
+    source: tuple[int, ...]
+    weight: float | tuple[float, ...]
 
 
 Round = tuple[Exchange, ...]
@@ -24,29 +36,35 @@ Round = tuple[Exchange, ...]
 
 @dataclasses.dataclass(frozen=True)
 class Topology:
-    """A periodic schedule of mixing matrices W_0, W_1, …, held as rounds of exchanges.
+    """A periodic sequence of mixing matrices W_0, W_1, …, stored as rounds of exchanges.
 
-    At step t, node i replaces its model x_i by Σ_j W_t[i, j] x_j. A round lists the exchanges
-    that bring the x_j; the self weight W_t[i, i] is what the exchanges leave of one.
+    At step t, node i replaces its model x_i by Σ_j W_t[i, j] x_j. A round lists the exchanges that
+    deliver the x_j, and the self-weight W_t[i, i] is one minus their weights. A phase is the index
+    of a round within the period.
 
-    >>> import jaxdec
-    >>> topology = jaxdec.topology.one_peer_exponential(4)
-    >>> topology.period, topology.rounds[1]
-    (2, (Exchange(source=(2, 3, 0, 1), weight=0.5),))
-    >>> topology.matrix(0)
-    array([[0.5, 0. , 0. , 0.5],
-           [0.5, 0.5, 0. , 0. ],
-           [0. , 0.5, 0.5, 0. ],
-           [0. , 0. , 0.5, 0.5]])
+    Args:
+      name: A name for logs and plots, usually the constructor with its arguments.
+      n: The number of nodes.
+      rounds: For each phase, a tuple of `Exchange`.
+      outer: The topology between hosts, if this topology is hierarchical.
+      local: The number of replicas per host, so that n = outer.n · local.
+      means: The phases whose round is a global average, which runs as one `psum`.
+      mean_every: The number of steps between the global averages added by `with_mean`, if any.
 
-    Attributes:
-      name: the constructor's name with its arguments, for logs and plots.
-      n: number of nodes.
-      rounds: [period] rounds; each exchange a (source, weight).
-      outer: of a hierarchical topology, the topology over hosts; otherwise None.
-      local: replicas a host; n = outer.n · local.
-      means: phases whose round is declared an exact mean, 11ᵀ/n, and lowers to one psum.
-      mean_every: every so many steps `with_mean` put an exact mean; None: never.
+    Raises:
+      ValueError: If there are no nodes or rounds, an exchange is invalid, a node's weights sum to
+        more than one, or a phase in `means` is not a global average.
+
+    Examples:
+      >>> import jaxdec
+      >>> topology = jaxdec.topology.one_peer_exponential(4)
+      >>> topology.period, topology.rounds[1]
+      (2, (Exchange(source=(2, 3, 0, 1), weight=0.5),))
+      >>> topology.matrix(0)
+      array([[0.5, 0. , 0. , 0.5],
+             [0.5, 0.5, 0. , 0. ],
+             [0. , 0.5, 0.5, 0. ],
+             [0. , 0. , 0.5, 0.5]])
     """
 
     name: str
@@ -58,7 +76,7 @@ class Topology:
     mean_every: int | None = None
 
     def __post_init__(self) -> None:
-        # An exchange in which everybody receives nothing is none.
+        # Drop exchanges in which no node receives anything.
         nobody = tuple(range(self.n))
         rounds = tuple(
             tuple(Exchange(*exchange) for exchange in each if tuple(exchange[0]) != nobody)
@@ -74,15 +92,17 @@ class Topology:
         for phase in self.means:
             if np.abs(self.matrix(phase) - 1 / self.n).max() > TOLERANCE:
                 raise ValueError(
-                    f"topology {self.name}: phase {phase} is declared an exact mean and is none"
+                    f"topology {self.name}: phase {phase} is marked as a global average, but "
+                    "its weights are not 1/n; remove it from means"
                 )
 
     @property
     def period(self) -> int:
+        """The number of steps after which the rounds repeat."""
         return len(self.rounds)
 
     def matrix(self, step: int) -> np.ndarray:
-        """The mixing matrix of a step: float64 [n, n], row i the weights that node i gives."""
+        """Returns the float64 [n, n] mixing matrix of a step. Row i holds node i's weights."""
         receiver = np.arange(self.n)
         matrix = np.zeros((self.n, self.n))
         for exchange in self.rounds[step % self.period]:
@@ -93,38 +113,41 @@ class Topology:
         return matrix
 
     def period_matrix(self) -> np.ndarray:
-        """The product W_{period-1} … W_1 W_0: float64 [n, n]."""
+        """Returns the product W_{period-1} … W_1 W_0 as a float64 [n, n] matrix."""
         return functools.reduce(
             lambda product, phase: self.matrix(phase) @ product, range(self.period), np.eye(self.n)
         )
 
     def is_mean(self, phase: int) -> bool:
-        """Whether the round of a phase is declared an exact mean."""
+        """Returns whether the round of a phase is marked as a global average."""
         return phase % self.period in self.means
 
     def messages(self, phase: int) -> int:
-        """How many all nodes send in a round."""
+        """Returns the total number of messages that the nodes send in a round."""
         exchanges = self.rounds[phase % self.period]
         return sum(s != i for exchange in exchanges for i, s in enumerate(exchange.source))
 
     def phase(self, step: int) -> int:
-        """The first phase whose round is that of `step`: the key of a compiled step.
+        """Returns the first phase that has the same round as `step`.
 
-        >>> import jaxdec
-        >>> topology = jaxdec.topology.with_mean(jaxdec.topology.ring(4), every=3)
-        >>> [topology.phase(step) for step in range(7)]
-        [0, 0, 2, 0, 0, 2, 0]
+        Steps with the same result can share a compiled training step.
+
+        Examples:
+          >>> import jaxdec
+          >>> topology = jaxdec.topology.with_mean(jaxdec.topology.ring(4), every=3)
+          >>> [topology.phase(step) for step in range(7)]
+          [0, 0, 2, 0, 0, 2, 0]
         """
         return self._first_phases[step % self.period]
 
     @property
     def distinct_phases(self) -> tuple[int, ...]:
-        """One phase for each distinct round: as many executables as a run compiles."""
+        """The first phase of each distinct round. A run compiles one step for each."""
         return tuple(sorted(set(self._first_phases)))
 
     @functools.cached_property
     def _first_phases(self) -> tuple[int, ...]:
-        # An algorithm's own work at the means of `with_mean` is part of what is compiled.
+        # The averaging steps of `with_mean` are distinct, because SlowMo does extra work in them.
         every = self.mean_every
         first: dict[tuple[Round, bool, bool], int] = {}
         return tuple(
@@ -155,18 +178,18 @@ def _check_round(exchanges: Round, n: int, where: str) -> None:
         total += np.where(source == receiver, 0.0, weight)
     if np.any(total > 1 + TOLERANCE):
         raise ValueError(
-            f"{where}: node {total.argmax()} gives its neighbours {total.max()} in all; "
-            "weights of a row must sum to at most one"
+            f"{where}: the neighbour weights of node {total.argmax()} sum to {total.max()}; "
+            "they must sum to at most one"
         )
 
 
 def offsets_round(n: int, offsets: Iterable[int], weight: float) -> Round:
-    """Exchanges in which node i receives from i − o mod n, for each offset o."""
+    """Returns a round in which node i receives from node (i − o) mod n for each offset o."""
     return tuple(Exchange(tuple((i - offset) % n for i in range(n)), weight) for offset in offsets)
 
 
 def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -> Round:
-    """One exchange in which each node of a pair gives `weight` to the other; the others idle."""
+    """Returns a round in which the nodes of each pair average, and all other nodes are idle."""
     source = list(range(n))
     for i, j in pairs:
         source[i], source[j] = j, i
@@ -174,7 +197,7 @@ def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -
 
 
 def metropolis(adjacency: np.ndarray) -> np.ndarray:
-    """Metropolis weights w_ij = 1 / (1 + max(d_i, d_j)) of an undirected graph [n, n]."""
+    """Returns the Metropolis weights 1 / (1 + max(degree_i, degree_j)) of an undirected graph."""
     degree = adjacency.sum(axis=1)
     i, j = np.nonzero(adjacency)
     weights = np.zeros(adjacency.shape)
@@ -184,13 +207,26 @@ def metropolis(adjacency: np.ndarray) -> np.ndarray:
 
 
 def is_connected(adjacency: np.ndarray) -> bool:
-    """Whether every node reaches every other along the edges of a directed graph [n, n]."""
+    """Tests whether a directed graph is strongly connected.
+
+    Args:
+      adjacency: An [n, n] matrix whose nonzero entries are the edges.
+
+    Returns:
+      Whether every node can reach every other node.
+
+    Examples:
+      >>> import numpy as np
+      >>> from jaxdec.topology import is_connected
+      >>> is_connected(np.ones((2, 2))), is_connected(np.eye(2))
+      (True, False)
+    """
     there = adjacency != 0
     return all(_reaches_all(edges) for edges in (there, np.ascontiguousarray(there.T)))
 
 
 def _reaches_all(edges: np.ndarray) -> bool:
-    """Whether node 0 does, along rows; each is looked at once."""
+    """Returns whether a breadth-first search from node 0 reaches every node."""
     reached = np.arange(len(edges)) == 0
     newest = np.flatnonzero(reached)
     while len(newest):
@@ -200,7 +236,7 @@ def _reaches_all(edges: np.ndarray) -> bool:
 
 
 def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
-    """Check each matrix [n, n] and colour its edges into as few exchanges as its degree allows."""
+    """Validates mixing matrices and decomposes each into the fewest possible exchanges."""
     if not len(matrices):
         raise ValueError("matrices is empty; give at least one [n, n] matrix")
     n = len(matrices[0])
@@ -223,16 +259,16 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
 
 
 def _rounding(matrix: np.ndarray) -> float:
-    """What a sum of a row [n, n] may be off by, where all weights have a few digits; else 0."""
+    """Returns the largest row-sum error explained by weights rounded to 2 to 7 decimals, or 0."""
     for digits in range(1, 8):
-        if np.allclose(matrix, np.round(matrix, digits), rtol=1e-7, atol=0):  # as float32 has them
+        if np.allclose(matrix, np.round(matrix, digits), rtol=1e-7, atol=0):  # float32 precision
             most = int(np.count_nonzero(matrix, axis=1).max())
             return most * 0.5 * 10.0**-digits if digits > 1 else 0.0
     return 0.0
 
 
 def _repaired(matrix: np.ndarray) -> np.ndarray:
-    """A matrix [n, n] without what rounding left in it: no negative weight, rows of sum one."""
+    """Removes rounding errors: clips negative weights, and caps off-diagonal row sums at one."""
     matrix = np.maximum(matrix, 0)
     off = ~np.eye(len(matrix), dtype=bool)
     excess = np.maximum(matrix.sum(axis=1, where=off), 1)
@@ -240,7 +276,7 @@ def _repaired(matrix: np.ndarray) -> np.ndarray:
 
 
 def _color(matrix: np.ndarray) -> Round:
-    """König's edge colouring of the bipartite graph senders → receivers, by alternating paths."""
+    """Decomposes a matrix into exchanges by edge colouring (König's alternating paths)."""
     n = len(matrix)
     support = (np.abs(matrix) > 1e-15) & ~np.eye(n, dtype=bool)
     degree = int(max(support.sum(axis=0).max(), support.sum(axis=1).max()))
@@ -248,8 +284,8 @@ def _color(matrix: np.ndarray) -> Round:
     sends_to = [[-1] * degree for _ in range(n)]  # [sender][colour]
     for i, j in np.argwhere(support).tolist():
         free, wanted = sends_to[j].index(-1), receives_from[i].index(-1)
-        # Swap the two colours along the path that leaves i by `free`; it cannot come to j,
-        # where `free` ends no edge.
+        # Swap the two colours along the alternating path that starts at i with colour `free`. The
+        # path cannot reach j, which has no edge of that colour.
         path, node, colour, at_receiver = [], i, free, True
         while (partner := (receives_from if at_receiver else sends_to)[node][colour]) != -1:
             path.append((node, partner, colour) if at_receiver else (partner, node, colour))

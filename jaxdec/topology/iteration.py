@@ -1,4 +1,4 @@
-"""Linear maps of disagreement by sparse products, where eigenvalues' n³ would take minutes."""
+"""Iterative stability analysis for graphs that are too large for a dense eigendecomposition."""
 
 import functools
 from collections.abc import Callable
@@ -8,15 +8,18 @@ import numpy as np
 from jaxdec.topology import blocks, spectrum
 from jaxdec.topology.core import TOLERANCE, Topology
 
-MANY = 128  # nodes, of a graph that does not repeat itself, from which on iterating is faster
-STEPS = 10_000  # after which what still has not decayed is left to eigenvalues
+MANY = 128  # Above this node count, iteration is faster for graphs without rotational symmetry.
+STEPS = 10_000  # The iteration limit, after which callers fall back to computing eigenvalues.
 
 Step = Callable[[np.ndarray], np.ndarray]
 Period = Callable[[np.ndarray], np.ndarray]
 
 
 def is_faster(topology: Topology) -> bool:
-    """Whether to iterate: a graph of many nodes, neither repeating nor static and symmetric."""
+    """Returns whether sparse iteration is faster than computing all eigenvalues.
+
+    This holds for large graphs without rotational symmetry that are directed or time-varying.
+    """
     if topology.outer is not None:
         return is_faster(topology.outer)
     if topology.n <= MANY or blocks.width(topology) <= MANY:
@@ -25,12 +28,14 @@ def is_faster(topology: Topology) -> bool:
 
 
 def on_disagreement(topology: Topology, step: Step) -> Period:
-    """One period of a step, on X [parts, n, columns] less the mean over nodes.
+    """Returns a function that applies one period of an algorithm to deviations from the mean.
+
+    The function takes and returns arrays of shape [state variables, n, columns].
 
     Args:
-      topology: the mixing schedule.
-      step: from W [..., n, n] its map [..., parts · n, parts · n], each block a polynomial of W
-        whose degree is two at most: three numbers in place of W tell its coefficients.
+      topology: The communication graph.
+      step: Maps a mixing matrix W to the algorithm's block transition matrix. Each block must be a
+        polynomial in W of degree at most two, so that three evaluations determine it.
     """
     at_zero, at_one, at_minus = step(np.array([0.0, 1.0, -1.0])[:, None, None])
     linear, quadratic = (at_one - at_minus) / 2, (at_one + at_minus) / 2 - at_zero
@@ -51,10 +56,10 @@ def on_disagreement(topology: Topology, step: Step) -> Period:
 
 
 def _mixing(topology: Topology, phase: int) -> Callable[[np.ndarray], np.ndarray]:
-    """X [parts, n, columns] → W X."""
+    """Returns a function that multiplies zero-mean states by the mixing matrix of a phase."""
     if topology.is_mean(phase):
-        return np.zeros_like  # of X that has no mean
-    from scipy import sparse  # takes a while, and few graphs need it
+        return np.zeros_like  # The input has zero mean.
+    from scipy import sparse  # Slow to import.
 
     n = topology.n
     receiver, source, weight = blocks.edges(topology, phase)
@@ -63,11 +68,13 @@ def _mixing(topology: Topology, phase: int) -> Callable[[np.ndarray], np.ndarray
 
 
 def surely_decays(topology: Topology, step: Step) -> bool:
-    """Whether disagreement is proven to vanish; False: it does not, or too slowly to tell.
+    """Returns True if a randomized test shows that differences between nodes decay to zero.
 
-    Let M be the map of k periods. A random normal x has a normal part along M's first singular
-    vector, so that |M x| < 0.01 ‖M‖₂ for one x in 125, and for all of eight in less than 1e-16.
-    Then ‖M‖₂ < 1 where 100 |M x| < 1 for each, and the spectral radius is at most ‖M‖₂^(1/k).
+    False means that they grow, or decay too slowly to tell.
+
+    Let M be the transition matrix of k periods. For a standard normal x, |M x| < 0.01 ‖M‖₂ has
+    probability at most 1/125, and below 1e-16 for eight independent vectors. So if 100 |M x| < 1
+    for all eight, then ‖M‖₂ < 1, and the spectral radius is at most ‖M‖₂^(1/k).
     """
     period = on_disagreement(topology, step)
     X = _start(topology, step, 8)
@@ -82,10 +89,10 @@ def surely_decays(topology: Topology, step: Step) -> bool:
 
 
 def radius(topology: Topology, step: Step) -> float | None:
-    """The largest |eigenvalue|^(1/period) by Arnoldi's method; None: it did not converge.
+    """Estimates the spectral radius per step by Arnoldi's method, or returns None if that fails.
 
-    That finds an eigenvalue near the largest, at times, from a start that has all of them. Here it
-    starts where many steps have left the largest.
+    Power iteration provides the starting vector, because from a random one the method sometimes
+    converges to an eigenvalue that is not the largest.
     """
     from scipy.sparse import linalg
 
@@ -94,7 +101,7 @@ def radius(topology: Topology, step: Step) -> float | None:
     for _ in range(max(10, 1600 // topology.period)):
         X = period(X)
         length = np.linalg.norm(X)
-        if length < 1e-150:  # an exact mean
+        if length < 1e-150:  # The nodes have reached the global average.
             return 0.0
         X /= length
     matrix = linalg.LinearOperator(
@@ -109,7 +116,7 @@ def radius(topology: Topology, step: Step) -> float | None:
 
 
 def _start(topology: Topology, step: Step, columns: int) -> np.ndarray:
-    """Random X [parts, n, columns], the same each time, less the mean over nodes."""
+    """Returns a seeded random array [state variables, n, columns] with zero mean over nodes."""
     parts = len(step(np.zeros((1, 1))))
     X = np.random.default_rng(0).standard_normal((parts, topology.n, columns))
     return X - X.mean(axis=1, keepdims=True)

@@ -1,4 +1,7 @@
-"""Who may average with whom, without deadlock: active workers ask, passive ones answer."""
+"""Bipartite graphs for asynchronous averaging.
+
+Active workers send requests and passive workers answer them, which rules out deadlock.
+"""
 
 import dataclasses
 from collections.abc import Iterable
@@ -6,37 +9,39 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from jaxdec.topology import Topology
+from jaxdec.topology.core import Topology
 
-if TYPE_CHECKING:  # it takes long to import, which only asynchronous runs need
+if TYPE_CHECKING:  # NetworkX is slow to import, and only asynchronous runs need it.
     import networkx
 
 
 @dataclasses.dataclass(frozen=True)
 class Pairs:
-    """A connected bipartite graph over living workers, by active worker.
+    """A connected bipartite graph of active workers, which request averages, and passive ones.
 
     Attributes:
-      asks: for each active worker, the passive ones that it asks, sorted.
+      asks: The sorted passive neighbours of each active worker.
     """
 
     asks: dict[int, tuple[int, ...]]
 
     @property
     def workers(self) -> tuple[int, ...]:
-        """All of them, sorted."""
+        """The sorted IDs of all workers."""
         passive = {j for others in self.asks.values() for j in others}
         return tuple(sorted(passive | set(self.asks)))
 
     def without(self, dead: Iterable[int]) -> "Pairs":
-        """The graph over the rest, connected again: every worker finds the same one.
+        """Removes dead workers and reconnects the graph deterministically.
 
-        Edges and roles stay where they can. Parts are joined by the lowest active and passive
-        worker; where all of one role are gone, every other one of the rest changes its role. A
-        single worker is left without anybody to ask.
+        Edges and roles are kept where possible. Components are joined through the active and the
+        passive worker with the lowest IDs. If only one role remains, the workers take alternating
+        roles. A single survivor has no neighbours.
 
-        >>> Pairs({0: (1, 3), 2: (1, 3)}).without([1])
-        Pairs(asks={0: (3,), 2: (3,)})
+        Examples:
+          >>> from jaxdec.topology.pairs import Pairs
+          >>> Pairs({0: (1, 3), 2: (1, 3)}).without([1])
+          Pairs(asks={0: (3,), 2: (3,)})
         """
         import networkx
 
@@ -74,14 +79,16 @@ def _join(graph: "networkx.Graph", active: list[int], passive: list[int]) -> Non
 
 
 def pairs(topology: Topology) -> Pairs:
-    """The graph of a topology, over its whole period; the even side of node 0 is active.
+    """Returns the bipartite graph of all edges of a topology. Node 0 is on the active side.
 
     Raises:
-      ValueError: one node, or a graph with an odd cycle or several parts.
+      ValueError: If the graph has only one node, is not connected, or is not bipartite.
 
-    >>> import jaxdec
-    >>> pairs(jaxdec.topology.ring(4)).asks
-    {0: (1, 3), 2: (1, 3)}
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology.pairs import pairs
+      >>> pairs(jaxdec.topology.ring(4)).asks
+      {0: (1, 3), 2: (1, 3)}
     """
     import networkx
 
@@ -89,11 +96,13 @@ def pairs(topology: Topology) -> Pairs:
     graph = networkx.from_numpy_array(support + support.T > 0)
     graph.remove_edges_from(networkx.selfloop_edges(graph))
     if topology.n < 2:
-        raise ValueError("asynchronous averaging takes two workers at least; write nodes=2")
+        raise ValueError("asynchronous averaging needs at least two workers; set nodes=2 or more")
     if not networkx.is_connected(graph):
-        raise ValueError(f"{topology.name} is not connected; asynchronous workers need one graph")
+        raise ValueError(
+            f"{topology.name} is not connected; use a connected graph such as complete_bipartite"
+        )
     if not networkx.is_bipartite(graph):
-        # Even cycles add up to even ones, so that a basis has an odd one.
+        # Every cycle basis of a non-bipartite graph contains an odd cycle.
         odd = next(cycle for cycle in networkx.cycle_basis(graph) if len(cycle) % 2)
         cycle = " – ".join(map(str, odd))
         raise ValueError(

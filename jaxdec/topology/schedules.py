@@ -1,4 +1,4 @@
-"""Graphs that change from step to step, and what is built on other topologies."""
+"""Time-varying graphs, and topologies derived from other topologies."""
 
 import math
 import pathlib
@@ -19,10 +19,23 @@ from jaxdec.topology.static import at_least, complete, power_of_two
 
 
 def one_peer_ring(n: int) -> Topology:
-    """Even steps pair (2i, 2i + 1), odd steps (2i, 2i − 1 mod n); ½ and ½.
+    """Creates a ring in which each node averages with its two neighbours in turn.
 
-    >>> [e.source for (e,) in one_peer_ring(4).rounds]
-    [(1, 0, 3, 2), (3, 2, 1, 0)]
+    Even steps pair nodes (2i, 2i + 1) and odd steps pair (2i, 2i − 1 mod n), with weights ½.
+
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A symmetric topology with period 2.
+
+    Raises:
+      ValueError: If `n` is odd or less than 2.
+
+    Examples:
+      >>> from jaxdec.topology import one_peer_ring
+      >>> [e.source for (e,) in one_peer_ring(4).rounds]
+      [(1, 0, 3, 2), (3, 2, 1, 0)]
     """
     if n < 2 or n % 2:
         raise ValueError(
@@ -35,16 +48,26 @@ def one_peer_ring(n: int) -> Topology:
 
 
 def one_peer_exponential(n: int, symmetric: bool = False) -> Topology:
-    """Step t: node i averages with i − 2^(t mod ⌈log₂ n⌉), ½ and ½.
+    """Creates a graph in which each node averages with one peer, at a distance that doubles.
 
-    When n is a power of two, one period gives the exact mean.
+    At step t, node i receives from node i − 2^(t mod ⌈log₂ n⌉), with weight ½. If n is a power of
+    two, one period computes the global average.
 
     Args:
-      n: number of nodes.
-      symmetric: pair j with j XOR 2^t instead, both ways; needs a power of two.
+      n: The number of nodes, at least 2.
+      symmetric: Whether nodes i and i XOR 2^t exchange in both directions instead.
 
-    >>> bool(np.allclose(one_peer_exponential(8).period_matrix(), 1 / 8))
-    True
+    Returns:
+      A topology with period ⌈log₂ n⌉.
+
+    Raises:
+      ValueError: If `n` is less than 2, or `symmetric` is set and `n` is not a power of two.
+
+    Examples:
+      >>> import numpy as np
+      >>> from jaxdec.topology import one_peer_exponential
+      >>> bool(np.allclose(one_peer_exponential(8).period_matrix(), 1 / 8))
+      True
     """
     if symmetric:
         bits = power_of_two("one_peer_exponential(symmetric=True)", n)
@@ -56,21 +79,28 @@ def one_peer_exponential(n: int, symmetric: bool = False) -> Topology:
 
 
 def alternating_exponential_ring(n: int, local: int = 1) -> Topology:
-    """AER: pairs of hosts take turns at merging, so that a host's link rests every other step.
+    """Creates the alternating exponential ring (AER) of arXiv 2410.11998.
 
-    Hosts j and j XOR 2^r meet in round r, which lasts two steps. The round's pairs are counted
-    from zero: an even pair averages inside its hosts at step 2r and merges both hosts at step
-    2r + 1; an odd pair the other way round. One period gives the exact mean.
+    Hosts j and j XOR 2^r form a pair during steps 2r and 2r + 1. Odd-numbered pairs average across
+    both hosts in the first step, and even-numbered pairs in the second. In the other step, replicas
+    average only within their host, so each host uses the network in half of the steps.
 
     Args:
-      n: number of replicas, hosts × local; the hosts a power of two, at least 2.
-      local: replicas a host.
+      n: The total number of replicas.
+      local: The number of replicas per host.
 
-    Source: arXiv 2410.11998.
+    Returns:
+      A hierarchical topology that computes the global average in one period.
 
-    >>> topology = alternating_exponential_ring(8, local=2)
-    >>> topology.period, topology.outer.n, bool(np.allclose(topology.period_matrix(), 1 / 8))
-    (4, 4, True)
+    Raises:
+      ValueError: If the number of hosts, n / local, is not a power of two of at least 2.
+
+    Examples:
+      >>> import numpy as np
+      >>> from jaxdec.topology import alternating_exponential_ring
+      >>> topology = alternating_exponential_ring(8, local=2)
+      >>> topology.period, topology.outer.n, bool(np.allclose(topology.period_matrix(), 1 / 8))
+      (4, 4, True)
     """
     name = f"alternating_exponential_ring({n}, local={local})"
     hosts = _hosts(name, n, local)
@@ -85,17 +115,25 @@ def alternating_exponential_ring(n: int, local: int = 1) -> Topology:
 def random_matching(
     n: int, period: int = 8, seed: int = 0, bipartite: bool = False, lazy: bool = False
 ) -> Topology:
-    """Seeded random perfect matchings; ½ and ½ (near-perfect at odd n: one node idles).
+    """Creates a graph that pairs the nodes at random in each step.
 
     Args:
-      n: number of nodes.
-      period: number of matchings before they repeat.
-      seed: of the draw.
-      bipartite: pair even nodes with odd ones only.
-      lazy: ¾ and ¼ instead.
+      n: The number of nodes. If it is odd, one node is idle in each step.
+      period: The number of matchings, after which they repeat.
+      seed: The random seed.
+      bipartite: Whether to pair even nodes only with odd nodes.
+      lazy: Whether the partner's weight is ¼ instead of ½.
 
-    >>> random_matching(4, period=2, seed=0).rounds[0][0].weight
-    0.5
+    Returns:
+      A time-varying, symmetric topology.
+
+    Raises:
+      ValueError: If n < 2, period < 1 or seed < 0.
+
+    Examples:
+      >>> from jaxdec.topology import random_matching
+      >>> random_matching(4, period=2, seed=0).rounds[0][0].weight
+      0.5
     """
     at_least("random_matching", n, 2)
     at_least("random_matching", period, 1, "period")
@@ -115,14 +153,24 @@ def random_matching(
 
 
 def hierarchical(outer: Topology, local: int) -> Topology:
-    """Hosts of `local` replicas: an exact mean inside a host, `outer` between hosts.
+    """Creates a topology that averages fully within each host and gossips between hosts.
 
-    W = W_outer ⊗ 11ᵀ/local; replica (host h, device d) is node h · local + d.
+    Args:
+      outer: The topology between hosts.
+      local: The number of replicas per host. Replica d of host h is node h · local + d.
 
-    >>> import jaxdec
-    >>> topology = hierarchical(jaxdec.topology.ring(3), local=2)
-    >>> topology.n, topology.matrix(0)[0].round(3).tolist()
-    (6, [0.167, 0.167, 0.167, 0.167, 0.167, 0.167])
+    Returns:
+      A topology with outer.n · local nodes and mixing matrices W_outer ⊗ 11ᵀ/local.
+
+    Raises:
+      ValueError: If `local` is less than 1.
+
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology import hierarchical
+      >>> topology = hierarchical(jaxdec.topology.ring(3), local=2)
+      >>> topology.n, topology.matrix(0)[0].round(3).tolist()
+      (6, [0.167, 0.167, 0.167, 0.167, 0.167, 0.167])
     """
     at_least("hierarchical", local, 1, "local")
     return _over_hosts(f"hierarchical({outer.name}, local={local})", outer, local)
@@ -141,7 +189,7 @@ def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
 
 
 def _flatten(outer: Topology, phase: int, local: int) -> Round:
-    """The exchanges between replicas that make up one exchange between hosts."""
+    """Expands a round between hosts into the equivalent exchanges between their replicas."""
 
     def over_replicas(source: Sequence[int], shift: int) -> tuple[int, ...]:
         return tuple(h * local + (d + shift) % local for h in source for d in range(local))
@@ -165,11 +213,22 @@ def _flatten(outer: Topology, phase: int, local: int) -> Round:
 
 
 def lazy(topology: Topology) -> Topology:
-    """(I + W)/2 at every step: all eigenvalues of a symmetric W become non-negative.
+    """Halves all neighbour weights, which makes the eigenvalues of a symmetric graph non-negative.
 
-    >>> import jaxdec
-    >>> lazy(jaxdec.topology.one_peer_ring(2)).matrix(0).tolist()
-    [[0.75, 0.25], [0.25, 0.75]]
+    Args:
+      topology: The original topology, with mixing matrices W.
+
+    Returns:
+      A topology with mixing matrices (I + W)/2.
+
+    Raises:
+      ValueError: If `with_mean` was already applied. Apply `lazy` first.
+
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology import lazy
+      >>> lazy(jaxdec.topology.one_peer_ring(2)).matrix(0).tolist()
+      [[0.75, 0.25], [0.25, 0.75]]
     """
 
     def halve(weight: float | tuple[float, ...]) -> float | tuple[float, ...]:
@@ -177,7 +236,8 @@ def lazy(topology: Topology) -> Topology:
 
     if topology.mean_every is not None:
         raise ValueError(
-            f"lazy({topology.name}) would halve its exact means; write with_mean(lazy(...))"
+            f"lazy({topology.name}) would halve the weights of its global averages; use "
+            "with_mean(lazy(...))"
         )
     rounds = tuple(
         tuple(Exchange(source, halve(weight)) for source, weight in exchanges)
@@ -187,18 +247,31 @@ def lazy(topology: Topology) -> Topology:
 
 
 def with_mean(topology: Topology, every: int) -> Topology:
-    """An exact mean in place of the round at steps every − 1, 2 · every − 1, ….
+    """Adds periodic global averages to a topology, as in SlowMo, Gossip-PGA and local SGD.
 
-    SlowMo, Gossip-PGA and local SGD are built on it.
+    Args:
+      topology: The topology for the other steps.
+      every: The number of steps between global averages.
 
-    >>> import jaxdec
-    >>> topology = with_mean(jaxdec.topology.one_peer_exponential(4), every=3)
-    >>> topology.period, [topology.is_mean(phase) for phase in range(3)]
-    (6, [False, False, True])
+    Returns:
+      A topology whose rounds at steps every − 1, 2 · every − 1, … are global averages.
+
+    Raises:
+      ValueError: If `every` is less than 1, or `with_mean` was already applied.
+
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology import with_mean
+      >>> topology = with_mean(jaxdec.topology.one_peer_exponential(4), every=3)
+      >>> topology.period, [topology.is_mean(phase) for phase in range(3)]
+      (6, [False, False, True])
     """
     at_least("with_mean", every, 1, "every")
     if topology.mean_every is not None:
-        raise ValueError(f"{topology.name} already takes a mean every {topology.mean_every} steps")
+        raise ValueError(
+            f"{topology.name} already has a global average every {topology.mean_every} steps; "
+            "apply with_mean only once"
+        )
     name = f"with_mean({topology.name}, every={every})"
     if topology.outer is not None:
         return _over_hosts(name, with_mean(topology.outer, every), topology.local)
@@ -213,18 +286,23 @@ def with_mean(topology: Topology, every: int) -> Topology:
 
 
 def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Path) -> Topology:
-    """Your own schedule of mixing matrices, its edges coloured into the fewest exchanges.
+    """Creates a topology from your own mixing matrices.
 
     Args:
-      matrices: one matrix [n, n] (an array or a DataFrame) or a sequence of them, or the path of
-        a .npy, .mat or text file. Rows are non-negative and sum to one, within 1e-6 or the error
-        of rounding all weights to two or more digits; the diagonal absorbs the difference.
+      matrices: An [n, n] array or DataFrame, a sequence of them, or the path of a .npy, .mat or
+        text file. Rows must be non-negative and sum to one, within 1e-6 or the error of rounding
+        all weights to two or more digits. The diagonal absorbs the difference.
+
+    Returns:
+      A topology that cycles through the matrices, with the fewest possible exchanges per round.
 
     Raises:
-      ValueError: the file cannot be read, or a matrix is not stochastic.
+      ValueError: If the file cannot be read, or a matrix is not square and row-stochastic.
 
-    >>> from_matrices([[0.5, 0.5], [0.5, 0.5]]).rounds
-    ((Exchange(source=(1, 0), weight=0.5),),)
+    Examples:
+      >>> from jaxdec.topology import from_matrices
+      >>> from_matrices([[0.5, 0.5], [0.5, 0.5]]).rounds
+      ((Exchange(source=(1, 0), weight=0.5),),)
     """
     if isinstance(matrices, str | pathlib.Path):
         try:

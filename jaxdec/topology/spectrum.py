@@ -1,4 +1,4 @@
-"""Eigenvalues of a topology's matrices, and the norm of their product, at any number of nodes."""
+"""Computes eigenvalues and norms of mixing matrices, using symmetry to handle large graphs."""
 
 import functools
 
@@ -7,76 +7,82 @@ import numpy as np
 from jaxdec.topology import blocks
 from jaxdec.topology.core import TOLERANCE, Topology
 
-# Of a graph that does not repeat (`blocks`), nodes up to which its norm is taken of whole matrices;
+# The largest block size (see `blocks.width`) for which norms use dense matrices.
 DENSE = 1024
-LARGEST = 4096  # and up to which it has eigenvalues: more would take hours
+LARGEST = 4096  # The largest block size for computing eigenvalues. Larger ones would take hours.
 
 
 def norm(topology: Topology) -> float:
-    """‖W_{p−1} … W_0 − 11ᵀ/n‖₂.
+    """Returns ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, the distance of one period from a global average.
 
-    >>> import jaxdec
-    >>> round(norm(jaxdec.topology.ring(6400)), 9)
-    0.999999679
+    Examples:
+      >>> import jaxdec
+      >>> from jaxdec.topology.spectrum import norm
+      >>> round(norm(jaxdec.topology.ring(6400)), 9)
+      0.999999679
     """
-    if topology.outer is not None:  # hosts gossip as one, and are of one mind inside
+    if topology.outer is not None:  # The replicas within a host are equal after every round.
         return norm(topology.outer)
     width = blocks.width(topology)
     if width > DENSE:
-        return _iterated(topology)
+        return _lanczos_norm(topology)
     found = product(blocks.blocks(topology, width))
-    found[0] -= 1 / found.shape[-1]  # the mean
+    found[0] -= 1 / found.shape[-1]  # Subtract the global average.
     return float(np.linalg.norm(found, 2, axis=(-2, -1)).max())
 
 
 def disagreement(topology: Topology) -> list[np.ndarray]:
-    """The matrices of a period without the mean of all nodes: some [blocks, period, b, b].
+    """Returns the mixing matrices restricted to vectors with zero mean over nodes.
+
+    The result lists their diagonal blocks, in arrays of shape [blocks, period, b, b].
 
     Raises:
-      ValueError: the graph has too many nodes, and does not repeat.
+      ValueError: If the graph is too large and has no rotational symmetry.
     """
     if topology.outer is not None:
-        inside = np.zeros((min(topology.local - 1, 1), 1, 1, 1))  # of a host none is left
+        # Differences within a host vanish in one round, so their eigenvalue is zero.
+        inside = np.zeros((min(topology.local - 1, 1), 1, 1, 1))
         return [*disagreement(topology.outer), inside]
     width = blocks.width(topology)
     if width > LARGEST:
         raise ValueError(
-            f"{topology.name} has {topology.n} nodes, and a graph that does not repeat itself is "
-            f"analysed up to {LARGEST}; use fewer, or one such as ring, torus or "
+            f"{topology.name} has {topology.n} nodes, but a graph without rotational symmetry "
+            f"can only be analysed up to {LARGEST}; use fewer nodes, or ring, torus or "
             "one_peer_exponential"
         )
     matrices = blocks.blocks(topology, width)
     if len(topology.distinct_phases) == 1 and is_symmetric(topology):
-        eigenvalues = np.sort(np.linalg.eigvalsh(matrices[:, 0]), axis=None)[:-1]  # not the mean's
+        # Drop the eigenvalue 1, which belongs to the mean.
+        eigenvalues = np.sort(np.linalg.eigvalsh(matrices[:, 0]), axis=None)[:-1]
         return [eigenvalues[:, None, None, None]]
     basis = _disagreement_basis(matrices.shape[-1])
     return [basis.T @ matrices[:1] @ basis, matrices[1:]]
 
 
 def product(matrices: np.ndarray) -> np.ndarray:
-    """W_{p−1} … W_0 of each block: [blocks, p, b, b] → [blocks, b, b]."""
+    """Multiplies each block's matrices over a period: [blocks, p, b, b] → [blocks, b, b]."""
     phases = np.moveaxis(matrices, 1, 0)
     return functools.reduce(lambda product, matrix: matrix @ product, phases[1:], phases[0].copy())
 
 
 def _disagreement_basis(n: int) -> np.ndarray:
-    """An orthonormal basis [n, n − 1] of what sums to zero over nodes."""
-    normal = np.full(n, n**-0.5)  # and a reflection that takes the first axis to it
+    """Returns an orthonormal basis [n, n − 1] of the vectors whose entries sum to zero."""
+    normal = np.full(n, n**-0.5)  # A Householder reflection maps the first axis onto this line.
     normal[0] += 1
     return (np.eye(n) - np.outer(normal, normal) / normal[0])[:, 1:]
 
 
 def is_symmetric(topology: Topology) -> bool:
-    """Whether a static graph has the same weights both ways."""
+    """Returns whether the mixing matrix of a static graph is symmetric."""
     each = blocks.edges(topology, 0)
     back = np.argsort(each.source * topology.n + each.receiver)
-    turned = blocks.Edges(each.source[back], each.receiver[back], each.weight[back])
-    return blocks.are_equal(each, turned, TOLERANCE)
+    transposed = blocks.Edges(each.source[back], each.receiver[back], each.weight[back])
+    return blocks.are_equal(each, transposed, TOLERANCE)
 
 
-def _iterated(topology: Topology) -> float:
-    """`norm` by Lanczos' method, which takes longest where nearly all disagreement is left."""
-    from scipy import sparse  # takes a while, and few graphs need it
+def _lanczos_norm(topology: Topology) -> float:
+    """Computes `norm` by the Lanczos method, or with dense matrices if that does not converge."""
+    from scipy import sparse  # Slow to import.
     from scipy.sparse import linalg
 
     n, rounds = topology.n, []
@@ -88,9 +94,9 @@ def _iterated(topology: Topology) -> float:
         x = functools.reduce(lambda x, W: W @ x, rounds, x) - x.mean()
         return functools.reduce(lambda x, W: W.T @ x, reversed(rounds), x) - x.mean()
 
-    start = np.random.default_rng(0).standard_normal(n)  # the same each time
+    start = np.random.default_rng(0).standard_normal(n)
     left = float(np.linalg.norm(squared(start)) / np.linalg.norm(start))
-    if left < 1e-24:  # an exact mean, of which no direction is left to begin with
+    if left < 1e-24:  # Lanczos cannot start on the zero matrix that a global average leaves.
         return left**0.5
     matrix = linalg.LinearOperator((n, n), squared, dtype=np.float64)
     try:

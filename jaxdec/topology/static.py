@@ -4,7 +4,7 @@ import numbers
 import reprlib
 import warnings
 from collections.abc import Hashable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,15 +16,18 @@ from jaxdec.topology.core import (
     rounds_from_matrices,
 )
 
+if TYPE_CHECKING:
+    import networkx
+
 
 def at_least(name: str, value: int, least: int, field: str = "n") -> None:
-    """Refuse an n, or another count, below `least`."""
+    """Raises ValueError if an argument of the topology `name` is less than `least`."""
     if value < least:
         raise ValueError(f"topology {name}: {field}={value} must be at least {least}")
 
 
 def power_of_two(name: str, n: int, remedy: str = "base_k") -> int:
-    """log₂ n, or an error that names what takes any n."""
+    """Returns log₂ n, or raises a ValueError that suggests `remedy` if n is not a power of two."""
     if n < 2 or n & (n - 1):
         raise ValueError(
             f"topology {name}: n={n} must be a power of two, at least 2; for any n use {remedy}"
@@ -33,10 +36,21 @@ def power_of_two(name: str, n: int, remedy: str = "base_k") -> int:
 
 
 def complete(n: int) -> Topology:
-    """Every node takes the exact mean at every step: W = 11ᵀ/n.
+    """Creates the complete graph, on which every step is a global average.
 
-    >>> complete(3).matrix(0).round(3)[0].tolist()
-    [0.333, 0.333, 0.333]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static topology in which every weight is 1/n.
+
+    Raises:
+      ValueError: If `n` is less than 1.
+
+    Examples:
+      >>> from jaxdec.topology import complete
+      >>> complete(3).matrix(0).round(3)[0].tolist()
+      [0.333, 0.333, 0.333]
     """
     at_least("complete", n, 1)
     rounds = (offsets_round(n, range(1, n), 1 / n),)
@@ -44,20 +58,42 @@ def complete(n: int) -> Topology:
 
 
 def isolated(n: int) -> Topology:
-    """No averaging at all: W = I. The baseline that shows what gossip brings.
+    """Creates a graph without edges, as a baseline in which nodes train independently.
 
-    >>> isolated(2).rounds
-    ((),)
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static topology whose mixing matrix is the identity.
+
+    Raises:
+      ValueError: If `n` is less than 1.
+
+    Examples:
+      >>> from jaxdec.topology import isolated
+      >>> isolated(2).rounds
+      ((),)
     """
     at_least("isolated", n, 1)
     return Topology(f"isolated({n})", n, ((),))
 
 
 def ring(n: int) -> Topology:
-    """Both neighbours and itself, ⅓ each.
+    """Creates a ring, in which each node averages with its two neighbours.
 
-    >>> ring(5).matrix(0).round(2)[0].tolist()
-    [0.33, 0.33, 0.0, 0.0, 0.33]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static, symmetric topology with weights ⅓.
+
+    Raises:
+      ValueError: If `n` is less than 3.
+
+    Examples:
+      >>> from jaxdec.topology import ring
+      >>> ring(5).matrix(0).round(2)[0].tolist()
+      [0.33, 0.33, 0.0, 0.0, 0.33]
     """
     at_least("ring", n, 3)
     return Topology(f"ring({n})", n, (offsets_round(n, (1, -1), 1 / 3),))
@@ -69,8 +105,8 @@ def _mesh_2d(name: str, n: int, rows: int | None, wrap: bool) -> Topology:
         rows = max(r for r in range(1, int(n**0.5) + 1) if n % r == 0)
     if rows < 2 or n % rows or n // rows < 2:
         raise ValueError(
-            f"topology {name}: n={n} has no shape of {rows} rows with both sides at least 2; "
-            "give n a product of two such sides, or use ring"
+            f"topology {name}: n={n} nodes cannot be arranged in {rows} rows with both sides "
+            "at least 2; choose n = rows × columns, or use ring"
         )
     columns = n // rows
     adjacency = np.zeros((n, n), bool)
@@ -85,28 +121,63 @@ def _mesh_2d(name: str, n: int, rows: int | None, wrap: bool) -> Topology:
 
 
 def grid(n: int, rows: int | None = None) -> Topology:
-    """A two-dimensional mesh, as square as n allows, with Metropolis weights.
+    """Creates a two-dimensional grid.
 
-    >>> grid(8).name, grid(8).matrix(0)[0].round(2).tolist()
-    ('grid(2x4)', [0.42, 0.25, 0.0, 0.0, 0.33, 0.0, 0.0, 0.0])
+    Args:
+      n: The number of nodes.
+      rows: The number of rows. By default the grid is as square as possible.
+
+    Returns:
+      A static, symmetric topology with Metropolis weights.
+
+    Raises:
+      ValueError: If the nodes do not fill a grid with at least two rows and two columns.
+
+    Examples:
+      >>> from jaxdec.topology import grid
+      >>> grid(8).name, grid(8).matrix(0)[0].round(2).tolist()
+      ('grid(2x4)', [0.42, 0.25, 0.0, 0.0, 0.33, 0.0, 0.0, 0.0])
     """
     return _mesh_2d("grid", n, rows, wrap=False)
 
 
 def torus(n: int, rows: int | None = None) -> Topology:
-    """A two-dimensional mesh that closes on itself, with Metropolis weights.
+    """Creates a two-dimensional grid whose rows and columns wrap around.
 
-    >>> torus(9).matrix(0)[0].round(2).tolist()
-    [0.2, 0.2, 0.2, 0.2, 0.0, 0.0, 0.2, 0.0, 0.0]
+    Args:
+      n: The number of nodes.
+      rows: The number of rows. By default the grid is as square as possible.
+
+    Returns:
+      A static, symmetric topology with Metropolis weights.
+
+    Raises:
+      ValueError: If the nodes do not fill a grid with at least two rows and two columns.
+
+    Examples:
+      >>> from jaxdec.topology import torus
+      >>> torus(9).matrix(0)[0].round(2).tolist()
+      [0.2, 0.2, 0.2, 0.2, 0.0, 0.0, 0.2, 0.0, 0.0]
     """
     return _mesh_2d("torus", n, rows, wrap=True)
 
 
 def star(n: int) -> Topology:
-    """Node 0 in the middle, with Metropolis weights.
+    """Creates a star, in which node 0 is connected to every other node.
 
-    >>> star(4).matrix(0)[1].tolist()
-    [0.25, 0.75, 0.0, 0.0]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static, symmetric topology with Metropolis weights.
+
+    Raises:
+      ValueError: If `n` is less than 2.
+
+    Examples:
+      >>> from jaxdec.topology import star
+      >>> star(4).matrix(0)[1].tolist()
+      [0.25, 0.75, 0.0, 0.0]
     """
     at_least("star", n, 2)
     adjacency = np.zeros((n, n), bool)
@@ -115,10 +186,21 @@ def star(n: int) -> Topology:
 
 
 def hypercube(n: int) -> Topology:
-    """All neighbours i XOR 2^k, and itself, 1 / (log₂ n + 1) each.
+    """Creates a hypercube, which connects nodes whose indices differ in one bit.
 
-    >>> hypercube(4).matrix(0).round(2)[0].tolist()
-    [0.33, 0.33, 0.33, 0.0]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static, symmetric topology with weights 1 / (log₂ n + 1).
+
+    Raises:
+      ValueError: If `n` is not a power of two of at least 2.
+
+    Examples:
+      >>> from jaxdec.topology import hypercube
+      >>> hypercube(4).matrix(0).round(2)[0].tolist()
+      [0.33, 0.33, 0.33, 0.0]
     """
     bits = power_of_two("hypercube", n)
     matrix = np.eye(n)
@@ -128,10 +210,21 @@ def hypercube(n: int) -> Topology:
 
 
 def exponential(n: int) -> Topology:
-    """Directed: node i receives from i − 2^k for k < ⌈log₂ n⌉; equal weights.
+    """Creates a graph in which node i receives from nodes i − 2^k for all k < ⌈log₂ n⌉.
 
-    >>> exponential(5).matrix(0)[0].tolist()
-    [0.25, 0.25, 0.0, 0.25, 0.25]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static, directed topology with equal weights.
+
+    Raises:
+      ValueError: If `n` is less than 2.
+
+    Examples:
+      >>> from jaxdec.topology import exponential
+      >>> exponential(5).matrix(0)[0].tolist()
+      [0.25, 0.25, 0.0, 0.25, 0.25]
     """
     at_least("exponential", n, 2)
     offsets = [1 << k for k in range((n - 1).bit_length())]
@@ -139,10 +232,21 @@ def exponential(n: int) -> Topology:
 
 
 def symmetric_exponential(n: int) -> Topology:
-    """Undirected: offsets ±2^k for k < ⌈log₂ n⌉, each once; equal weights.
+    """Creates a graph that connects node i to nodes i ± 2^k for all k < ⌈log₂ n⌉.
 
-    >>> symmetric_exponential(6).matrix(0).round(2)[0].tolist()
-    [0.2, 0.2, 0.2, 0.0, 0.2, 0.2]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static, symmetric topology with equal weights.
+
+    Raises:
+      ValueError: If `n` is less than 2.
+
+    Examples:
+      >>> from jaxdec.topology import symmetric_exponential
+      >>> symmetric_exponential(6).matrix(0).round(2)[0].tolist()
+      [0.2, 0.2, 0.2, 0.0, 0.2, 0.2]
     """
     at_least("symmetric_exponential", n, 2)
     steps = [1 << k for k in range((n - 1).bit_length())]
@@ -153,18 +257,24 @@ def symmetric_exponential(n: int) -> Topology:
 
 
 def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> Topology:
-    """A seeded random graph, drawn until connected, with Metropolis weights.
+    """Creates a connected Erdős–Rényi random graph by rejection sampling.
 
     Args:
-      n: number of nodes.
-      probability: of each edge; None: min(1, 2 ln n / n), twice what connects a large graph.
-      seed: of the draw.
+      n: The number of nodes, at least 2.
+      probability: The probability of each edge. The default, min(1, 2 ln n / n), is twice the
+        connectivity threshold.
+      seed: The random seed.
+
+    Returns:
+      A static, symmetric topology with Metropolis weights.
 
     Raises:
-      ValueError: a thousand draws gave no connected graph.
+      ValueError: If an argument is out of range, or none of 1000 samples is connected.
 
-    >>> bool(erdos_renyi(8, 0.4, seed=1).matrix(0).sum() == 8)
-    True
+    Examples:
+      >>> from jaxdec.topology import erdos_renyi
+      >>> bool(erdos_renyi(8, 0.4, seed=1).matrix(0).sum() == 8)
+      True
     """
     at_least("erdos_renyi", n, 2)
     if probability is None:
@@ -179,16 +289,27 @@ def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> Topo
             rounds = rounds_from_matrices([metropolis(adjacency)])
             return Topology(f"erdos_renyi({n}, {probability:.3g}, seed={seed})", n, rounds)
     raise ValueError(
-        f"topology erdos_renyi: no connected graph in 1000 draws with n={n}, "
-        f"probability={probability}; write a larger probability"
+        f"topology erdos_renyi: no connected graph in 1000 samples with n={n}, "
+        f"probability={probability}; use a larger probability"
     )
 
 
 def complete_bipartite(n: int) -> Topology:
-    """Every even node with every odd one, with Metropolis weights: a graph for `asynchronous`.
+    """Creates a graph that connects every even node to every odd node, for asynchronous training.
 
-    >>> complete_bipartite(4).matrix(0)[0].round(2).tolist()
-    [0.33, 0.33, 0.0, 0.33]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static, bipartite topology with Metropolis weights.
+
+    Raises:
+      ValueError: If `n` is less than 2.
+
+    Examples:
+      >>> from jaxdec.topology import complete_bipartite
+      >>> complete_bipartite(4).matrix(0)[0].round(2).tolist()
+      [0.33, 0.33, 0.0, 0.33]
     """
     at_least("complete_bipartite", n, 2)
     even = np.arange(n) % 2 == 0
@@ -197,12 +318,24 @@ def complete_bipartite(n: int) -> Topology:
 
 
 def odd_hops(n: int) -> Topology:
-    """Neighbours 1, 3, 5, 9, … 1 + 2^i away, both ways: bipartite at even n, for `asynchronous`.
+    """Creates a ring with shortcuts at distances 3, 5, 9, …, 1 + 2^i, for asynchronous training.
 
-    Equal weights, 1 / (number of neighbours + 1). Source: arXiv 1710.06952.
+    The graph is from the AD-PSGD paper (arXiv 1710.06952).
 
-    >>> np.flatnonzero(odd_hops(16).matrix(0)[0]).tolist()
-    [0, 1, 3, 5, 7, 9, 11, 13, 15]
+    Args:
+      n: The number of nodes.
+
+    Returns:
+      A static, bipartite topology with equal weights.
+
+    Raises:
+      ValueError: If `n` is odd or less than 2.
+
+    Examples:
+      >>> import numpy as np
+      >>> from jaxdec.topology import odd_hops
+      >>> np.flatnonzero(odd_hops(16).matrix(0)[0]).tolist()
+      [0, 1, 3, 5, 7, 9, 11, 13, 15]
     """
     at_least("odd_hops", n, 2)
     if n % 2:
@@ -212,25 +345,30 @@ def odd_hops(n: int) -> Topology:
     return Topology(f"odd_hops({n})", n, (offsets_round(n, offsets, 1 / (len(offsets) + 1)),))
 
 
-def from_networkx(graph: Any, nodelist: Iterable[Hashable] | None = None) -> Topology:
-    """Returns the topology of an undirected NetworkX graph, with Metropolis weights.
+def from_networkx(graph: "networkx.Graph", nodelist: Iterable[Hashable] | None = None) -> Topology:
+    """Creates a topology from an undirected NetworkX graph.
 
     Args:
-      graph: a connected graph. Edge weights are ignored.
-      nodelist: the graph's labels in the order of nodes 0, 1, .... The default is the order of
+      graph: A connected graph. Edge weights are ignored.
+      nodelist: The graph's labels in the order of nodes 0, 1, .... The default is the order of
         `graph.nodes`, with a warning if the labels are integers that differ from their positions.
 
-    Raises:
-      ValueError: the graph is directed or not connected, or `nodelist` does not match it.
+    Returns:
+      A static, symmetric topology with Metropolis weights.
 
-    >>> import networkx
-    >>> from_networkx(networkx.path_graph(3)).matrix(0).round(2)[0].tolist()
-    [0.67, 0.33, 0.0]
+    Raises:
+      ValueError: If the graph is directed or not connected, or `nodelist` does not match it.
+
+    Examples:
+      >>> import networkx
+      >>> from jaxdec.topology import from_networkx
+      >>> from_networkx(networkx.path_graph(3)).matrix(0).round(2)[0].tolist()
+      [0.67, 0.33, 0.0]
     """
     if graph.is_directed():
         raise ValueError(
-            "from_networkx: the graph is directed, and its weights would not keep the mean; "
-            "give graph.to_undirected(), or your own weights to from_matrices"
+            "from_networkx: the graph is directed, so its weights would not preserve the "
+            "mean; pass graph.to_undirected(), or use from_matrices with your own weights"
         )
     labels = list(graph.nodes if nodelist is None else nodelist)
     index = {label: i for i, label in enumerate(labels)}
@@ -252,7 +390,8 @@ def from_networkx(graph: Any, nodelist: Iterable[Hashable] | None = None) -> Top
             adjacency[index[a], index[b]] = adjacency[index[b], index[a]] = True
     if not is_connected(adjacency):
         raise ValueError(
-            f"from_networkx: the graph of {len(index)} nodes is not connected; join its parts"
+            f"from_networkx: the graph of {len(index)} nodes is not connected; add edges "
+            "between its components"
         )
     rounds = rounds_from_matrices([metropolis(adjacency)])
     return Topology(f"from_networkx({len(index)})", len(index), rounds)

@@ -1,4 +1,4 @@
-"""Text files as people save them: in UTF-8 or UTF-16, with a byte-order mark or without, packed."""
+"""Reads Unicode text files, which may be compressed and may start with a byte-order mark."""
 
 import bz2
 import codecs
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 COMPRESSED: dict[str, Callable[..., Any]] = {".bz2": bz2.open, ".gz": gzip.open, ".xz": lzma.open}
-_MARKS = {  # the longer first: UTF-32's begins with that of UTF-16
+_MARKS = {  # UTF-32 comes first, because its byte-order mark starts with that of UTF-16.
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
@@ -22,14 +22,13 @@ _MARKS = {  # the longer first: UTF-32's begins with that of UTF-16
 
 
 def lines(path: str | os.PathLike[str]) -> Iterator[str]:
-    r"""The lines of a text, one after the other; only \n ends one, and stays with it.
+    r"""Yields the lines of a text file, split only at \n and including it.
 
-    A code page such as Latin-1 is not guessed: no file says which one it has.
+    Legacy encodings such as Latin-1 are not supported, because they cannot be detected reliably.
 
     Raises:
-      ValueError: it is neither UTF-8 nor, by its first bytes, UTF-16 or UTF-32; or is packed and
-        damaged.
-      OSError: it cannot be read.
+      ValueError: If the file is not UTF-8, UTF-16 or UTF-32, or cannot be decompressed.
+      OSError: If the file cannot be read.
     """
     path = pathlib.Path(path).expanduser()
     with COMPRESSED.get(path.suffix, open)(path, "rb") as file:
@@ -43,23 +42,25 @@ def lines(path: str | os.PathLike[str]) -> Iterator[str]:
                 file.seek(0)
                 where = _undecodable(file) if encoding.startswith("utf-8") else error.reason
                 raise ValueError(
-                    f"{path} is no {encoding[:6].upper()} text ({where}); convert it, such as by "
-                    "iconv -f latin1 -t utf-8"
+                    f"{path} is not {encoding[:6].upper()} text ({where}); convert it, for "
+                    "example with iconv -f latin1 -t utf-8"
                 ) from error
         except (EOFError, lzma.LZMAError, zlib.error) as error:
             raise ValueError(f"{path} is truncated or corrupt ({error}); copy it again") from error
 
 
 def read(path: str | os.PathLike[str]) -> str:
-    """All of a text; it raises what `lines` does."""
+    """Returns the contents of a text file. See `lines` for encodings and errors."""
     return "".join(lines(path))
 
 
 def _encoding(head: bytes) -> str:
-    r"""That of a file which begins so: by its mark, or where half of its first letter is zero.
+    r"""Detects a file's encoding from a byte-order mark, or from a zero byte at its start.
 
-    >>> _encoding(b"\xff\xfeH\0"), _encoding(b"H\0e\0"), _encoding(b"Hell")
-    ('utf-16', 'utf-16-le', 'utf-8')
+    Examples:
+      >>> from jaxdec.topology.text_files import _encoding
+      >>> _encoding(b"\xff\xfeH\0"), _encoding(b"H\0e\0"), _encoding(b"Hell")
+      ('utf-16', 'utf-16-le', 'utf-8')
     """
     for mark, encoding in _MARKS.items():
         if head.startswith(mark):
@@ -70,11 +71,11 @@ def _encoding(head: bytes) -> str:
 
 
 def _undecodable(file: Iterable[bytes]) -> str:
-    """The first line that is no UTF-8, and what stands there."""
+    """Returns the number and an excerpt of the first line that is not valid UTF-8."""
     for number, line in enumerate(file, 1):
         try:
             line.decode()
         except UnicodeDecodeError as error:
             near = line[max(error.start - 10, 0) : error.end + 10]
             return f"line {number}: {near.decode(errors='replace').strip()!r}"
-    return "its end"
+    return "at the end of the file"

@@ -1,1 +1,1 @@
-"""What compilers are told: options, the order of collectives, one program a round."""
+"""Compilation support: XLA options, scheduling of collectives and jaxpr transformations."""

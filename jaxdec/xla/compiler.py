@@ -1,6 +1,6 @@
-"""What it takes for each back end to hide gossip behind compute, and on CPUs to copy less.
+"""XLA options that overlap gossip with computation on accelerators and avoid copies on CPUs.
 
-Found with `jaxdec audit`.
+`jaxdec audit` shows their effect on the compiled training step.
 """
 
 import json
@@ -9,13 +9,13 @@ from typing import Any
 
 Options = dict[str, Any]
 
-# By the platform of the devices.
+# The default options for each platform.
 OPTIONS: dict[str, Options] = {
-    # Else what is overwritten and read elsewhere too is copied, though reading can come first:
-    # accumulated Adam's moments, which takes a fifth of a small model's step.
+    # Avoids copying buffers that are read and then overwritten, such as the moments of accumulated
+    # Adam. Those copies take a fifth of a small model's step.
     "cpu": {"xla_cpu_copy_insertion_use_region_analysis": True},
-    # All leaves that may travel together in one transfer, which starts at once and not where the
-    # compiler's own estimate would have it: as late as it believes it can.
+    # Combines leaves into one transfer, and starts it as early as possible. By default XLA starts
+    # it as late as its cost model allows.
     "gpu": {
         "xla_gpu_experimental_collective_start_as_early_as_possible": True,
         "xla_gpu_collective_permute_combine_threshold_bytes": 2**40,
@@ -23,8 +23,8 @@ OPTIONS: dict[str, Options] = {
     },
 }
 
-# What differs where gossip waits for the gradient: groups of leaves, each sent once its gradients
-# are there, however many are under way.
+# Overrides for algorithms whose messages depend on the gradient. Leaves are sent in groups, each as
+# soon as its gradients are ready.
 IF_WAITS_FOR_GRADIENT: dict[str, Options] = {
     "gpu": {
         "xla_gpu_collective_permute_combine_threshold_bytes": 30_000_000,
@@ -32,13 +32,14 @@ IF_WAITS_FOR_GRADIENT: dict[str, Options] = {
     },
 }
 
-# What is added where more than two transfers may be under way: from more neighbours than a ring's,
-# or between devices that are one node. Else some would only start when others have ended.
+# Overrides that allow more than two concurrent transfers, for nodes with more than two neighbours
+# or with several devices.
 IF_MANY_TRANSFERS: dict[str, Options] = {
     "gpu": {"xla_gpu_experimental_parallel_collective_overlap_limit": 32},
 }
 
-# What is added where hosts gossip as one, and nothing else gathers: each link of the chain, whole.
+# Overrides for hierarchical gossip on unsharded models. They combine all leaves into one
+# reduce-scatter and one all-gather.
 IF_HIERARCHICAL: dict[str, Options] = {
     "gpu": {
         "xla_gpu_reduce_scatter_combine_threshold_bytes": 2**40,
@@ -46,28 +47,27 @@ IF_HIERARCHICAL: dict[str, Options] = {
     },
 }
 
-# What is added where `in_groups`: NCCL is many times slower in one group of all GPUs than in groups
-# of those that exchange (openxla/xla#40505).
+# Overrides that apply if `in_groups` holds. NCCL is many times faster with one communicator per
+# group of exchanging GPUs than with one for all GPUs (openxla/xla#40505).
 IF_IN_GROUPS: dict[str, Options] = {
     "gpu": {"xla_gpu_collective_permute_connected_components": True},
 }
 
-# Transfers of a round, of flat arrays that a model travels in. A TPU's compiler puts many after one
-# another behind the backward pass, and few large ones beside all of it; a GPU's combines them
-# itself.
+# The number of packed transfers per round. The TPU compiler overlaps a few large transfers with the
+# backward pass, but runs many small ones after it. The GPU compiler combines them itself.
 TRANSFERS = {"tpu": 4}
 
-# Where reduce-scatters and all-gathers stop all else, permutes do not.
+# Platforms on which reduce-scatter and all-gather block computation, while permutes do not.
 ONLY_PERMUTES_OVERLAP = frozenset(("tpu",))
 
-# Parts that a model travels in, one after another, for each neighbour. More hold less of what
-# arrives, and wait for a late neighbour more often.
+# The number of consecutive transfers per neighbour into which a model is split. More transfers need
+# smaller receive buffers, but wait for a slow neighbour more often.
 PARTS = {"gpu": 3}
 MOST_PARTS = 12
-SMALLEST = 16e6  # bytes of one; of a small model many would not all be hidden on slow links
+SMALLEST = 16e6  # The minimum bytes per transfer. Many smaller ones overlap poorly on slow links.
 
-# For `overlap.interleave_collectives`, where hosts gossip as one. GPUs' links are quicker inside
-# hosts than between them. On TPUs the packed model is kept: packing it again costs more.
+# Arguments of `overlap.interleave_collectives` for hierarchical gossip. GPU links are much faster
+# within hosts than between them. On TPUs, keeping the packed model is cheaper than repacking it.
 INTERLEAVE_ARGS: dict[str, dict[str, Any]] = {
     "gpu": {"edge": 0.03},
     "tpu": {"prepares_again": False},
@@ -75,49 +75,55 @@ INTERLEAVE_ARGS: dict[str, dict[str, Any]] = {
 
 
 def buckets(platform: str, exchanges: int) -> int:
-    """Flat arrays that a model travels in; 0: each leaf on its own.
+    """Returns the number of flat buckets in which to send a model, or 0 for no packing.
 
     Args:
-      platform: of the devices.
-      exchanges: the most of a round.
+      platform: "cpu", "gpu" or "tpu".
+      exchanges: The largest number of exchanges in any gossip round.
 
-    >>> buckets("tpu", exchanges=2)
-    2
+    Examples:
+      >>> from jaxdec.xla.compiler import buckets
+      >>> buckets("tpu", exchanges=2)
+      2
     """
     transfers = TRANSFERS.get(platform, 0)
     return transfers and max(1, transfers // max(1, exchanges))
 
 
 def parts(platform: str, exchanges: int, size: float) -> int:
-    """Parts that a model travels in, one after another, where gossip waits for nothing.
+    """Returns the number of consecutive transfers into which overlapped gossip splits a model.
 
     Args:
-      platform: of the devices.
-      exchanges: the most of a round.
-      size: of what a device holds of the model, in bytes.
+      platform: "cpu", "gpu" or "tpu".
+      exchanges: The largest number of exchanges in any gossip round.
+      size: The bytes of parameters per device.
 
-    >>> parts("gpu", exchanges=1, size=5e8), parts("gpu", exchanges=7, size=5e8)
-    (3, 12)
-    >>> parts("gpu", exchanges=7, size=1e6), parts("cpu", exchanges=7, size=5e8)
-    (1, 1)
+    Examples:
+      >>> from jaxdec.xla.compiler import parts
+      >>> parts("gpu", exchanges=1, size=5e8), parts("gpu", exchanges=7, size=5e8)
+      (3, 12)
+      >>> parts("gpu", exchanges=7, size=1e6), parts("cpu", exchanges=7, size=5e8)
+      (1, 1)
     """
     return max(1, min(PARTS.get(platform, 0) * exchanges, MOST_PARTS, int(size / SMALLEST)))
 
 
 def in_groups(rounds: Iterable[Iterable[Sequence[int]]]) -> bool:
-    """Whether the devices of each exchange fall into sets of their own that XLA can set up.
+    """Returns whether XLA can safely use one communicator per group of exchanging devices.
 
-    Everyone must exchange with another, and within a round a set be beside the same others wherever
-    it occurs: else devices wait for each other for ever (openxla/xla#44530).
+    A group is a connected component of an exchange. No device may be idle, and exchanges of a round
+    that share one group must share all groups. Otherwise XLA deadlocks (openxla/xla#44530).
 
     Args:
-      rounds: for each exchange of each round, from whom each device receives.
+      rounds: For each exchange of each round, the device from which each device receives.
 
-    >>> in_groups([[(1, 0, 3, 2)]]), in_groups([[(1, 0, 2, 3)]])
-    (True, False)
+    Examples:
+      >>> from jaxdec.xla.compiler import in_groups
+      >>> in_groups([[(1, 0, 3, 2)]]), in_groups([[(1, 0, 2, 3)]])
+      (True, False)
     """
     import numpy as np
-    from scipy.sparse import csgraph, csr_array  # takes a while
+    from scipy.sparse import csgraph, csr_array  # Slow to import.
 
     for exchanges in rounds:
         beside: dict[frozenset[int], frozenset[frozenset[int]]] = {}
@@ -141,21 +147,23 @@ def options(
     chained: bool = False,
     grouped: bool = False,
 ) -> Options:
-    """The options of a platform, with some of a config's.
+    """Returns the XLA compiler options for a training step.
 
     Args:
-      platform: of the devices: "gpu", "tpu", "cpu".
-      overrides: "name=value,name=value"; a value is JSON, or text.
-      waits: whether gossip waits for the gradient.
-      many: whether more than two transfers may be under way.
-      chained: whether it is a chain inside and between hosts, and no model is shared by devices.
-      grouped: whether all exchanges are `in_groups`.
+      platform: "cpu", "gpu" or "tpu".
+      overrides: The user's options as "name=value,name=value". Values are JSON or plain text.
+      waits: Whether gossip messages depend on the gradient of the same step.
+      many: Whether more than two transfers can be in progress at once.
+      chained: Whether gossip is hierarchical and each replica is on a single device.
+      grouped: Whether `in_groups` holds for the topology.
 
     Raises:
-      ValueError: one of the overrides is no pair.
+      ValueError: If an override does not have the form xla_name=value.
 
-    >>> options("tpu", "xla_enable_async_all_gather=true")
-    {'xla_enable_async_all_gather': True}
+    Examples:
+      >>> from jaxdec.xla.compiler import options
+      >>> options("tpu", "xla_enable_async_all_gather=true")
+      {'xla_enable_async_all_gather': True}
     """
     found = dict(OPTIONS.get(platform, {}))
     for applies, more in (
@@ -170,8 +178,8 @@ def options(
         name, is_pair, value = part.strip().partition("=")
         if not is_pair or not name.startswith("xla_"):
             raise ValueError(
-                f"compiler_options={overrides!r}: {part!r} is no option; write "
-                "xla_name=value,xla_name=value"
+                f"compiler_options={overrides!r}: {part!r} is not a valid option; use the "
+                "form xla_name=value,xla_name=value"
             )
         try:
             found[name] = json.loads(value)

@@ -1,27 +1,29 @@
-"""A traced per-node function, cut in two: what a node computes alone, and what is left for all."""
+"""Splits a per-node jaxpr into a local computation and a part that communicates."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 from jax.extend import core
-from jax.interpreters import partial_eval
 
+from jaxdec.xla import internals
 from jaxdec.xla.jaxprs import bytes_of, inner_of, inputs_of, work_of
 
-# Capacities for scipy, in int32: what no cut goes through, and the bytes that are one.
+# Capacities in the flow graph must fit in int32. UNCUT marks an edge that must not be cut, and
+# array sizes are counted in multiples of UNIT bytes.
 UNCUT = 2**29
 UNIT = 1024
 
 
 class Halves(NamedTuple):
-    """Two functions that follow one another.
+    """The two stages of a split per-node function.
 
     Attributes:
-      alone: (a node's index, once for each time that it is asked for; some arguments) → values.
-      indices: how often it is asked for.
-      takes: of all arguments, whether `alone` takes them.
-      together: (values, all arguments) → results.
+      alone: The local stage. It maps `indices` copies of the node index, followed by the arguments
+        that `takes` selects, to intermediate values.
+      indices: The number of `axis_index` calls in the original function.
+      takes: For each original argument, whether the local stage uses it.
+      together: The joint stage. It maps the intermediate values and all arguments to the results.
     """
 
     alone: core.ClosedJaxpr
@@ -30,57 +32,59 @@ class Halves(NamedTuple):
     together: core.ClosedJaxpr
 
 
-def cut(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
-    """Cut a function where the least is handed over.
+def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
+    """Splits a function into a local and a joint stage, minimizing the bytes passed between them.
 
-    Matrix products and convolutions are done alone, unless they wait for neighbours. Other
-    arithmetic is on the side where less is handed over: an optimizer's step is with the rest, and
-    takes a gradient. What is the same on all nodes is computed on both sides.
+    Matrix products and convolutions go to the local stage unless they depend on a collective. In a
+    training step, the local stage typically computes the gradient, and the joint stage runs the
+    optimizer and gossip. Values that are equal on all nodes are computed in both stages.
 
     Args:
-      closed: the function, of one node's arguments.
-      differs: whether an argument does, by node.
+      closed: The jaxpr of the per-node function.
+      differs: For each argument, whether it differs between nodes.
     """
     jaxpr = closed.jaxpr
-    own = {v for v, is_own in zip(jaxpr.invars, differs, strict=True) if is_own}
+    varying = {v for v, varies in zip(jaxpr.invars, differs, strict=True) if varies}
     waits = set[Any]()
     indices, local, shared, rest = [], [], [], []
     for each in jaxpr.eqns:
         if each.primitive.name == "axis_index":
             indices += each.outvars
-            own.update(each.outvars)
+            varying.update(each.outvars)
             rest.append(each)
-        elif _speaks(each) or not waits.isdisjoint(inputs_of(each)):
+        elif _communicates(each) or not waits.isdisjoint(inputs_of(each)):
             waits.update(each.outvars)
             rest.append(each)
-        elif own.isdisjoint(inputs_of(each)):
+        elif varying.isdisjoint(inputs_of(each)):
             shared.append(each)
         else:
-            own.update(each.outvars)
+            varying.update(each.outvars)
             local.append(each)
     results = {v for v in jaxpr.outvars if not isinstance(v, core.Literal)}
-    alone = _before_least_cut(local, results.union(*map(inputs_of, rest)))
+    alone = _before_min_cut(local, results.union(*map(inputs_of, rest)))
     chosen = set(map(id, alone))
     rest = [each for each in jaxpr.eqns if id(each) not in chosen]
     needed = results.union(*map(inputs_of, rest))
     values = [v for each in alone for v in each.outvars if v in needed]
     chosen.update(map(id, shared))
-    first, takes = _part(closed, chosen, jaxpr.invars, values, indices)
-    second, _ = _part(closed, set(map(id, rest)), jaxpr.invars, jaxpr.outvars, values, keep=True)
+    first, takes = _sub_jaxpr(closed, chosen, jaxpr.invars, values, indices)
+    second, _ = _sub_jaxpr(
+        closed, set(map(id, rest)), jaxpr.invars, jaxpr.outvars, values, keep=True
+    )
     return Halves(first, len(indices), takes, second)
 
 
-def _speaks(equation: core.JaxprEqn) -> bool:
-    """Whether it names an axis of nodes, as a loop's body may, or has another effect."""
+def _communicates(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation, or one nested in it, uses a named axis or has a side effect."""
     axes = equation.params.get("axis_name", equation.params.get("axes"))
     if equation.effects or any(
         isinstance(axis, str) for axis in (axes if isinstance(axes, tuple) else (axes,))
     ):
         return True
-    return any(map(_speaks, inner_of(equation)))
+    return any(map(_communicates, inner_of(equation)))
 
 
-def _part(
+def _sub_jaxpr(
     whole: core.ClosedJaxpr,
     chosen: set[int],
     given: Sequence[Any],
@@ -89,48 +93,50 @@ def _part(
     *,
     keep: bool = False,
 ) -> tuple[core.ClosedJaxpr, list[bool]]:
-    """The function (before, given) → made of some equations; and which of the given it takes.
+    """Builds a jaxpr from the equations whose IDs are in `chosen`, and removes dead code.
 
-    Without equations that it does not need, and unless it is to keep them, arguments.
+    Its inputs are `before` and `given`, and its outputs are `made`. Unused inputs in `given` are
+    dropped unless `keep` is set. The second result tells which of them remain.
     """
-    jaxpr = whole.jaxpr.replace(
+    jaxpr = internals.replace_jaxpr(
+        whole.jaxpr,
         eqns=[each for each in whole.jaxpr.eqns if id(each) in chosen],
         invars=[*before, *given],
         outvars=list(made),
-        debug_info=whole.jaxpr.debug_info.with_unknown_names(),
     )
     kept = [True] * len(before) + [keep] * len(given)
-    jaxpr, takes = partial_eval.dce_jaxpr(jaxpr, [True] * len(made), instantiate=kept)
+    jaxpr, takes = internals.dce_jaxpr(jaxpr, instantiate=kept)
     return core.ClosedJaxpr(jaxpr, whole.consts), takes[len(before) :]
 
 
-def _before_least_cut(equations: Sequence[core.JaxprEqn], needed: set[Any]) -> list[core.JaxprEqn]:
-    """Of equations, the products and all on their side of the least cut.
+def _before_min_cut(equations: Sequence[core.JaxprEqn], needed: set[Any]) -> list[core.JaxprEqn]:
+    """Returns the equations on the source side of a minimum cut of the dataflow graph.
 
-    Values are the edges that are cut, between the products and what is needed elsewhere.
+    The cut separates matrix products and convolutions from the users of the variables in `needed`.
+    The capacity of an edge is the size of its array.
     """
-    from scipy.sparse import csgraph, csr_array  # takes a while, and small functions need no cut
+    from scipy.sparse import csgraph, csr_array  # Slow to import.
 
     source, sink = 0, 1
-    makers = {v: i for i, each in enumerate(equations, 2) for v in each.outvars}
-    places = {v: i for i, v in enumerate(makers, 2 + len(equations))}
-    # Of values of one size, the transposed one: the other side would read across rows.
+    producers = {v: i for i, each in enumerate(equations, 2) for v in each.outvars}
+    vertices = {v: i for i, v in enumerate(producers, 2 + len(equations))}
+    # Break ties by cutting after a transpose, so that the joint stage reads memory in order.
     edges = {
-        (makers[v], i): 2 * (bytes_of([v]) // UNIT + 1)
-        - (equations[makers[v] - 2].primitive.name == "transpose")
-        for v, i in places.items()
+        (producers[v], i): 2 * (bytes_of([v]) // UNIT + 1)
+        - (equations[producers[v] - 2].primitive.name == "transpose")
+        for v, i in vertices.items()
     }
-    edges |= {(places[v], sink): UNCUT for v in needed if v in places}
+    edges |= {(vertices[v], sink): UNCUT for v in needed if v in vertices}
     for i, each in enumerate(equations, 2):
         if work_of(each):
             edges[source, i] = UNCUT
         for v in inputs_of(each):
-            if v in makers:
-                edges[places[v], i] = edges[i, makers[v]] = UNCUT
+            if v in producers:
+                edges[vertices[v], i] = edges[i, producers[v]] = UNCUT
     capacities = np.fromiter(edges.values(), np.int32, len(edges))
-    size = 2 + len(equations) + len(places)
+    size = 2 + len(equations) + len(vertices)
     graph = csr_array((capacities, np.array([*edges]).reshape(-1, 2).T), shape=(size, size))
-    left = graph - csgraph.maximum_flow(graph, source, sink).flow
-    left.eliminate_zeros()
-    reached = csgraph.breadth_first_order(left, source, return_predecessors=False)
+    residual = graph - csgraph.maximum_flow(graph, source, sink).flow
+    residual.eliminate_zeros()
+    reached = csgraph.breadth_first_order(residual, source, return_predecessors=False)
     return [equations[i - 2] for i in sorted(reached) if 2 <= i < 2 + len(equations)]

@@ -1,4 +1,4 @@
-"""What is asked of the equations of a traced function."""
+"""Helpers for inspecting jaxpr equations."""
 
 import math
 from collections.abc import Sequence
@@ -9,12 +9,12 @@ from jax.extend import core
 
 
 def inputs_of(equation: core.JaxprEqn) -> list[Any]:
-    """The variables that an equation takes."""
+    """Returns the input variables of an equation, without literals."""
     return [v for v in equation.invars if not isinstance(v, core.Literal)]
 
 
 def inner_of(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
-    """The equations of the functions that an equation calls, such as a loop's body."""
+    """Returns the equations nested directly in an equation, such as the body of a loop."""
     return [each for jaxpr in core.jaxprs_in_params(equation.params) for each in jaxpr.eqns]
 
 
@@ -24,16 +24,16 @@ def axis_names(equation: core.JaxprEqn) -> frozenset[str]:
 
 
 def bytes_of(values: Sequence[Any]) -> int:
-    """Bytes of variables."""
+    """Returns the total size of jaxpr variables in bytes."""
     return sum(v.aval.size * v.aval.dtype.itemsize for v in values)
 
 
 def work_of(equation: core.JaxprEqn, flops_a_byte: float = 0) -> float:
-    """FLOPs of its matrix products and convolutions, and of those inside it.
+    """Returns the FLOPs of the matrix products and convolutions in an equation.
 
     Args:
-      equation: of a traced function.
-      flops_a_byte: what each product counts at least for a byte that it reads or writes.
+      equation: A jaxpr equation. Nested equations are included.
+      flops_a_byte: The minimum cost per byte read or written, to model memory-bound products.
     """
     name, params = equation.primitive.name, equation.params
     operands: list[Any] = [v.aval for v in equation.invars]
@@ -51,17 +51,17 @@ def work_of(equation: core.JaxprEqn, flops_a_byte: float = 0) -> float:
     return max(flops, flops_a_byte * bytes_of([*equation.invars, *equation.outvars]))
 
 
-def written_by(equations: Sequence[core.JaxprEqn]) -> int:
-    """Bytes of all that equations make, and those inside them."""
+def bytes_written(equations: Sequence[core.JaxprEqn]) -> int:
+    """Returns the total bytes of the outputs of the equations, including nested ones."""
     total = 0
     for each in equations:
-        inner = written_by(inner_of(each))
+        inner = bytes_written(inner_of(each))
         total += inner * each.params.get("length", 1) or bytes_of(each.outvars)
     return total
 
 
 def has_convolution(equations: Sequence[core.JaxprEqn]) -> bool:
-    """Whether one of equations, or one inside them, is a convolution."""
+    """Returns whether the equations, including nested ones, contain a convolution."""
     return any(
         each.primitive.name == "conv_general_dilated" or has_convolution(inner_of(each))
         for each in equations

@@ -1,25 +1,25 @@
-"""Memory of programs on CPUs."""
+"""Tunes the C memory allocator for XLA on CPUs."""
 
 import ctypes
 import functools
 
-# Of glibc's mallopt.
+# Parameter numbers of glibc's mallopt.
 TRIM_THRESHOLD, MMAP_MAX, ARENA_MAX = -1, -4, -8
 
 
 @functools.cache
 def keep_freed() -> None:
-    """Let this process keep the memory that it frees.
+    """Makes malloc reuse freed memory instead of returning it to the operating system.
 
-    XLA asks for that of a program at every call. The system clears each page that it gives anew,
-    which takes a third of a small model's gradient, and more on several threads. Large arrays are
-    kept only if this is called before anything has started threads, as NumPy does when imported.
-    Without glibc it does nothing.
+    XLA allocates its buffers on every call, and the kernel zeroes each new page. That takes a third
+    of the time of a small model's gradient, and more with several threads. For large arrays, this
+    function must be called before any thread starts, and thus before NumPy is imported. It does
+    nothing without glibc.
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (AttributeError, OSError, TypeError):
         return
     mallopt(MMAP_MAX, 0)
-    mallopt(ARENA_MAX, 1)  # others than the first give back what is free, whatever is said
+    mallopt(ARENA_MAX, 1)  # Secondary arenas release memory regardless of these settings.
     mallopt(TRIM_THRESHOLD, -1)

@@ -1,9 +1,9 @@
-"""Simulated nodes that compute one after another on every core, and gossip together.
+"""Simulates nodes on one device by computing their gradients separately, in a thread pool.
 
-`vmap` makes one grouped convolution of convolutions whose weights differ by node, and CPUs are slow
-at those. Here each node's own part of a function is a program, which runs on as many threads as
-there are cores and holds the activations of as many nodes. What needs the neighbours follows for
-all nodes at once, and an optimizer with it, in place.
+`vmap` turns convolutions with per-node weights into a grouped convolution, which is slow on CPUs.
+This module instead splits a step into two executables. The local stage runs once per node, on one
+thread per core, so only that many nodes hold activations at a time. The joint stage then runs
+gossip and the optimizer for all nodes, in place.
 """
 
 import functools
@@ -20,19 +20,20 @@ import numpy as np
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import compiler, memory
-from jaxdec.xla.dispatch import Lifted, of_one_node
-from jaxdec.xla.jaxpr_split import Halves, cut
-from jaxdec.xla.jaxprs import bytes_of, has_convolution, written_by
+from jaxdec.xla import compiler, internals, memory
+from jaxdec.xla.dispatch import Lifted, bind_keywords
+from jaxdec.xla.jaxpr_split import Halves, split
+from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution
 from jaxdec.xla.replicated import leaf_axes
 
 AXIS = "node"
-# A program a node pays where it writes much that `vmap` would write for all nodes, past any cache:
-# so many bytes at least, and so many times what it hands over, without and with convolutions.
+# Splitting is faster than `vmap` if the activations of all nodes would overflow the cache. The
+# local stage must write at least LEAST bytes, and TIMES as many as it outputs. Both thresholds are
+# keyed by whether the function contains a convolution.
 LEAST = {False: 8e6, True: 1e6}
 TIMES = {False: 20, True: 2}
-# For what nodes do together on CPUs: each leaf is done with while it is in the cache. By default
-# XLA takes all leaves' moments first, and holds all nodes' parameters twice.
+# Makes the joint stage finish each leaf while it is in the CPU cache. By default XLA updates the
+# moments of all leaves first, and holds two copies of the parameters.
 IN_PLACE = compiler.options("cpu") | {
     "xla_cpu_scheduler_type": "CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED"
 }
@@ -40,15 +41,15 @@ NUMBER = jax.ShapeDtypeStruct((), np.int32)
 
 
 class Simulated(Lifted):
-    """A per-node function on one device, by `jax.vmap` or with a program a node.
+    """Runs a per-node function for all nodes on one device, with `jax.vmap` or node by node.
 
     Args:
-      f: of one node's arguments; it may use the axis name "node".
-      in_axes: as of `jax.vmap`.
-      out_axes: likewise.
-      donate_argnums: as of `jax.jit`.
-      vmapped: whether all nodes are one program; None: chosen at the first call.
-      compiler_options: XLA's, for that one.
+      f: The per-node function. It may use the axis name "node".
+      in_axes: The node axis of each argument, as in `jax.vmap`.
+      out_axes: The node axis of each result, as in `jax.vmap`.
+      donate_argnums: The arguments to donate, as in `jax.jit`.
+      vmapped: Whether to use `jax.vmap` for the whole function. If None, the first call decides.
+      compiler_options: XLA options for the vmapped function.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class Simulated(Lifted):
         compiler_options: compiler.Options | None,
     ):
         def lifted(*args: Any, **static: Any) -> Any:
-            per_node = of_one_node(f, static, AXIS)
+            per_node = bind_keywords(f, static, AXIS)
             return jax.vmap(per_node, in_axes, out_axes, axis_name=AXIS)(*args)
 
         super().__init__(lifted, donate_argnums, compiler_options=compiler_options)
@@ -72,17 +73,17 @@ class Simulated(Lifted):
 
     @property
     def note(self) -> str | None:
-        """What to say of the first call, where each node had a program."""
+        """A log message with concurrency and memory if nodes run separately, or else None."""
         programs = next(filter(None, self._programs.values()), None)
-        return None if programs is None else f"each node is a program of its own, {programs}"
+        return None if programs is None else f"nodes are computed separately, {programs}"
 
     def _cache_size(self) -> int:
-        """As of `jax.jit`, with what nodes have programs for."""
-        apart = sum(programs is not None for programs in self._programs.values())
-        return apart + super().__getattr__("_cache_size")()
+        """Returns the number of compiled variants, both vmapped and split."""
+        num_split = sum(programs is not None for programs in self._programs.values())
+        return num_split + internals.jit_cache_size(self._jit)
 
     def is_one_program(self, *args: Any, **static: Any) -> bool:
-        """Whether all nodes are, for such arguments; nothing is compiled."""
+        """Returns whether these arguments would run under a single `vmap`, without compiling."""
         return self._chosen(args, static) is None
 
     def _run(self, *args: Any, **static: Any) -> Any:
@@ -100,29 +101,29 @@ class Simulated(Lifted):
         devices = frozenset[Any]().union(*(x.devices() for x in leaves if isinstance(x, jax.Array)))
         key = structure, tuple(map(jax.typeof, leaves)), devices, tuple(static.items())
         if key not in self._programs:
-            # Programs that are told of no device run on the default one.
+            # The split executables run only on the default device.
             is_here = devices <= jax.device_put(0).devices()
-            self._programs[key] = self._built(args, static) if is_here else None
+            self._programs[key] = self._split(args, static) if is_here else None
         return self._programs[key]
 
-    def _built(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_Programs | None":
-        """A program a node; None: it would not pay, or there is nothing that nodes do alone."""
+    def _split(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_Programs | None":
+        """Splits the function, or returns None if `vmap` is faster or there is no local stage."""
         axes = leaf_axes(self._in_axes, args)
         pairs = zip(jax.tree.leaves(args), axes, strict=True)
         sizes = [np.shape(x)[axis:][:1] for x, axis in pairs if axis is not None]
-        if len(set(sizes)) != 1 or not sizes[0]:  # `vmap` says what is wrong
+        if len(set(sizes)) != 1 or not sizes[0]:  # Let `vmap` report the inconsistent sizes.
             return None
         donated = [i in self._donates for i, arg in enumerate(args) for _ in jax.tree.leaves(arg)]
         f = functools.partial(self._f, **static)
-        with self._meeting():
+        with self._recording_topologies():
             programs = _Programs(f, args, axes, self._out_axes, donated, sizes[0][0], self._known)
         if self.vmapped is None:
-            self.vmapped = not programs.pay
+            self.vmapped = not programs.is_faster
         return None if self.vmapped or not programs.values else programs
 
 
 class _Programs:
-    """The two programs of one round, and of arguments of some shapes."""
+    """The executables of the local and joint stages, for one gossip round and input signature."""
 
     def __init__(
         self,
@@ -136,16 +137,18 @@ class _Programs:
     ):
         leaves, structure = jax.tree.flatten(args)
         self._out_axes, self._nodes, self._known = out_axes, nodes, compiled
-        one = jax.eval_shape(lambda leaves: _of_node(0, leaves, axes), list(map(_shape, leaves)))
+        one = jax.eval_shape(
+            lambda leaves: _node_slices(0, leaves, axes), list(map(_shape, leaves))
+        )
         trace = jax.make_jaxpr(f, axis_env=[(AXIS, nodes)], return_shape=True)
         closed, out = trace(*jax.tree.unflatten(structure, one))
         self._out = jax.tree.structure(out)
-        # As arguments, so that rounds may share a program whose constants differ.
+        # Pass constants as arguments, so that rounds with different ones can share an executable.
         self._constants = list(map(jnp.asarray, closed.consts))
-        jaxpr = closed.jaxpr.replace(
+        jaxpr = internals.replace_jaxpr(
+            closed.jaxpr,
             constvars=[],
             invars=[*closed.jaxpr.constvars, *closed.jaxpr.invars],
-            debug_info=closed.jaxpr.debug_info.with_unknown_names(),
         )
         self._closed = core.ClosedJaxpr(jaxpr, [])
         self._axes = [*[None] * len(self._constants), *axes]
@@ -157,11 +160,11 @@ class _Programs:
 
     @functools.cached_property
     def _halves(self) -> Halves:
-        return cut(self._closed, [axis is not None for axis in self._axes])
+        return split(self._closed, [axis is not None for axis in self._axes])
 
     @functools.cached_property
     def values(self) -> list[jax.ShapeDtypeStruct]:
-        """What nodes hand over, stacked."""
+        """The shapes of the local stage's outputs, stacked over nodes."""
         return [
             jax.ShapeDtypeStruct((self._nodes, *x.shape), x.dtype)
             for x in self._halves.alone.out_avals
@@ -172,31 +175,31 @@ class _Programs:
         return f"{self._at_once} at a time, {memory.temp_size_in_bytes / 1e6:,.0f} MB for each"
 
     @property
-    def pay(self) -> bool:
-        """Whether they are quicker than one program."""
+    def is_faster(self) -> bool:
+        """Whether running nodes separately is expected to be faster than `vmap`."""
         equations = self._closed.jaxpr.eqns
         convolves = has_convolution(equations)
         least = LEAST[convolves]
-        if not self._is_cpu or self._nodes == 1 or written_by(equations) < least:
+        if not self._is_cpu or self._nodes == 1 or bytes_written(equations) < least:
             return False
         alone = self._halves.alone.jaxpr
-        return written_by(alone.eqns) >= max(least, TIMES[convolves] * bytes_of(alone.outvars))
+        return bytes_written(alone.eqns) >= max(least, TIMES[convolves] * bytes_of(alone.outvars))
 
     def __call__(self, leaves: Sequence[jax.Array]) -> Any:
-        """The function's result."""
+        """Runs the local stage for each node, then the joint stage, and returns the result."""
         leaves = [*self._constants, *leaves]
-        # Compiled here: settings such as float64 are a thread's own.
+        # Compile in the calling thread, because settings such as x64 are thread-local.
         alone, stack, together = self._alone, self._stack, self._together
         taken = [*itertools.compress(leaves, self._halves.takes)]
-        values = self._none_yet()
-        turn = threading.Lock()
+        values = self._allocate()
+        lock = threading.Lock()
 
         def compute(node: int) -> None:
             nonlocal values
             found = alone(np.int32(node), taken)
-            if self._at_once > 1:  # then nodes are stacked in the order in which they end
+            if self._at_once > 1:  # Stack the outputs in the order in which nodes finish.
                 jax.block_until_ready(found)
-            with turn:
+            with lock:
                 values = stack(values, np.int32(node), found)
 
         each = _threads().map if self._at_once > 1 else map
@@ -204,26 +207,26 @@ class _Programs:
         return together(values, *leaves)
 
     @functools.cached_property
-    def _none_yet(self) -> jax.stages.Compiled:
-        """() → room for all nodes' values."""
+    def _allocate(self) -> jax.stages.Compiled:
+        """An executable that allocates the stacked outputs of the local stage."""
         empty = jax.jit(lambda: [jnp.zeros(x.shape, x.dtype) for x in self.values])
         return self._compiled(empty.lower())
 
     @functools.cached_property
     def _alone(self) -> jax.stages.Compiled:
-        """(node, arguments) → its values."""
+        """The executable of the local stage, which takes a node index and stacked arguments."""
         function = core.jaxpr_as_fun(self._halves.alone)
         axes = [*itertools.compress(self._axes, self._halves.takes)]
 
         def alone(node: Any, leaves: Any) -> list[jax.Array]:
-            return function(*[node] * self._halves.indices, *_of_node(node, leaves, axes))
+            return function(*[node] * self._halves.indices, *_node_slices(node, leaves, axes))
 
         taken = [*itertools.compress(self._shapes, self._halves.takes)]
         return self._compiled(jax.jit(alone).lower(NUMBER, taken))
 
     @functools.cached_property
     def _stack(self) -> jax.stages.Compiled:
-        """(all nodes' values, node, its values) → all nodes' values, in place."""
+        """An executable that writes one node's outputs into the stacked arrays, in place."""
 
         def stack(values: Any, node: Any, found: Any) -> list[jax.Array]:
             pairs = zip(values, found, strict=True)
@@ -234,7 +237,7 @@ class _Programs:
         return self._compiled(stacker.lower(self.values, NUMBER, found))
 
     def _compiled(self, lowered: jax.stages.Lowered) -> jax.stages.Compiled:
-        """A program that is the same in most rounds, compiled once."""
+        """Compiles `lowered`, or reuses an identical executable from another gossip round."""
         text = lowered.as_text()
         if text not in self._known:
             self._known[text] = lowered.compile()
@@ -242,7 +245,7 @@ class _Programs:
 
     @functools.cached_property
     def _together(self) -> jax.stages.Compiled:
-        """(all nodes' values, *arguments) → results."""
+        """The executable of the joint stage, which takes the local outputs and all arguments."""
         function = core.jaxpr_as_fun(self._halves.together)
 
         def of_node(values: Any, *leaves: Any) -> Any:
@@ -255,7 +258,7 @@ class _Programs:
 
 
 def cores() -> int:
-    """That this process may use."""
+    """Returns the number of CPU cores available to this process."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
@@ -271,7 +274,7 @@ def _shape(x: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(kind.shape, kind.dtype)
 
 
-def _of_node(node: Any, leaves: Sequence[Any], axes: Sequence[int | None]) -> list[Any]:
+def _node_slices(node: Any, leaves: Sequence[Any], axes: Sequence[int | None]) -> list[Any]:
     return [
         x if axis is None else lax.dynamic_index_in_dim(x, node, axis, keepdims=False)
         for x, axis in zip(leaves, axes, strict=True)

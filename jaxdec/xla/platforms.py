@@ -1,6 +1,7 @@
-"""The platforms that a command leaves to JAX: no TPU where none is, which libtpu looks for long.
+"""Keeps JAX from searching for a TPU on machines that have none.
 
-libtpu, installed to compile for TPUs, asks a metadata server for one, and waits for its answer.
+libtpu may be installed only to compile for TPUs. It would then query a cloud metadata server at
+startup, and wait a long time for an answer.
 """
 
 import importlib.metadata
@@ -14,22 +15,22 @@ from collections.abc import Collection, Mapping
 from jaxdec.xla import memory
 
 VARIABLE = "JAX_PLATFORMS"
-# TPU_* that JAX sets itself, whatever is there.
+# JAX sets these variables on any machine, so they do not indicate a TPU.
 OF_JAX = ("TPU_SKIP_MDS_QUERY", "TPU_ML_PLATFORM", "TPU_ML_PLATFORM_VERSION")
 TPUS, GPUS = ("accel*", "vfio/*"), ("nvidia*", "nvhost*", "dxg")
 
 
 def choose() -> None:
-    """Set the platforms of this process and its children, where JAX would look in vain.
+    """Sets JAX_PLATFORMS for this process and its children if libtpu is installed without a TPU.
 
-    Where it is to use CPUs alone, this process keeps the memory that programs free.
+    If only CPUs are used, it also tunes the memory allocator (see `memory.keep_freed`).
     """
     found = choice(os.environ, pathlib.Path("/dev"), _installed())
     if (found or os.environ.get(VARIABLE)) == "cpu":
         memory.keep_freed()
     if found is None:
         return
-    if "jax" in sys.modules:  # which has read the variable
+    if "jax" in sys.modules:  # JAX has already read the environment variable.
         import jax
 
         if getattr(jax.config, "jax_platforms", None):
@@ -41,12 +42,12 @@ def choose() -> None:
 def choice(
     environment: Mapping[str, str], devices: pathlib.Path, installed: Collection[str]
 ) -> str | None:
-    """The platforms to set; None: JAX chooses.
+    """Returns the value for JAX_PLATFORMS, or None to let JAX choose.
 
     Args:
-      environment: of the process.
-      devices: the folder of device files.
-      installed: names of JAX's plugins, "libtpu" among them.
+      environment: The environment variables.
+      devices: The directory of device files, normally /dev.
+      installed: The names of the installed JAX plugins, including "libtpu".
     """
     others = [name for name in installed if name != "libtpu"]
     if VARIABLE in environment or "libtpu" not in installed or _has_tpu(environment, devices):

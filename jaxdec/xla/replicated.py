@@ -14,7 +14,7 @@ from jax.extend import core
 from jaxdec._typing import PyTree
 from jaxdec.xla.jaxprs import axis_names
 
-Axes = frozenset[str]  # the mesh axes along which a value differs
+Axes = frozenset[str]  # The mesh axes along which a value differs.
 
 # Collectives whose result is the same along their axes, and those whose result is not.
 _REPLICATING = frozenset(("psum", "psum_invariant", "pmax", "pmin", "all_gather"))
@@ -43,8 +43,8 @@ def call(
     for path, axis, varying in zip(paths, leaf_axes(out_axes, shapes), outputs, strict=True):
         if axis is None and not varying.isdisjoint(mesh_axes):
             raise ValueError(
-                f"result{jax.tree_util.keystr(path)} differs by node, and its out_axes is None; "
-                'write out_axes=0, or return the mean, jax.lax.pmean(result, "node")'
+                f"result{jax.tree_util.keystr(path)} differs between nodes, but its out_axes "
+                "is None; set out_axes=0, or return jax.lax.pmean(result, 'node')"
             )
     results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
@@ -53,9 +53,9 @@ def call(
 def divergent_exchange(construct: str, axis: str) -> ValueError:
     """Returns the error for a collective inside control flow that differs along `axis`."""
     return ValueError(
-        f"an exchange inside lax.{construct}, whose condition differs by node, would leave a node "
-        "out while its neighbours wait for it; write one condition for all, "
-        f"jax.lax.pmax(jnp.int32(condition), {axis!r}), or choose by jnp.where after it"
+        f"a collective inside lax.{construct} would deadlock, because the condition differs "
+        "between nodes; use one condition for all nodes, such as "
+        f"jax.lax.pmax(jnp.int32(condition), {axis!r}), or select the result with jnp.where"
     )
 
 
@@ -130,7 +130,7 @@ def _scan(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Ax
 
 
 def leaf_axes(axes: Any, tree: PyTree) -> list[int | None]:
-    """The axis of each leaf of a tree, from a prefix tree."""
+    """Expands a `vmap`-style prefix tree of axes into one axis per leaf of `tree`."""
     found: list[int | None] = []
     jax.tree.map(
         lambda axis, below: found.extend([axis] * len(jax.tree.leaves(below))),

@@ -1,4 +1,4 @@
-"""Every algorithm × topology × lift against the dense oracle, and what must hold for each."""
+"""Compares every algorithm, topology and execution mode with the NumPy reference."""
 
 import functools
 
@@ -15,7 +15,7 @@ N, DIM, STEPS = 8, 6, 20
 A, B = reference.least_squares(N, rows=12, dim=DIM, noise=0.5, seed=0)
 X0 = np.random.default_rng(1).standard_normal((N, DIM))
 
-# Topologies of the table: jaxdec's and the oracle's own matrices, where it has them.
+# Each topology, with the reference's own matrices if it defines them.
 TOPOLOGIES = {
     "ring": ("ring", {}),
     "one_peer_exponential": ("one_peer_exponential", {}),
@@ -44,7 +44,7 @@ def _schedule(kind):
 
 
 def _case(key, topology_name, *, kind="constant", weight_decay=0.05):
-    """The transform, its topology, and the oracle's trajectory of models [STEPS + 1, N, DIM]."""
+    """Returns the transform, its topology and the reference trajectory [STEPS + 1, N, DIM]."""
     name, hyperparameters = execution_modes.ALGORITHMS[key]
     topology, matrices = _topology(topology_name)
     ours, theirs = dict(hyperparameters), dict(hyperparameters)
@@ -88,7 +88,7 @@ def test_equals_oracle(key, topology, lift):
 
 
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
-def test_warmup_from_zero_equals_oracle_with_a_program_a_node(key):
+def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):
     with jax.enable_x64(True):
         tx, topology, x0, expected = _case(key, "one_peer_exponential", kind="warmup")
         models = execution_modes.run(tx, topology, "apart", x0, (A, B), STEPS)
@@ -97,7 +97,7 @@ def test_warmup_from_zero_equals_oracle_with_a_program_a_node(key):
 
 
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
-def test_lifts_agree_in_float32(key):
+def test_execution_modes_agree_in_float32(key):
     tx, topology, x0, expected = _case(key, "one_peer_exponential")
     data = (A.astype(np.float32), B.astype(np.float32))
     x0 = x0.astype(np.float32)
@@ -119,7 +119,7 @@ DECAYS = [
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("key", DECAYS)
 def test_matrices_alone_decay_when_asked(key, lift):
-    """A kernel and a bias beside it are the oracle's with and without weight decay."""
+    """The kernel matches the reference with weight decay, and the bias matches it without."""
     name, fields = execution_modes.ALGORITHMS[key]
     fields = {field: value for field, value in fields.items() if field != "clip_norm"}
     topology, matrices = _topology("one_peer_exponential")
@@ -183,7 +183,7 @@ def test_bfloat16_gradients_do_not_round_the_mixing(key):
 
 @pytest.mark.parametrize("rate", [1e-30, 1e-41])
 @pytest.mark.parametrize("key", ["qg_dmsgd", "slowmo"])
-def test_a_rate_that_vanishes_in_the_dtype_of_parameters_is_zero(key, rate):
+def test_an_underflowing_learning_rate_counts_as_zero(key, rate):
     name, hyperparameters = execution_modes.ALGORITHMS[key]
     dtype = jnp.float16 if rate == 1e-30 else jnp.float32
     topology = jaxdec.topology.with_mean(jaxdec.topology.ring(N), every=2)
@@ -313,7 +313,7 @@ def test_accumulated_adam_equals_two_windows_and_a_half_by_hand():
     ],
 )
 def test_l2_is_a_penalty_in_the_loss(name, fields):
-    """Of matrices alone here; it passes through the moments, as decoupled decay does not."""
+    """Unlike decoupled decay, L2 passes through the moments. Here it applies only to matrices."""
     gossip = jaxdec.Gossip(jaxdec.topology.complete(1))
     make = functools.partial(getattr(jaxdec.algorithms, name), gossip, 0.1, **fields)
     params = {"matrix": np.float32([[1.0, -2.0]]), "bias": np.float32([3.0])}
@@ -351,7 +351,7 @@ def test_allreduce_clips_the_mean_gradient():
     tx = jaxdec.algorithms.allreduce(gossip, 1.0, momentum=0.0, clip_norm=1.0)
     step = execution_modes.lift(lambda g, x: tx.update(g, tx.init(x), x)[0], "simulate", 2)
     updates = step(np.float32([10.0, -9.0]), np.zeros(2, np.float32))
-    np.testing.assert_allclose(updates, -0.5, rtol=1e-6)  # clipped first: 0
+    np.testing.assert_allclose(updates, -0.5, rtol=1e-6)  # Clipping first would give 0.
 
 
 def test_defaults_are_the_documented_ones():
@@ -410,16 +410,16 @@ def test_extra_arguments_reach_the_inner_optimizer():
         ("dmsdg", {}, "did you mean dmsgd"),
         ("dsgd", {"momentum": 0.9}, "algorithm.momentum is set"),
         ("dmsgd", {"momentum": 1.0}, r"momentum=1.0 must be in \[0, 1\)"),
-        ("dsgd", {"order": "act"}, 'write "awc" or "atc"'),
+        ("dsgd", {"order": "act"}, 'use "awc" or "atc"'),
         ("slowmo", {}, "mean_every=12"),
         ("accumulated_adamw", {"window": 0}, "window=0 must be at least 1"),
         ("allreduce", {"optimizer": "sgd"}, "optimizer='sgd' is unknown"),
         ("allreduce", {"decay": "kernels"}, "decay='kernels' is unknown"),
-        ("accumulated_adamw", {"decay": "matrix"}, 'write "all" or "matrices"'),
+        ("accumulated_adamw", {"decay": "matrix"}, 'use "all" or "matrices"'),
         ("allreduce", {"optimizer": "adamw", "momentum": 0.9}, "does not take momentum"),
     ],
 )
-def test_bad_fields_are_named(name, fields, message):
+def test_bad_fields_are_rejected(name, fields, message):
     gossip = jaxdec.Gossip(jaxdec.topology.ring(4))
     with pytest.raises(ValueError, match=message):
         jaxdec.algorithms.by_name(name, gossip, learning_rate=0.1, **fields)

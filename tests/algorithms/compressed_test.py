@@ -1,4 +1,4 @@
-"""CHOCO and DeepSqueeze: against the oracle, what they conserve, and what they send."""
+"""Tests CHOCO and DeepSqueeze against the reference, and checks their means and messages."""
 
 import jax
 import jax.numpy as jnp
@@ -31,7 +31,7 @@ def _random_k(V, t):
     return V * np.isin(np.arange(DIM), kept)
 
 
-# What the package is told, and how the oracle does it.
+# The arguments for jaxdec, and the equivalent compressor for the reference.
 COMPRESSORS = {
     "none": ({}, lambda V, t: V),
     "top_k": (dict(compressor="top_k", keep=0.1), lambda V, t: reference.top_k(V, 4)),
@@ -82,7 +82,7 @@ METHODS = {
 
 
 def test_identical_replicas_stay_identical_and_differing_ones_keep_their_mean():
-    """All of them in one program, 300 steps of one constant gradient on all nodes."""
+    """Runs all variants for 300 steps with the same constant gradient on every node."""
     txs = {
         method: jaxdec.algorithms.by_name(
             name, jaxdec.Gossip(RING), 1e-3, consensus_rate=0.1, **fields
@@ -111,7 +111,7 @@ def test_identical_replicas_stay_identical_and_differing_ones_keep_their_mean():
         np.testing.assert_array_equal(same, np.broadcast_to(same[0], same.shape), method)
         expected = differing.mean(axis=0, dtype=np.float64) - 0.3 * gradient
         mean = np.asarray(end["differing"], np.float64).mean(axis=0)
-        # 300 float32 steps of a model round it by about this much.
+        # This is about the rounding error of 300 float32 steps.
         np.testing.assert_allclose(mean, expected, rtol=0, atol=1e-6 * np.abs(differing).max())
 
 
@@ -142,7 +142,7 @@ def test_compiled_step_permutes_the_messages_and_nothing_else(name, fields):
     assert hlo.collectives(compiled.as_text()) == {"collective-permute": sent}
 
 
-def test_two_byte_parameters_have_a_state_of_four():
+def test_16_bit_parameters_have_float32_state():
     fields = dict(consensus_rate=0.3, compressor="top_k", keep=0.1)
     txs = [
         jaxdec.algorithms.choco(jaxdec.Gossip(RING), RATE, **fields),
@@ -168,17 +168,17 @@ def test_two_byte_parameters_have_a_state_of_four():
     [
         ("choco", {}, "algorithm.consensus_rate is not set; algorithm 'choco' needs it"),
         ("deep_squeeze", {"consensus_rate": 0.0}, r"consensus_rate=0.0 must be in \(0, 1\]"),
-        ("choco", {"consensus_rate": 0.3, "order": "cta"}, 'write "awc" or "atc"'),
+        ("choco", {"consensus_rate": 0.3, "order": "cta"}, 'use "awc" or "atc"'),
         ("choco", {"consensus_rate": 0.3, "compressor": "top_k"}, "needs keep"),
         ("choco", {"consensus_rate": 0.3, "keep": 0.1}, "keep=0.1 is set, but compressor=None"),
     ],
 )
-def test_bad_fields_are_named(name, fields, message):
+def test_bad_fields_are_rejected(name, fields, message):
     with pytest.raises(ValueError, match=message):
         jaxdec.algorithms.by_name(name, jaxdec.Gossip(RING), 0.1, **fields)
 
 
-def test_bad_gossip_is_named():
+def test_unsupported_gossip_is_rejected():
     with pytest.raises(ValueError, match=r"wire_dtype='int8' is set, but .* compressor='int8'"):
         jaxdec.algorithms.choco(jaxdec.Gossip(RING, wire_dtype="int8"), 0.1, 0.3)
     hosts = jaxdec.topology.hierarchical(RING, 2)

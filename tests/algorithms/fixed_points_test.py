@@ -1,4 +1,4 @@
-"""Where full-gradient least squares ends: with momentum, without its bias, and compressed."""
+"""Tests the limits to which the algorithms converge on full-batch least squares."""
 
 import functools
 
@@ -22,7 +22,7 @@ def _error(models):
 
 @functools.cache
 def _limit(name, topology, steps=30_000, **hyperparameters):
-    """The models after many steps, all in one compiled loop."""
+    """Returns the models after many steps of a compiled loop."""
     with jax.enable_x64(True):
         gossip = jaxdec.Gossip(topology)
         tx = jaxdec.algorithms.by_name(name, gossip, learning_rate=RATE, **hyperparameters)
@@ -94,7 +94,7 @@ def test_choco_with_a_tenth_of_the_entries_diverges_at_a_rate_of_one():
     assert _error(_limit("choco", MESH, steps=500, consensus_rate=1.0, **TENTH)) > 1e3
 
 
-def test_deep_squeeze_stays_as_far_from_its_limit_as_its_rate_is_large():
+def test_deep_squeeze_error_is_proportional_to_its_consensus_rate():
     """It compresses the models themselves, whose entries never vanish."""
     away = []
     for rate in (0.005, 0.02):

@@ -1,4 +1,4 @@
-"""What people do with optax and Flax around jaxdec's transforms."""
+"""Tests jaxdec's transforms in combination with optax wrappers and Flax training states."""
 
 import jax
 import jax.numpy as jnp
@@ -17,14 +17,14 @@ CHANGING = jaxdec.Gossip(MATCHINGS)
 
 
 def _expected(topology, rounds, start=0):
-    """The models 0 … n − 1 after so many rounds."""
+    """Returns the scalar models 0 … n − 1 after the given number of rounds."""
     x = np.arange(topology.n, dtype=np.float64)
     for t in range(start, start + rounds):
         x = topology.matrix(t) @ x
     return x
 
 
-# All at γ = 0, where a step is a round.
+# The learning rate is zero, so each step is only a gossip round.
 COUNTED = {
     "adam": lambda: jaxdec.algorithms.decentralize(optax.adam(0.0), CHANGING),
     "sgd by a schedule": lambda: jaxdec.algorithms.dsgd(CHANGING, optax.constant_schedule(0.0)),
@@ -38,7 +38,7 @@ COUNTED = {
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("name", COUNTED)
-def test_a_train_state_of_flax_takes_round_after_round(name, lift):
+def test_flax_train_state_advances_the_round(name, lift):
     def steps(w):
         state = TrainState.create(apply_fn=None, params={"w": w}, tx=COUNTED[name]())
         grads = {"w": jnp.zeros_like(w)}
@@ -50,7 +50,7 @@ def test_a_train_state_of_flax_takes_round_after_round(name, lift):
     np.testing.assert_allclose(x, _expected(MATCHINGS, 5), rtol=1e-6)
 
 
-def test_an_optimizer_of_nnx_takes_round_after_round():
+def test_nnx_optimizer_advances_the_round():
     class Model(nnx.Module):
         def __init__(self, w):
             self.w = nnx.Param(w)
@@ -67,10 +67,10 @@ def test_an_optimizer_of_nnx_takes_round_after_round():
     np.testing.assert_allclose(x, _expected(MATCHINGS, 4), rtol=1e-6)
 
 
-def test_a_phase_that_nobody_passed_nor_counts_is_asked_for():
+def test_missing_phase_without_a_step_counter_is_rejected():
     tx = jaxdec.algorithms.dsgd(CHANGING, 0.1)
     step = execution_modes.lift(lambda x: tx.update(x, tx.init(x), x)[0], "simulate", N)
-    with pytest.raises(ValueError, match=r"update got no phase, .* has 3 rounds; write update"):
+    with pytest.raises(ValueError, match=r"needs a step number, .* has 3 rounds; call update"):
         step(np.arange(N, dtype=np.float32))
 
 
@@ -96,7 +96,7 @@ def test_multi_steps_around_gossip_skip_no_round(name, is_passed, lift):
     np.testing.assert_allclose(x, _expected(MATCHINGS, 3), rtol=1e-6)
 
 
-# Of the algorithms that need some, or whose own parts are to be in the test.
+# Required hyperparameters, and others that enable optional code paths.
 HYPERPARAMETERS = {
     "accumulated_adamw": dict(window=2, weight_decay=0.1),
     "allreduce": dict(weight_decay=0.1),
@@ -132,7 +132,7 @@ def test_injected_hyperparameters_are_those_of_the_algorithm(name):
 
 
 def test_injected_hyperparameters_leave_the_state_as_it_was():
-    """Made outside of a program, and changed inside."""
+    """The state is created eagerly and updated under jit."""
     make = optax.inject_hyperparams(jaxdec.algorithms.dmsgd)
     tx = make(jaxdec.Gossip(jaxdec.topology.ring(4)), learning_rate=0.1, momentum=0.5)
     x = jnp.arange(4.0)
@@ -158,20 +158,20 @@ def test_a_hyperparameter_is_swept_by_vmap():
 
 
 @pytest.mark.parametrize("name", ["allreduce", "dsgd"])
-def test_an_update_where_no_node_is_names_the_lifts(name):
+def test_update_outside_a_per_node_function_is_rejected(name):
     tx = jaxdec.algorithms.by_name(name, jaxdec.Gossip(jaxdec.topology.ring(4)), 0.1)
     x = jnp.ones(3)
-    with pytest.raises(NameError, match=r"no axis 'node' here; .* by jaxdec.nodes.simulate"):
+    with pytest.raises(NameError, match=r"'node' is not bound; .* by jaxdec.nodes.simulate"):
         tx.update(x, tx.init(x), x)
 
 
 def test_gossip_without_a_phase_asks_for_one():
-    with pytest.raises(TypeError, match=r"write gossip\(tree, phase=step\)"):
+    with pytest.raises(TypeError, match=r"call gossip\(tree, phase=step\)"):
         jaxdec.Gossip(jaxdec.topology.ring(4))(jnp.ones(3))
 
 
 def _schedule_free(W, targets, order, steps, rate=0.1, b1=0.9):
-    """Schedule-Free SGD on ½(y − b)², both sequences averaged: the models to evaluate."""
+    """Returns the evaluation parameters of Schedule-Free SGD with both sequences averaged."""
     y, z, weights = 0 * targets, 0 * targets, 0.0
     for _ in range(steps):
         gradient = y - targets
@@ -208,14 +208,14 @@ def test_a_second_copy_of_the_model_is_averaged_too(order, lift):
         found = execution_modes.lift(train, lift, 4)(execution_modes.placed(targets, lift, 4))
     expected = _schedule_free(topology.matrix(0), targets, order, 300)
     np.testing.assert_allclose(found, expected, rtol=1e-9)
-    np.testing.assert_allclose(found, 1.5, atol=0.2)  # the optimum, but for the bias of γ
+    np.testing.assert_allclose(found, 1.5, atol=0.2)  # The optimum, up to the learning rate's bias.
 
 
 @pytest.mark.parametrize("make", [optax.contrib.cocob, lambda: optax.contrib.madgrad(0.1)])
 def test_an_optimizer_that_starts_anew_from_its_first_model_is_refused(make):
     tx = jaxdec.algorithms.decentralize(make(), jaxdec.Gossip(jaxdec.topology.ring(4)))
     step = execution_modes.lift(lambda x: tx.update(x, tx.init(x), x)[0], "simulate", 4)
-    with pytest.raises(ValueError, match="would undo every average; write another, such as"):
+    with pytest.raises(ValueError, match="would undo every average; use another, such as"):
         step(np.ones((4, 2), np.float32))
 
 
@@ -248,13 +248,13 @@ def test_a_wrapper_that_skips_an_exchange_on_one_node_is_refused(wrap, name):
     gossip = jaxdec.Gossip(jaxdec.topology.ring(4))
     tx = SKIPPING[wrap](jaxdec.algorithms.by_name(name, gossip, 0.1))
     step = execution_modes.lift(lambda x: tx.update(x, tx.init(x), x, phase=0)[0], "mesh", 4)
-    with pytest.raises(ValueError, match=r"around gossip would leave a node out .* write it insid"):
+    with pytest.raises(ValueError, match=r"around gossip could skip one node's .* move it inside"):
         step(np.asarray([0, 1, np.nan, 3], np.float32))
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_a_node_whose_gradient_is_not_finite_still_gossips(lift):
-    """As the refusal says to write it."""
+    """Uses the order of wrappers that the error message recommends."""
     topology = jaxdec.topology.ring(4)
     inner = optax.apply_if_finite(optax.sgd(0.5), 5)
     tx = jaxdec.algorithms.decentralize(inner, jaxdec.Gossip(topology))

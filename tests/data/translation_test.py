@@ -269,7 +269,7 @@ def test_a_vocabulary_of_a_sample_is_the_same_each_time(plain, tmp_path, monkeyp
             lambda path: path.write_text("Einer.\nZwei."),
             r"/valid.en has 11 lines, but .*/valid.de has 2; each line must translate",
         ),
-        (lambda path: path.write_bytes(b"\xff\n"), r"/valid.de is no UTF-8 text .*; convert it"),
+        (lambda path: path.write_bytes(b"\xff\n"), r"/valid.de is not UTF-8 text .*; convert it"),
         (lambda path: None, r"cannot train a tokenizer with vocabulary=37000; .* too few"),
     ],
 )

@@ -339,7 +339,7 @@ def test_divergence_is_named_and_ends_all(tmp_path):
     [
         ({"nodes": 5, "batch_size": 80}, "odd cycle"),
         ({"topology.name": "complete"}, "odd cycle"),
-        ({"nodes": 1, "topology.name": "complete"}, "two workers at least; write nodes=2"),
+        ({"nodes": 1, "topology.name": "complete"}, "at least two workers; set nodes=2"),
         ({"engine": "mpi"}, "config.engine='mpi' is unknown"),
         ({"asynchronous.mode": "eager"}, "config.asynchronous.mode='eager' is unknown"),
         ({"asynchronous.schedule": "own"}, "config.asynchronous.schedule='own' is unknown"),

@@ -46,7 +46,7 @@ def test_pairs_are_the_graph_and_active_workers_never_answer(topology, asks):
         (jaxdec.topology.ring(5), r"odd cycle .*; use complete_bipartite, odd_hops or"),
         (jaxdec.topology.complete(4), "odd cycle"),
         (jaxdec.topology.isolated(4), "not connected"),
-        (jaxdec.topology.isolated(1), "two workers at least; write nodes=2"),
+        (jaxdec.topology.isolated(1), "at least two workers; set nodes=2"),
     ],
 )
 def test_graphs_that_would_deadlock_are_refused(topology, message):

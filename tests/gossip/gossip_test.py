@@ -1,4 +1,4 @@
-"""Gossip: W x − x under both lifts, what it conserves, and what the compiled step moves."""
+"""Tests gossip's results, conserved quantities and compiled collectives in both execution modes."""
 
 import functools
 
@@ -69,7 +69,7 @@ def test_traced_phase_is_static_phase(lift):
         jax.tree.map(np.testing.assert_array_equal, left, right)
 
 
-# Of more nodes than a mesh here has, with weights that are no powers of two.
+# Graphs with more nodes than test devices, whose weights are not powers of two.
 LARGE = {
     "exponential_11": jaxdec.topology.exponential(11),
     "symmetric_exponential_13": jaxdec.topology.symmetric_exponential(13),
@@ -79,10 +79,10 @@ LARGE = {
 }
 
 
-# A round takes longer on a mesh: all nodes at once, in turn, and some of them idle.
+# A mesh is slower, so it gets one static graph, one time-varying graph and one with idle nodes.
 MESHED = ("ring", "one_peer_exponential", "base_k")
 
-# Of parameters, and on the wire.
+# Pairs of parameter dtype and wire dtype.
 FORMATS = {
     "float32": ("float32", None),
     "float32 by bfloat16": ("float32", "bfloat16"),
@@ -97,10 +97,7 @@ FORMATS = {
     [(graph, "simulate") for graph in (*GRAPHS, *LARGE)] + [(graph, "mesh") for graph in MESHED],
 )
 def test_a_thousand_rounds(graph, lift):
-    """Identical replicas stay identical to the bit; differing ones keep their mean.
-
-    In every format, all in one program.
-    """
+    """In every format, identical replicas stay bitwise identical and others keep their mean."""
     topology = (GRAPHS | LARGE)[graph]
     n = topology.n
     gossips = {
@@ -126,7 +123,7 @@ def test_a_thousand_rounds(graph, lift):
     for name, after in end.items():
         before, same = start[name], after["same"]
         np.testing.assert_array_equal(same, np.broadcast_to(same[0], same.shape), name)
-        if graph not in ("complete", "with_mean"):  # a psum of equal numbers rounds
+        if graph not in ("complete", "with_mean"):  # A psum of equal numbers can round.
             np.testing.assert_array_equal(same, before["same"], name)
         if FORMATS[name][0] == "float32":
             drift = after["differing"].mean(axis=0) - before["differing"].mean(axis=0)
@@ -140,7 +137,7 @@ def test_a_thousand_rounds(graph, lift):
     ids=lambda topology: topology.name,
 )
 def test_a_round_that_happens_to_be_a_mean_is_exchanged(topology, lift):
-    """Only declared means lower to psum, whose sums may move identical replicas."""
+    """Only rounds marked as global averages use psum, which can change identical replicas."""
     n = topology.n
     step = execution_modes.lift(lambda x, *, phase: jaxdec.Gossip(topology)(x, phase), lift, n)
     x = execution_modes.placed(np.ones((n, 4), np.float32), lift, n)
@@ -151,7 +148,7 @@ def test_a_round_that_happens_to_be_a_mean_is_exchanged(topology, lift):
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-def test_a_node_looks_up_its_place_once_a_round_not_once_a_leaf(parts):
+def test_node_index_is_read_once_per_round(parts):
     gossip = jaxdec.Gossip(GRAPHS["star"], parts=parts)
 
     def lookups(leaves):
@@ -189,7 +186,7 @@ def test_each_round_contracts_disagreement(graph):
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("graph", ["ring", "complete", "star"])
-def test_wire_format_enters_at_both_ends(graph, lift):
+def test_sender_and_receiver_both_use_the_rounded_value(graph, lift):
     topology = GRAPHS[graph]
     x = _tree()["kernel"]
     q = np.asarray(jnp.asarray(x, jnp.bfloat16), np.float64)
@@ -216,7 +213,7 @@ def test_bfloat16_stays_bfloat16_where_weights_differ_by_receiver():
 
 
 def _hosts(f, lift, hosts, local):
-    """`f` under the nested lift of hosts × local replicas, on stacked arrays [n, ...]."""
+    """Runs `f` on stacked arrays with separate axes for hosts and their replicas."""
     if lift == "mesh":
         mesh = jaxdec.nodes.make_mesh(node=hosts, local=local)
         lifted = jaxdec.nodes.on_mesh(f, mesh, donate_argnums=())
@@ -257,8 +254,8 @@ def test_local_axis_equals_the_flat_topology(graph, local, by_permutes, lift):
     ("graph", "wire", "pieces"),
     [("ring", None, 1), ("ring", None, 3), ("ring", "int8", 1), ("isolated", None, 1)],
 )
-def test_in_place_a_model_is_mixed_as_at_once(graph, wire, pieces, lift):
-    """In seven parts, most leaves are cut; in pieces, some do not divide."""
+def test_mixing_in_parts_equals_mixing_at_once(graph, wire, pieces, lift):
+    """Seven parts split most leaves, and some leaves do not divide evenly into chunks."""
     tree, key = execution_modes.placed(_tree(), lift, N), jax.random.key(0)
     gossip = jaxdec.Gossip(GRAPHS[graph], wire_dtype=wire, parts=7)
 
@@ -309,7 +306,7 @@ def test_bytes_sent_are_those_of_the_compiled_exchange(dtype, wire, width):
         text = step.lower(jaxdec.nodes.shard(x, mesh), phase=0).compile().as_text()
         assert hlo.collectives(text)["collective-permute"] == size
         assert gossip.bytes_sent(x[0], 0) == size
-    idle = jaxdec.Gossip(GRAPHS["aer_idle"])  # half of the hosts rest
+    idle = jaxdec.Gossip(GRAPHS["aer_idle"])  # Half of the hosts are idle.
     assert idle.bytes_sent(jnp.zeros(64), 0) == 64 * 4 / 2
 
 
@@ -335,10 +332,10 @@ def test_local_axis_sends_one_model_a_host():
     step = jaxdec.nodes.on_mesh(lambda x, *, phase: gossip(x, phase), mesh)
     x = jaxdec.nodes.shard(jnp.zeros((N, 64), jnp.float32), mesh)
     moved = hlo.collectives(step.lower(x, phase=0).compile().as_text())
-    assert moved["collective-permute"] == 64 * 4 // 2  # a device: half a model; a host: one
+    assert moved["collective-permute"] == 64 * 4 // 2  # Half a model per device, so one per host.
 
 
-def test_local_axis_with_a_model_axis_moves_shards_where_they_lie():
+def test_hierarchical_gossip_does_not_gather_model_shards():
     topology = jaxdec.topology.hierarchical(jaxdec.topology.one_peer_ring(2), 2)
     specs = {"kernel": P(None, "model"), "bias": P("model")}
     mesh = jaxdec.nodes.make_mesh(node=2, local=2, model=2)
@@ -386,13 +383,13 @@ def test_an_empty_leaf_passes(lift):
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
-def test_another_number_of_nodes_than_the_axis_has_is_named(lift):
+def test_axis_size_mismatch_is_rejected(lift):
     gossip = jaxdec.Gossip(jaxdec.topology.ring(4))
-    with pytest.raises(ValueError, match=r"ring\(4\) has 4 nodes for the axis 'node'.*has 8"):
+    with pytest.raises(ValueError, match=r"ring\(4\) has 4 nodes for the axis 'node'.* is 8"):
         _mixed(gossip, _tree(), lift, 0)
     topology = jaxdec.topology.hierarchical(jaxdec.topology.ring(4), 4)
     gossip = jaxdec.Gossip(topology, local_axis="local")
-    with pytest.raises(ValueError, match=r"has 4 nodes for the axis 'local', which has 2"):
+    with pytest.raises(ValueError, match=r"has 4 nodes for the axis 'local', whose size is 2"):
         _hosts(functools.partial(gossip, phase=0), lift, 4, 2)(_tree())
 
 
@@ -424,7 +421,7 @@ PERMUTED_MODELS = {"da_dmsgd": 2, "gradient_tracking": 2}
 
 
 def _compiled_step(key, topology, phase, params, *, wire=None, mesh=None, specs=None):
-    """The optimized text of one training step of an algorithm on a mesh."""
+    """Returns the optimized HLO of one training step on a mesh."""
     name, hyperparameters = execution_modes.ALGORITHMS[key]
     gossip = jaxdec.Gossip(topology, wire_dtype=wire)
     tx = jaxdec.algorithms.by_name(name, gossip, learning_rate=0.1, **hyperparameters)
@@ -476,7 +473,7 @@ def test_bfloat16_wire_moves_half_the_bytes(key):
 
 
 @pytest.mark.parametrize("key", ["decentlam", "accumulated_adamw", "dmsgd"])
-def test_a_model_axis_of_two_halves_the_bytes_a_device(key):
+def test_two_model_shards_halve_the_bytes_per_device(key):
     topology = jaxdec.topology.one_peer_exponential(4)
     mesh = jaxdec.nodes.make_mesh(node=4, model=2)
     specs = {"kernel": P(None, "model"), "bias": P("model")}
@@ -507,6 +504,6 @@ def test_exact_mean_is_one_all_reduce():
         ),
     ],
 )
-def test_bad_input_is_named(make, error, message):
+def test_bad_input_is_rejected(make, error, message):
     with pytest.raises(error, match=message):
         make()

@@ -1,4 +1,4 @@
-"""What travels: the formats themselves, int8 in gossip, and the bytes of its compiled exchange."""
+"""Tests wire formats, int8 gossip and the size of compiled messages."""
 
 import functools
 import math
@@ -13,7 +13,7 @@ import jaxdec
 from jaxdec.gossip import wire
 from tests import execution_modes, hlo, reference
 
-N, DIM = 8, 300  # a block, and a shorter one
+N, DIM = 8, 300  # One full block and one partial block.
 KEY = jax.random.key(7)
 
 
@@ -28,12 +28,12 @@ def _values(*shape, seed=0):
 
 
 def _noise(key, leaf=0, size=DIM):
-    """What gossip draws for a leaf of float64."""
+    """Returns the rounding noise that gossip uses for a float64 leaf."""
     return np.asarray(jax.random.uniform(jax.random.fold_in(key, leaf), (size,), np.float64))
 
 
 def _blocks(x):
-    """A column for each entry of [m, d]: the largest absolute value of its block."""
+    """Returns, for each entry of an [m, d] array, the largest magnitude in its block."""
     return np.concatenate(
         [
             np.broadcast_to(np.abs(x[:, i : i + 256]).max(axis=1, keepdims=True), part.shape)
@@ -53,7 +53,7 @@ def test_int8_is_unbiased_and_off_by_less_than_a_step():
     step = _blocks(x[None])[0].astype(np.float64) / 127
     assert (np.abs(q - x) <= step * (1 + 1e-6)).all()
     assert len(np.unique(q[:, 1])) == 2
-    # Of a draw that is off by a step at most, the deviation is half a step at most.
+    # Stochastic rounding has a standard deviation of at most half a quantization step.
     assert (np.abs(q.mean(axis=0) - x) <= 5 * 0.5 * step / math.sqrt(draws)).all()
     assert (q[:, 0] == 0).all()
     largest = np.abs(x[:256]).argmax()
@@ -96,7 +96,7 @@ def test_a_share_of_the_entries_is_kept(form, sent, bytes_of_entry):
         assert (other != q).any()
 
 
-def test_two_byte_leaves_come_back_in_the_dtype_of_sums():
+def test_16_bit_leaves_decode_to_float32():
     forms = (wire.Int8(), wire.TopK(0.1), wire.RandomK(0.1), wire.Floating())
     x = jnp.asarray(_values(4, 5), jnp.bfloat16)
     with jax.numpy_dtype_promotion("strict"):
@@ -154,7 +154,7 @@ def test_each_exchange_of_a_step_and_each_leaf_has_a_key_of_its_own():
 
 
 def test_a_thousand_rounds_of_int8():
-    """Identical replicas stay identical to the bit; differing ones keep their mean."""
+    """Identical replicas stay bitwise identical, and others keep their mean."""
 
     gossip = jaxdec.Gossip(GRAPHS["ring"], wire_dtype="int8")
 
@@ -177,7 +177,7 @@ def test_a_thousand_rounds_of_int8():
 
 
 def _int8_on(mesh, gossip, specs=None):
-    """One round, its argument [replicas, 6, 100], and its optimized text."""
+    """Returns a compiled round, its [replicas, 6, 100] input and its optimized HLO."""
     n = gossip.topology.n
     step = jaxdec.nodes.on_mesh(lambda x, *, phase: gossip(x, phase, KEY), mesh, donate_argnums=())
     x = _values(n, 6, 100).astype(np.float32)
@@ -185,7 +185,7 @@ def _int8_on(mesh, gossip, specs=None):
     return step, x, placed, step.lower(placed, phase=0).compile().as_text()
 
 
-def test_int8_moves_a_byte_an_entry():
+def test_int8_sends_one_byte_per_entry():
     gossip = jaxdec.Gossip(GRAPHS["ring"], wire_dtype="int8")
     _, x, _, text = _int8_on(jaxdec.nodes.make_mesh(node=N), gossip)
     assert hlo.collectives(text) == {"collective-permute": 2 * (600 + 3 * 4)}
@@ -205,7 +205,7 @@ def test_int8_between_hosts_moves_shards():
     np.testing.assert_allclose(found.mean(axis=0), x.mean(axis=0), rtol=0, atol=1e-6)
 
 
-def test_int8_rounds_model_shards_where_they_lie():
+def test_int8_does_not_gather_model_shards():
     specs = P(None, "model")
     gossip = jaxdec.Gossip(jaxdec.topology.ring(4), wire_dtype="int8", specs=specs)
     mesh = jaxdec.nodes.make_mesh(node=4, model=2)
@@ -216,7 +216,7 @@ def test_int8_rounds_model_shards_where_they_lie():
     np.testing.assert_allclose(found, exact, rtol=0, atol=2 * np.abs(x).max() / 127)
 
 
-def test_compressors_take_model_shards_where_they_lie():
+def test_compressors_do_not_gather_model_shards():
     specs = P(None, "model")
     gossip = jaxdec.Gossip(jaxdec.topology.ring(4), specs=specs)
     mesh = jaxdec.nodes.make_mesh(node=4, model=2)
@@ -249,15 +249,15 @@ def test_int8_takes_empty_leaves():
     [
         (
             lambda: jaxdec.Gossip(GRAPHS["ring"], wire_dtype="int8")(np.ones(3), 0),
-            r"wire_dtype='int8' draws at random and needs a key, .* write key=",
+            r"wire_dtype='int8' is randomized and needs a key .* pass key=",
         ),
         (
             lambda: jaxdec.Gossip(GRAPHS["ring"]).compressed(np.ones(3), 0, wire.RandomK(0.5)),
-            r"compressor RandomK\(keep=0.5\) draws at random and needs a key",
+            r"compressor RandomK\(keep=0.5\) is randomized and needs a key",
         ),
         (
             lambda: wire.wire_format("uint8"),
-            "wire_dtype='uint8' is not a wire format; write one of",
+            "wire_dtype='uint8' is not a wire format; use one of",
         ),
         (lambda: wire.compressor("topk", 0.1), "compressor='topk' is unknown; did you mean top_k"),
         (lambda: wire.compressor("top_k", None), "compressor='top_k' needs keep"),
@@ -268,6 +268,6 @@ def test_int8_takes_empty_leaves():
         ),
     ],
 )
-def test_bad_input_is_named(make, message):
+def test_bad_input_is_rejected(make, message):
     with pytest.raises(ValueError, match=message):
         make()

@@ -1,4 +1,4 @@
-"""What is known of matrices in blocks and by iteration, against the matrices themselves."""
+"""Compares block-diagonal and iterative spectral analysis with dense computations."""
 
 import numpy as np
 import pytest
@@ -22,7 +22,7 @@ GRAPHS = [
 
 
 def dense(graph, step, beta):
-    """The largest |eigenvalue|^(1/period) of a map over all nodes, less what is the mean's."""
+    """Returns the spectral radius per step of the dense map on deviations from the mean."""
     apart = np.linalg.svd(np.ones((1, graph.n)))[2][1:].T
     product = np.eye(1)
     for phase in range(graph.period):
@@ -32,7 +32,7 @@ def dense(graph, step, beta):
 
 
 @pytest.mark.parametrize(("name", "n", "width", "fields"), GRAPHS, ids=str)
-def test_blocks_have_what_the_matrices_have(name, n, width, fields):
+def test_blocks_match_dense_matrices(name, n, width, fields):
     graph = topologies.by_name(name, n, **fields)
     assert blocks.blocks(graph, blocks.width(graph)).shape[-1] == width
     product = graph.period_matrix() - 1 / n
@@ -40,11 +40,12 @@ def test_blocks_have_what_the_matrices_have(name, n, width, fields):
     for algorithm in ("awc_dmsgd", "decentlam", "qg_dmsgd"):
         expected = dense(graph, algorithms.TABLE[algorithm].zero_gradient, 0.9)
         found = analysis.spectral_radius(algorithm, graph, 0.9)
-        assert found == pytest.approx(expected, abs=1e-6), algorithm  # of repeated eigenvalues
+        # Repeated eigenvalues are less accurate.
+        assert found == pytest.approx(expected, abs=1e-6), algorithm
 
 
 @pytest.mark.parametrize("name", ["grid", "random_matching", "base_k"])
-def test_iterations_find_what_the_matrices_have(name, monkeypatch):
+def test_iteration_matches_dense_matrices(name, monkeypatch):
     graph = topologies.by_name(name, 100)
     expected = analysis.consensus_factor(graph)
     monkeypatch.setattr(spectrum, "DENSE", 8)
@@ -110,7 +111,7 @@ def test_thousands_of_nodes_are_checked_without_eigenvalues(monkeypatch):
 
 
 def test_thousands_of_nodes_take_no_time():
-    """In closed form: λ = (1 + 2 cos 2π/n)/3; and no more than n numbers are needed."""
+    """A ring has λ = (1 + 2 cos 2π/n)/3, and its analysis needs only O(n) memory."""
     n = 6400
     ring = topologies.ring(n)
     expected = (1 + 2 * np.cos(2 * np.pi / n)) / 3
@@ -118,7 +119,7 @@ def test_thousands_of_nodes_take_no_time():
     assert analysis.spectral_radius("dsgd", ring) == pytest.approx(expected, abs=1e-14)
 
 
-def test_past_the_limit_there_is_one_line(monkeypatch):
+def test_too_large_a_graph_is_rejected(monkeypatch):
     monkeypatch.setattr(spectrum, "LARGEST", 8)
     with pytest.raises(ValueError, match=r"random_matching.* has 10 nodes, .* analysed up to 8; "):
         analysis.check("dsgd", topologies.random_matching(10))

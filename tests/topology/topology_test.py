@@ -1,4 +1,4 @@
-"""Topologies: their matrices, what a period does, and what they refuse."""
+"""Tests the mixing matrices, finite-time averaging and argument checks of topologies."""
 
 import networkx
 import numpy as np
@@ -80,7 +80,7 @@ def test_finite_time_topologies_reach_the_mean(name, n, kwargs):
     np.testing.assert_allclose(product, 1 / n, rtol=0, atol=1e-12)
 
 
-def test_an_exchange_in_which_nobody_receives_is_none():
+def test_empty_exchanges_are_dropped():
     topology = topologies.Topology("mine", 2, [[((0, 1), 0.5), ((1, 0), 0.25)], [((0, 1), 0.5)]])
     assert topology.rounds == ((((1, 0), 0.25),), ())
     np.testing.assert_array_equal(topology.matrix(1), np.eye(2))
@@ -107,7 +107,7 @@ def test_base_k_is_exact_for_any_n(k):
 
 
 def test_base_k_takes_few_rounds():
-    # Powers of k + 1 take their logarithm; any other n at most about twice that and two.
+    # Powers of k + 1 need log n rounds. Other n need at most about 2 log n + 2.
     assert [topologies.base_k(2**p, 1).period for p in range(1, 7)] == [1, 2, 3, 4, 5, 6]
     for n in range(2, 65):
         assert topologies.base_k(n, 1).period <= 2 * np.log2(n) + 2
@@ -147,7 +147,7 @@ def test_a_mean_is_declared_and_checked():
     assert topologies.hierarchical(topologies.complete(2), 2).is_mean(0)
     assert not topologies.lazy(topologies.complete(4)).is_mean(0)
     assert [topologies.with_mean(topologies.ring(4), 2).is_mean(p) for p in range(3)] == [0, 1, 0]
-    with pytest.raises(ValueError, match="declared an exact mean and is none"):
+    with pytest.raises(ValueError, match="marked as a global average, but its weights"):
         topologies.Topology("mine", 4, topologies.ring(4).rounds, means=frozenset({0}))
 
 
@@ -228,7 +228,7 @@ def test_topologies_are_immutable_and_hashable():
         (lambda: topologies.torus(8, rows=3), "3 rows"),
         (lambda: topologies.base_k(4, k=4), r"k=4 must be in \[1, n - 1\]"),
         (lambda: topologies.random_matching(4, period=0), "period=0 must be at least 1"),
-        (lambda: topologies.erdos_renyi(50, probability=0.001), "write a larger probability"),
+        (lambda: topologies.erdos_renyi(50, probability=0.001), "use a larger probability"),
         (lambda: topologies.erdos_renyi(5, probability=2.0), "probability=2.0"),
         (lambda: topologies.from_matrices([[0.5, 0.4], [0.5, 0.5]]), "row 0 sums to 0.9"),
         (lambda: topologies.from_matrices([[1.5, -0.5], [0.5, 0.5]]), "negative"),
@@ -244,7 +244,7 @@ def test_topologies_are_immutable_and_hashable():
         (lambda: topologies.with_mean(topologies.ring(4), every=0), "every=0 must be at least 1"),
         (
             lambda: topologies.with_mean(topologies.with_mean(topologies.ring(4), 2), 3),
-            "already takes a mean",
+            "already has a global average",
         ),
         (lambda: topologies.lazy(topologies.with_mean(topologies.ring(4), 2)), "with_mean"),
         (lambda: topologies.Topology("none", 2, ()), "no rounds"),
@@ -258,6 +258,6 @@ def test_topologies_are_immutable_and_hashable():
         ),
     ],
 )
-def test_bad_input_is_named(make, message):
+def test_bad_input_is_rejected(make, message):
     with pytest.raises(ValueError, match=message):
         make()

@@ -437,7 +437,7 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"mesh.data": 2}, "lift='auto' needs .* found 8; set config.lift='simulate'"),
         ({"mesh.model": 3}, "config.nodes=8 × config.mesh.model=3; .* such as 120"),
         ({"model_parallel": "fdsp"}, "did you mean fsdp"),
-        ({"compiler_options": "fast"}, "'fast' is no option; write xla_name=value"),
+        ({"compiler_options": "fast"}, "'fast' is not a valid option; use the form xla_name=value"),
         ({"restore_rule": "means"}, "did you mean mean"),
         ({"recalibrate_batches": -1}, "recalibrate_batches=-1 must be 0 or more"),
         ({"data.name": "fashion_mnist", "data.data_dir": "/none"}, "jaxdec.data prepare fashion_"),
@@ -452,7 +452,7 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"algorithm.name": "choco", "topology.name": "ring"}, "consensus_rate is not set"),
         (
             PAIRS | {"algorithm.name": "choco", "algorithm.consensus_rate": 0.3},
-            "choco .*static graph; one_peer_exponential.*use one such as ring",
+            "choco .*static graph; one_peer_exponential.*use ring",
         ),
         (
             {
@@ -460,7 +460,7 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
                 "algorithm.consensus_rate": 0.3,
                 "wire_dtype": "bfloat16",
             },
-            "wire_dtype='bfloat16' is set, but what deep_squeeze sends",
+            "wire_dtype='bfloat16' is set, but deep_squeeze encodes",
         ),
         ({"seed": -1}, "config.seed=-1"),
         ({"label_smoothing": 1.0}, "config.label_smoothing=1.0"),

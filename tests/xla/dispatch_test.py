@@ -1,4 +1,4 @@
-"""Lifted functions as they are called: programs for steps, and donated states."""
+"""Tests the reuse of executables across steps, and argument donation."""
 
 import subprocess
 import sys
@@ -16,7 +16,7 @@ CHANGING = jaxdec.topology.with_mean(jaxdec.topology.one_peer_exponential(N), ev
 
 
 def _steps(f, lift, steps=14, **kwargs):
-    """The results of steps 0, 1, … and how many programs they took."""
+    """Returns the results of consecutive steps and the number of compiled executables."""
     step = execution_modes.lift(f, lift, N, **kwargs)
     x = execution_modes.placed(np.arange(N, dtype=np.float32), lift, N)
     results = [np.asarray(step(x, phase=t)) for t in range(steps)]
@@ -24,7 +24,7 @@ def _steps(f, lift, steps=14, **kwargs):
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
-def test_a_phase_that_is_the_step_takes_a_program_a_round(lift):
+def test_step_numbers_compile_once_per_round(lift):
     gossip = jaxdec.Gossip(CHANGING)
     found, programs = _steps(lambda x, *, phase: x + gossip(x, phase), lift)
     assert programs == len(CHANGING.distinct_phases) == 3
@@ -32,7 +32,7 @@ def test_a_phase_that_is_the_step_takes_a_program_a_round(lift):
         np.testing.assert_allclose(x, CHANGING.matrix(t) @ np.arange(N), rtol=1e-6)
 
 
-def test_an_algorithm_that_asks_for_means_takes_a_program_a_round():
+def test_periodic_averages_compile_once_per_round():
     tx = jaxdec.algorithms.slowmo(jaxdec.Gossip(CHANGING), 0.1)
 
     def step(x, *, phase):
@@ -51,7 +51,7 @@ def test_an_algorithm_that_asks_for_means_takes_a_program_a_round():
         lambda phase: jnp.sqrt(phase),
     ],
 )
-def test_a_function_that_takes_more_of_a_step_than_its_round_gets_every_step(taken):
+def test_other_uses_of_phase_see_the_real_step(taken):
     gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(N))
     found, _ = _steps(lambda x, *, phase: x + 0 * gossip(x, phase) + taken(phase), "simulate")
     for t, x in enumerate(found):
@@ -71,8 +71,8 @@ print(len(compiled))
 """
 
 
-def test_nothing_but_a_program_a_round_is_compiled():
-    """In a process of its own: here others have compiled much already."""
+def test_nothing_else_is_compiled():
+    """Runs in a subprocess, because other tests have filled this process's caches."""
     done = subprocess.run([sys.executable, "-c", COUNTS], capture_output=True, text=True)
     assert done.stdout == "2\n", done.stderr
 
@@ -89,11 +89,11 @@ def test_a_donated_state_may_hold_an_array_twice(lift):
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
-def test_a_state_that_was_donated_is_named(lift):
+def test_reusing_a_donated_state_is_rejected(lift):
     step = execution_modes.lift(lambda x, y: (x + y, y + 1), lift, N, donate_argnums=0)
     x, y = (execution_modes.placed(np.ones(N, np.float32), lift, N) for _ in range(2))
     step(x, y)
-    with pytest.raises(ValueError, match=r"go on with what that call returned, or .*=\(\)"):
+    with pytest.raises(ValueError, match=r"use the result of that call, or .*=\(\)"):
         step(x, y)
 
 
@@ -106,8 +106,8 @@ def test_a_lifted_function_is_lowered_traced_and_lifted_again():
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
-def test_options_of_the_compiler_hold_where_nothing_is_around_the_function(lift):
-    """`jax.jit` refuses them inside another function."""
+def test_compiler_options_apply_only_at_top_level(lift):
+    """A nested `jax.jit` does not accept compiler options."""
     options = {"xla_cpu_no_such_option": True}
     step = execution_modes.lift(lambda x: x + 1, lift, N, compiler_options=options)
     x = execution_modes.placed(np.arange(N), lift, N)
@@ -118,11 +118,12 @@ def test_options_of_the_compiler_hold_where_nothing_is_around_the_function(lift)
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
-def test_a_batch_by_keyword_is_whole_on_each_node_and_that_is_said(lift):
+def test_a_batch_passed_by_keyword_is_shared_with_a_warning(lift):
     step = execution_modes.lift(
         lambda x, *, batch, phase: x + batch.sum(), lift, N, donate_argnums=()
     )
     x = execution_modes.placed(np.arange(N), lift, N)
-    with pytest.warns(UserWarning, match=f"batch was passed by keyword, .* takes all {N} entries"):
+    with pytest.warns(UserWarning, match=f"batch was passed by keyword, .* receives all {N} "):
         np.testing.assert_array_equal(step(x, batch=np.ones((N, 3), int), phase=0), x + 3 * N)
-    np.testing.assert_array_equal(step(x, batch=np.ones(3, int), phase=0), x + 3)  # and no warning
+    # This must not warn.
+    np.testing.assert_array_equal(step(x, batch=np.ones(3, int), phase=0), x + 3)

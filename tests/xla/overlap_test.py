@@ -1,4 +1,4 @@
-"""Chains of collectives, spread over a step's arithmetic: the same values, in another order."""
+"""Tests that interleaving collectives with computation changes the order but not the values."""
 
 import functools
 
@@ -21,7 +21,7 @@ TOPOLOGY = jaxdec.topology.alternating_exponential_ring(HOSTS * LOCAL, local=LOC
 
 
 def _step(order="awc", parts=1):
-    """Of hosts that gossip as one; with parts, of a ring whose models are mixed in place."""
+    """Builds a step with hierarchical gossip, or with ring gossip in several parts."""
     gossip = jaxdec.Gossip(TOPOLOGY, local_axis="local")
     ring = jaxdec.Gossip(jaxdec.topology.ring(HOSTS * LOCAL), parts=parts)
     tx = jaxdec.algorithms.decentralize(optax.sgd(0.1), gossip, order=order)
@@ -59,7 +59,7 @@ def _on_mesh(step, local=LOCAL):
 
 
 def _per_device(step, tx, phase, local=LOCAL, examples=1024):
-    """The equations of what each device does."""
+    """Returns the equations of the per-device function."""
     _, lifted = _on_mesh(step, local)
     jaxpr = jax.make_jaxpr(functools.partial(lifted, phase=phase))(*_arguments(tx, examples))
 
@@ -76,7 +76,7 @@ def _per_device(step, tx, phase, local=LOCAL, examples=1024):
 
 
 def _shares_before(equations):
-    """By collective, the shares of all matrix products that it waits for, each once."""
+    """Returns, per kind of collective, the distinct fractions of products that precede it."""
     products, total, shares = {}, set(), {}
     for i, each in enumerate(equations):
         waits = set().union(
@@ -93,7 +93,7 @@ def _shares_before(equations):
 
 @pytest.mark.parametrize("phase", range(TOPOLOGY.period))
 @pytest.mark.parametrize(("order", "edge"), [("awc", None), ("awc", 0.03), ("atc", None)])
-def test_values_are_the_same_to_the_bit(phase, order, edge):
+def test_values_are_bitwise_equal(phase, order, edge):
     step, tx = _step(order)
     mesh, plain = _on_mesh(step)
     _, spread = _on_mesh(overlap.interleave_collectives(step, edge))
@@ -122,8 +122,8 @@ def test_the_permute_waits_for_little_and_the_all_gather_for_nearly_all():
 
 
 @pytest.mark.parametrize("phase", range(TOPOLOGY.period))
-def test_gradients_are_not_put_off_until_the_long_link_ends(phase):
-    """Half of 20 products going forward and 39 back: those of the last five layers are there."""
+def test_gradients_are_not_postponed_until_the_middle_stage_ends(phase):
+    """Halfway through 20 forward and 39 backward products, five layers have gradients."""
     step, tx = _step()
     equations = _per_device(overlap.interleave_collectives(step, edge=0.03), tx, phase)
     products = 0
@@ -136,16 +136,16 @@ def test_gradients_are_not_put_off_until_the_long_link_ends(phase):
     assert len(gradients) == pytest.approx((products - LAYERS) / 2, abs=1)
 
 
-def test_parts_of_a_model_share_the_work_as_their_bytes():
+def test_parts_overlap_with_work_in_proportion_to_their_bytes():
     step, tx = _step(parts=3)
     assert _shares_before(_per_device(step, tx, 0, local=1)) == {"ppermute": [0]}
     shares = _shares_before(_per_device(overlap.interleave_collectives(step), tx, 0, local=1))
-    # Of 20 layers 7, 6, 7.
+    # The 20 layers split into 7, 6 and 7.
     assert shares == {"ppermute": [0, *(pytest.approx(x / 20, abs=0.02) for x in (7, 13))]}
 
 
-def test_parts_of_a_model_travel_beside_the_update_too():
-    """With a single example that takes long, but some products are left beside the last part."""
+def test_parts_also_overlap_with_the_update():
+    """The update dominates at batch size one, but the last part still overlaps with products."""
     step, tx = _step(parts=3)
     equations = _per_device(overlap.interleave_collectives(step), tx, 0, local=1, examples=1)
     _, second, third = _shares_before(equations)["ppermute"]
@@ -153,17 +153,17 @@ def test_parts_of_a_model_travel_beside_the_update_too():
     assert third == pytest.approx((13 / 20 + 1) / 2, abs=0.02)
 
 
-def test_a_link_is_held_by_the_fewest_values():
-    """Going forward one activation waits for all before; those kept for the way back need not."""
+def test_barriers_have_the_fewest_operands():
+    """One activation depends on all earlier ones, so residuals need not enter the barrier."""
     step, tx = _step()
     equations = _per_device(overlap.interleave_collectives(step, edge=0.2), tx, phase=1)
     names = [each.primitive.name for each in equations]
     held = equations[names.index("optimization_barrier")].invars
-    assert len(held) == LAYERS + 1  # what was scattered, and it
+    assert len(held) == LAYERS + 1  # The scattered shards and one activation.
 
 
-def test_a_number_for_each_example_is_held_and_not_its_logits():
-    """A third of the work ends with the product that makes them."""
+def test_barrier_takes_per_example_losses_instead_of_logits():
+    """The first third of the work ends with the product that computes the logits."""
     nodes, examples, classes = 3, 8, 512
     gossip = jaxdec.Gossip(jaxdec.topology.ring(nodes), parts=3)
 
@@ -226,7 +226,7 @@ def test_what_waits_for_the_gradient_is_left_alone():
 
 
 def test_gossip_alone_is_left_alone():
-    """There is nothing to spread it over."""
+    """There is no computation to overlap with."""
     gossip = jaxdec.Gossip(jaxdec.topology.ring(HOSTS * LOCAL), parts=3)
     lifted = [
         jax.vmap(functools.partial(each, phase=0), axis_name="node")
@@ -238,7 +238,7 @@ def test_gossip_alone_is_left_alone():
 
 
 def test_a_loop_is_not_cut():
-    """Before it and after it there is nothing: all but the last link start at once."""
+    """With no work outside the loop, all stages but the last start immediately."""
 
     def step(x, w):
         rows = jax.lax.psum_scatter(w, "node", tiled=True)
@@ -259,7 +259,7 @@ def test_a_loop_is_not_cut():
     assert names.index("optimization_barrier") > names.index("scan")
 
 
-def test_work_is_flops_or_the_bytes_that_take_longer():
+def test_work_accounts_for_memory_bound_products():
     def total(f, *shapes):
         arguments = [jax.ShapeDtypeStruct(shape, jnp.float32) for shape in shapes]
         found = jax.make_jaxpr(f)(*arguments).jaxpr.eqns

@@ -1,4 +1,4 @@
-"""Simulated nodes with a program each: the numbers of `vmap`, and what is done where."""
+"""Tests that running simulated nodes separately matches `vmap`, and where the step is split."""
 
 import functools
 
@@ -11,17 +11,17 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.training.tasks.objective import objective
-from jaxdec.xla.jaxpr_split import cut
+from jaxdec.xla.jaxpr_split import split
 from jaxdec.xla.jaxprs import has_convolution, work_of
 
-N = 5  # that no two threads share equally
+N = 5  # Not divisible by the number of threads.
 GOSSIP = jaxdec.Gossip(jaxdec.topology.random_matching(6, period=4))
 ROUND = [(i, (i + 1) % N) for i in range(N)]
 AXES = ({"step": None, "params": 0, "rest": 0, "opt_state": 0}, 0)
 
 
 class Net(nnx.Module):
-    """With all that differs by node: weights, batch statistics and dropout."""
+    """A model with every kind of per-node state: weights, batch statistics and dropout."""
 
     def __init__(self, width=4):
         rngs = nnx.Rngs(0)
@@ -39,7 +39,7 @@ def _loss(model, batch):
 
 
 def _training(gossip, width=4, examples=4):
-    """A step of one node, and the first state and batch of all."""
+    """Returns a per-node step, and the stacked initial state and batch."""
     n, rng = gossip.topology.n, np.random.default_rng(0)
     batch = {
         "x": rng.standard_normal((n, examples, 6, 6, 1)).astype(np.float32),
@@ -73,7 +73,7 @@ def _training(gossip, width=4, examples=4):
     return step, state | {"step": jnp.zeros((), jnp.int32)}, batch
 
 
-def test_a_program_a_node_gives_the_numbers_of_vmap():
+def test_separate_nodes_match_vmap():
     found = []
     for vmapped in (True, False):
         step, state, batch = _training(GOSSIP)
@@ -83,7 +83,7 @@ def test_a_program_a_node_gives_the_numbers_of_vmap():
         found.append((jax.tree.map(_plain, state), loss))
         assert (lifted.note is None) is vmapped
         assert lifted._cache_size() == len(GOSSIP.topology.distinct_phases)
-        assert len(lifted._known) == (0 if vmapped else 3)  # what nodes do alone, for all rounds
+        assert len(lifted._known) == (0 if vmapped else 3)  # All rounds share the local stage.
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-5), *found)
     assert len(np.unique(found[0][1])) == 6
 
@@ -92,11 +92,11 @@ def _plain(x):
     return jax.random.key_data(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else x
 
 
-def test_the_gradient_is_handed_over_and_the_optimizer_steps_for_all():
+def test_step_is_split_between_gradient_and_optimizer():
     step, state, batch = _training(GOSSIP)
     arguments = jax.tree.map(lambda x: x[0], (state | {"step": state["step"][None]}, batch))
     trace = jax.make_jaxpr(functools.partial(step, phase=0), axis_env=[("node", 6)])
-    halves = cut(trace(*arguments), [True] * len(jax.tree.leaves(arguments)))
+    halves = split(trace(*arguments), [True] * len(jax.tree.leaves(arguments)))
     handed = sum(x.size for x in halves.alone.out_avals)
     weights = sum(x.size for x in jax.tree.leaves(arguments[0]["params"]))
     assert weights <= handed <= weights + 30  # the loss, statistics, keys
@@ -105,7 +105,7 @@ def test_the_gradient_is_handed_over_and_the_optimizer_steps_for_all():
 
 
 @pytest.mark.parametrize("name", ["decentralized_adamw", "accumulated_adamw"])
-def test_the_optimizer_holds_a_leaf_twice_and_not_the_model(name):
+def test_joint_stage_does_not_copy_the_whole_model(name):
     n, leaves, width = 4, 8, 256
     gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(n))
     tx = getattr(jaxdec.algorithms, name)(gossip, 1e-3)
@@ -123,8 +123,8 @@ def test_the_optimizer_holds_a_leaf_twice_and_not_the_model(name):
     assert taken < 2 * 4 * n * width**2
 
 
-def test_what_waits_for_neighbours_is_not_computed_before():
-    """A mean over nodes inside the loss, and a product of what it gives."""
+def test_products_after_a_collective_run_in_the_joint_stage():
+    """The function averages over nodes and multiplies the result by a matrix."""
 
     def f(w, x, scale):
         hidden = x @ w
@@ -142,7 +142,7 @@ def test_what_waits_for_neighbours_is_not_computed_before():
     np.testing.assert_array_equal(scaled, 3 * np.arange(N))
 
 
-def test_random_keys_are_handed_over():
+def test_random_keys_pass_between_stages():
     def f(key, w):
         drawn, kept = jax.random.split(key)
         return jax.random.normal(drawn, (2, 3)) @ w, jax.lax.ppermute(kept, "node", ROUND)
@@ -186,8 +186,8 @@ def test_constants_of_a_round_are_its_own():
 
 
 @pytest.mark.parametrize("reduce", ["gossip", "mean", "index"])
-def test_a_loop_that_asks_for_neighbours_waits_for_them(reduce):
-    """Long enough that it would pay to run it alone."""
+def test_a_loop_with_a_collective_runs_in_the_joint_stage(reduce):
+    """The loop is long enough that splitting would otherwise be chosen."""
     gossip = jaxdec.Gossip(jaxdec.topology.ring(N))
     asked = {
         "gossip": lambda x: x + gossip(x, 0),
@@ -213,6 +213,6 @@ def test_a_loop_that_asks_for_neighbours_waits_for_them(reduce):
 
 
 @pytest.mark.parametrize("given", [1.0, np.ones(3)])
-def test_an_axis_that_arguments_lack_is_named(given):
+def test_a_missing_node_axis_is_rejected(given):
     with pytest.raises(ValueError, match="axis 1"):
         jaxdec.nodes.simulate(lambda x: x, 1, donate_argnums=())(given)

@@ -1,4 +1,4 @@
-"""Commands look for no TPU where there is none."""
+"""Tests that commands do not search for a TPU on machines without one."""
 
 import subprocess
 import sys
@@ -29,9 +29,7 @@ from jaxdec.xla.platforms import choice
         ({}, [], ["libtpu", "xla_rocm7"], None),
     ],
 )
-def test_platforms_are_chosen_where_jax_would_look_in_vain(
-    environment, files, installed, expected, tmp_path
-):
+def test_platforms_are_set_if_libtpu_has_no_tpu(environment, files, installed, expected, tmp_path):
     for name in files:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()

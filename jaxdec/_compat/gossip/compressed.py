@@ -1,0 +1,14 @@
+"""Keeps `jaxdec.gossip.compressed` of version 0.1 working."""
+
+import jax
+
+from jaxdec._typing import PyTree
+from jaxdec.gossip import wire
+from jaxdec.gossip.gossip import Gossip
+
+
+def mix(
+    gossip: Gossip, phase: int, tree: PyTree, key: jax.Array | None, compressor: wire.Format
+) -> tuple[PyTree, PyTree]:
+    """Calls `Gossip.compressed`."""
+    return gossip.compressed(tree, phase, compressor, key)
