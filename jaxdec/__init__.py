@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from jaxdec._compat import imports as _imports
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _imports.install()
 
@@ -29,8 +29,8 @@ __all__ = [
     "wire",
 ]
 
-# The module of each public name that is not one itself. It is imported when the name is first used,
-# so that `import jaxdec` takes no time; type checkers read the imports below.
+# Exports are imported on first use, so that `import jaxdec` does not import JAX. Type checkers read
+# the imports below instead.
 _MODULES = {
     "Gossip": "jaxdec.gossip",
     "Stateful": "jaxdec.models",
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> Any:
-        """A public name, or a submodule."""
+        """Imports an exported name or a submodule on first use."""
         if name in _MODULES:
             found = getattr(importlib.import_module(_MODULES[name]), name)
         else:
@@ -78,7 +78,7 @@ def _submodule(name: str) -> Any:
     try:
         return importlib.import_module(path)
     except ModuleNotFoundError as error:
-        if error.name != path:  # a package that the submodule needs
+        if error.name != path:  # The submodule exists, but a dependency is missing.
             raise
         raise missing from None
 

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from jaxdec import cli
 
 
-def main(argv: Sequence[str]) -> None:
-    """Trains by flags that are parsed already."""
+def main(_: Sequence[str]) -> None:
+    """Trains with the flags that absl has already parsed."""
     from jaxdec.tools import train
 
-    train.main(argv)
+    train.main(_)
 
 
 def start() -> None:

@@ -1,4 +1,4 @@
-"""The command `jaxdec`: what it lists, how it finds recipes, and that each program starts."""
+"""Tests the command line: help, recipe lookup and error reporting."""
 
 import importlib
 import subprocess
@@ -15,7 +15,7 @@ from jaxdec.training.configuration import fields, recipes
 
 @pytest.fixture
 def command(monkeypatch, capsys):
-    """Calls the command in this process; its exit code, standard output and errors."""
+    """Runs a command in this process, and returns its exit code, stdout and stderr."""
     monkeypatch.setattr(sys, "path", list(sys.path))
     importlib.import_module("jaxdec.command")  # its flags are there before they are saved
 
@@ -89,7 +89,7 @@ command.start(main, "", required=())
 
 
 def test_nothing_stands_beside_the_line_of_a_failed_checkpoint():
-    """Though Orbax leaves other writes behind, of which some were never begun."""
+    """Orbax leaves unfinished writes behind, which must not add to the error message."""
     done = subprocess.run(
         [sys.executable, "-c", FAILS], capture_output=True, text=True, check=False
     )
@@ -97,7 +97,7 @@ def test_nothing_stands_beside_the_line_of_a_failed_checkpoint():
 
 
 def test_what_else_is_lost_reaches_the_hook_that_was_there(command, monkeypatch):
-    """Such as pytest's, by which it fails a test."""
+    """pytest installs such a hook to fail tests."""
 
     class Lost:
         def __del__(self):

@@ -1,4 +1,4 @@
-"""The README and docs: programs and commands run, messages and figures are those of the project."""
+"""Runs the programs and commands in the docs, and checks their messages and figures."""
 
 import ast
 import json
@@ -24,11 +24,11 @@ README = ROOT / "README.md"
 DOCS = sorted((ROOT / "docs").glob("*.md"))
 PAGES = {path.stem: path.read_text() for path in (README, *DOCS)}
 OTHERS = [ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *(ROOT / "experiments").rglob("*.md")]
-NAMED = re.compile(r"# (\w+\.py)\n")  # a block that begins so is a file
+NAMED = re.compile(r"# (\w+\.py)\n")  # A block that starts with this comment is saved as a file.
 # Pages whose commands run, one after another; those of the others are parsed.
 RUN = ["README", "your-model", "configs"]
 
-# Parses lines of one program, given as JSON, and checks their configs; data need not be there.
+# Parses a JSON list of command lines and validates their configs, without needing the datasets.
 PARSER = """
 import argparse, importlib, json, sys
 import jax
@@ -66,7 +66,7 @@ def _blocks(page, language):
 
 
 def _commands(block):
-    """The words after `jaxdec` of a block's lines; what a launcher starts is `train`."""
+    """Yields the arguments of each `jaxdec` command in a shell block."""
     for line in block.replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
         words = words[: words.index(">")] if ">" in words else words
@@ -103,7 +103,7 @@ def _write_files(page, folder):
     ],
 )
 def test_python_runs(page, tmp_path, monkeypatch):
-    """The programs of a page, one after another, as a reader would run them."""
+    """Runs the Python blocks of a page in order, as a reader would."""
     monkeypatch.chdir(tmp_path)
     names = {}
     for block in _blocks(page, "python"):
@@ -112,7 +112,7 @@ def test_python_runs(page, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_pretrained_model_is_tuned():
-    """One step of the program, whose model is downloaded."""
+    """Downloads the model and trains for one step."""
     (block,) = _blocks("fine-tuning", "python")
     unreachable = (httpx2.NetworkError, httpx2.ProxyError, httpx2.TimeoutException)
     try:
@@ -124,15 +124,25 @@ def test_a_pretrained_model_is_tuned():
         pytest.skip(f"the model's hub cannot be reached: {failed!r}")
 
 
-@pytest.mark.parametrize("program", cli.COMMANDS)
+@pytest.mark.parametrize("program", [name for name in cli.COMMANDS if name != "replay"])
 def test_commands_are_parsed(program, tmp_path):
     found = []
     for page in PAGES:
         _write_files(page, tmp_path)
         found += [words for block in _blocks(page, "bash") for words in _commands(block)]
-    lines = [words for words in found if words[0] == program and program != "replay"]
+    lines = [words for words in found if words[0] == program]
+    assert lines
     done = _run(["-c", PARSER, json.dumps(lines)], tmp_path)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+def test_the_documented_replay_command_works(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    program = _blocks("asynchronous", "python")[0]
+    exec(program.replace("steps=100", 'steps=10, workdir="runs/async"'), {})
+    (trace,) = re.findall(r"`jaxdec replay (\S+)`", PAGES["asynchronous"])
+    assert "bitwise equal: 4 workers, 40 gradients" in runs.call("replay", trace).stdout
 
 
 @pytest.mark.slow

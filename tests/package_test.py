@@ -1,4 +1,4 @@
-"""The package: what `import jaxdec` gives, and what it costs."""
+"""Tests the package's exports, lazy imports and import structure."""
 
 import ast
 import inspect
@@ -6,9 +6,12 @@ import subprocess
 import sys
 import types
 
+import grimp
+import networkx as nx
 import pytest
 
 import jaxdec
+from tests import ROOT
 
 
 def test_importing_the_package_alone_imports_no_jax():
@@ -53,3 +56,16 @@ def test_submodules_are_attributes_and_nothing_else_is():
     for name in ("algorithm", "_private"):
         with pytest.raises(AttributeError, match=f"has no attribute '{name}'"):
             getattr(jaxdec, name)
+
+
+def test_there_are_no_import_cycles():
+    """Imports inside functions and under TYPE_CHECKING count too."""
+    imports = grimp.build_graph("jaxdec", cache_dir=None)
+    modules = imports.modules - {"jaxdec"}  # Its exports are imported on first use.
+    graph = nx.DiGraph({m: imports.find_modules_directly_imported_by(m) for m in modules})
+    assert [cycle for cycle in nx.strongly_connected_components(graph) if len(cycle) > 1] == []
+
+
+def test_the_citation_and_the_changelog_have_the_current_version():
+    assert f"\nversion: {jaxdec.__version__}\n" in (ROOT / "CITATION.cff").read_text()
+    assert f"\n## {jaxdec.__version__}\n" in (ROOT / "CHANGELOG.md").read_text()

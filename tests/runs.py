@@ -1,4 +1,4 @@
-"""Commands without a process of their own, and what two runs have in common."""
+"""Helpers that run commands in-process and compare the outputs of runs."""
 
 import contextlib
 import importlib
@@ -16,14 +16,14 @@ from flax import nnx
 
 from jaxdec import cli
 
-# Seconds after which a program that a test has started hangs: a busy machine takes long for all.
+# The timeout for subprocesses, in seconds. It is long because the machine may be busy.
 HANGS = 300
 
 TIMES = ("steps_per_second", "examples_per_second")
 
 
 class Done(NamedTuple):
-    """How a command ended and what it said, named as subprocess does."""
+    """A command's exit code and output, with the field names of `subprocess`."""
 
     returncode: int
     stdout: str
@@ -31,7 +31,7 @@ class Done(NamedTuple):
 
 
 def call(*words: str) -> Done:
-    """What the command `jaxdec` does with these words, without a process, whose start is dear."""
+    """Runs the `jaxdec` command in this process, which is faster than starting one."""
     importlib.import_module(cli.COMMANDS[words[0]].module)  # flags defined below would be lost
     out, err = io.StringIO(), io.StringIO()
     with (

@@ -48,6 +48,8 @@ def accepts(function, recorded):
 
 
 def works(module, entry):
+    if entry.startswith("--"):
+        return entry in record.flags(inspect.getsource(module))
     path, is_callable, recorded = entry.removesuffix(")").partition("(")
     found = module
     for name in path.split("."):

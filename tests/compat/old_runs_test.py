@@ -1,12 +1,15 @@
-"""Workdirs of earlier versions: every command that reads one goes on with it."""
+"""Every command that reads a workdir accepts those of earlier versions."""
 
 import json
 import pathlib
 import runpy
 import shutil
+from unittest import mock
 
 import numpy as np
 import pytest
+from flax import nnx
+from jax.flatten_util import ravel_pytree
 from ml_collections.config_dict import placeholder
 
 import jaxdec
@@ -17,7 +20,7 @@ from jaxdec.training.configuration import serialization
 from tests import ROOT, runs
 
 FORMATS = sorted((ROOT / "tests" / "workdirs").glob("format_*"))
-# On other processors, and by other versions of XLA, sums are rounded otherwise.
+# Rounding differs between processors and XLA versions.
 ROUNDED = {"rtol": 1e-3, "atol": 1e-5}
 
 
@@ -31,7 +34,7 @@ def mine(request, tmp_path, monkeypatch):
 
 @pytest.fixture
 def later(monkeypatch):
-    """A later version, which has two fields more."""
+    """Pretends to be a later version with two more config fields."""
 
     def default_config():
         config = jaxdec.default_config()
@@ -91,11 +94,26 @@ def test_it_is_exported(capsys):
 
 
 @pytest.mark.usefixtures("mine", "later")
-def test_its_trace_is_replayed(capsys):
-    # To the bit only where it was written; elsewhere the first checkpoint may differ.
-    assert replay.main(["replay", "asynchronous/trace_00000000.npz"]) in (0, 1)
-    said = capsys.readouterr()
-    assert "equal to the bit" in said.out or "is not what it was in the run" in said.out
+def test_its_trace_replays_to_its_checkpoint(monkeypatch):
+    # The recorded hashes match only on the same kind of processor, so compare values instead.
+    replayed = []
+    monkeypatch.setattr(
+        replay, "digest", lambda model: replayed.append(ravel_pytree(model.params)[0]) or mock.ANY
+    )
+    assert replay.main(["replay", "asynchronous/trace_00000000.npz"]) == 0
+    result = jaxdec.load("asynchronous")
+    saved = [ravel_pytree(nnx.state(result.node(i), nnx.Param))[0] for i in range(2)]
+    np.testing.assert_allclose(replayed[-2:], saved, **ROUNDED)
+
+
+@pytest.mark.usefixtures("mine")
+def test_every_field_can_still_be_set():
+    saved = json.loads(pathlib.Path("finished/config.json").read_text())
+    fields = {name: value for name, value in saved.items() if name not in ("jaxdec", "epochs")}
+    fields["model"]["hidden"] = tuple(fields["model"]["hidden"])
+    config = jaxdec.default_config().lock()
+    config.update(fields)
+    assert (config.nodes, config.model.hidden) == (2, (4,))
 
 
 @pytest.mark.usefixtures("mine", "later")
@@ -136,7 +154,7 @@ def test_no_field_was_ever_removed():
 def test_a_run_of_a_newer_version_is_refused(change, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     config = jaxdec.default_config()
-    config.epochs = 2  # one's own fields are no newer version's
+    config.epochs = 2  # A user's own field is not mistaken for a newer version's.
     content = serialization.to_json(config)
     assert serialization.read(content)["epochs"] == 2
     pathlib.Path("new").mkdir()

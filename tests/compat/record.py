@@ -1,11 +1,12 @@
 """Records the public names of a release: python -m tests.compat.record CHECKOUT...
 
 Adds every function, class, method and constant without a leading underscore to `names.txt`, with
-the parameters of the callables. The source is parsed and not imported.
+the parameters of the callables, and every flag. The source is parsed and not imported.
 """
 
 import ast
 import pathlib
+import re
 import sys
 
 NAMES = pathlib.Path(__file__).with_name("names.txt")
@@ -45,6 +46,14 @@ def members(body, owner=""):
                         yield owner + name
 
 
+def flags(source):
+    """Returns the absl and argparse flags that a module defines, as "--name"."""
+    return {
+        f"--{name}"
+        for name in re.findall(r'(?:DEFINE_\w+\(\s*"|add_argument\(\s*"--)(\w+)', source)
+    }
+
+
 def read():
     lines = (line.partition(":") for line in NAMES.read_text().splitlines())
     return {module: set(names.split()) for module, _, names in lines}
@@ -57,7 +66,9 @@ def main(checkouts):
             module = ".".join(path.relative_to(root).with_suffix("").parts)
             module = module.removesuffix(".__init__")
             if not module.startswith(("jaxdec._compat", "jaxdec._moved")):
-                recorded.setdefault(module, set()).update(members(ast.parse(path.read_text()).body))
+                source = path.read_text()
+                names = recorded.setdefault(module, set())
+                names.update(members(ast.parse(source).body), flags(source))
     lines = (" ".join([f"{module}:", *sorted(names)]) for module, names in sorted(recorded.items()))
     NAMES.write_text("\n".join(lines) + "\n")
 

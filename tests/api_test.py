@@ -1,0 +1,55 @@
+"""The API reference is complete, and its examples run as printed."""
+
+import doctest
+import inspect
+import pkgutil
+import re
+
+import pytest
+
+import jaxdec
+from tests import ROOT
+
+LISTED = re.findall(r"^::: (\S+)", (ROOT / "docs" / "api.md").read_text(), flags=re.MULTILINE)
+
+
+def _documented():
+    """Yields the functions and classes on the page, including those of listed modules."""
+    for path in LISTED:
+        found = pkgutil.resolve_name(path)
+        if not inspect.ismodule(found):
+            yield found
+        elif hasattr(found, "__all__"):
+            yield from (getattr(found, name) for name in found.__all__)
+        else:
+            public = (x for name, x in vars(found).items() if not name.startswith("_"))
+            yield from (x for x in public if getattr(x, "__module__", None) == found.__name__)
+
+
+DOCUMENTED = list(_documented())
+FUNCTIONS = [each for each in DOCUMENTED if inspect.isfunction(each)]
+
+
+def test_every_export_and_algorithm_is_listed():
+    exports = [getattr(jaxdec, name) for name in jaxdec.__all__]
+    exports += [getattr(jaxdec.algorithms, name) for name in jaxdec.algorithms.NAMES]
+    assert [each for each in exports if callable(each) and each not in DOCUMENTED] == []
+
+
+@pytest.mark.parametrize("function", FUNCTIONS)
+def test_arguments_and_return_value_are_documented(function):
+    doc, signature = inspect.getdoc(function), inspect.signature(function)
+    described = re.findall(r"^ +\**(\w+):", doc.partition("Args:")[2], flags=re.MULTILINE)
+    assert [name for name in signature.parameters if name not in described] == []
+    assert "Returns:" in doc or signature.return_annotation in (None, "None")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("function", FUNCTIONS)
+def test_example_runs_in_an_empty_namespace(function, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    example = doctest.DocTestParser().get_doctest(function.__doc__, {}, function.__name__, "", 0)
+    runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE)
+    failed, attempted = runner.run(example)
+    assert attempted > 0
+    assert failed == 0
