@@ -1,19 +1,31 @@
 """Plots of topologies and training runs."""
 
+import io
 import itertools
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import networkx as nx
 import numpy as np
 from matplotlib.figure import Figure
-from matplotlib.ticker import StrMethodFormatter
+from matplotlib.axes import Axes
+from matplotlib import ticker
 
 from jaxdec import storage
 from jaxdec.topology import Topology
 
 MOST_PANELS = 8
 NODE, EDGE, MEAN = "#1f4e79", "#7f8c9a", "#c0392b"
+
+
+class NotebookFigure(Figure):
+    """A figure that notebooks display as an image, whether or not pyplot is in use."""
+
+    def _repr_png_(self) -> bytes:
+        with io.BytesIO() as file:
+            self.savefig(file, format="png")
+            return file.getvalue()
 
 
 def plot_topology(topology: Topology) -> Figure:
@@ -27,7 +39,7 @@ def plot_topology(topology: Topology) -> Figure:
     shown = phases[:MOST_PANELS]
     columns = min(4, len(shown))
     rows = -(-len(shown) // columns)
-    figure = Figure(figsize=(2.9 * columns + 0.3, 3.1 * rows + 0.6), layout="constrained")
+    figure = NotebookFigure(figsize=(2.9 * columns + 0.3, 3.1 * rows + 0.6), layout="constrained")
     for panel, phase in enumerate(shown):
         axes = figure.add_subplot(rows, columns, panel + 1)
         _draw_round(axes, topology.matrix(phase))
@@ -39,7 +51,7 @@ def plot_topology(topology: Topology) -> Figure:
     return figure
 
 
-def _draw_round(axes: Any, matrix: np.ndarray) -> None:
+def _draw_round(axes: Axes, matrix: np.ndarray) -> None:
     n = len(matrix)
     graph = nx.DiGraph()
     graph.add_nodes_from(range(n))
@@ -86,15 +98,16 @@ def task_metrics(history: Sequence[Mapping[str, Any]]) -> list[str]:
 
 def plot_metric(history: Sequence[Mapping[str, Any]], name: str = "loss") -> Figure:
     """Plots a metric's training curves per node, their mean, and the mean model's test curve."""
-    figure = Figure(figsize=(6.4, 4), layout="constrained")
+    figure = NotebookFigure(figsize=(6.4, 4), layout="constrained")
     _draw_metric(figure.add_subplot(), history, name)
+    add_legend(figure)
     return figure
 
 
 plot_loss = plot_metric
 
 
-def _draw_metric(axes: Any, history: Sequence[Mapping[str, Any]], name: str) -> None:
+def _draw_metric(axes: Axes, history: Sequence[Mapping[str, Any]], name: str) -> None:
     train = [record for record in history if f"train/{name}" in record]
     tests = [record for record in history if f"eval/{name}" in record]
     if train:
@@ -115,18 +128,17 @@ def _draw_metric(axes: Any, history: Sequence[Mapping[str, Any]], name: str) -> 
             markersize=3,
             label="test, mean model",
         )
-    values = [line.get_ydata() for line in axes.lines if len(line.get_ydata())]
-    _finish(axes, name, log=name == "loss" and bool(np.min(np.concatenate(values)) > 0))
+    label_axes(axes, "step", name, log=name.endswith("loss"))
 
 
 def plot_consensus(history: Sequence[Mapping[str, Any]]) -> Figure:
     """Plots the consensus distance against the step."""
-    figure = Figure(figsize=(6.4, 4), layout="constrained")
+    figure = NotebookFigure(figsize=(6.4, 4), layout="constrained")
     _draw_consensus(figure.add_subplot(), history)
     return figure
 
 
-def _draw_consensus(axes: Any, history: Sequence[Mapping[str, Any]]) -> None:
+def _draw_consensus(axes: Axes, history: Sequence[Mapping[str, Any]]) -> None:
     records = [record for record in history if "consensus_distance" in record]
     axes.plot(
         [r["step"] for r in records],
@@ -134,9 +146,8 @@ def _draw_consensus(axes: Any, history: Sequence[Mapping[str, Any]]) -> None:
         color=NODE,
         marker="o",
         markersize=3,
-        label="root mean square distance from the mean model",
     )
-    _finish(axes, "consensus distance", log=any(r["consensus_distance"] > 0 for r in records))
+    label_axes(axes, "step", "consensus distance", log=True)
 
 
 def plot_history(history: Sequence[Mapping[str, Any]]) -> Figure:
@@ -144,16 +155,17 @@ def plot_history(history: Sequence[Mapping[str, Any]]) -> Figure:
     names = task_metrics(history)
     columns = min(3, len(names) + 1)
     rows = -(-(len(names) + 1) // columns)
-    figure = Figure(figsize=(4.6 * columns, 3.4 * rows), layout="constrained")
+    figure = NotebookFigure(figsize=(4.6 * columns, 3.4 * rows + 0.3), layout="constrained")
     for panel, name in enumerate(names, 1):
         _draw_metric(figure.add_subplot(rows, columns, panel), history, name)
     _draw_consensus(figure.add_subplot(rows, columns, len(names) + 1), history)
+    add_legend(figure)
     return figure
 
 
 def plot_virtual_time(history: Sequence[dict[str, Any]], title: str) -> Figure:
     """Plots the training and test loss of a simulation against virtual time."""
-    figure = Figure(figsize=(6.4, 4), layout="constrained")
+    figure = NotebookFigure(figsize=(6.4, 4), layout="constrained")
     axes = figure.add_subplot()
     for name, color, label in (
         ("train/loss", NODE, "train, mean over workers"),
@@ -164,19 +176,40 @@ def plot_virtual_time(history: Sequence[dict[str, Any]], title: str) -> Figure:
         losses = [record[name] for record in records]
         axes.plot(seconds, losses, color=color, marker="o", markersize=3, label=label)
     axes.set_title(title, fontsize=11)
-    _finish(axes, "loss", xlabel="virtual seconds")
+    label_axes(axes, "virtual seconds", "loss", log=True)
+    add_legend(figure)
     return figure
 
 
-def _finish(axes: Any, ylabel: str, log: bool = True, xlabel: str = "step") -> None:
-    if log:
+def label_axes(axes: Axes, xlabel: str, ylabel: str, *, log: bool) -> None:
+    """Adds labels and a grid. With `log`, positive curves that span a wide range get a log axis."""
+    values = np.concatenate([[], *(np.asarray(line.get_ydata(), float) for line in axes.lines)])
+    values = values[np.isfinite(values) & (values != 0)]
+    if log and len(values) and 0 < 10 * values.min() < values.max():
         axes.set_yscale("log")
-        for axis in (axes.yaxis.set_major_formatter, axes.yaxis.set_minor_formatter):
-            axis(StrMethodFormatter("{x:g}"))
+        if values.max() < 300 * values.min():  # Powers of ten alone would give too few ticks.
+            axes.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
+        axes.yaxis.set_major_formatter(ticker.StrMethodFormatter("{x:g}"))
+        axes.yaxis.set_minor_formatter(ticker.NullFormatter())
     axes.set_xlabel(xlabel)
-    axes.set_ylabel(ylabel, parse_math=False)  # users name their metrics
-    axes.grid(alpha=0.25, which="both", linewidth=0.5)
-    axes.legend(frameon=False, fontsize=9)
+    axes.set_ylabel(ylabel, parse_math=False)  # A user's metric name may contain "$".
+    axes.grid(alpha=0.25, linewidth=0.5)
+
+
+def add_legend(figure: Figure, location: Any = "outside upper center") -> None:
+    """Adds one legend for all panels, outside the axes so that it cannot cover a curve."""
+    lines = {str(line.get_label()): line for axes in figure.axes for line in axes.lines}
+    labels = [label for label in lines if not label.startswith("_child")]  # Matplotlib's default.
+    legend = figure.legend(
+        [lines[label] for label in labels],
+        [textwrap.fill(label, 30) for label in labels],
+        loc=location,
+        ncols=3 if "center" in location else 1,
+        frameon=False,
+        fontsize=9,
+    )
+    for text in legend.get_texts():
+        text.set_parse_math(False)
 
 
 def save_run(folder: storage.Path, topology: Topology, history: Sequence[dict[str, Any]]) -> None:
