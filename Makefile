@@ -4,7 +4,7 @@ BIN := $(VENV)/bin
 PYTHON ?= $(shell for p in python3 python3.12 python3.11 python3.13; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
 QUICKSTART ?= runs/quickstart
-# What they install is for CPUs: with libtpu beside it JAX would look for a TPU first, and complain.
+# The dev extra installs libtpu, with which JAX would look for a TPU first.
 export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -15,13 +15,13 @@ quickstart: $(BIN)/.core
 	$(BIN)/python -m jaxdec --config=configs/quickstart.py --workdir=$(QUICKSTART)
 	@echo "plots: $(QUICKSTART)/plots   curves: pip install tensorboard && tensorboard --logdir $(QUICKSTART)"
 
-# Worksteal gives each process tests in a row, which share what their file prepares.
+# Worksteal gives each process consecutive tests, which share their module's fixtures.
 PYTEST = $(BIN)/python -m pytest -q -n auto --dist worksteal
 
 test: lint
 	$(PYTEST) -m "not slow"
 
-# Processes that meet and die, large programs, and the notebooks.
+# Multi-process tests, long compilations and the notebooks.
 test-slow: $(BIN)/.dev
 	$(PYTEST) -m slow
 

@@ -5,7 +5,7 @@ import pathlib
 import subprocess
 import sys
 
-# Most of the tests' time is compiling. XLA's own passes stay; LLVM's go. For commands run too.
+# Compilation dominates the tests, so skip LLVM's optimizations, also in subprocesses.
 os.environ.setdefault("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
 # With libtpu installed, to compile for TPUs, JAX would look for one.
 os.environ["JAX_PLATFORMS"] = "cpu"
@@ -13,7 +13,7 @@ os.environ["JAX_PLATFORMS"] = "cpu"
 import jax
 import pytest
 
-# XLA's older emitters compile in half the time; newer versions lack them, and end at their flag.
+# XLA's older emitters compile twice as fast. Newer versions abort on this flag, so try it first.
 EMITTERS, FLAGS = "--xla_cpu_use_fusion_emitters=false", os.environ.get("XLA_FLAGS", "")
 if EMITTERS not in FLAGS:
     faster = os.environ | {"XLA_FLAGS": f"{FLAGS} {EMITTERS}"}
@@ -44,9 +44,9 @@ def uncollected():
 
 @pytest.fixture
 def undrawn():
-    """Runs leave out their plots, a third of a short one, until `undrawn.undo()`.
+    """Skips saving plots, which takes a third of a short run, until `undrawn.undo()`.
 
-    Those of module fixtures are made before, plots included.
+    Runs in module-scoped fixtures start earlier, and do save their plots.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("jaxdec.training.reporting.plots.save_run", lambda *_: None)

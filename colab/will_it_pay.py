@@ -92,11 +92,12 @@ def task(config):
 # %% [markdown]
 # The table has one row per round of the graph, and one for the same step with all-reduce.
 #
-# - **MB a host**: what leaves a host in a step. Gossip sends the model once, an all-reduce
-#   nearly twice.
-# - **hidden**: the share of the arithmetic that runs while models travel. A CPU's compiler
-#   hides nothing; on GPUs expect close to 100 %.
-# - **step** = computing + exposed, in milliseconds. **ideal** is the step if all were hidden.
+# - **MB/host** is the data that leaves a host per step. Gossip sends the model once, and
+#   all-reduce nearly twice.
+# - **overlap** is the fraction of the computation that runs while models are being sent. It is
+#   zero on CPUs, and close to 100 % on GPUs.
+# - **step** is the compute time plus the exposed communication time, in milliseconds. **ideal** is
+#   the step time with full overlap.
 #
 # ## Plan: how long is a step?
 #
@@ -128,9 +129,10 @@ with open("cluster.json", "w") as file:
 # %% [markdown]
 # The best option comes first, and the last lines explain the ranking.
 #
-# - **speed-up** is over all-reduce; below 1, a graph is slower. Graphs of many neighbours are.
-# - **left** is what a step leaves of the nodes' disagreement. Options about as fast as the first
-#   are ordered by it. Here the first three are equal: take `one_peer_exponential`, the simplest.
+# - **speed-up** is relative to all-reduce. Graphs with many neighbours fall below 1.
+# - **mixing** is the fraction of the nodes' disagreement that remains after a step. It breaks ties
+#   between options of similar speed. Here the first three are equal, and `one_peer_exponential` is
+#   the simplest.
 #
 # The plot shows the speed-up for other bandwidths (horizontal) and for more variable gradient
 # times (vertical). Darker means a larger speed-up. On fast links all-reduce also overlaps fully,

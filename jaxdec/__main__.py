@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from jaxdec import cli
 
 
-def main(_: Sequence[str]) -> None:
+def main(argv: Sequence[str]) -> None:
     """Trains with the flags that absl has already parsed."""
     from jaxdec.tools import train
 
-    train.main(_)
+    train.main(argv)
 
 
 def start() -> None:

@@ -22,6 +22,7 @@ MEMBERS: dict[str, dict[str, str]] = {
 
 # Current "module:function" or "module:Class.method": {old parameter: current parameter}.
 PARAMETERS: dict[str, dict[str, str]] = {
+    "__main__:main": {"_": "argv"},
     "distributed.hosts:connect": {"alike": "expected_exits"},
     "distributed.world:World.__init__": {"tolerates": "survives_failures"},
     "engines.asynchronous.build:replica": {"taken": "gradients", "place": "sharding"},

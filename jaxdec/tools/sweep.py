@@ -31,6 +31,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing.workdir import locked, write_whole
 from jaxdec.training.configuration import factories, recipes, serialization, validate
+from jaxdec.training.configuration.settings import resolve, resolve_data
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.reporting.metrics import WEIGHTS, weighted_mean
 from jaxdec.training.run_context import keep_compiled
@@ -118,7 +119,7 @@ def groups(runs: Sequence[tuple[Overrides, ConfigDict]], most: int) -> list[list
     for index, (_, config) in enumerate(runs):
         common = json.loads(config.to_json())
         common["algorithm"]["learning_rate"] = None
-        if factories.batch_shapes(config) == 1:
+        if config.task.file or resolve_data(config, resolve(config)).batch_shapes == 1:
             common["seed"] = None
         alike.setdefault(json.dumps(common, sort_keys=True), []).append(index)
     return [

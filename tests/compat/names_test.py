@@ -7,7 +7,6 @@ import subprocess
 import sys
 
 import pytest
-from absl.testing import flagsaver
 
 from tests.compat import record
 
@@ -61,8 +60,7 @@ def works(module, entry):
 
 @pytest.mark.parametrize("path", NAMES)
 def test_every_public_name_works(path):
-    with flagsaver.flagsaver():  # Several commands define flags of the same name.
-        module = importlib.import_module(path)
+    module = importlib.import_module(path)
     assert sorted(entry for entry in NAMES[path] if not works(module, entry)) == []
     package, _, name = path.rpartition(".")
     if package:

@@ -35,7 +35,10 @@ from jaxdec.training.build import Run, build
 from jaxdec.training.reporting.console import screen
 
 OUT = flags.DEFINE_string("out", None, "Writes the profile to this JSON file.")
-LINK = flags.DEFINE_string("link", None, "Nominal bandwidth of a NIC, such as 25Gbit/s.")
+# `jaxdec audit` defines this flag too, and a program may import both.
+LINK = flags.DEFINE_string(
+    "link", None, "Nominal bandwidth of a NIC, such as 25Gbit/s.", allow_override=True
+)
 TRACE = flags.DEFINE_string("trace", None, "A workdir that contains a jax.profiler trace.")
 
 WARM, STEPS = 4, 30

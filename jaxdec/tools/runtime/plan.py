@@ -27,7 +27,10 @@ PROFILE = flags.DEFINE_string("profile", None, "The JSON profile of the cluster 
 NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes to plan for; defaults to config.nodes.")
 SET = flags.DEFINE_multi_string("set", [], "Fields of the profile to change, NAME=VALUE.")
 AUDIT = flags.DEFINE_string("audit", None, "The output of jaxdec audit --json for this config.")
-JSON = flags.DEFINE_string("json", None, "Writes the full results to this JSON file.")
+# `jaxdec audit` defines this flag too, and a program may import both.
+JSON = flags.DEFINE_string(
+    "json", None, "Writes the full results to this JSON file.", allow_override=True
+)
 PNG = flags.DEFINE_string(
     "png", None, "Plots speed-up against bandwidth and compute variance to this .png file."
 )
