@@ -10,13 +10,18 @@ from typing import Any
 MEMBERS: dict[str, dict[str, str]] = {
     "distributed.world:World": {
         "alike": "_compat.mpi:alike",
+        "comm": "_compat.mpi:comm",
+        "is_whole": "_compat.mpi:is_whole",
+        "lost": "_compat.mpi:lost",
         "on_first": "on_process_0",
         "places": "hosts",
+        "tell": "report_failure",
         "tolerates": "survives_failures",
     },
     "engines.asynchronous.replica:Cut": {"taken": "gradients"},
     "engines.asynchronous.replica:Replica": {"taken": "gradients"},
     "engines.asynchronous.trace:Trace": {"taken": "gradients"},
+    "engines.host.exchange:Exchange": {"meet": "_compat.mpi:meet"},
     "engines.host.rounds:Rounds": {"parts": "routes", "tells": "has_receivers"},
 }
 
@@ -24,16 +29,25 @@ MEMBERS: dict[str, dict[str, str]] = {
 PARAMETERS: dict[str, dict[str, str]] = {
     "__main__:main": {"_": "argv"},
     "distributed.hosts:connect": {"alike": "expected_exits"},
+    "distributed.hosts:gather": {"said": "text"},
+    "distributed.transport:chunks": {"room": "capacity"},
     "distributed.world:World.__init__": {"tolerates": "survives_failures"},
+    "distributed.world:World.gather": {"said": "value"},
+    "engines.asynchronous.build:compile_ahead": {"taker": "gradient_fn"},
+    "engines.asynchronous.build:make_worker": {"taker": "gradient_fn"},
+    "engines.asynchronous.build:pairwise_average": {"config": "settings"},
     "engines.asynchronous.build:replica": {"taken": "gradients", "place": "sharding"},
     "engines.asynchronous.replica:Cut.__new__": {"taken": "gradients"},
     "engines.asynchronous.replica:Replica.__init__": {"taken": "gradients"},
     "engines.asynchronous.reporter:Progress.add": {"taken": "record"},
-    "engines.asynchronous.threads:Endpoint.__init__": {"place": "sharding"},
-    "engines.asynchronous.threads:connect": {"places": "shardings"},
+    "engines.asynchronous.thread_endpoint:Endpoint.__init__": {"place": "sharding"},
+    "engines.asynchronous.thread_endpoint:connect": {"places": "shardings"},
     "engines.asynchronous.trace:Trace.__init__": {"taken": "gradients"},
-    "engines.asynchronous.trainer:compile_ahead": {"taker": "gradient_fn"},
-    "engines.asynchronous.trainer:make_worker": {"taker": "gradient_fn"},
+    "engines.host.exchange:Exchange.__init__": {"messages": "world"},
+    "tools.runtime.calibrate:of_processes": {"messages": "world"},
+    "tools.runtime.calibrate:time_transfers": {"messages": "world"},
+    "tools.runtime.host:Engine.__init__": {"messages": "world"},
+    "tools.runtime.host:time_messages": {"messages": "world"},
 }
 
 MODULES = {f"jaxdec.{key.partition(':')[0]}" for key in (*MEMBERS, *PARAMETERS)}

@@ -1,1 +1,1 @@
-"""The processes of one run: how they meet, and how a lost one is noticed."""
+"""Connects the processes of a run, and detects those that fail."""

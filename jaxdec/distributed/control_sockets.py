@@ -1,9 +1,9 @@
-"""Sockets between process 0 and each other one, over which processes meet and notice a lost one.
+"""Control connections between process 0 and the others, for rendezvous and failure detection.
 
-A device that waits for a lost peer waits for ever, and JAX's own service says who is lost late and
-with a stack trace. So each process keeps a connection of its own with process 0, which tells the
-others: a process that dies closes it at once, and one that is stuck falls silent. Where all wait
-for one another, in a collective that hangs, process 0 ends them.
+A collective waits forever for a lost peer, and JAX's coordination service reports the loss late and
+with a stack trace. Each process therefore keeps its own socket to process 0. A process that dies
+closes it, and one that hangs stops sending heartbeats. Process 0 then tells the others. It also
+ends the job if all processes are blocked in a collective.
 """
 
 import contextlib
@@ -22,26 +22,27 @@ from typing import NoReturn
 
 from jaxdec.distributed import handshake, launchers
 from jaxdec.distributed.handshake import Message
+from jaxdec.distributed.heartbeat import Heartbeat
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import HostsError, PeerTimeoutError
 
-# A process that fails says so; the others may be about to fail alike, with a reason of their own.
+# Seconds before exiting for a peer's error. This process may be about to report its own.
 GRACE = 2.0
-# Seconds for an answer: when their time is over, process 0 knows who is missing.
+# Extra seconds to wait for process 0 after a timeout, because it knows which process is missing.
 ANSWER = 5.0
-# A collective hangs when all have waited for so many times the seconds that one may be silent.
+# A collective counts as hung when all processes have waited for this many heartbeat timeouts.
 HANGS = 10
 EXITED_EARLY = "its program ended while the others were training; call fit on every process"
 
 
 @dataclasses.dataclass
 class Peer:
-    """The process at the other end of a wire."""
+    """The process at the other end of a control connection."""
 
     wire: socket.socket
-    name: str  # process, pid and host
-    step: int = 0  # steps it had taken when it was heard last
-    waits: float = 0.0  # seconds that it had waited for others then
+    name: str  # Its index, process ID and host, for error messages.
+    step: int = 0  # The step in its latest heartbeat.
+    waits: float = 0.0  # Seconds for which its main thread had been blocked then.
     heard: float = dataclasses.field(default_factory=time.monotonic)
     unread: bytes = b""
     is_exiting: bool = False  # Its program has ended, and it waits for the others.
@@ -56,14 +57,14 @@ class Peer:
         return here != there and not there.removeprefix("::ffff:").startswith("127.")
 
     def send(self, message: Message) -> None:
-        """Send a message; a peer that is gone is noticed where it is listened to."""
+        """Sends a message. Errors are ignored, because `receive` detects a closed connection."""
         try:
             self.wire.sendall(json.dumps(message).encode() + b"\n")
         except OSError:
             return
 
     def receive(self) -> list[Message] | None:
-        """The messages that have come; None: the other end is closed."""
+        """Returns the messages that have arrived, or None if the connection is closed."""
         try:
             data = self.wire.recv(1 << 16)
         except TimeoutError:
@@ -75,7 +76,7 @@ class Peer:
         return [json.loads(line) for line in lines] if data else None
 
     def wait(self, deadline: float) -> Message | None:
-        """The next message; None: the other end is closed, or the time is over."""
+        """Returns the next message, or None if the connection closes or the deadline passes."""
         while (left := deadline - time.monotonic()) > 0:
             self.wire.settimeout(left)
             messages = self.receive()
@@ -87,17 +88,17 @@ class Peer:
 
 
 class Watch:
-    """Ends this process when one of its peers is gone; a thread.
+    """A background thread that exchanges heartbeats, and ends this process if a peer is lost.
 
     Args:
-      peers: of process 0 all others, of these process 0.
-      seconds: without a message of a peer until it is taken for lost.
-      end: is called with the reason; instead of it, ends the process with exit code 1.
-      main: the thread that trains; None: whether it hangs is not looked at.
-      leads: whether this is process 0.
+      peers: All other processes on process 0, and only process 0 on the others.
+      seconds: The heartbeat timeout.
+      end: Called with the reason when a peer is lost. By default, the process exits with code 1.
+      main: Monitors the training thread. If None, hung collectives are not detected.
+      leads: Whether this is process 0.
 
     Attributes:
-      seconds: The current limit of a peer's silence.
+      seconds: The current heartbeat timeout.
       needs_peers: Whether this process is doing work that all its peers must join.
       is_exiting: Whether the program of this process has ended.
     """
@@ -111,7 +112,7 @@ class Watch:
         *,
         leads: bool = False,
     ) -> None:
-        self._met = peers
+        self._all_peers = peers
         self._peers = list(peers)
         self.seconds = seconds
         self._end = end or end_process
@@ -119,14 +120,14 @@ class Watch:
         self._step = 0
         self.needs_peers = self.is_exiting = False
         self._deserted: float | None = None  # Since when a needed peer has been exiting.
-        self._failure: tuple[float, str] | None = None  # of a peer: when to end for it, and why
+        self._failure: tuple[float, str] | None = None  # When to exit for a peer's error, and why.
         self._selector = selectors.DefaultSelector()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def step(self, step: int) -> None:
-        """Record the step of this process."""
+        """Sets the step that this process reports in its heartbeats."""
         self._step = step
 
     @property
@@ -135,38 +136,41 @@ class Watch:
         return self._failure is not None
 
     def stop(self, failure: str | None = None) -> None:
-        """Stop watching, and tell the peers that this process ends well, or why it fails."""
+        """Stops the thread, and tells the peers that this process is done, or why it failed."""
         self._stopped.set()
         self._thread.join()
         for peer in self._peers:
             peer.send({"ended": failure, "step": self._step})
         self._selector.close()
-        for peer in self._met:
+        for peer in self._all_peers:
             peer.wire.close()
 
     def _run(self) -> None:
         interval = min(1.0, self.seconds / 4)
         for peer in self._peers:
             peer.wire.settimeout(interval)
-            peer.heard = time.monotonic()
             self._selector.register(peer.wire, selectors.EVENT_READ, peer)
+        heartbeat = Heartbeat(interval / 4, self._send_status)
         while not self._stopped.wait(interval / 4):
             if self._main is not None:
-                self._end_what_hangs(self._main)
-            for peer in self._peers:
-                peer.send({"step": self._step, "waits": self._waits, "exiting": self.is_exiting})
+                self._end_if_hung(self._main)
+            heartbeat.beat()
             for key, _ in self._selector.select(interval / 2):
                 self._listen(key.data)
             now = time.monotonic()
             for peer in self._peers:
-                if now - peer.heard > self.seconds:
+                if heartbeat.is_overdue(peer.heard, self.seconds):
                     self.abort(
-                        f"{peer} gave no sign for {self.seconds:g} s: it is stuck, or its host "
-                        "is gone"
+                        f"{peer} sent no heartbeat for {self.seconds:g} s: it hangs, or its host "
+                        "is unreachable"
                     )
             if self._failure is not None and now > self._failure[0]:
                 self.abort(self._failure[1])
             self._end_if_deserted(now)
+
+    def _send_status(self) -> None:
+        for peer in self._peers:
+            peer.send({"step": self._step, "waits": self._waits, "exiting": self.is_exiting})
 
     def _end_if_deserted(self, now: float) -> None:
         exiting = [peer for peer in self._peers if peer.is_exiting]
@@ -177,16 +181,16 @@ class Watch:
         elif now - self._deserted > self.seconds:  # It may only have been the first to finish.
             self.abort(f"{exiting[0]} failed: {EXITED_EARLY}")
 
-    def _end_what_hangs(self, main: MainThread) -> None:
+    def _end_if_hung(self, main: MainThread) -> None:
         self._waits, asked = main.waits(), main.terminated()
-        borne = max(self.seconds, 2 * main.longest)  # steps may take long
-        if min(self._waits, asked) > borne:
+        timeout = max(self.seconds, 2 * main.longest)  # Allows for slow steps.
+        if min(self._waits, asked) > timeout:
             self.abort(
-                f"SIGTERM came to process {os.getpid()} on {socket.gethostname()}, which could not "
-                f"save: it has waited for others for {self._waits:.0f} s at step {self._step}"
+                f"process {os.getpid()} on {socket.gethostname()} received SIGTERM but could not "
+                f"save: it has waited for its peers for {self._waits:.0f} s at step {self._step}"
             )
         everyone = [self._waits, *(peer.waits for peer in self._peers)]
-        if self._leads and min(everyone) > HANGS * borne:
+        if self._leads and min(everyone) > HANGS * timeout:
             self.abort(
                 f"all processes have waited for one another for {min(everyone):.0f} s at step "
                 f"{self._step}: a collective hangs"
@@ -220,9 +224,9 @@ class Watch:
 
 
 def end_process(reason: str) -> NoReturn:
-    """Print the reason and end with exit code 1, whatever the other threads wait for."""
+    """Prints the reason and exits with code 1 at once, even if other threads are blocked."""
     print(
-        f"error: {reason}; the same command continues from the newest checkpoint",
+        f"error: {reason}; run the same command to resume from the latest checkpoint",
         file=sys.stderr,
         flush=True,
     )
@@ -237,10 +241,10 @@ def meet(
     token: str = "",
     service_port: int | None = None,
 ) -> tuple[list[Peer], str]:
-    """Meets the other processes at the address of process 0. The arguments are those of a `Job`.
+    """Connects to the other processes through process 0. The arguments are those of a `Job`.
 
     Returns:
-      The peers to watch, and the address for JAX's own service to meet at.
+      The peers to watch, and the address of JAX's coordination service.
 
     Raises:
       PeerTimeoutError: Not all processes arrived within `timeout` seconds.
@@ -265,7 +269,7 @@ def meet(
             # Reserved from the start, and released just before JAX's service takes it.
             with _listening(f"--service_port={service_port}", service_port or 0) as reserved:
                 service = reserved.getsockname()[1]
-                peers = _gather(coordinator, int(port), processes, token, deadline, opened)
+                peers = _accept_peers(coordinator, int(port), processes, token, deadline, opened)
             for peer in peers:
                 peer.send({"service": service, "name": hello["name"]})
             opened.pop_all()
@@ -302,7 +306,7 @@ def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: fl
     return answer
 
 
-def _gather(
+def _accept_peers(
     coordinator: str,
     port: int,
     processes: int,
@@ -310,7 +314,7 @@ def _gather(
     deadline: float,
     opened: contextlib.ExitStack,
 ) -> list[Peer]:
-    """Waits for the other processes. One that does not fit is refused, and the wait goes on."""
+    """Waits for the other processes, and rejects any with a wrong job size or index."""
     found: dict[int, Peer] = {}
     hint = "check that it runs with the same --coordinator, or raise --connect_timeout"
     with (
@@ -320,7 +324,7 @@ def _gather(
         while missing := sorted(set(range(1, processes)) - found.keys()):
             if (arrival := next(arrivals, None)) is None:
                 reason = (
-                    f"process {', '.join(map(str, missing))} of {processes} did not come to "
+                    f"process {', '.join(map(str, missing))} of {processes} did not connect to "
                     f"--coordinator={coordinator} in time; {hint}"
                 )
                 for peer in found.values():
@@ -330,11 +334,11 @@ def _gather(
             peer = Peer(opened.enter_context(wire), str(theirs.get("name")))
             if theirs.get("processes") != processes:
                 hint = (
-                    f"{peer.name}) came with --processes={theirs.get('processes')}, and process 0 "
-                    f"has --processes={processes}; use the same number everywhere"
+                    f"{peer.name}) was started with --processes={theirs.get('processes')}, but "
+                    f"process 0 has --processes={processes}; use the same number everywhere"
                 )
             elif theirs.get("process") not in missing:
-                hint = f"--process={theirs.get('process')} came twice, from {peer.name}) too"
+                hint = f"--process={theirs.get('process')} is used twice, also by {peer.name})"
             else:
                 found[theirs["process"]] = peer
                 continue
@@ -350,7 +354,7 @@ def _listening(flag: str, port: int) -> socket.socket:
         return socket.create_server(("", port), family=family, dualstack_ipv6=dual)
     except OSError as error:
         raise HostsError(
-            f"process 0 cannot listen at {flag} ({error.strerror}); write another port"
+            f"process 0 cannot listen at {flag} ({error.strerror}); use another port"
         ) from error
 
 
@@ -365,17 +369,17 @@ def _reach(
         except OSError as error:
             if left <= 0.2:
                 raise PeerTimeoutError(
-                    f"nobody answers at --coordinator={coordinator} ({error}); write the "
-                    "HOST:PORT of process 0, and see that it runs"
+                    f"cannot connect to --coordinator={coordinator} ({error}); pass the "
+                    "HOST:PORT of process 0, and check that it is running"
                 ) from error
             time.sleep(0.2)
 
 
 class _Relay(socketserver.BaseRequestHandler):
-    """Passes on what JAX's client says to its service, and never that the service is gone.
+    """A proxy to JAX's coordination service that hides a lost connection from the client.
 
-    At the end of the service, the client would abort this process with a stack trace, before
-    anyone could say what happened.
+    Otherwise, JAX's client would abort this process with a stack trace before jaxdec could report
+    which process was lost.
     """
 
     upstream: tuple[str, int]
@@ -393,7 +397,7 @@ class _Relay(socketserver.BaseRequestHandler):
         while True:
             try:
                 service = socket.create_connection(self.upstream, timeout=ANSWER)
-            except OSError as error:  # the service does not listen yet
+            except OSError as error:  # The service is not listening yet.
                 if time.monotonic() > self.deadline:
                     end_process(
                         f"port {self.upstream[1]} of process 0 cannot be reached ({error}); set "

@@ -1,4 +1,4 @@
-"""Shares out the GPUs of a host among the processes of a job that run on it."""
+"""Divides the GPUs of a host among the processes of a job that run on it."""
 
 import glob
 import os
@@ -30,7 +30,7 @@ def share(views: Sequence[View], process: int, limit: int | None = None) -> list
     process with its own `CUDA_VISIBLE_DEVICES` keeps all that it sees.
 
     Args:
-      views: What each process of the job sees.
+      views: The GPUs that each process of the job can see.
       process: The index of this process.
       limit: The most GPUs that it can use, or None for no limit.
 

@@ -32,11 +32,11 @@ __all__ = [
     "report_step",
 ]
 
-FOREVER = 10**9  # milliseconds; who waits for a process that is gone is ended otherwise
+FOREVER = 10**9  # Milliseconds. The control sockets end a wait for a lost process.
 
 
-_watch: Watch | None = None  # of this process, as jax.distributed is
-_meetings = itertools.count()  # that all processes come to in the same order
+_watch: Watch | None = None  # Global, like the state of jax.distributed.
+_collectives = itertools.count()  # Numbers the collectives, which all processes call in order.
 
 
 @contextlib.contextmanager
@@ -46,20 +46,19 @@ def connect(
     watchdog_seconds: float,
     expected_exits: tuple[type[BaseException], ...] = (),
 ) -> Iterator[None]:
-    """Connect this process with the others of its job; inside, they are one run and end together.
+    """Connects the processes of a job through `jax.distributed` for the duration of the block.
 
-    Before anything else is done with JAX. Where one process dies, is silent for
-    `watchdog_seconds`, or leaves with an exception, the others end with exit code 1 and one line
-    that names it; those that fail alike say so themselves.
+    Call it before any other use of JAX. If a process dies, stops sending heartbeats or raises an
+    exception, the others exit with code 1 and one line that names it.
 
     Args:
-      job: of `find`; None: nothing is done.
-      timeout: seconds for all processes to meet.
-      watchdog_seconds: as said.
-      expected_exits: exceptions that all processes leave with, and none of them has failed.
+      job: The result of `find`. If None, nothing is connected.
+      timeout: Seconds to wait for all processes to connect.
+      watchdog_seconds: Seconds without a heartbeat after which a process counts as lost.
+      expected_exits: Exceptions that all processes raise together, which are not failures.
 
     Raises:
-      HostsError: they did not meet.
+      HostsError: The processes could not be connected.
     """
     global _watch
     if job is None:
@@ -91,8 +90,8 @@ def connect(
             _watch.stop()
             raise
         except BaseException as error:
-            # Others that fail alike still hear process 0. What devices raise when a peer is gone
-            # does not say which; the watch, which soon knows, ends this process.
+            # Peers that are about to raise the same error still need process 0. And a device error
+            # does not name the lost peer, so give the watch time to report it instead.
             time.sleep(GRACE / 4)
             if _watch.is_ending and not isinstance(error, tuple(EXIT_CODES)):
                 time.sleep(2 * GRACE)
@@ -142,7 +141,7 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
         if process == 0 and (warning := gpus.isolation_warning(views)):
             print(f"warning: {warning}", file=sys.stderr)
         return
-    # In programs that JAX 0.12 takes from its cache, processes wait for ever.
+    # With JAX 0.12, CPU collectives hang in executables that are loaded from the cache.
     jax.config.update("jax_enable_compilation_cache", False)
     for view, address in zip(views, addresses, strict=True):
         if any(remote) and address.startswith(("127.", "::1")):
@@ -187,49 +186,47 @@ def barrier() -> None:
 
 
 def report_step(step: int) -> None:
-    """Report the step of this process, which the others name if it is lost."""
+    """Records this process's step, which the others report if this process is lost."""
     if _watch is not None:
         _watch.step(step)
 
 
 def any_process(flag: bool) -> bool:
-    """Whether the flag is set on any process; a collective where there are several."""
+    """Returns whether the flag is set on any process. All processes must call it."""
     if jax.process_count() == 1:
         return flag
     return bool(np.any(multihost_utils.process_allgather(np.asarray(flag))))
 
 
-def gather(said: str) -> list[str]:
-    """Gather a text of every process on process 0; the others get an empty list. All wait for it.
+def gather(text: str) -> list[str]:
+    """Returns every process's string on process 0, and an empty list on the others.
 
     >>> gather("a")
     ['a']
     """
     if jax.process_count() == 1:
-        return [said]
-    client, meeting = multihost.get_jax_distributed_client(), next(_meetings)
+        return [text]
+    client, number = multihost.get_jax_distributed_client(), next(_collectives)
     if jax.process_index() > 0:
-        client.key_value_set(f"jaxdec/{meeting}/{jax.process_index()}", said)
+        client.key_value_set(f"jaxdec/{number}/{jax.process_index()}", text)
         return []
     others = range(1, jax.process_count())
-    return [said] + [
-        client.blocking_key_value_get(f"jaxdec/{meeting}/{i}", FOREVER) for i in others
-    ]
+    return [text] + [client.blocking_key_value_get(f"jaxdec/{number}/{i}", FOREVER) for i in others]
 
 
 def on_process_0(f: Callable[[], Any], error: type[Exception]) -> Any:
-    """Call f on process 0 alone; all return its result (as JSON), or raise its error.
+    """Calls `f` on process 0 only, and returns its result on all processes.
+
+    Args:
+      f: A function whose result can be serialized as JSON.
+      error: If `f` raises this type, all processes do. Other types are raised on process 0 only.
 
     >>> on_process_0(lambda: {"a": 1}, ValueError)
     {'a': 1}
-
-    Args:
-      f: called on process 0.
-      error: that all processes raise where f does; others are process 0's alone.
     """
     if jax.process_count() == 1:
         return f()
-    client, key = multihost.get_jax_distributed_client(), f"jaxdec/{next(_meetings)}"
+    client, key = multihost.get_jax_distributed_client(), f"jaxdec/{next(_collectives)}"
     if jax.process_index() == 0:
         try:
             outcome = {"value": f()}

@@ -9,7 +9,7 @@ from typing import Any
 
 from jaxdec.errors import HostsError
 
-# Open MPI's.
+# Variables of Open MPI, Slurm and Kubernetes.
 SIZE, RANK = "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"
 SLURM_TASKS, POD_INDEX = "SLURM_STEP_NUM_TASKS", "JOB_COMPLETION_INDEX"
 # Variables that stand in for the flags, and take precedence over those of a launcher.
@@ -22,14 +22,14 @@ ENGINES = ("spmd", "async", "host")
 
 @dataclasses.dataclass(frozen=True)
 class Job:
-    """The place of a process among those of a run; None: not known."""
+    """Describes a job and this process's index in it. Unknown fields are None."""
 
     coordinator: str | None = None  # HOST:PORT of process 0
     processes: int | None = None
     process: int | None = None
     # The port of JAX's coordination service on process 0. None picks a free one.
     service_port: int | None = dataclasses.field(default=None, compare=False, repr=False)
-    # Tells this job from others. `find` prefers JAXDEC_JOB_TOKEN, and then the launcher's job id.
+    # Identifies the job. `find` prefers JAXDEC_JOB_TOKEN, and then the launcher's job id.
     token: str = dataclasses.field(default="", compare=False, repr=False)
 
 
@@ -45,14 +45,14 @@ def with_variables(given: Job, environment: Mapping[str, str]) -> Job:
 
 
 def find(given: Job, environment: Mapping[str, str]) -> Job | None:
-    """The job that this process belongs to; None: it runs alone.
+    """Returns the job that this process belongs to, or None if it runs alone.
 
-    What flags leave open is taken from the variables of Open MPI 5, Slurm or a Kubernetes Indexed
-    Job, and the coordinator from JAX_COORDINATOR_ADDRESS. An Indexed Job has no variable for its
-    size: without --processes or JAXDEC_PROCESSES, each pod runs alone.
+    Fields that `given` leaves open are read from the variables of Open MPI 5, Slurm or a Kubernetes
+    Indexed Job, and the coordinator from JAX_COORDINATOR_ADDRESS. An Indexed Job has no variable
+    for its size, so without --processes or JAXDEC_PROCESSES each pod runs alone.
 
     Raises:
-      HostsError: flags and variables that do not make one job.
+      HostsError: The flags and variables are incomplete or inconsistent.
 
     >>> find(Job(), {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3",
     ...              "SLURM_STEP_NODELIST": "gpu[07-09,11]"})
@@ -63,15 +63,15 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     given = with_variables(given, environment)
     if given.processes == 1:
         return None
-    there = _open_mpi(environment) or _slurm(environment) or _kubernetes(environment) or Job()
-    address = environment.get(COORDINATOR) or there.coordinator
+    detected = _open_mpi(environment) or _slurm(environment) or _kubernetes(environment) or Job()
+    address = environment.get(COORDINATOR) or detected.coordinator
     job = Job(
         given.coordinator or address,
-        there.processes if given.processes is None else given.processes,
-        there.process if given.process is None else given.process,
+        detected.processes if given.processes is None else given.processes,
+        detected.process if given.process is None else given.process,
         given.service_port,
         # Processes that are numbered by hand may belong to different jobs of the launcher.
-        environment.get(TOKEN) or (given.process is None and there.token) or given.token,
+        environment.get(TOKEN) or (given.process is None and detected.token) or given.token,
     )
     if job.processes == 1 or (given == Job() and job.processes is None):
         return None
@@ -81,7 +81,7 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     ]
     if missing:
         raise HostsError(
-            f"{', '.join(missing)} missing; --coordinator, --processes and --process belong "
+            f"{', '.join(missing)} missing; pass --coordinator, --processes and --process "
             f"together (or {COORDINATOR}, {PROCESSES} and {PROCESS})"
         )
     assert job.processes is not None
@@ -135,29 +135,29 @@ def free_port() -> int:
 
 
 def check_mpirun(given: Job, environment: Mapping[str, str], engine: str) -> None:
-    """Check that the processes of an engine that takes them from mpirun are mpirun's.
+    """Checks that a multi-process job of an MPI engine was started by mpirun.
 
     Raises:
-      HostsError: others were started, of which each would train alone.
+      HostsError: Another launcher started the processes, so each would train alone.
     """
     job = None if SIZE in environment else find(given, environment)
     if job is not None:
         raise HostsError(
-            f"config.engine={engine!r} takes its processes from mpirun, and {job.processes} were "
-            f"started without, each of which would train alone; write mpirun -n {job.processes} "
-            "jaxdec train ..., or --processes=1 for runs of their own"
+            f"config.engine={engine!r} needs mpirun, but another launcher started these "
+            f"{job.processes} processes; use mpirun -n {job.processes} jaxdec train ..., or "
+            "--processes=1 for independent runs"
         )
 
 
 def number(environment: Mapping[str, str], name: str) -> int:
-    """The number that a launcher's variable has.
+    """Returns the integer value of a launcher's environment variable.
 
     Raises:
-      HostsError: it has none, though others of the launcher are there.
+      HostsError: The variable is missing or is not a non-negative integer.
     """
     if not re.fullmatch(r"\d+", value := environment.get(name, "")):
         raise HostsError(
-            f"{name}={value} is no number; set a whole number, or unset all variables of its "
+            f"{name}={value} is not a number; set a whole number, or unset all variables of its "
             "launcher"
         )
     return int(value)
@@ -194,18 +194,18 @@ def _port(job: int) -> int:
 
 
 def first_host(hosts: str) -> str:
-    """The first of the hosts that Slurm lists.
+    """Returns the first hostname of a Slurm node list.
+
+    Raises:
+      HostsError: The list is empty or malformed.
 
     >>> first_host("rack[1-2]node[01-04,07]-ib,other"), first_host("a,b[1,2]")
     ('rack1node01-ib', 'a')
-
-    Raises:
-      HostsError: there is none.
     """
     first = re.match(r"(?:[^,\[\]]|\[\d[^\]]*\])+", hosts)
     if first is None:
         raise HostsError(
-            f"SLURM_STEP_NODELIST={hosts} names no host; write --coordinator=HOST:PORT of process 0"
+            f"SLURM_STEP_NODELIST={hosts} names no host; pass --coordinator=HOST:PORT of process 0"
         )
     return re.sub(r"\[(\d+)[^\]]*\]", r"\1", first[0])
 

@@ -56,7 +56,7 @@ class _Connection:
         if self._exit_code is not None:
             os._exit(self._exit_code)  # JAX's own exit handler would wait for the other processes.
         if self.world is not None:
-            self.world.tell(1, RuntimeError(control_sockets.EXITED_EARLY))
+            self.world.report_failure(1, RuntimeError(control_sockets.EXITED_EARLY))
         self.stack.close()
 
 
@@ -90,12 +90,16 @@ def initialize(
       service_port: The port of JAX's coordination service on process 0. By default, a free one.
       connect_timeout: Seconds to wait for the other processes.
 
+    Returns:
+      None. The processes stay connected until the script exits.
+
     Raises:
       ConfigError: The engine is unknown, or the job is connected for another engine.
       HostsError: The processes could not be connected.
 
-    >>> import jaxdec
-    >>> jaxdec.initialize()
+    Examples:
+      >>> import jaxdec
+      >>> jaxdec.initialize()
     """
     global _connection
     if engine is not None and engine not in ENGINES:
@@ -129,7 +133,7 @@ def default_engine() -> str:
 
 @contextlib.contextmanager
 def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
-    """Surrounds one call of `fit`, which all processes of the job leave together.
+    """Wraps one call of `fit`, and waits at its end for all processes of the job.
 
     Yields:
       The MPI processes, or None if the job does not use MPI.

@@ -26,7 +26,7 @@ def connect(
 
     Args:
       engine: "spmd" connects through `jax.distributed`; "host" and "async" through MPI.
-      given: What the user specified. The launcher's environment variables supply the rest.
+      given: The fields that the user specified. The launcher's variables supply the rest.
       timeout: Seconds to wait for the other processes.
       watchdog_seconds: Seconds of silence after which a process of "spmd" counts as lost.
       gpus: The most GPUs that an MPI process takes, or None for an equal share of its host's.

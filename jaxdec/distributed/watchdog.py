@@ -1,4 +1,4 @@
-"""Watches the main thread from another one: how long it waits, and whether SIGTERM came."""
+"""Detects from another thread that the main thread is blocked, or that SIGTERM has arrived."""
 
 import contextlib
 import signal
@@ -8,44 +8,44 @@ import threading
 import time
 from collections.abc import Iterator
 
-# Where it waits for work of its own process: a compiler's, or another thread's.
+# In these files, the main thread waits for the compiler or a local thread, and not for a peer.
 OWN_WORK = ("jax/_src/compiler.py", "/threading.py")
 
 
 class MainThread:
-    """How long the main thread has waited for others, and when SIGTERM came.
+    """Measures how long the main thread has been blocked, and the time since SIGTERM.
 
-    Python hears a signal once the main thread is back from a library, which a collective that hangs
-    never lets it be. It waits where it takes no time of a processor.
+    The thread counts as blocked while it uses no CPU time. Python's signal handlers cannot run
+    while it is inside a hung collective, so signals are read from a wakeup socket.
     """
 
     def __init__(self) -> None:
         self._thread = threading.main_thread().ident or 0
-        clock = getattr(time, "pthread_getcpuclockid", None)  # macOS has none
+        clock = getattr(time, "pthread_getcpuclockid", None)  # Not available on macOS.
         self._clock = None if clock is None else clock(self._thread)
         self._used, self._since = -1.0, time.monotonic()
         self._signals: socket.socket | None = None
         self._terminated: float | None = None
-        self.longest = 0.0  # seconds of a wait that has ended
+        self.longest = 0.0  # The longest completed wait, in seconds.
 
     def waits(self) -> float:
-        """Seconds that the main thread has waited without using the processor."""
+        """Returns the seconds since the main thread last used the CPU."""
         if self._clock is None:
             return 0.0
         now, used = time.monotonic(), time.clock_gettime(self._clock)
         frame = sys._current_frames().get(self._thread)
         file = "" if frame is None else frame.f_code.co_filename
-        del frame  # and with it what the function holds
+        del frame  # It would keep the function's local variables alive.
         if file.endswith(OWN_WORK):
             self._since = now
         elif used != self._used:
-            if not self.terminated():  # the signal itself wakes a thread that waits in vain
+            if not self.terminated():  # A signal also wakes a hung thread.
                 self.longest = max(self.longest, now - self._since)
             self._used, self._since = used, now
         return now - self._since
 
     def terminated(self) -> float:
-        """Seconds since SIGTERM came; 0: it did not."""
+        """Returns the seconds since SIGTERM arrived, or 0 if it has not."""
         if self._signals is not None and self._terminated is None:
             with contextlib.suppress(BlockingIOError):
                 if signal.SIGTERM in self._signals.recv(1 << 10):
@@ -54,15 +54,15 @@ class MainThread:
 
     @contextlib.contextmanager
     def hearing(self) -> Iterator[None]:
-        """Notice signals at once inside, if this is the main thread."""
+        """Records signals for `terminated` inside the block. Works on the main thread only."""
         if threading.current_thread() is not threading.main_thread():
             yield
             return
-        signals, told = socket.socketpair()
-        with signals, told:
+        signals, wakeup = socket.socketpair()
+        with signals, wakeup:
             signals.setblocking(False)
-            told.setblocking(False)
-            before = signal.set_wakeup_fd(told.fileno(), warn_on_full_buffer=False)
+            wakeup.setblocking(False)
+            before = signal.set_wakeup_fd(wakeup.fileno(), warn_on_full_buffer=False)
             self._signals = signals
             try:
                 yield

@@ -1,205 +1,207 @@
-"""The processes that mpirun started: how they connect, agree before training, and end."""
+"""Starts MPI, and provides collectives between the processes of mpirun."""
 
 import contextlib
+import copy
 import ctypes
+import math
 import os
-import pickle
 import signal
 import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from jaxdec.distributed import gpus, signals
 from jaxdec.distributed.launchers import COORDINATOR, SIZE, free_port, number
-from jaxdec.errors import RETRY, ConfigError, HostsError, PeerLostError, exit_code
+from jaxdec.distributed.transport import Transport
+from jaxdec.errors import (
+    RETRY,
+    ConfigError,
+    HostsError,
+    LeaderFailedError,
+    LeftBehindError,
+    PeerLostError,
+    exit_code,
+)
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 T = TypeVar("T")
-# Of Open MPI over TCP, unless the environment says otherwise. By default a socket takes a message
-# whole, and the word that another one is awaited queues behind it: two models cross one after the
-# other. Buckets leave at once, without such a word; what is larger goes in pieces, of which few are
-# in the kernel's buffer at a time. That buffer is all that the link has while nobody calls MPI.
+# Defaults for Open MPI over TCP. With its own, a socket buffers a whole message, and the handshake
+# for the opposite direction queues behind it, so two models cross one after the other. With these,
+# buckets need no handshake, and larger messages are sent in fragments through a small send buffer.
 TCP = {
     "OMPI_MCA_btl_tcp_flags": "send",
     "OMPI_MCA_btl_tcp_eager_limit": "4194304",
     "OMPI_MCA_btl_tcp_sndbuf": "131072",
 }
-START, FAILED = 5, 6  # tags of messages, before workers begin
-CHUNK = 1 << 28  # Bytes per message of a broadcast. MPI counts them in 31 bits.
-NAP = 1e-2  # seconds between two looks at what came, at most
-PATIENCE = 60.0  # seconds, after which rank 0 names the process that it waits for
-GRACE = 1.0  # seconds: who fails, and says so, may have had the answer that this process waits for
+WARNING_SECONDS = 60.0  # After this wait, rank 0 prints which process it is waiting for.
+GRACE = 1.0  # Seconds before a peer's error is raised. This process may be about to raise its own.
 
 
 class World:
-    """The processes that mpirun started, a worker each.
+    """The processes that mpirun started, one per node, and the collectives between them.
 
-    Until workers begin, nobody can go on without another: where one is gone, all end.
+    Collectives carry JSON values and arrays. Unlike MPI's own, they raise `PeerLostError` if a
+    member is lost, and do not block the other threads' use of the transport.
 
     Attributes:
-      comm: of all of them.
-      rank: of this one.
-      size: how many there are.
-      hosts: the host of each process, and its number there.
-      survives_failures: whether the others go on when one dies.
-      is_whole: none was lost yet.
-      lost: The ranks that an asynchronous run went on without. The first of the others then takes
-        the place of rank 0.
+      transport: This process's transport.
+      rank: The index of this process.
+      size: The number of processes that were started.
+      members: The ranks that take part in collectives. The first one is the leader. After an
+        asynchronous run has lost workers, these are the survivors.
+      hosts: The hostname and process ID of each rank.
+      survives_failures: Whether the other processes keep running when one dies.
     """
 
-    def __init__(self, comm: Any, survives_failures: bool):
-        self.comm, self.survives_failures, self.is_whole = comm, survives_failures, True
-        self.rank, self.size = comm.rank, comm.size
-        self.lost: set[int] = set()
-        self._control = comm  # For this class's own messages, since `start_run` replaces `comm`.
-        hosts = self.gather((socket.gethostname(), os.getpid()))
-        self.hosts: list[tuple[str, int]] = self.on_process_0(lambda: hosts, ConfigError)
+    def __init__(self, comm: "MPI.Comm", survives_failures: bool):
+        self.transport = Transport(comm, survives_failures)
+        self.rank, self.size, self.survives_failures = comm.rank, comm.size, survives_failures
+        self.members: Sequence[int] = range(self.size)
+        self._channel, self._failed = "world", self.transport.failed
+        self.hosts = self.all_gather((socket.gethostname(), os.getpid()))
+        self.transport.hosts = dict(enumerate(self.hosts))
 
-    @property
-    def _living(self) -> list[int]:
-        return [rank for rank in range(self.size) if rank not in self.lost]
+    def subgroup(self, members: Sequence[int], name: str) -> "World":
+        """Returns collectives among `members`, whose messages are kept apart by a unique name.
+
+        A subgroup ignores the errors that members report, and waits until they are lost.
+        """
+        group = copy.copy(self)
+        group.members, group._channel, group._failed = members, name, {}
+        return group
 
     def start_run(self) -> None:
-        """Renews `comm`, so that a run receives no late messages of the run before it.
-
-        Raises:
-          PeerLostError: A process is gone.
-        """
-        if not self.is_whole:
+        """Waits for all processes, and keeps late messages of earlier runs from the next one."""
+        if self.transport.lost:
             raise PeerLostError("an earlier run of this job lost a worker; start the job again")
         self.meet()
-        self.comm = self._control.Dup()
+        self.transport.start_run()
+
+    def gather(self, value: T) -> list[T]:
+        """Returns the values of all members on the leader, and an empty list on the others."""
+        leader, *others = self.members
+        if self.rank == leader:
+            return [value, *map(self.receive, others)]
+        self.send([leader], value)
+        return []
+
+    def on_process_0(self, f: Callable[[], T], error: type[Exception]) -> T:
+        """Calls `f` on the leader only, and returns its result on all members.
+
+        If `f` raises `error`, all members do. Another exception becomes a `LeaderFailedError` on
+        the other members.
+        """
+        leader, *others = self.members
+        if self.rank != leader:
+            outcome = self.receive(leader)
+            if "error" in outcome:
+                raise (error if outcome["expected"] else LeaderFailedError)(outcome["error"])
+            return outcome["value"]
+        try:
+            value = f()
+        except Exception as raised:
+            self.send(others, {"error": str(raised), "expected": isinstance(raised, error)})
+            raise
+        self.send(others, {"value": value})
+        return value
 
     def broadcast(self, f: Callable[[], T]) -> T:
-        """Calls `f` on rank 0, and returns its result, which may be large, on all ranks."""
-        data = pickle.dumps(f()) if self.rank == self._living[0] else b""
-        starts = range(0, self.on_process_0(lambda: len(data), ConfigError), CHUNK)
-        chunks = (data[start : start + CHUNK] for start in starts)
-        received = (self.on_process_0(lambda: next(chunks), ConfigError) for _ in starts)
-        return pickle.loads(b"".join(received))
+        """Calls `f` on the leader only, and returns its result on all members."""
+        return self.on_process_0(f, ConfigError)
+
+    def reduce(self, value: Any, combine: Callable[[list[Any]], T]) -> T:
+        """Calls `combine` on the leader with all members' values, and returns its result on all."""
+        values = self.gather(value)
+        return self.broadcast(lambda: combine(values))
+
+    def all_gather(self, value: T) -> list[T]:
+        """Returns the values of all members."""
+        return self.reduce(value, list)
+
+    def meet(self) -> None:
+        """Waits until all members have called this method."""
+        self.reduce(None, len)
+
+    def send(self, ranks: Sequence[int], value: Any) -> None:
+        """Sends a value to some members, and waits until it has error this process."""
+        sends = [each for rank in ranks for each in self.transport.post(rank, self._channel, value)]
+        self._wait(lambda: all(map(self.transport.is_done, sends)))
+
+    def receive(self, rank: int) -> Any:
+        """Waits for the next value that a member sends, and returns it."""
+        return self._wait(lambda: self.transport.take(self._channel, rank), rank)[1]
+
+    def check(self) -> None:
+        """Raises `PeerLostError` if a member has failed, or `ConfigError` if that was its error."""
+        for rank, (since, code, reason) in list(self._failed.items()):
+            is_final = time.monotonic() - since > GRACE or rank in self.transport.lost
+            if rank in self.members and is_final:
+                kind = ConfigError if code == 2 else PeerLostError
+                raise kind(f"worker {rank} failed: {reason}")
+        for rank, reason in list(self.transport.lost.items()):
+            if rank in self.members:
+                raise PeerLostError(
+                    f"worker {rank} is lost ({reason}) and the run cannot continue without it; "
+                    "run the same command to resume from the latest checkpoint"
+                )
+
+    def report_failure(self, code: int, error: BaseException) -> None:
+        """Tells the other processes that this one is exiting with an exit code and an error."""
+        reason = " ".join(str(error).split())[:300] or type(error).__name__
+        with contextlib.suppress(LeftBehindError):
+            self.transport.post_to_peers("failed", (code, reason))
+            self.transport.flush()
 
     def leave(self) -> None:
-        """End MPI, which waits for all processes; of those that were lost it might for ever."""
-        if self.is_whole:
+        """Finalizes MPI, unless a process was lost: MPI could wait for it forever."""
+        if not self.transport.lost:
             from mpi4py import MPI
 
             MPI.Finalize()
 
-    def on_process_0(self, f: Callable[[], Any], error: type[Exception]) -> Any:
-        """Call f on rank 0 alone; all return its result, or raise its `error`.
+    def _wait(self, condition: Callable[[], T | None], sender: int | None = None) -> T:
+        """Polls until `condition` returns a true value or a member fails."""
+        warn_at = time.monotonic() + WARNING_SECONDS
 
-        Raises:
-          PeerLostError: a process is gone.
-        """
-        first, *others = self._living
-        if self.rank == first:
-            found = _outcome(f, error)
-            for rank in others:
-                self._send(rank, found)
-        else:
-            found = self._hear(first)
-        if isinstance(found, error):
-            raise found
-        return found
-
-    def gather(self, said: T) -> list[T]:
-        """Gather a value of every rank on rank 0; the others get an empty list.
-
-        Raises:
-          PeerLostError: a process is gone.
-        """
-        first, *others = self._living
-        if self.rank == first:
-            return [said, *map(self._hear, others)]
-        self._send(first, said)
-        return []
-
-    def meet(self) -> None:
-        """Wait until all have come here."""
-        self.gather(None)
-        self.on_process_0(lambda: None, ConfigError)
-
-    def tell(self, code: Any, error: BaseException) -> None:
-        """Tell the others that this process fails, as far as they listen."""
-        said = code, " ".join(str(error).split())[:300] or type(error).__name__
-        others = [rank for rank in self._living if rank != self.rank]
-        with contextlib.suppress(Exception):  # they may be gone themselves
-            sent = [self._control.isend(said, rank, FAILED) for rank in others]
-            end = time.monotonic() + GRACE
-            while not all(each.test()[0] for each in sent) and time.monotonic() < end:
-                time.sleep(NAP)
-
-    def _send(self, rank: int, content: Any) -> None:
-        request = self._until(rank, lambda: self._control.isend(content, rank, START))
-        self._until(rank, lambda: request.test()[0] or None)
-
-    def _hear(self, rank: int) -> Any:
-        return self._until(rank, lambda: self._control.improbe(rank, START)).recv()
-
-    def _until(self, rank: int, ended: Callable[[], T | None]) -> T:
-        """Repeat a call that needs a process until it returns something, or one is lost."""
-        from mpi4py import MPI
-
-        nap, failed, since = 1e-4, None, 0.0
-        patience = time.monotonic() + PATIENCE
-        while True:
-            if self.rank == 0 and time.monotonic() > patience:
-                patience = float("inf")
+        def checked() -> T | None:
+            nonlocal warn_at
+            if not (result := condition()):
+                self.check()
+            if self.rank == 0 and sender is not None and time.monotonic() > warn_at:
+                warn_at = math.inf
                 print(
-                    f"warning: all wait for worker {rank}, silent for {PATIENCE:g} s: it still "
-                    "reads its data, or it hangs; to end the run, interrupt mpirun",
+                    f"warning: waiting for worker {sender} for {WARNING_SECONDS:g} s; it is still "
+                    "busy, for example reading data, or it hangs. Interrupt mpirun to stop the run",
                     file=sys.stderr,
                     flush=True,
                 )
-            try:
-                if (found := ended()) is not None:
-                    return found
-                status = MPI.Status()
-                if failed is None and (note := self._control.improbe(tag=FAILED, status=status)):
-                    sender, report = status.Get_source(), note.recv()
-                    if sender not in self.lost:
-                        failed, since = (sender, *report), time.monotonic()
-            except MPI.Exception as error:
-                self.is_whole = False
-                self._control.Ack_failed()
-                ranks = self._control.Get_failed().Translate_ranks(None, self._control.Get_group())
-                if ranks and self.lost.issuperset(ranks):  # Known, but new to this communicator.
-                    continue
-                raise PeerLostError(
-                    f"worker {', '.join(map(str, ranks))} died while the run started; start it "
-                    "again, with the same command"
-                ) from error
-            if failed is not None and time.monotonic() - since > GRACE:
-                other, code, reason = failed
-                kind = ConfigError if code == 2 else PeerLostError
-                raise kind(f"worker {other} failed: {reason}")
-            time.sleep(nap)
-            nap = min(2 * nap, NAP)
+            return result
 
-
-def _outcome(f: Callable[[], Any], error: type[Exception]) -> Any:
-    try:
-        return f()
-    except error as raised:
-        return raised
+        return self.transport.wait(checked)
 
 
 @contextlib.contextmanager
 def connect(
     environment: Mapping[str, str], devices: int | None = 1, timeout: float = 300.0
 ) -> Iterator[World | None]:
-    """Connect this process with the others of its mpirun; gives None where it runs alone.
+    """Connects the processes of mpirun for the duration of the block.
 
     Args:
-      environment: of the process.
-      devices: The most GPUs that it takes, or None for an equal share of its host's.
-      timeout: seconds for all processes to start.
+      environment: The environment variables of this process.
+      devices: The most GPUs that this process uses, or None for an equal share of its host's.
+      timeout: Seconds to wait for all processes to start.
+
+    Yields:
+      The connected processes, or None if this is the only one.
 
     Raises:
-      HostsError: mpi4py is not installed, or variables of mpirun are missing.
-      PeerLostError: a process died.
+      HostsError: mpi4py is not installed, or a variable of mpirun is invalid.
+      PeerLostError: A process died.
     """
     if SIZE not in environment or (size := number(environment, SIZE)) == 1:
         yield None
@@ -211,20 +213,22 @@ def connect(
     _start_mpi(size, timeout)
     from mpi4py import MPI
 
-    found = World(MPI.COMM_WORLD, environment.get("OMPI_MCA_mpi_ft_enable") == "1")
+    world = World(MPI.COMM_WORLD, environment.get("OMPI_MCA_mpi_ft_enable") == "1")
     try:
-        views = found.gather(gpus.view(environment))
-        gpus.claim(found.broadcast(lambda: views), found.rank, devices)
-        yield found
-    except BaseException as left:
-        code = exit_code(left)
+        views = world.all_gather(gpus.view(environment))
+        gpus.claim([gpus.View(*view) for view in views], world.rank, devices)
+        yield world
+    except BaseException as error:
+        code = exit_code(error)
         if code != RETRY:
-            found.tell(code, (left.__context__ or left) if isinstance(left, SystemExit) else left)
-        # All ranks leave so; of another code or exception the others hear, who may go on.
+            world.report_failure(
+                code, (error.__context__ or error) if isinstance(error, SystemExit) else error
+            )
+        # Finalizing waits for all ranks, and only these exit codes are shared by all of them.
         if code in (2, RETRY):
-            found.leave()
+            world.leave()
         raise
-    found.leave()
+    world.leave()
 
 
 def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:
@@ -240,7 +244,8 @@ def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:
     started = _start_mpi(number(environment, SIZE), timeout)
     from mpi4py import MPI
 
-    address = MPI.COMM_WORLD.bcast(f"{socket.gethostname()}:{free_port()}")
+    world = World(MPI.COMM_WORLD.Dup(), survives_failures=False)
+    address = world.broadcast(lambda: f"{socket.gethostname()}:{free_port()}")
     if started:
         MPI.Finalize()
     return address
@@ -264,8 +269,8 @@ def _start_mpi(size: int, timeout: float) -> bool:
 
     def give_up() -> None:
         print(
-            f"error: not all of the {size} processes that mpirun started came within {timeout:g} "
-            "s; see above which of them ended, or give them more by --connect_timeout",
+            f"error: not all {size} processes of mpirun connected within {timeout:g} s; check the "
+            "output above for one that exited, or increase --connect_timeout",
             file=sys.stderr,
             flush=True,
         )
@@ -273,7 +278,7 @@ def _start_mpi(size: int, timeout: float) -> bool:
 
     timer = threading.Timer(timeout, give_up)
     timer.start()
-    # Called by ctypes, it lets other threads go on.
+    # Unlike mpi4py, ctypes releases the GIL during this call, so that the timer can fire.
     start = ctypes.CDLL(MPI.__file__).MPI_Init_thread
     # Python's handler could not run during the wait, so the stop signal ends the process.
     with signals.handled(signal.SIGUSR1, signal.SIG_DFL):

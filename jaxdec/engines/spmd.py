@@ -1,4 +1,4 @@
-"""Lock step in one program: every node's step is a part of one compiled step."""
+"""Synchronous training in which one compiled step updates all nodes."""
 
 import jax
 import numpy as np
@@ -11,19 +11,19 @@ from jaxdec.training.run_context import RunContext
 
 
 def train(session: RunContext, world: World | None) -> dict[str, float]:
-    """Train in lock step, all nodes in one program; what was measured, for the summary."""
-    del world  # processes are JAX's own
-    run, config = session.run, session.run.config
+    """Trains all nodes synchronously, and returns the measurements for the summary."""
+    del world  # The processes of this engine are connected by jax.distributed.
+    run, settings = session.run, session.run.settings
     state, start = session.state, int(session.state.step)
     reporter = Reporter(session)
     sent = float(np.mean([run.bytes_sent(phase) for phase in run.phases]))
     reporter.catch_up(sent * start)
     train_step, batches = run.train_step(), run.batches(start)
     pending: dict[str, jax.Array] | None = None
-    for step in range(start, config.steps):
+    for step in range(start, settings.steps):
         try:
             batch = run.placement.put_batch(next(batches))
-        except ConfigError:  # of the data: what was trained until here is kept
+        except ConfigError:  # The batch is invalid. Save the steps that are done.
             if step > start and jax.process_count() == 1:
                 if pending is not None:
                     reporter.window.add(pending)
@@ -38,9 +38,9 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
             reporter.window.add(pending)
         pending = metrics
         reporter.advance()
-        # Several processes agree to stop where they meet anyway.
-        asked, meets = session.terminated.is_set(), reporter.due.logs or jax.process_count() == 1
-        stops = hosts.any_process(asked) if meets else False
+        # Processes agree to stop only at logging steps, where they synchronize anyway.
+        asked, syncs = session.terminated.is_set(), reporter.due.logs or jax.process_count() == 1
+        stops = hosts.any_process(asked) if syncs else False
         hosts.report_step(reporter.step)
         if not (any(reporter.due) or stops):
             continue

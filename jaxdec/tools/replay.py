@@ -13,8 +13,9 @@ from rich.progress import track
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous import build, shardings
-from jaxdec.engines.asynchronous.replica import Event, Model, ModelCopy, Replica, Snapshot
+from jaxdec.engines.asynchronous.replica import Event, ModelCopy, Replica, Snapshot
 from jaxdec.engines.asynchronous.trace import Mark, Trace, config_of, digest, load
+from jaxdec.engines.node import Model, make_gradient_fn, stacked
 from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
@@ -144,7 +145,7 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
         like = run.abstract_state()
         source = restore.locate_source(run.config, like)
         state, _ = restore.load_resized(source, like, run.placement, run.config.restore_rule)
-    update, gradient_fn = build.make_update_fn(run), build.make_gradient_fn(run)
+    update, gradient_fn = build.make_update_fn(run), make_gradient_fn(run)
     batches = [build.batches(run, worker, first) for worker, first in enumerate(legs[0].gradients)]
 
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree]:
@@ -168,7 +169,7 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
             ]
             if found:
                 return found
-        state = build.stacked([replica.model for replica in replicas], leg.marks[-1].step)
+        state = stacked([replica.model for replica in replicas], leg.marks[-1].step)
     return []
 
 

@@ -1,4 +1,4 @@
-"""Two processes are one run: they meet, save and end together, or say which is to blame."""
+"""Two processes connect, train, save and exit as one run, and report which of them failed."""
 
 import contextlib
 import itertools
@@ -24,7 +24,7 @@ from jaxdec.tools.runtime.profile import load
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.configuration.factories import lift_of
+from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.configuration.validate import validate
 from jaxdec.training.reporting.metrics import RunLog
 from tests import ROOT, runs
@@ -64,7 +64,7 @@ def _environment(devices=4):
 
 
 class _Pair:
-    """Two hosts × four devices of a run, or of another program with a config."""
+    """Runs training, or another command with a config, on two hosts with four devices each."""
 
     def __init__(self, folder, module="jaxdec", output="workdir", **fields):
         address = "--coordinator=host0:9999"
@@ -84,7 +84,7 @@ class _Pair:
         ]
 
     def wait_for_records(self, count=1):
-        """Wait until metrics.jsonl has so many."""
+        """Waits until metrics.jsonl has `count` records."""
         path = self.folder / "metrics.jsonl"
         deadline = time.monotonic() + runs.HANGS
         while not path.exists() or path.read_text().count("\n") < count:
@@ -93,7 +93,7 @@ class _Pair:
             time.sleep(0.01)
 
     def end(self, timeout=runs.HANGS):
-        """Exit codes and error lines of both."""
+        """Waits for both processes, and returns their exit codes and error output."""
         ends = []
         for process in self.processes:
             try:
@@ -137,7 +137,7 @@ def alone(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def killed(tmp_path_factory):
-    """Two processes with four devices each; the first is killed. What the second says to that."""
+    """Kills the first of two processes, and returns how the second one exits."""
     pair = _Pair(tmp_path_factory.mktemp("together") / "run")
     pair.wait_for_records()
     pair.processes[0].kill()
@@ -148,7 +148,7 @@ def killed(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def together(killed):
-    """The same command again."""
+    """Resumes the killed run to its end, and returns its workdir."""
     pair = _Pair(killed[0].folder)
     assert pair.end() == [(0, ""), (0, "")]
     return pair.folder
@@ -160,7 +160,7 @@ def test_a_death_brings_the_others_down_and_is_named(killed):
     assert seconds < FIELDS["watchdog_seconds"]
     victim = f"process 0 (pid {pair.processes[0].pid} on host0, step "
     assert error.startswith(f"error: {victim}")
-    assert error.endswith(") died; the same command continues from the newest checkpoint\n")
+    assert error.endswith(") died; run the same command to resume from the latest checkpoint\n")
     assert error.count("\n") == code == 1
 
 
@@ -179,7 +179,7 @@ def test_two_processes_are_the_same_run_as_one(alone, together):
 
 @pytest.mark.slow
 def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatch):
-    """Each hands it over by SIGTERM; of the two, one gets it, and both save and end."""
+    """Each segment ends with SIGTERM. If one of two processes receives it, both save and exit."""
     count = itertools.count(1)
     advance = RunLog.advance
 
@@ -222,7 +222,7 @@ def test_a_stopped_process_brings_the_others_down(tmp_path):
     assert code == 1
     assert error.count("\n") == 1, error
     assert f"process 1 (pid {victim.pid} on host1, step " in error
-    assert "gave no sign for 4 s: it is stuck, or its host is gone" in error
+    assert "sent no heartbeat for 4 s: it hangs, or its host is unreachable" in error
 
 
 @pytest.mark.slow
@@ -249,8 +249,8 @@ with command.failures(), hosts.connect(hosts.Job(sys.argv[1], 2, process), 60, 2
 """
 
 
-def test_who_knows_a_reason_of_its_own_ends_with_it(tmp_path):
-    """Though another process, which failed alike, has said so a second before."""
+def test_a_process_prefers_its_own_error(tmp_path):
+    """A peer has reported the same error one second earlier."""
     (tmp_path / "fails.py").write_text(FAILS_LATER)
     address = f"127.0.0.1:{_free_port()}"
     processes = [
@@ -293,7 +293,7 @@ def test_two_processes_start_from_half_the_nodes(tmp_path):
 
 
 def _gather(*calls):
-    """Call all at once; their results or errors."""
+    """Calls `meet` concurrently with each argument tuple, and returns the results or errors."""
     outcomes = [None] * len(calls)
 
     def call(i):
@@ -312,7 +312,7 @@ def _gather(*calls):
 
 @contextlib.contextmanager
 def _wires(n):
-    """The peers of n processes that have met, all in this one."""
+    """Yields the control connections of n processes, all emulated in this one."""
     address = f"127.0.0.1:{_free_port()}"
     outcomes = _gather(*[(address, n, i, 10) for i in range(n)])
     peers = [found for found, _ in outcomes]
@@ -325,7 +325,7 @@ def _wires(n):
     ("intruder", "message"),
     [
         ((2, 1, 10, "theirs"), "belongs to another job"),
-        ((3, 1, 10, "ours"), "came with --processes=3, and process 0 has --processes=2"),
+        ((3, 1, 10, "ours"), "was started with --processes=3, but process 0 has --processes=2"),
     ],
 )
 def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, message):
@@ -343,13 +343,13 @@ def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, mess
 def test_a_duplicate_index_is_named_by_all():
     address = f"127.0.0.1:{_free_port()}"
     outcomes = _gather((address, 3, 0, 2), (address, 3, 1, 2), (address, 3, 1, 2))
-    assert all("--process=1 came twice" in outcome for outcome in outcomes)
+    assert all("--process=1 is used twice" in outcome for outcome in outcomes)
 
 
 def test_a_process_that_does_not_come_is_named():
     address = f"127.0.0.1:{_free_port()}"
     outcomes = _gather((address, 3, 0, 1.5), (address, 3, 2, 1.5))
-    assert all("process 1 of 3 did not come" in outcome for outcome in outcomes)
+    assert all("process 1 of 3 did not connect" in outcome for outcome in outcomes)
 
 
 def test_stray_connections_neither_join_nor_delay_the_run():
@@ -381,8 +381,8 @@ def _connected(port):
     [
         ("127.0.0.1", 0, "must be HOST:PORT"),
         ("127.0.0.1:port", 1, "must be HOST:PORT"),
-        ("127.0.0.1:{port}", 1, "nobody answers at --coordinator=127.0.0.1:"),
-        ("no.such.host.invalid:9999", 1, "nobody answers at --coordinator=no.such.host"),
+        ("127.0.0.1:{port}", 1, "cannot connect to --coordinator=127.0.0.1:"),
+        ("no.such.host.invalid:9999", 1, "cannot connect to --coordinator=no.such.host"),
     ],
 )
 def test_a_wrong_coordinator_is_named_in_time(coordinator, process, message):
@@ -396,7 +396,7 @@ def test_a_port_in_use_is_named(monkeypatch):
     monkeypatch.setattr(control_sockets, "ANSWER", 0.5)
     with socket.create_server(("", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
-        with pytest.raises(HostsError, match=r"cannot listen at .*in use.*write another port"):
+        with pytest.raises(HostsError, match=r"cannot listen at .*in use.*use another port"):
             meet(address, 2, 0, 5)
         with pytest.raises(HostsError, match=r"cannot listen at --service_port=.*in use"):
             meet(f"127.0.0.1:{_free_port()}", 2, 0, 5, service_port=other.getsockname()[1])
@@ -412,7 +412,7 @@ def _until(condition, seconds=10):
 
 
 def test_all_are_told_of_a_death_that_one_sees():
-    """Process 2 has a wire with process 0 only."""
+    """Process 2 is connected to process 0 only."""
     with _wires(3) as peers:
         reasons = {0: [], 2: []}
         watches = [Watch(peers[i], 30, reasons[i].append) for i in (0, 2)]
@@ -448,7 +448,7 @@ def test_silence_is_noticed_on_both_sides_and_beats_prevent_it():
 
 
 @pytest.mark.parametrize(("failure", "expected"), [(None, []), ("no space", ["failed: no space"])])
-def test_an_end_is_no_death_and_a_failure_has_a_reason(failure, expected):
+def test_a_clean_exit_is_ignored_and_a_failure_is_reported(failure, expected):
     with _wires(2) as peers:
         reasons = []
         first, second = Watch(peers[0], 1, reasons.append), Watch(peers[1], 1, print)
@@ -509,7 +509,7 @@ def test_flags_and_clusters_make_a_job(given, environment, job):
         (Job(processes=4), INDEX, "--coordinator=HOST:PORT missing"),
     ],
 )
-def test_half_a_job_is_refused(given, environment, message):
+def test_an_incomplete_job_is_rejected(given, environment, message):
     with pytest.raises(HostsError, match=message):
         find(given, environment)
 
@@ -519,7 +519,7 @@ def test_a_command_that_meets_nobody_exits_for_a_retry_with_one_line(tmp_path):
     job = [f"--coordinator=127.0.0.1:{_free_port()}", "--processes=2", "--process=1"]
     done = runs.call("train", *run, *job, "--connect_timeout=1")
     assert done.returncode == 75
-    assert "error: nobody answers at --coordinator=127.0.0.1" in done.stderr
+    assert "error: cannot connect to --coordinator=127.0.0.1" in done.stderr
     assert done.stderr.count("\n") == 1
     assert not (tmp_path / "run").exists()
 
@@ -527,11 +527,11 @@ def test_a_command_that_meets_nobody_exits_for_a_retry_with_one_line(tmp_path):
 @pytest.mark.parametrize(
     ("fields", "devices", "message"),
     [
-        ({"lift": "simulate"}, [4, 4], "lift='simulate' is one process's, and this run has 2"),
-        ({"mesh.data": 2}, [4, 4], "config.nodes=8 take 2 devices each.*write config.nodes=4"),
-        ({"nodes": 4}, [4, 4], "config.nodes=4 take 1 .* 2 processes have 4 each.*nodes=8"),
-        ({"nodes": 16}, [4, 4], "config.nodes=16 .*write config.nodes=8"),
-        ({}, [6, 2], "the 2 processes have 6, 2 devices; give each as many"),
+        ({"lift": "simulate"}, [4, 4], "lift='simulate' needs a single process, .* has 2"),
+        ({"mesh.data": 2}, [4, 4], "config.nodes=8 with 2 devices per node.*set config.nodes=4"),
+        ({"nodes": 4}, [4, 4], "config.nodes=4 with 1 .* 2 processes with 4 .*nodes=8"),
+        ({"nodes": 16}, [4, 4], "config.nodes=16 .*set config.nodes=8"),
+        ({}, [6, 2], "the 2 processes have 6, 2 devices; give each the same"),
     ],
 )
 def test_nodes_that_do_not_spread_over_processes_are_refused(fields, devices, message, monkeypatch):
@@ -545,4 +545,4 @@ def test_nodes_that_do_not_spread_over_processes_are_refused(fields, devices, me
     monkeypatch.setattr(jax, "device_count", lambda: len(found))
     with pytest.raises(ConfigError, match=message):
         validate(_config(**fields))
-    assert lift_of(_config(nodes=16)) == "mesh"
+    assert resolve(_config(nodes=16)).lift == "mesh"

@@ -1,4 +1,4 @@
-"""What launchers set is read whole, or refused in a line."""
+"""The variables of launchers are parsed correctly, or rejected with a one-line error."""
 
 import itertools
 import os
@@ -23,7 +23,7 @@ TEXT = st.text("abc-.", min_size=1, max_size=4)
 
 @st.composite
 def numbers(draw):
-    """The numbers of a bracket, as Slurm writes them, and all that they stand for."""
+    """Draws a bracketed range in Slurm's notation, and the numbers that it expands to."""
     width = draw(st.integers(1, 3))
     bounds = draw(st.lists(st.integers(0, 9), min_size=1, max_size=4, unique=True).map(sorted))
     written, meant = [], []
@@ -37,7 +37,7 @@ def numbers(draw):
 
 @st.composite
 def hosts(draw):
-    """A host or several of one pattern, and all of their names."""
+    """Draws a Slurm host pattern, and the names that it expands to."""
     parts = [(text, [text]) for text in draw(st.lists(TEXT, min_size=1, max_size=3))]
     for at in range(len(parts), 0, -1):
         if draw(st.booleans()):
@@ -66,31 +66,33 @@ def test_the_first_host_of_a_list(hosts, first):
 
 
 @pytest.mark.parametrize("environment", [SLURM, OPEN_MPI], ids=["Slurm", "Open MPI"])
-def test_what_is_missing_or_no_number_is_named(environment):
+def test_an_invalid_variable_is_named(environment):
     for name in environment:
         for broken in ("", "x"):
             if name == "SLURM_STEP_NODELIST" and broken:
                 continue
-            with pytest.raises(HostsError, match=f"{name}={broken} (is no number|names no host)"):
+            with pytest.raises(
+                HostsError, match=f"{name}={broken} (is not a number|names no host)"
+            ):
                 find(Job(), environment | {name: broken})
     rest = {name: value for name, value in OPEN_MPI.items() if not name.endswith("SIZE")}
-    with pytest.raises(HostsError, match="OMPI_COMM_WORLD_SIZE= is no number"):
+    with pytest.raises(HostsError, match="OMPI_COMM_WORLD_SIZE= is not a number"):
         find(Job(), rest)
 
 
-def test_who_says_that_it_is_alone_is():
+def test_processes_1_ignores_the_launcher():
     assert find(Job(processes=1), SLURM | {"SLURM_PROCID": ""}) is None
 
 
-def test_a_process_of_mpirun_alone_is_no_task_of_the_step_that_started_mpirun():
+def test_mpirun_takes_precedence_over_slurm():
     assert find(Job(), SLURM | {"OMPI_COMM_WORLD_SIZE": "1", "OMPI_COMM_WORLD_RANK": "0"}) is None
 
 
-def test_one_node_is_told_what_to_write(tmp_path):
-    """Not mpirun -n 1, which would say the same again."""
+def test_the_host_engine_rejects_a_single_node(tmp_path):
+    """The error must not suggest mpirun -n 1, which would fail in the same way."""
     config = quickstart.get_config()
     config.update_from_flattened_dict({"nodes": 1, "engine": "host"})
-    with pytest.raises(ConfigError, match=re.escape("write config.engine='spmd'")):
+    with pytest.raises(ConfigError, match=re.escape("set config.engine='spmd'")):
         train_and_evaluate(config, tmp_path / "run")
 
 
@@ -107,7 +109,7 @@ def test_tasks_of_srun_do_not_train_alone_side_by_side(tmp_path):
         timeout=300,
     )
     assert done.returncode == 2
-    assert "config.engine='async' takes its processes from mpirun, and 4 were" in done.stderr
-    assert "write mpirun -n 4 jaxdec train ..., or --processes=1" in done.stderr
+    assert "config.engine='async' needs mpirun, but another launcher started these 4" in done.stderr
+    assert "use mpirun -n 4 jaxdec train ..., or --processes=1" in done.stderr
     assert done.stderr.count("\n") == 1
     assert not (tmp_path / "run").exists()

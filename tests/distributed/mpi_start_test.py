@@ -1,4 +1,4 @@
-"""A worker that dies while a run under mpirun starts ends it, in a line."""
+"""A worker that fails during startup under mpirun ends the job with a one-line error."""
 
 import pytest
 
@@ -12,19 +12,19 @@ FLAGS = ("--config.nodes=3", "--config.topology.name=ring", "--config.steps=10")
 
 
 @pytest.mark.slow
-def test_a_worker_that_does_not_come_is_not_waited_for_for_ever(tmp_path, start):
+def test_a_missing_worker_times_out(tmp_path, start):
     absent = 'if [ "$OMPI_COMM_WORLD_RANK" = 1 ]; then exit 3; fi;'
     run = start(tmp_path, 3, *FLAGS, "--connect_timeout=5", options=TOLERANT, each=absent)
     _, err = run.communicate(timeout=runs.HANGS)
     assert run.returncode != 0
-    assert "error: not all of the 3 processes that mpirun started came within 5 s" in err
+    assert "error: not all 3 processes of mpirun connected within 5 s" in err
     assert "Traceback" not in err
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "message"),
-    [("kill", "worker 1 died while the run started"), ("raise", "worker 1 failed: no disk")],
+    [("kill", "worker 1 is lost (its process has died)"), ("raise", "worker 1 failed: no disk")],
 )
 def test_a_death_while_a_run_starts_ends_it(how, message, tmp_path, start):
     environment = {"HOW": how}
@@ -39,9 +39,9 @@ def test_a_death_while_a_run_starts_ends_it(how, message, tmp_path, start):
 
 
 @pytest.mark.slow
-def test_who_keeps_the_others_waiting_is_named(tmp_path, start):
+def test_a_slow_starter_is_named(tmp_path, start):
     two = ("--config.nodes=2", "--config.steps=10")
     run = start(tmp_path, 2, *two, module="tests.programs.dies", environment={"HOW": "sleep"})
     _, err = run.communicate(timeout=runs.HANGS)
     assert run.returncode == 0, err
-    assert "warning: all wait for worker 1, silent for 2 s" in err
+    assert "warning: waiting for worker 1 for 2 s" in err

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 TRAIN = """
 import json, sys, jaxdec
-from tests import placements
+from tests.programs import placements
 
 fields = json.loads(sys.argv[1])
 jaxdec.initialize(engine=fields.pop("engine", None))
@@ -193,7 +193,7 @@ def test_a_script_with_a_late_peer_is_retried(cluster):
         "python", "-c", f"import jaxdec; jaxdec.initialize({job})", code=75
     )
     (error,) = _errors(output)
-    assert "process 1 of 2 did not come" in error
+    assert "process 1 of 2 did not connect" in error
 
 
 def test_a_hostname_that_resolves_to_loopback_is_named(cluster):

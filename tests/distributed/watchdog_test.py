@@ -1,4 +1,4 @@
-"""A collective that hangs ends, and so does who waits in one and is asked to end."""
+"""The watchdog ends a hung collective, and a blocked process that has received SIGTERM."""
 
 import os
 import signal
@@ -19,14 +19,14 @@ from tests.distributed.hosts_test import _environment, _free_port, _Pair, _until
 
 
 class Waiting:
-    """A main thread that has waited for so long, and was asked to end so long ago."""
+    """A fake `MainThread` with fixed times since it blocked and since SIGTERM."""
 
     def __init__(self, waits, asked=0.0, longest=0.0):
         self.waits, self.terminated, self.longest = lambda: waits, lambda: asked, longest
 
 
 def _reasons(mains, seconds=1.0, until=1.5):
-    """Why each of some processes ends."""
+    """Returns the reason for which each emulated process would exit, if any."""
     with _wires(len(mains)) as peers:
         reasons = [[] for _ in mains]
         watches = [
@@ -41,7 +41,7 @@ def _reasons(mains, seconds=1.0, until=1.5):
         return [each[:1] for each in reasons]  # the first would have ended it
 
 
-def test_all_end_where_all_wait():
+def test_all_exit_if_all_are_blocked():
     reasons = _reasons([Waiting(20), Waiting(30), Waiting(11)], until=10)
     assert reasons[0] == reasons[1] == reasons[2]
     expected = "all processes have waited for one another for 11 s at step 0: a collective hangs"
@@ -62,14 +62,14 @@ def test_nobody_ends_while_one_goes_on(mains):
     assert _reasons(mains) == [[]] * len(mains)
 
 
-def test_who_waits_and_is_asked_to_end_does():
+def test_a_blocked_process_exits_on_sigterm():
     first, second = _reasons([Waiting(0), Waiting(2, asked=2)], until=10)
     assert first == second
-    assert f"SIGTERM came to process {os.getpid()} on {socket.gethostname()}" in first[0]
+    assert f"process {os.getpid()} on {socket.gethostname()} received SIGTERM" in first[0]
 
 
 def _look(main, seconds):
-    """The longest wait that another thread sees meanwhile."""
+    """Calls `seconds`, and returns the longest wait that another thread measures meanwhile."""
     found, stop = [0.0], threading.Event()
 
     def look():
@@ -100,9 +100,9 @@ def test_waits_are_told_from_work():
 
 
 def test_a_compilation_is_no_wait(monkeypatch):
-    """It may leave the main thread without work, as a collective does."""
+    """Compilation can leave the main thread idle, as a collective does."""
     monkeypatch.setattr(time, "clock_gettime", lambda clock: 1.0)
-    new = time.time() % 1  # to no cache
+    new = time.time() % 1  # Avoids the compilation cache.
 
     def long(x):
         for i in range(60):
@@ -115,7 +115,7 @@ def test_a_compilation_is_no_wait(monkeypatch):
     assert waited < max(0.2, (time.monotonic() - start) / 4)
 
 
-def test_signals_are_heard_where_python_hears_none():
+def test_sigterm_is_read_from_the_wakeup_socket():
     main = MainThread()
     heard = []
     before = signal.signal(signal.SIGTERM, lambda *_: heard.append(1))
@@ -129,7 +129,7 @@ def test_signals_are_heard_where_python_hears_none():
     assert heard == [1]
 
 
-def test_a_signal_that_wakes_a_thread_says_nothing_of_how_long_steps_take():
+def test_a_wait_ended_by_a_signal_does_not_extend_the_timeout():
     main = MainThread()
     before = signal.signal(signal.SIGTERM, lambda *_: None)
     asking = threading.Timer(0.6, os.kill, (os.getpid(), signal.SIGTERM))
@@ -154,7 +154,7 @@ with hosts.connect(hosts.Job(address, 2, process), 60, 20.0):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_who_has_ended_waits_for_process_0_while_it_lives(is_killed):
+def test_a_finished_process_waits_for_process_0(is_killed):
     address = f"127.0.0.1:{_free_port()}"
     first, second = (
         subprocess.Popen(
@@ -191,5 +191,5 @@ def test_a_run_that_hangs_ends(asked, tmp_path):
     (first, own), (second, theirs) = pair.end(60)
     assert (first, second) == (1, 1), (own, theirs)
     assert own == theirs
-    assert ("SIGTERM came to process" if asked else "a collective hangs") in own
+    assert ("received SIGTERM" if asked else "a collective hangs") in own
     assert own.count("\n") == 1

@@ -1,4 +1,4 @@
-"""Asynchronous runs from a config: what they write, how they go on, and that they replay."""
+"""The outputs, resumption and replay of asynchronous runs."""
 
 import functools
 import itertools
@@ -16,7 +16,8 @@ import pytest
 import jaxdec
 from configs import quickstart
 from jaxdec import models
-from jaxdec.engines.asynchronous import build, engine, shardings, trace
+from jaxdec.engines import node
+from jaxdec.engines.asynchronous import build, runner, shardings, trace
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Event, Events
 from jaxdec.engines.asynchronous.worker import Cuts, Tickets
@@ -69,7 +70,7 @@ def _replay(folder, capsys):
     [({}, 4), (SGD | {"wire_dtype": "bfloat16"}, 2)],
     ids=["accumulated_adamw", "dmsgd-bfloat16"],
 )
-def test_a_run_writes_what_others_do_and_replays(overrides, entry, tmp_path, capsys, undrawn):
+def test_a_run_writes_the_usual_outputs_and_replays(overrides, entry, tmp_path, capsys, undrawn):
     undrawn.undo()
     config = _config(**overrides)
     summary = train_and_evaluate(config, tmp_path)
@@ -96,7 +97,7 @@ def test_a_run_writes_what_others_do_and_replays(overrides, entry, tmp_path, cap
     )  # finished
     code, printed = _replay(tmp_path, capsys)
     assert code == 0
-    assert f"equal to the bit: {WORKERS} workers, {WORKERS * STEPS} gradients" in printed.out
+    assert f"bitwise equal: {WORKERS} workers, {WORKERS * STEPS} gradients" in printed.out
 
 
 def test_a_replay_names_the_first_difference(tmp_path, capsys):
@@ -118,7 +119,7 @@ def test_a_replay_names_the_first_difference(tmp_path, capsys):
     path.write_bytes(b"nothing")
     code, printed = _replay(tmp_path, capsys)
     assert code == 2
-    assert "is no trace of an asynchronous run" in printed.err
+    assert "is not a trace of an asynchronous run" in printed.err
 
 
 @pytest.mark.slow
@@ -130,17 +131,21 @@ def test_sigterm_saves_and_the_same_call_continues(tmp_path, capsys, monkeypatch
         os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(RunLog, "evaluation", terminated)
-    with pytest.raises(TrainingInterruptedError, match="the same command continues"):
+    with pytest.raises(TrainingInterruptedError, match="run the same command to resume"):
         train_and_evaluate(_config(steps=400), tmp_path)
     monkeypatch.undo()
     summary = train_and_evaluate(_config(steps=400), tmp_path)
-    legs = [trace.load(path) for path in sorted(tmp_path.glob("trace_*.npz"))]
-    assert len(legs) == 2
-    assert legs[0].start == 0 < legs[1].start < 400
-    applied = [[sum(e.kind == "apply" for e in own) for own in leg.events] for leg in legs]
-    assert legs[1].gradients == applied[0]
+    segments = [trace.load(path) for path in sorted(tmp_path.glob("trace_*.npz"))]
+    assert len(segments) == 2
+    assert segments[0].start == 0 < segments[1].start < 400
+    applied = [
+        [sum(e.kind == "apply" for e in own) for own in segment.events] for segment in segments
+    ]
+    assert segments[1].gradients == applied[0]
     assert np.sum(applied) == 400 * WORKERS
-    averages = sum(e.kind == "average" for leg in legs for own in leg.events for e in own)
+    averages = sum(
+        e.kind == "average" for segment in segments for own in segment.events for e in own
+    )
     assert summary["exchanges"] == averages / 2
     steps = [line["step"] for line in runs.records(tmp_path) if "train/loss" in line]
     assert steps == sorted(set(steps))
@@ -148,8 +153,8 @@ def test_sigterm_saves_and_the_same_call_continues(tmp_path, capsys, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_run_that_failed_goes_on_from_a_consistent_cut(tmp_path, capsys, monkeypatch):
-    """The trace's legs meet at the cut, which lies before the end of the first."""
+def test_a_run_that_failed_resumes_from_a_consistent_cut(tmp_path, capsys, monkeypatch):
+    """The second segment starts at a snapshot from before the end of the first."""
     evaluation = RunLog.evaluation
 
     def failing(log, step, metrics):
@@ -185,7 +190,7 @@ def test_devices_that_share_a_worker_give_its_gradient_and_replay(tmp_path, caps
         replica = build.replica(
             run, build.make_update_fn(run), state, worker=3, gradients=0, sharding=sharding
         )
-        _, grads, statistics = build.make_gradient_fn(run)(
+        _, grads, statistics = node.make_gradient_fn(run)(
             3, replica.model, build.first_batch(run), 0
         )
         assert {x.sharding for x in jax.tree.leaves((grads, statistics))} == {sharding}
@@ -196,9 +201,9 @@ def test_devices_that_share_a_worker_give_its_gradient_and_replay(tmp_path, caps
     assert _replay(tmp_path, capsys)[0] == 0
 
 
-def test_a_worker_that_fails_goes_on_from_a_neighbours_model(tmp_path, capsys, monkeypatch):
-    """Each of them, time and again, amid cuts; one that fails twice at once ends the run."""
-    make, failed = build.make_gradient_fn, set()
+def test_a_worker_that_fails_resumes_from_a_neighbours_model(tmp_path, capsys, monkeypatch):
+    """All workers fail repeatedly during snapshots. Two failures in a row end the run."""
+    make, failed = node.make_gradient_fn, set()
 
     def failing(run, again=False):
         succeeds = make(run)
@@ -211,18 +216,18 @@ def test_a_worker_that_fails_goes_on_from_a_neighbours_model(tmp_path, capsys, m
 
         return gradient_fn
 
-    monkeypatch.setattr(build, "make_gradient_fn", failing)
+    monkeypatch.setattr(node, "make_gradient_fn", failing)
     summary = train_and_evaluate(_config(eval_every=2), tmp_path / "well")
     assert summary["eval/accuracy"] > 0.8
     joined = len(failed)
     said = " ".join(capsys.readouterr().out.split())
-    assert "worker 1 failed, and begins again from the model of worker 0: OSError(" in said
-    monkeypatch.setattr(build, "make_gradient_fn", functools.partial(failing, again=True))
+    assert "worker 1 failed and restarts from the model of worker 0: OSError(" in said
+    monkeypatch.setattr(node, "make_gradient_fn", functools.partial(failing, again=True))
     with pytest.raises(OSError, match="the disk is away"):
         train_and_evaluate(_config(), tmp_path / "ill")
     monkeypatch.undo()
-    (leg,) = (trace.load(path) for path in (tmp_path / "well").glob("trace_*.npz"))
-    assert sum(event.kind == "join" for own in leg.events for event in own) == joined > 8
+    (segment,) = (trace.load(path) for path in (tmp_path / "well").glob("trace_*.npz"))
+    assert sum(event.kind == "join" for own in segment.events for event in own) == joined > 8
     assert _replay(tmp_path / "well", capsys)[0] == 0
 
 
@@ -235,7 +240,7 @@ def _once_terminated(evaluation):
 
 
 def test_cuts_keep_the_sum_while_workers_exchange():
-    """Pure gossip: whatever is under way, the models of a cut have the sum of all at the start."""
+    """Without gradients, the models of every global snapshot add up to the initial sum."""
     rng = np.random.default_rng(0)
     replicas = _replicas(6, optax.sgd(0.0))
     group = Group(graph.pairs(jaxdec.topology.complete_bipartite(6)))
@@ -256,7 +261,7 @@ def test_cuts_keep_the_sum_while_workers_exchange():
     )
     for worker in workers:
         worker.endpoint = _Slow(worker.endpoint, rng.exponential(2e-3, 100).tolist())
-    engine.run(workers, Tickets(3000), watch)
+    runner.run(workers, Tickets(3000), watch)
     assert len(found) > 10
     amid, events = 0, [Events() for _ in replicas]
     for parts in found:
@@ -275,7 +280,7 @@ def test_cuts_keep_the_sum_while_workers_exchange():
 
 
 class _Slow:
-    """An endpoint whose models are a while under way."""
+    """An endpoint that delays its exchanges."""
 
     def __init__(self, endpoint, delays):
         self._endpoint, self._delays = endpoint, itertools.cycle(delays)
@@ -312,8 +317,8 @@ def test_a_slow_worker_takes_fewer_gradients_and_batch_statistics_stay_with_work
 
 
 @pytest.mark.parametrize(("schedule", "step"), [("global", 3), ("local", 0)])
-def test_the_learning_rate_goes_by_the_step_of_all_workers_or_by_ones_own(schedule, step):
-    """The first gradient of a worker, applied at step 3 of all."""
+def test_the_schedule_follows_the_global_or_local_step(schedule, step):
+    """The first gradient of a worker, applied at global step 3."""
     fields = {"schedule.name": "steps", "schedule.boundaries": (1, 2, 3)}
     fields |= {"schedule.warmup_steps": 0}
     run = build_run(_config(**SGD, **fields, **{"asynchronous.schedule": schedule}))
@@ -344,15 +349,21 @@ def test_divergence_is_named_and_ends_all(tmp_path):
         ({"asynchronous.mode": "eager"}, "config.asynchronous.mode='eager' is unknown"),
         ({"asynchronous.schedule": "own"}, "config.asynchronous.schedule='own' is unknown"),
         ({"asynchronous.slow_factor": 0.5}, "slow_factor=0.5 must be 1 or more"),
-        ({"algorithm.order": "atc"}, "config.algorithm.order='atc' is not for config.engine"),
+        (
+            {"algorithm.order": "atc"},
+            "config.algorithm.order='atc' is not supported by config.engine",
+        ),
         ({"wire_dtype": "bf16"}, "wire_dtype='bf16' is not a wire format"),
         ({"mesh.local": 2}, "mesh.local"),
-        ({"mesh.model": 2}, "config.mesh.model=2 is not for config.engine='async'; write 1"),
-        ({"mesh.data": 16}, "16 devices share .* and 8 are here; write 8 or fewer, or .*=16"),
-        ({"topology.mean_every": 4}, "config.topology.mean_every=4 is not for"),
+        (
+            {"mesh.model": 2},
+            "config.mesh.model=2 is not supported by config.engine='async'; set it to 1",
+        ),
+        ({"mesh.data": 16}, "16 devices per worker, but found 8; set it to 8 or fewer, or .*=16"),
+        ({"topology.mean_every": 4}, "config.topology.mean_every=4 is not supported"),
         (
             SGD | {"algorithm.name": "decentlam"},
-            "config.algorithm.name='decentlam' is no worker's own, .* write one of accumulated_",
+            "config.algorithm.name='decentlam' is not supported .* use one of accumulated_",
         ),
     ],
 )

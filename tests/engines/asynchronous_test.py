@@ -1,4 +1,4 @@
-"""Asynchronous workers: what is conserved, what replays, and what never waits."""
+"""Asynchronous workers preserve the mean, replay bitwise, and do not wait for slow ones."""
 
 import functools
 import itertools
@@ -13,9 +13,9 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.engines.asynchronous import engine, shardings, threads
+from jaxdec.engines.asynchronous import runner, shardings, thread_endpoint
+from jaxdec.engines.asynchronous.averaging import PLAIN, PairwiseAverage
 from jaxdec.engines.asynchronous.group import Group
-from jaxdec.engines.asynchronous.pairing import PLAIN, PairwiseAverage
 from jaxdec.engines.asynchronous.replica import Model, Replica
 from jaxdec.engines.asynchronous.worker import Cuts, Tickets, Worker
 from jaxdec.errors import NotFiniteError, PeerLostError
@@ -56,7 +56,7 @@ def test_graphs_that_would_deadlock_are_refused(topology, message):
 
 @pytest.mark.parametrize("name", ["ring", "odd_hops", "complete_bipartite"])
 def test_the_living_stay_connected_and_bipartite(name):
-    """Whoever dies: all subsets of eight."""
+    """Checks every subset of eight workers being lost."""
     whole = graph.pairs(jaxdec.topology.by_name(name, 8))
     for count in range(7):
         for dead in itertools.combinations(range(8), count):
@@ -100,7 +100,7 @@ def _batch(worker, index):
 
 
 def _replicas(count, tx, mode="delta", pairing=PLAIN):
-    """On one device, as those of runs: what is compiled ahead is what is called later."""
+    """Returns replicas that are committed to one device, as in a run, to avoid recompilation."""
     update, (place, *_) = _update(tx), shardings.worker_shardings(jax.devices())
     models = [Model(_params(i), tx.init(_params(i)), ()) for i in range(count)]
     return [
@@ -115,7 +115,7 @@ def _taken(model, batch, number):
 
 
 def _run(workers, total):
-    engine.run(workers, Tickets(total))
+    runner.run(workers, Tickets(total))
 
 
 def _replay(replicas, events):
@@ -130,7 +130,9 @@ def _workers(replicas, group, hold=None, taken=None, deadline=30.0, cuts=None, w
     if isinstance(group, jaxdec.topology.Topology):
         group = Group(graph.pairs(group))
     cuts = Cuts(group) if cuts is None else cuts
-    ends = threads.connect(len(replicas), shardings.worker_shardings(jax.devices()[:1]), deadline)
+    ends = thread_endpoint.connect(
+        len(replicas), shardings.worker_shardings(jax.devices()[:1]), deadline
+    )
     return [
         Worker(
             number=i,
@@ -152,7 +154,7 @@ def _workers(replicas, group, hold=None, taken=None, deadline=30.0, cuts=None, w
 @pytest.mark.parametrize(
     "tx", [optax.sgd(0.1, momentum=0.9), optax.adam(1e-2)], ids=["sgd", "adam"]
 )
-def test_a_run_replays_to_the_bit(tx, mode):
+def test_a_run_replays_bitwise(tx, mode):
     topology, total = jaxdec.topology.ring(4), 2000
     replicas, taken = _replicas(4, tx, mode), []
     _run(_workers(replicas, topology, lambda worker: time.sleep(2e-3), taken), total)
@@ -218,7 +220,7 @@ def test_a_message_has_the_bytes_of_its_format(wire_dtype, size):
     assert bool(jnp.any(message["w"] != again["w"])) == is_drawn
 
 
-def test_both_ends_of_an_idle_exchange_are_equal_to_the_bit():
+def test_both_ends_of_an_idle_exchange_are_equal_bitwise():
     left, right = _replicas(2, optax.sgd(0.1))
     own, other = left.snapshot(0), right.snapshot(0)
     left.average(0, own, other.params)
@@ -260,7 +262,7 @@ def test_a_neighbour_that_is_not_finite_is_refused():
 
 
 def test_a_slow_worker_takes_fewer_gradients_and_delays_nobody():
-    """Sleeping for 20 ms a gradient, beside three that sleep for 1 ms, in either half."""
+    """One worker, active or passive, takes 20 ms per gradient, and the others 1 ms."""
     for slow in (0, 1):
         taken = []
         workers = _workers(
@@ -275,7 +277,7 @@ def test_a_slow_worker_takes_fewer_gradients_and_delays_nobody():
         assert counts[slow] < 0.6 * min(np.delete(counts, slow))
 
 
-def test_what_a_worker_raises_ends_all_and_is_raised():
+def test_an_error_of_one_worker_stops_all():
     def hold(worker):
         if worker == 2:
             raise OSError("no room")
@@ -304,5 +306,5 @@ def test_a_trace_that_is_cut_short_is_named():
 
 
 def test_an_unknown_mode_is_named():
-    with pytest.raises(ValueError, match="mode='eager' is none of delta, strict"):
+    with pytest.raises(ValueError, match="mode='eager' must be one of delta, strict"):
         Replica(Model({}, {}, {}), _update(optax.sgd(0.1)), "eager")

@@ -1,4 +1,4 @@
-"""engine="host": a node a process, in lock step, equal to all nodes in one program."""
+"""The host engine, with one node per MPI process, matches the spmd engine."""
 
 import os
 import re
@@ -29,7 +29,7 @@ pytest.importorskip("mpi4py")
 
 @pytest.fixture
 def start():
-    """Starts mpirun, and leaves nothing of it behind."""
+    """Returns a function that starts mpirun, and stops its processes after the test."""
     started = []
 
     def starting(processes, *command):
@@ -61,7 +61,7 @@ def trainer(folder, *flags):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", host_runs.RUNS)
-def test_it_is_equal_to_one_program(name, tmp_path, start):
+def test_host_matches_spmd(name, tmp_path, start):
     """Parameters and optimizer states after twenty steps."""
     together, alone = tmp_path / "together", tmp_path / "alone"
     running = start(host_runs.NODES, "tests.programs.host_runs", str(together), name)
@@ -104,7 +104,7 @@ def test_all_reduce_and_its_metrics_are_weighted(tmp_path, start):
     assert found.history["train/loss"][1] == pytest.approx(np.average(y**2, weights=counts))
 
 
-def test_buckets_arrive_and_sums_are_equal_to_the_bit(tmp_path, start):
+def test_buckets_arrive_and_sums_are_equal_bitwise(tmp_path, start):
     """On three nodes, so that shards differ in size; one bucket has less than one entry each."""
     n = 3
     running = start(n, "tests.programs.host_exchanges", str(tmp_path))
@@ -134,7 +134,7 @@ def test_a_run_is_stopped_and_continues_as_if_it_had_not_been(tmp_path, start):
     os.kill(process_of(tmp_path / "a", 1), signal.SIGTERM)
     out, err = stopped.communicate(timeout=runs.HANGS)
     assert stopped.returncode == 75, out + err
-    assert err.count("the state is saved, and the same command continues") == 2
+    assert err.count("the state is saved; run the same command to resume") == 2
     for folder in ("a", "b"):
         again = start(2, *trainer(tmp_path / folder, *flags))
         out, err = again.communicate(timeout=runs.HANGS)
@@ -152,32 +152,32 @@ def test_a_lost_process_ends_the_run_and_says_so(tmp_path, start):
     os.kill(process_of(tmp_path, 1), signal.SIGKILL)
     out, err = running.communicate(timeout=30)
     assert running.returncode != 0, out + err
-    assert "worker 1 is gone, and in lock step nobody can go on without" in err, out + err
+    assert "worker 1 is lost (its process has died) and the run cannot continue" in err, out + err
 
 
-class Shelf:
-    """Exchanges of all nodes, in one process."""
+class Mailbox:
+    """Holds the messages of all nodes in one process."""
 
     def __init__(self, graph):
         self.graph, self.messages = graph, {}
 
     def of(self, node):
-        return Place(self, node)
+        return FakeExchange(self, node)
 
 
-class Place:
-    """One node's side of a shelf, as an `Exchange`."""
+class FakeExchange:
+    """A fake `Exchange` for one node of a `Mailbox`."""
 
-    def __init__(self, shelf, node):
-        self._shelf, self._node = shelf, node
+    def __init__(self, mailbox, node):
+        self._mailbox, self._node = mailbox, node
 
     def start(self, step, number, message):
-        self._shelf.messages[self._node, step, number] = np.array(message)
+        self._mailbox.messages[self._node, step, number] = np.array(message)
         return step, number
 
     def get(self, arrived):
         step, number = arrived
-        graph, messages = self._shelf.graph, self._shelf.messages
+        graph, messages = self._mailbox.graph, self._mailbox.messages
         if graph.is_mean(step):
             return [sum(messages[node, step, number] for node in range(graph.n))]
         return [
@@ -187,8 +187,8 @@ class Place:
         ]
 
 
-# Messages of each format, irregular weights, idle nodes, exact means, a norm over all buckets.
-LOCKSTEP = {
+# Messages of each format, irregular weights, idle nodes, global averages, a norm over all buckets.
+ALGORITHMS = {
     "accumulated Adam": {"algorithm.clip_norm": 0.5, "algorithm.decay": "matrices"},
     "Adam on a star, int8": {
         "algorithm.name": "decentralized_adamw",
@@ -225,16 +225,16 @@ LONG = ("Adam on a star, int8", "SGD in matchings of five, means, int8")  # many
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.slow if name in LONG else ()) for name in LOCKSTEP],
+    [pytest.param(name, marks=pytest.mark.slow if name in LONG else ()) for name in ALGORITHMS],
 )
-def test_every_algorithm_is_equal_to_its_lift(name, monkeypatch):
+def test_every_algorithm_matches_simulated_nodes(name, monkeypatch):
     monkeypatch.setattr(buckets, "members", lambda leaves, least: [(0,), (1, 2, 3), (4, 5)])
     config = host_runs.config_of("accumulated Adam", "host")
     config.algorithm.clip_norm = config.algorithm.decay = None
     config.model.hidden = (16, 8)
-    config.update_from_flattened_dict(LOCKSTEP[name])
+    config.update_from_flattened_dict(ALGORITHMS[name])
     built = run.build(config)
-    n, shelf = config.nodes, Shelf(built.topology)
+    n, mailbox = config.nodes, Mailbox(built.topology)
     spread = nodes.stack(built.model.params, n)
     params = jax.tree.map(lambda x: x + np.random.default_rng(1).normal(size=x.shape), spread)
     params = jax.tree.map(lambda x: x.astype("float32"), params)
@@ -244,7 +244,7 @@ def test_every_algorithm_is_equal_to_its_lift(name, monkeypatch):
         for i in range(n)
     ]
     for i, stepper in enumerate(steppers):
-        stepper.begin(shelf.of(i), 0)
+        stepper.begin(mailbox.of(i), 0)
 
     def update(grads, opt_state, params, step, *, phase):
         key = jax.random.fold_in(jax.random.fold_in(jax.random.key(config.seed), step), n)
@@ -316,16 +316,19 @@ def test_parts_of_a_round_make_its_matrix(graph):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"algorithm.name": "dmsgd"}, "config.algorithm.name='dmsgd' with order=None sends what"),
-        ({"algorithm.order": "atc"}, "with order='atc' sends what waits for the gradient"),
-        ({"mesh.data": 2}, "config.mesh.data=2 is not for config.engine='host'"),
+        (
+            {"algorithm.name": "dmsgd"},
+            "config.algorithm.name='dmsgd' with order=None is not supported",
+        ),
+        ({"algorithm.order": "atc"}, "with order='atc' is not supported by config.engine='host'"),
+        ({"mesh.data": 2}, "config.mesh.data=2 is not supported by config.engine='host'"),
         (
             {"engine": "spmd", "wire_compression": True},
-            "config.wire_compression=True is not for config.engine='spmd'",
+            "config.wire_compression=True is not supported by config.engine='spmd'",
         ),
         (
             {"algorithm.name": "allreduce", "wire_compression": True},
-            "config.wire_compression=True is for models, and algorithm 'allreduce' sends sums",
+            "config.wire_compression=True only applies to gossip",
         ),
         ({}, "start it with mpirun -n 4"),
     ],

@@ -14,7 +14,7 @@ import pytest
 
 from jaxdec.engines.asynchronous import trace
 from jaxdec.engines.asynchronous.group import Group
-from jaxdec.engines.asynchronous.mpi import Counts
+from jaxdec.engines.asynchronous.mpi_endpoint import Counts
 from jaxdec.tools import replay
 from jaxdec.topology.pairs import Pairs
 from tests import runs
@@ -28,7 +28,7 @@ UNDISTURBED = 0.975  # accuracy of the run that loses two workers, if it loses n
 
 @pytest.fixture
 def start():
-    """Starts mpirun, and leaves nothing of it behind."""
+    """Returns a function that starts mpirun, and stops its processes after the test."""
     started = []
 
     def starting(*args, **options):
@@ -43,7 +43,7 @@ def start():
 
 
 def _start(folder, processes, *flags, module="jaxdec", options=(), each=None, environment=None):
-    """Starts mpirun; `each` is a shell's prefix of the command, of every rank."""
+    """Starts mpirun. `each` is shell code that every rank runs before the command."""
     command = [
         *(sys.executable, "-m", module, "--config=configs/quickstart.py", f"--workdir={folder}"),
         *("--config.engine=async", "--config.topology.name=complete_bipartite"),
@@ -62,7 +62,7 @@ def _start(folder, processes, *flags, module="jaxdec", options=(), each=None, en
 
 
 def process_of(folder, rank):
-    """The number of the process of a rank."""
+    """Returns the process ID of a rank."""
     for entry in pathlib.Path("/proc").glob("[0-9]*"):
         try:
             command = (entry / "cmdline").read_bytes().decode().split("\0")
@@ -98,8 +98,8 @@ def test_processes_of_two_devices_are_stopped_continue_and_replay(tmp_path, caps
     os.kill(process_of(tmp_path, 1), signal.SIGTERM)
     out, err = run.communicate(timeout=runs.HANGS)
     assert run.returncode == 75, out + err
-    assert "the death of one process will end all" in _words(out)
-    assert err.count("the state is saved, and the same command continues") == 2
+    assert "the run stops if any process dies" in _words(out)
+    assert err.count("the state is saved; run the same command to resume") == 2
     again = start(tmp_path, 2, *flags, environment=devices)
     out, err = again.communicate(timeout=runs.HANGS)
     assert again.returncode == 0, out + err
@@ -107,17 +107,17 @@ def test_processes_of_two_devices_are_stopped_continue_and_replay(tmp_path, caps
     assert summary["processes"] == summary["workers"] == 2
     assert summary["eval/accuracy"] > 0.8
     assert all(rate > 0 for rate in summary["steps_per_second_workers"])
-    legs = [trace.load(path) for path in sorted(tmp_path.glob("trace_*.npz"))]
-    assert legs[0].start == 0 < legs[1].start < 1000
-    taken = [sum(e.kind == "apply" for e in own) for leg in legs for own in leg.events]
+    segments = [trace.load(path) for path in sorted(tmp_path.glob("trace_*.npz"))]
+    assert segments[0].start == 0 < segments[1].start < 1000
+    taken = [sum(e.kind == "apply" for e in own) for segment in segments for own in segment.events]
     assert sum(taken) >= 2 * 1000
     assert replay.main(["replay", str(max(tmp_path.glob("trace_*.npz")))]) == 0
-    assert f"equal to the bit: 2 workers, {sum(taken)} gradients" in capsys.readouterr().out
+    assert f"bitwise equal: 2 workers, {sum(taken)} gradients" in capsys.readouterr().out
 
 
 @pytest.mark.slow
 def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
-    """The killed one is the first, which writes for all; half of the data is gone with both."""
+    """The killed worker is the leader. Half of the data is lost with the two workers."""
     flags = ("--config.nodes=4", "--config.steps=800", "--config.eval_every=800")
     flags += ("--config.model.hidden=(64,)", "--config.algorithm.learning_rate=0.003")
     run = start(tmp_path, 4, *flags, module="tests.programs.slow_gradients", options=TOLERANT)
@@ -128,7 +128,9 @@ def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
     assert run.returncode == 0, out + err
     said = _words(out)
     assert "worker 0 is lost: its process has died" in said, out + err
-    assert re.search(r"worker 2 is lost: it has been silent for \S+ s; 2 go on", said), out + err
+    assert re.search(r"worker 2 is lost: it has been silent for \S+ s; 2 workers continue", said), (
+        out + err
+    )
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["workers_lost"] == 2
     assert summary["eval/accuracy"] > UNDISTURBED - 0.02
@@ -139,11 +141,11 @@ def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
 @pytest.mark.parametrize(
     ("each", "flags", "message"),
     [
-        (None, ("--config.nodes=4",), "config.nodes=4 workers, and mpirun started 2 processes"),
+        (None, ("--config.nodes=4",), "config.nodes=4, but mpirun started 2 processes"),
         pytest.param(
             'if [ "$OMPI_COMM_WORLD_RANK" = 1 ]; then set -- "$@" --config.seed=5; fi;',
             ("--config.nodes=2",),
-            "process 1 has another run than process 0, with config.seed: 0 against 5",
+            "process 0 and process 1 differ in config.seed: 0 vs. 5",
             marks=pytest.mark.slow,
         ),
         pytest.param(

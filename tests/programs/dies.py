@@ -22,5 +22,5 @@ def dying(config):
 
 
 if __name__ == "__main__":
-    consistency.build, world.PATIENCE = dying, 2.0
+    consistency.build, world.WARNING_SECONDS = dying, 2.0
     __main__.start()

@@ -1,4 +1,4 @@
-"""Buckets of odd sizes between processes, and what came of them: under mpirun; see host_test.py."""
+"""Exchanges buckets of odd sizes under mpirun, and saves the results for host_test.py."""
 
 import os
 import pathlib
@@ -8,14 +8,14 @@ import numpy as np
 
 from jaxdec import topology
 from jaxdec.distributed import world
-from jaxdec.engines.host.exchange import Exchange, messages_of
+from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 
 SIZES, STEPS = (100_003, 2, 40_000), 7  # floats
 
 
 def graph(n):
-    """Gossip before gossip, before a mean, and after it."""
+    """Returns a topology with gossip rounds both before and after a global average."""
     return topology.with_mean(topology.exponential(n), every=3)
 
 
@@ -29,13 +29,13 @@ def main():
         rounds = Rounds(graph(found.size), found.rank)
         like = [np.empty(size, np.float32) for size in SIZES]
         heard = {}
-        with Exchange(messages_of(found), rounds, like, STEPS) as exchange:
+        with Exchange(found, rounds, like, STEPS) as exchange:
             for step in range(STEPS):
                 messages = enumerate(sent(found.rank, step))
                 arrived = [exchange.start(step, number, each) for number, each in messages]
                 for number, each in enumerate(arrived):
                     heard[f"{step} {number}"] = np.stack(exchange.get(each))
-            exchange.meet(None, lambda values: None)  # others may still receive
+            found.meet()  # The others may still be receiving.
         np.savez(pathlib.Path(sys.argv[1]) / f"{found.rank}.npz", **heard)
 
 

@@ -3,9 +3,9 @@
 import runpy
 import sys
 
-from jaxdec.engines.asynchronous import messages
+from jaxdec.distributed import transport
 
 if __name__ == "__main__":
-    messages.PIECE = 1 << 18
+    transport.CHUNK_BYTES = 1 << 18
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__")

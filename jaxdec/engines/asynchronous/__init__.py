@@ -1,1 +1,1 @@
-"""AD-PSGD (arXiv 1710.06952): workers that never wait for all others, and average in pairs."""
+"""Asynchronous workers that average their models in pairs (AD-PSGD, arXiv 1710.06952)."""

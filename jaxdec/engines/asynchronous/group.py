@@ -1,4 +1,4 @@
-"""The living workers, as one process knows them, and the neighbours that each may ask."""
+"""Tracks which workers are alive, and the communication graph between them."""
 
 import threading
 from collections.abc import Iterable
@@ -7,10 +7,10 @@ from jaxdec.topology.pairs import Pairs
 
 
 class Group:
-    """The workers of a run, of which some may have been lost; none comes back.
+    """The workers of a run, as one process knows them. A lost worker never returns.
 
     Args:
-      pairs: the graph over all of them.
+      pairs: The bipartite graph of all workers.
     """
 
     def __init__(self, pairs: Pairs):
@@ -33,20 +33,20 @@ class Group:
 
     @property
     def leader(self) -> int:
-        """The worker whose process writes logs and checkpoints: the first that lives."""
+        """The lowest surviving worker, whose process writes the logs."""
         return self.living[0]
 
     def asks(self, worker: int) -> tuple[int, ...]:
-        """The neighbours that a worker asks; none, of one that answers."""
+        """Returns the neighbours that a worker sends requests to. A passive worker has none."""
         return self._pairs.asks.get(worker, ())
 
     def neighbours(self, worker: int) -> tuple[int, ...]:
-        """The neighbours that a worker asks, or that ask it."""
+        """Returns the neighbours of an active or passive worker."""
         asking = (i for i, others in self._pairs.asks.items() if worker in others)
         return self.asks(worker) or tuple(asking)
 
     def lose(self, workers: Iterable[int]) -> frozenset[int]:
-        """Remove workers; returns those that were alive until now."""
+        """Marks workers as lost, and returns those that were not already marked."""
         with self._lock:
             new = frozenset(workers) - self._lost
             if new:

@@ -1,4 +1,4 @@
-"""One worker's model, which gradients and averages change at the same time."""
+"""A worker's model, which one thread updates with gradients while another averages it."""
 
 import threading
 import time
@@ -9,64 +9,57 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdec._typing import PyTree
-from jaxdec.engines.asynchronous.pairing import PLAIN, PairwiseAverage
+from jaxdec.engines.asynchronous.averaging import PLAIN, PairwiseAverage
+from jaxdec.engines.node import Model
 from jaxdec.errors import NotFiniteError
 from jaxdec.training.configuration.factories import UPDATES
 
 # (gradient, optimizer state, parameters, step) → (parameters, optimizer state).
 Update = Callable[[PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
 
-PATIENCE = 60.0  # seconds that one thread of a worker waits for a cut of the other
+PATIENCE = 60.0  # Seconds that a restarting worker waits for its pending global snapshot.
 MODES = UPDATES
 KINDS = ("read", "apply", "snapshot", "average", "abandon", "cut", "lend", "join")
-
-
-class Model(NamedTuple):
-    """The parameters, optimizer state and batch statistics of a worker."""
-
-    params: PyTree
-    opt_state: PyTree
-    statistics: PyTree  # of batches; they stay with the worker
 
 
 class Snapshot(NamedTuple):
     """The parameters of a replica when an exchange began."""
 
-    params: PyTree  # what was sent of it
-    version: int  # of the replica then
-    held: PyTree = None  # the parameters themselves
+    params: PyTree  # The encoded message.
+    version: int  # The number of changes to the replica until then.
+    held: PyTree = None  # The parameters before encoding.
 
 
 class Event(NamedTuple):
-    """A change or a read of a replica."""
+    """One read or change of a replica, recorded so that the run can be replayed."""
 
-    kind: str  # one of `KINDS`
-    number: int  # of the gradient, the exchange, the cut or the joining
-    step: int = 0  # at which a gradient was applied
+    kind: str  # One of `KINDS`.
+    number: int  # Identifies the gradient, exchange, global snapshot or restart.
+    step: int = 0  # For "apply": the step of the learning-rate schedule.
 
 
 class Events(Sequence[Event]):
-    """The events of a replica in their order, with their times; 25 bytes each."""
+    """The events of a replica with their times, stored compactly in 25 bytes each."""
 
     def __init__(self, kinds: Any = (), numbers: Any = (), steps: Any = (), times: Any = ()):
-        self.kinds = array("B", kinds)  # indices of `KINDS`
+        self.kinds = array("B", kinds)  # Indices into `KINDS`.
         self.numbers = array("q", numbers)
         self.steps = array("q", steps)
-        self.times = array("d", times)  # seconds of the host's monotonic clock
+        self.times = array("d", times)  # From `time.monotonic`.
 
     def add(self, kind: str, number: int, step: int = 0) -> None:
-        """Record an event that happens now."""
+        """Appends an event with the current time."""
         self.kinds.append(KINDS.index(kind))
         self.numbers.append(number)
         self.steps.append(step)
         self.times.append(time.monotonic())
 
     def since(self, first: int) -> "Events":
-        """The events from this index on."""
+        """Returns the events from index `first` on."""
         return Events(*(each[first:] for each in self.columns))
 
     def extend(self, others: "Events") -> None:
-        """Append the events of another sequence."""
+        """Appends the events of another sequence."""
         for own, more in zip(self.columns, others.columns, strict=True):
             own.extend(more)
 
@@ -75,7 +68,7 @@ class Events(Sequence[Event]):
         return self.kinds, self.numbers, self.steps, self.times
 
     def __len__(self) -> int:
-        return len(self.times)  # which is added to last: another thread may be adding
+        return len(self.times)  # `add` appends to this column last, perhaps in another thread.
 
     def __getitem__(self, index: Any) -> Any:
         if isinstance(index, slice):
@@ -87,16 +80,16 @@ class Events(Sequence[Event]):
 
 
 class Cut(NamedTuple):
-    """A worker's part of a consistent cut: no exchange is on one side of it for one of its ends."""
+    """One worker's part of a global snapshot. See `worker.Cuts`."""
 
     model: Model
-    gradients: int  # applied before
-    events: Events  # since the cut before, this one included
+    gradients: int  # The number of gradients that the worker has applied.
+    events: Events  # Those since the previous global snapshot. The last is this snapshot.
 
 
 @jax.jit
 def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
-    """Keep what gradients did since the snapshot: x + (m − s)."""
+    """Returns params + (mean − snapshot), which keeps the updates made during an exchange."""
     return jax.tree.map(lambda x, s, m: x + (m - s), params, snapshot, mean)
 
 
@@ -104,23 +97,24 @@ class ModelCopy(NamedTuple):
     """A copy of a model, from which a failed worker restarts."""
 
     model: Model
-    cut: int  # the newest that it lies behind
+    cut: int  # The number of the latest global snapshot before the copy.
 
 
 class Replica:
-    """A model and its optimizer state, with what every change does to them.
+    """A thread-safe model and optimizer state that records every read and change.
 
-    A gradient is applied to the model as it is then, not as it was read. An average of snapshots s
-    (own) and p (a neighbour's) makes m = (s + p)/2 of a model that did not change meanwhile, and
-    x + (m − s) of one that did, so that pure gossip keeps the sum of all models.
+    A gradient is applied to the current model, which may differ from the one that it was computed
+    for. An exchange averages this worker's snapshot s and a neighbour's p to m = (s + p)/2. If the
+    model has changed to x meanwhile, it becomes x + (m − s), so gossip preserves the sum of all
+    models.
 
     Args:
-      model: on the worker's device.
-      update: applies a gradient; compiled, and without donated arguments.
-      mode: "delta": gradients are applied while an exchange is under way; "strict": they wait for
-        its end, and the exchange is atomic, as in the paper.
-      gradients: how many were applied before.
-      pairing: what is sent, and made of what comes.
+      model: The initial model, on the worker's devices.
+      update: A compiled function that applies a gradient. It must not donate its arguments.
+      mode: With "delta", gradients are applied during an exchange. With "strict", they wait for it
+        to end, which makes the exchange atomic as in the AD-PSGD paper.
+      gradients: The number of gradients that were already applied.
+      pairing: Encodes and averages the models of an exchange.
     """
 
     def __init__(
@@ -132,19 +126,19 @@ class Replica:
         pairing: PairwiseAverage = PLAIN,
     ):
         if mode not in MODES:
-            raise ValueError(f"{mode=} is none of {', '.join(MODES)}")
+            raise ValueError(f"{mode=} must be one of {', '.join(MODES)}")
         self._model, self._update = model, update
         self._is_strict = mode == "strict"
         self._pairing = pairing
         self._version, self._gradients = 0, gradients
         self._exchanging = False
-        self._cut, self._cut_at = 0, 0  # the newest, and how many events there were then
+        self._cut, self._cut_at = 0, 0  # The latest global snapshot, and the event count then.
         self._changed = threading.Condition()
         self.events = Events()
 
     @property
     def gradients(self) -> int:
-        """The number of gradients applied, those before the run included."""
+        """The number of gradients applied, including those before the run was resumed."""
         return self._gradients
 
     @property
@@ -154,7 +148,7 @@ class Replica:
             return self._model
 
     def compile(self, grads: PyTree) -> None:
-        """Compile the functions that change the model, which stays as it is."""
+        """Compiles the update and averaging functions, without changing the model."""
         params, opt_state, _ = self.model
         updated = self._update(grads, opt_state, params, 0)
         sent = self._pairing.message(params, 0)
@@ -162,23 +156,23 @@ class Replica:
         jax.block_until_ready((updated, mean, self._pairing.is_finite(params, sent)))
 
     def like_sent(self) -> PyTree:
-        """A message like those that are sent, for its shapes, dtypes and device."""
+        """Returns an example message, with the shapes, dtypes and sharding of real ones."""
         return self._pairing.message(self.model.params, 0)
 
     def read(self, number: int) -> Model:
-        """Read the model for the gradient of this number."""
+        """Returns the current model, and records that gradient `number` is computed from it."""
         with self._changed:
             self.events.add("read", number)
             return self._model
 
     def apply(self, grads: PyTree, statistics: PyTree, number: int, step: int = 0) -> None:
-        """Apply a gradient to the model as it is now.
+        """Applies a gradient to the current model.
 
         Args:
-          grads: like the parameters.
-          statistics: of batches, as the gradient left them.
-          number: that the model was read for.
-          step: of a learning-rate schedule that all workers share.
+          grads: The gradient, with the structure of the parameters.
+          statistics: The batch statistics after the forward pass.
+          number: The gradient number that was passed to `read`.
+          step: The step of the learning-rate schedule, if all workers share one.
         """
         with self._changed:
             self._changed.wait_for(lambda: not (self._is_strict and self._exchanging))
@@ -189,7 +183,7 @@ class Replica:
             self._gradients += 1
 
     def cut(self, number: int) -> Cut:
-        """Make this replica's part of a consistent cut."""
+        """Returns this replica's part of global snapshot `number`."""
         with self._changed:
             self.events.add("cut", number)
             events = self.events.since(self._cut_at)
@@ -198,29 +192,30 @@ class Replica:
             return Cut(self._model, self._gradients, events)
 
     def lend(self, joining: int) -> ModelCopy:
-        """Copy the model for a worker that failed."""
+        """Returns the model for a failed worker to restart from. `joining` numbers the restart."""
         with self._changed:
             self.events.add("lend", joining)
             return ModelCopy(self._model, self._cut)
 
     def join(self, joining: int, lent: ModelCopy) -> None:
-        """Restart from another worker's model, once this replica has made all cuts before the copy.
+        """Replaces the parameters, optimizer state and statistics with another worker's.
 
-        Its optimizer state and batch statistics come with it.
+        To keep global snapshots consistent, this first waits until this replica has taken every
+        snapshot that the other worker took before the copy.
 
         Raises:
-          TimeoutError: this one's other thread makes no such cut.
+          TimeoutError: The communication thread did not take such a snapshot in time.
         """
         with self._changed:
             if not self._changed.wait_for(lambda: self._cut >= lent.cut, PATIENCE):
-                raise TimeoutError(f"cut {lent.cut} was not made within {PATIENCE:g} s")
+                raise TimeoutError(f"snapshot {lent.cut} was not taken within {PATIENCE:g} s")
             self.events.add("join", joining)
             place = jax.tree.leaves(self._model)[0].sharding
             self._model = jax.device_put(lent.model, place)
             self._version += 1
 
     def snapshot(self, exchange: int) -> Snapshot:
-        """The model to send in an exchange; one `average` or `abandon` ends it."""
+        """Starts an exchange and returns the model to send. End it by `average` or `abandon`."""
         with self._changed:
             self.events.add("snapshot", exchange)
             self._exchanging = True
@@ -228,10 +223,10 @@ class Replica:
         return Snapshot(self._pairing.message(held, exchange), version, held)
 
     def average(self, exchange: int, own: Snapshot, other: PyTree) -> None:
-        """Average with what a neighbour sent.
+        """Ends an exchange by averaging with the neighbour's message.
 
         Raises:
-          NotFiniteError: it is not finite; the exchange is abandoned.
+          NotFiniteError: The message contains NaN or infinity. The exchange is abandoned.
         """
         if not self._pairing.is_finite(own.held, other):
             self.abandon(exchange)
@@ -246,7 +241,7 @@ class Replica:
             self._end()
 
     def abandon(self, exchange: int) -> None:
-        """End an exchange without an average."""
+        """Ends an exchange without averaging."""
         with self._changed:
             self.events.add("abandon", exchange)
             self._end()

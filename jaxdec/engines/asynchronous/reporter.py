@@ -1,4 +1,4 @@
-"""The reporter of asynchronous runs: writes metrics, evaluations, checkpoints and the trace."""
+"""Writes the metrics, evaluations, checkpoints and trace of an asynchronous run."""
 
 import queue
 import time
@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import KINDS, Cut, Events
@@ -20,18 +21,18 @@ from jaxdec.training.run_context import RunContext
 
 
 class AsyncReporter:
-    """Collects the workers' metrics and models on the process that writes logs and checkpoints.
+    """Logs, evaluates and saves an asynchronous run, on the leader's process.
 
-    A step is as many gradients as there are workers, of whichever.
+    With n workers, every n gradients count as one step, whichever workers computed them.
 
     Args:
-      session: of the run.
-      group: its workers.
+      session: The run and its outputs.
+      group: The workers.
+      cuts: The source of global snapshots for evaluations and checkpoints.
 
     Attributes:
-      records: take what came of every gradient.
-      cuts: that evaluations and checkpoints are taken from.
-      progress: what has been counted.
+      records: The queue into which workers put a record of each gradient.
+      progress: The counts of gradients and exchanges so far.
     """
 
     def __init__(self, session: RunContext, group: Group, cuts: Cuts):
@@ -50,10 +51,10 @@ class AsyncReporter:
         self._marks: list[Mark] = []
 
     def take_over(self, known: Sequence[int]) -> None:
-        """Begin to write after the leader was lost, and its records with it.
+        """Starts reporting on this process, after the previous leader was lost.
 
         Args:
-          known: gradients applied, by worker.
+          known: The number of gradients that each worker has applied.
         """
         self.progress.gradients = list(known)
         step = self.progress.total // self._n
@@ -61,21 +62,25 @@ class AsyncReporter:
         self._session.log.take_over(step)
 
     def watch(self) -> None:
-        """Count new gradients, and log, evaluate and save when due; called repeatedly."""
+        """Logs, evaluates and saves whatever is due. Call it periodically during training."""
+        if self.needs_snapshot():
+            self.cuts.ask()
+        if (parts := self.cuts.take()) is not None:
+            self.report(parts)
+
+    def needs_snapshot(self) -> bool:
+        """Logs the new gradients, and returns whether an evaluation or a checkpoint is due."""
         while not self.records.empty():
             self._count(self.records.get())
-        if (parts := self.cuts.take()) is not None:
-            self._mark(parts)
         step = self._reporter.step
         due = reporter.due(self._config, step, self._cut_at)
-        if step < self._config.steps and (due.evaluates or due.saves):
-            self.cuts.ask()
+        return step < self._config.steps and (due.evaluates or due.saves)
 
     def end(self, parts: Mapping[int, Cut], tickets: Counter) -> dict[str, Any]:
-        """Evaluate and save the final models; returns the measurements for the summary.
+        """Saves and evaluates the final models, and returns the measurements for the summary.
 
         Raises:
-          TrainingInterruptedError: it is not the end of the run.
+          TrainingInterruptedError: The workers were stopped before the last step.
         """
         while not self.records.empty():
             self._count(self.records.get())
@@ -103,7 +108,7 @@ class AsyncReporter:
         }
 
     def keep_trace(self, parts: Mapping[int, Cut], tickets: Counter) -> None:
-        """Write the trace of a run that failed, as far as it came."""
+        """Writes the trace of a failed run, up to the failure."""
         self._add(self.cuts.rest())
         self._add(parts)
         self._write_trace(parts, tickets.applied // self._n)
@@ -127,8 +132,8 @@ class AsyncReporter:
         self._session.log.record(step, metrics | means(self._window, self._n))
         self._window, self._lap = [], now
 
-    def _mark(self, parts: Mapping[int, Cut]) -> None:
-        """Evaluate and save a consistent cut, as is due."""
+    def report(self, parts: Mapping[int, Cut]) -> None:
+        """Saves or evaluates a global snapshot, whichever is due."""
         self._add(parts)
         step = self.progress.total // self._n
         if step >= self._config.steps:
@@ -148,7 +153,7 @@ class AsyncReporter:
             self.progress.at_cut[worker] = part.gradients
 
     def _evaluate(self, parts: Mapping[int, Cut], step: int) -> None:
-        state = build.stacked([part.model for part in parts.values()], step)
+        state = node.stacked([part.model for part in parts.values()], step)
         self._reporter.evaluate(step, state, self._sent())
 
     def _write_trace(self, parts: Mapping[int, Cut], step: int) -> None:
@@ -164,36 +169,36 @@ class AsyncReporter:
             trace.save(self._session.folder)
 
     def _save(self, parts: Mapping[int, Cut], step: int) -> None:
-        """Write the trace and a checkpoint, and in it the first model for a lost worker."""
+        """Writes the trace and a checkpoint. Lost workers get the first survivor's model."""
         self._write_trace(parts, step)
         first = next(iter(parts.values()))
         models = [parts.get(worker, first).model for worker in range(self._n)]
-        self._reporter.save(step, build.stacked(models, step), self.progress.saved())
+        self._reporter.save(step, node.stacked(models, step), self.progress.saved())
 
     def _sent(self) -> float:
-        """The mean bytes sent per worker."""
+        """Returns the mean number of bytes that a worker has sent."""
         return 2 * self.progress.exchanges * build.model_bytes(self._run) / self._n
 
 
 def means(gradients: Sequence[Any], workers: int) -> dict[str, Any]:
-    """Staleness and metrics: means over gradients, and over those of each worker."""
+    """Returns the mean staleness and metrics of gradient records, overall and per worker."""
     of_each = [each.worker for each in gradients], [each.metrics for each in gradients]
     staleness = np.mean([each.staleness for each in gradients])
     return {"staleness": staleness} | means_by_worker(*of_each, workers)
 
 
 class Progress:
-    """Counts of gradients, staleness and exchanges, which a checkpoint holds beside the state.
+    """Counts gradients, staleness and exchanges. The counts are saved with each checkpoint.
 
     Args:
-      workers: how many there are.
-      start: steps taken before.
-      window: of `saved`; empty: every worker took as many gradients as steps.
+      workers: The number of workers.
+      start: The step at which the run starts or resumes.
+      window: An earlier result of `saved`. If empty, each worker starts with `start` gradients.
 
     Attributes:
-      gradients: of each worker, as records say.
-      at_cut: of each worker, at the newest cut.
-      averages: at both ends of exchanges, up to the newest cut.
+      gradients: The gradient count of each worker, according to the records received.
+      at_cut: The gradient count of each worker at the latest global snapshot.
+      averages: The number of averaging updates up to that snapshot, two per exchange.
     """
 
     def __init__(self, workers: int, start: int, window: list[dict[str, list[float]]]):
@@ -201,10 +206,10 @@ class Progress:
         before: dict[str, Any] = window[0] if window else empty
         self.gradients = [int(count) for count in before["gradients"]]
         self.at_cut = list(self.gradients)
-        # How many, their sum, and the most.
+        # The count, sum and maximum of the staleness values.
         self._staleness = [int(each) for each in before["staleness"]]
         self.averages = int(before["averages"][0])
-        # When the first and the last gradient were applied here, and how many after the first.
+        # Per worker: the times of its first and last gradient, and the count after the first.
         self._seen: list[tuple[float, float, int] | None] = [None] * workers
 
     @property
@@ -214,7 +219,7 @@ class Progress:
 
     @property
     def exchanges(self) -> int:
-        """The number of exchanges up to the newest cut."""
+        """The number of exchanges up to the latest global snapshot."""
         return self.averages // 2
 
     def add(self, record: GradientRecord) -> None:
@@ -225,19 +230,19 @@ class Progress:
         self._seen[record.worker] = (first, record.seconds, later + 1)
 
     def rates(self) -> list[float]:
-        """The gradients per second of each worker, from its first on."""
+        """Returns the gradients per second of each worker, measured from its first gradient."""
         return [
             later / (last - first) if later else 0.0
             for first, last, later in (seen or (0.0, 0.0, 0) for seen in self._seen)
         ]
 
     def staleness(self) -> dict[str, float]:
-        """The mean and the largest staleness, for the summary."""
+        """Returns the mean and maximum staleness, for the summary."""
         count, total, most = self._staleness
         return {"staleness_mean": total / max(count, 1), "staleness_max": most}
 
     def saved(self) -> list[dict[str, list[float]]]:
-        """The counts at the newest cut, for a checkpoint."""
+        """Returns the counts at the latest global snapshot, to be stored in a checkpoint."""
         return [
             {
                 "gradients": list(self.at_cut),

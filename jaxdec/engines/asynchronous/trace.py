@@ -1,4 +1,4 @@
-"""The trace file of an asynchronous run: its events, from which replay repeats it to the bit."""
+"""The trace file of an asynchronous run, from which `jaxdec replay` reproduces it bitwise."""
 
 import dataclasses
 import hashlib
@@ -13,30 +13,31 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.engines.asynchronous.replica import Events, Model
+from jaxdec.engines.asynchronous.replica import Events
+from jaxdec.engines.node import Model
 from jaxdec.training.configuration import serialization
 
 
 @dataclasses.dataclass(frozen=True)
 class Mark:
-    """A consistent cut with the hashes of its models."""
+    """A global snapshot with the hashes of its models, which a replay must match."""
 
-    step: int  # of the checkpoint there
-    cut: int  # its number
-    hashes: list[str]  # of the workers' models
+    step: int  # The step of the checkpoint that was made from it.
+    cut: int  # The number of the snapshot.
+    hashes: list[str]  # The `digest` of each worker's model.
 
 
 @dataclasses.dataclass(frozen=True)
 class Trace:
-    """A leg of a run, from where it was started or continued; later legs have files of their own.
+    """The events of one run segment. Each resume starts a new segment with its own file.
 
     Attributes:
-      config: of the run.
-      start: steps taken before.
-      gradients: how many each worker had applied before.
-      events: of each worker.
-      marks: in their order.
-      lost: the workers whose last events are not known.
+      config: The run's config, as JSON.
+      start: The step at which the segment starts.
+      gradients: The number of gradients that each worker had applied at the start.
+      events: The events of each worker.
+      marks: The snapshots that were saved, in order.
+      lost: The workers that were lost, whose last events are unknown.
     """
 
     config: dict[str, Any]
@@ -47,7 +48,7 @@ class Trace:
     lost: list[int]
 
     def save(self, folder: storage.Path) -> None:
-        """Write trace_START.npz, whole or not at all."""
+        """Writes `trace_START.npz` to a folder atomically."""
         head = {
             "config": self.config,
             "start": self.start,
@@ -69,10 +70,10 @@ _COLUMNS = ("kinds", "numbers", "steps", "times")
 
 
 def load(path: str | os.PathLike[str]) -> Trace:
-    """Read a trace file.
+    """Reads a trace file.
 
     Raises:
-      ValueError: it is none.
+      ValueError: The file cannot be read or is not a trace.
     """
     try:
         with storage.path(path, "TRACE").open("rb") as file, np.load(file) as arrays:
@@ -83,22 +84,22 @@ def load(path: str | os.PathLike[str]) -> Trace:
             ]
             marks = [Mark(*mark) for mark in head["marks"]]
             return Trace(head["config"], head["start"], head["taken"], events, marks, head["lost"])
-    except Exception as error:  # each part of zip files and NumPy raises another type
+    except Exception as error:  # zipfile and NumPy raise many different types.
         reason = " ".join(str(error).split())
-        raise ValueError(f"{path} is no trace of an asynchronous run: {reason}") from error
+        raise ValueError(f"{path} is not a trace of an asynchronous run: {reason}") from error
 
 
 def config_of(trace: Trace) -> ConfigDict:
-    """The config of the run, with every field of this version.
+    """Returns the config of a traced run, with defaults for fields that were added since.
 
     Raises:
-      ValueError: a newer version wrote it.
+      ValueError: A newer version of jaxdec wrote the trace.
     """
     return ConfigDict(serialization.read(trace.config))
 
 
 def digest(model: Model) -> str:
-    """The SHA-256 of a model's bits, optimizer state and batch statistics included."""
+    """Returns the SHA-256 of a model's parameters, optimizer state and batch statistics."""
     found = hashlib.sha256()
     for leaf in jax.tree.leaves(model):
         found.update(np.ascontiguousarray(leaf).tobytes())

@@ -11,14 +11,15 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.group import Group
-from jaxdec.engines.asynchronous.replica import Cut, Model, Replica, Snapshot
+from jaxdec.engines.asynchronous.replica import Cut, Replica, Snapshot
+from jaxdec.engines.node import Model
 from jaxdec.errors import NotFiniteError, PeerLostError
 
 # (model, batch, number of the gradient) → (metrics, gradient, batch statistics).
 Gradient = Callable[[Model, PyTree, int], tuple[PyTree, PyTree, PyTree]]
-# Seconds after which a thread looks whether the run has ended.
+# Seconds between a thread's checks whether the run has ended.
 POLL = 0.05
-# The number of the cut at the end.
+# The number of the final global snapshot.
 LAST_CUT = 2**62
 
 
@@ -26,38 +27,44 @@ class Request(Protocol):
     """The request of an active worker to average both models."""
 
     exchange: int
-    cut: int  # the newest that the asking worker has made
+    cut: int  # The number of the requester's latest global snapshot.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Send the own model and the newest cut; returns the asking worker's model.
+        """Sends this worker's model and snapshot number, and returns the requester's model.
 
         Raises:
-          PeerLostError: it does not come.
+          PeerLostError: The requester was lost before its model arrived.
         """
 
 
 class Endpoint(Protocol):
-    """A worker's side of a transport; used by its communicating thread alone."""
+    """A worker's connection to its neighbours. Only its communication thread uses it.
+
+    Active workers start exchanges with `ask`, and passive workers answer them.
+    """
 
     def tend(self) -> float:
-        """Handle messages that arrived; returns the seconds until the next call."""
+        """Handles the messages that have arrived. Returns the seconds until the next call."""
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
-        """Send a passive worker the own model and the newest cut; get its own, or a refusal.
+        """Sends this worker's model and latest snapshot number to a passive worker.
+
+        Returns:
+          The peer's model and snapshot number, or None if the peer declines.
 
         Raises:
-          PeerLostError: it does not answer.
+          PeerLostError: The peer did not answer.
         """
 
     def next_request(self) -> Request | None:
-        """The oldest request to this worker; None: none came for a while."""
+        """Returns the oldest request to this worker, or None if none arrives within `POLL`."""
 
     def give_up(self, peer: int, why: PeerLostError) -> None:
-        """Go on without a neighbour, or raise `why`."""
+        """Continues without a neighbour, or raises `why` if that is not possible."""
 
 
 class Counter(Protocol):
-    """Counts the applied gradients of all workers; iterating gives the numbers of the next ones."""
+    """Counts the gradients of all workers. It yields a number for each one still to compute."""
 
     def __iter__(self) -> Iterator[int]: ...
 
@@ -75,14 +82,14 @@ class GradientRecord(NamedTuple):
     """The metrics and the staleness of a gradient that was applied."""
 
     worker: int
-    ticket: int  # of all gradients
-    staleness: int  # updates of any worker between its read and its application
+    ticket: int  # The index of this gradient among those of all workers.
+    staleness: int  # Gradients that any worker applied while this one was computed.
     metrics: PyTree
-    seconds: float  # of the host's monotonic clock, when it was applied
+    seconds: float  # The `time.monotonic` at which it was applied.
 
 
 class Tickets(Iterator[int]):
-    """The numbers first to total − 1, given out once over all threads; none after `close`."""
+    """A thread-safe `Counter` that yields each number from `first` to `total` − 1 once."""
 
     def __init__(self, total: int, first: int = 0):
         self._total, self._next, self._applied = total, first, first
@@ -96,7 +103,7 @@ class Tickets(Iterator[int]):
             return self._next - 1
 
     def close(self) -> None:
-        """End the iteration."""
+        """Ends the iteration."""
         with self._lock:
             self._total = 0
 
@@ -106,18 +113,18 @@ class Tickets(Iterator[int]):
         return self._applied
 
     def count_applied(self) -> int:
-        """Count an applied gradient; returns how many there are."""
+        """Counts an applied gradient, and returns the new total."""
         with self._lock:
             self._applied += 1
             return self._applied
 
 
 class Cuts:
-    """Consistent cuts through all workers, numbered from one, while they train on.
+    """Collects global snapshots (consistent cuts) of all workers while they keep training.
 
-    Every worker gives its part in the thread that exchanges: once it sees that a cut was asked for,
-    or, within an exchange, that its neighbour has made one that it has not. So an exchange lies on
-    the same side of a cut for both of its ends.
+    A worker's communication thread contributes its part when it sees that a snapshot was requested,
+    or when it learns during an exchange that its neighbour has already contributed. A snapshot
+    therefore includes each exchange for both of its workers or for neither.
     """
 
     def __init__(self, group: Group):
@@ -125,10 +132,10 @@ class Cuts:
         self._lock = threading.Lock()
         self._parts: dict[int, Cut] = {}
         self._is_open = False
-        self.newest = 0  # that was asked for
+        self.newest = 0  # The number of the latest snapshot that was requested.
 
     def ask(self) -> bool:
-        """Ask for a cut, unless one is under way; returns whether it did."""
+        """Requests a snapshot unless one is in progress, and returns whether it did."""
         with self._lock:
             is_new = not self._is_open
             self.newest += is_new
@@ -136,12 +143,12 @@ class Cuts:
             return is_new
 
     def give(self, worker: int, part: Cut) -> None:
-        """Store a worker's part of the newest cut."""
+        """Stores a worker's part of the latest snapshot."""
         with self._lock:
             self._parts[worker] = part
 
     def take(self) -> dict[int, Cut] | None:
-        """Remove and return the parts of a complete cut; None: there is none."""
+        """Removes and returns the parts of the snapshot if it is complete, or else None."""
         with self._lock:
             if not self._is_open or not set(self._parts) >= set(self._group.living):
                 return None
@@ -150,7 +157,7 @@ class Cuts:
             return parts
 
     def rest(self) -> dict[int, Cut]:
-        """The parts of an incomplete cut, at the end of a run."""
+        """Returns the parts that have been contributed to an incomplete snapshot."""
         with self._lock:
             return self._parts
 
@@ -161,23 +168,23 @@ def _raise(error: Exception) -> None:
 
 @dataclasses.dataclass
 class Worker:
-    """One model, trained on its own data, and averaged with random neighbours.
+    """Trains one model on its own data, and averages it with random neighbours.
 
     Attributes:
-      number: of all workers.
-      group: says whom it asks; nobody: it answers.
-      replica: the model.
-      endpoint: its side of the transport.
-      gradient: of the model that it is given.
-      batches: this worker's, from the gradient of a number on.
-      record: gets what came of every gradient.
-      cuts: that it takes part in.
-      first: the number of its first gradient.
-      hold: called with the seconds that a gradient took, before it is applied: to be slow on
-        purpose.
-      warn: gets what went wrong and was borne.
-      rejoin: gets what a gradient raised, and mends the replica for another try, or raises it.
-      seed: of the choice of neighbours.
+      number: The index of this worker.
+      group: The workers and their graph, which makes this worker active or passive.
+      replica: The model.
+      endpoint: The connection to the neighbours.
+      gradient: Computes the metrics, gradient and batch statistics of a model on a batch.
+      batches: Returns this worker's batches, starting at a given index.
+      record: Called with the record of each gradient that was applied.
+      cuts: Receives this worker's parts of global snapshots.
+      first: The number of this worker's first gradient.
+      hold: Called with a gradient's duration before it is applied, to emulate a slow worker.
+      warn: Called with a message for each non-fatal failure.
+      rejoin: Called with the error of a failed gradient. It repairs the replica for one more
+        attempt, or raises the error.
+      seed: The seed for choosing neighbours.
     """
 
     number: int
@@ -195,15 +202,16 @@ class Worker:
     seed: int = 0
 
     def __post_init__(self) -> None:
-        self.computed = threading.Event()  # set at the end of `compute`
-        self.settled = threading.Event()  # set once it asks no more
-        self._gradients = threading.Semaphore(0)  # applied, and not yet followed by an exchange
+        self.computed = threading.Event()  # Set when `compute` has ended.
+        self.settled = threading.Event()  # Set once the worker starts no more exchanges.
+        self.disconnected = threading.Event()  # Set when the communication thread has ended.
+        self._gradients = threading.Semaphore(0)  # Each applied gradient allows one exchange.
         self._rng = np.random.default_rng([self.seed, self.number, self.first])
         self._exchange = self.number
         self._cut = 0
 
     def compute(self, tickets: Counter) -> None:
-        """Compute gradients until no tickets are left."""
+        """Computes and applies gradients until `tickets` is exhausted."""
         try:
             self._compute(tickets)
         finally:
@@ -227,7 +235,7 @@ class Worker:
     def _compute_gradient(
         self, batches: Iterator[PyTree], number: int, tickets: Counter
     ) -> tuple[int, tuple[PyTree, PyTree, PyTree]]:
-        """Count the gradients applied before the model was read, and compute one of it."""
+        """Returns the global gradient count when the model was read, and the new gradient."""
         batch, model = next(batches), self.replica.read(number)
         before, began = tickets.applied, time.monotonic()
         outcome = jax.block_until_ready(self.gradient(model, batch, number))
@@ -235,7 +243,7 @@ class Worker:
         return before, outcome
 
     def communicate(self, ended: threading.Event) -> None:
-        """Ask, or answer, until the run has ended; after `compute`, ask no more."""
+        """Starts or answers exchanges until `ended` is set. After `compute`, it only answers."""
         while not ended.is_set():
             if self.computed.is_set():
                 self.settled.set()

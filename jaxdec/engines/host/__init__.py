@@ -1,1 +1,1 @@
-"""Lock step over processes: models travel between hosts while these compute (`engine="host"`)."""
+"""Synchronous training over MPI, which overlaps communication with gradients (`engine="host"`)."""

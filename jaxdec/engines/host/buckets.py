@@ -1,4 +1,4 @@
-"""The buckets of a model, which are sent one after another and updated as they arrive."""
+"""Groups a model's arrays into buckets, which are sent in turn and updated as they arrive."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -10,11 +10,11 @@ import optax
 
 from jaxdec._typing import PyTree
 
-BYTES = 1 << 20  # of a bucket, at least; leaves are not cut
+BYTES = 1 << 20  # A bucket is full at this size. Arrays are never split.
 
 
 def members(leaves: Sequence[Any], least: int = BYTES) -> list[tuple[int, ...]]:
-    """The leaf numbers of each bucket: adjacent leaves of one dtype.
+    """Groups adjacent leaves of one dtype until they reach `least` bytes. Returns their indices.
 
     >>> members([np.zeros(3), np.zeros(1), np.zeros(2), np.zeros(9, np.float32)], least=24)
     [(0,), (1, 2), (3,)]
@@ -29,14 +29,14 @@ def members(leaves: Sequence[Any], least: int = BYTES) -> list[tuple[int, ...]]:
 
 
 class Buckets:
-    """Splits trees into buckets: trees of the same structure, None for all other leaves.
+    """Splits pytrees into buckets. A bucket keeps the tree structure, with None for other leaves.
 
     Args:
-      params: of one node.
-      least: bytes of a bucket, at least.
+      params: The parameters of one node.
+      least: The size in bytes at which a bucket is full.
 
     Attributes:
-      members: the numbers of each bucket's leaves.
+      members: The leaf indices of each bucket.
 
     >>> buckets = Buckets({"a": np.zeros(2), "b": np.ones(2)}, least=16)
     >>> [sorted(part) for part in buckets.split({"a": 1, "b": 2})], buckets.split({"a": 1, "b": 2})
@@ -49,16 +49,16 @@ class Buckets:
         self.members = members(leaves, least)
 
     def tree(self, leaves: Sequence[Any]) -> PyTree:
-        """The tree with the leaves of all buckets."""
+        """Builds a parameter tree from the leaves of all buckets."""
         return self._structure.unflatten(leaves)
 
     def leaves(self, tree: PyTree) -> list[list[Any]]:
-        """The leaves of each bucket of a tree like the parameters."""
+        """Returns the leaves of a parameter-shaped tree, grouped by bucket."""
         leaves = jax.tree.leaves(tree)
         return [[leaves[number] for number in numbers] for numbers in self.members]
 
     def split(self, tree: PyTree) -> list[PyTree]:
-        """The buckets of a tree like the parameters."""
+        """Splits a parameter-shaped tree into one tree per bucket."""
         leaves = jax.tree.leaves(tree)
         return [
             self._structure.unflatten(
@@ -68,7 +68,7 @@ class Buckets:
         ]
 
     def split_state(self, tx: optax.GradientTransformation, opt_state: PyTree) -> list[PyTree]:
-        """The buckets of an optimizer's state; entries that belong to no leaf are in all."""
+        """Splits an optimizer state by bucket. Shared entries, like counts, go into each."""
         every = self._structure.unflatten(range(self._structure.num_leaves))
 
         def part(numbers: tuple[int, ...]) -> PyTree:
@@ -83,7 +83,7 @@ class Buckets:
 
 
 def join(parts: Sequence[PyTree]) -> PyTree:
-    """Join the buckets of a tree.
+    """Merges the buckets of a tree into one tree.
 
     >>> join([{"a": 1, "b": None}, {"a": None, "b": 2}])
     {'a': 1, 'b': 2}
@@ -96,12 +96,12 @@ def join(parts: Sequence[PyTree]) -> PyTree:
 
 
 def ravel(arrays: Sequence[jax.Array | np.ndarray]) -> np.ndarray:
-    """Copy arrays of one dtype into one flat message."""
+    """Copies arrays of one dtype into one flat array in host memory."""
     return np.concatenate([np.asarray(x).reshape(-1) for x in arrays])
 
 
 def unravel(row: jax.Array, likes: Sequence[Any]) -> list[jax.Array]:
-    """Split a flat message into arrays of these shapes.
+    """Splits a flat array into arrays with the shapes of `likes`.
 
     >>> [x.tolist() for x in unravel(jnp.arange(3), [np.zeros(1), np.zeros((1, 2))])]
     [[0], [[1, 2]]]

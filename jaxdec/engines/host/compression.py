@@ -1,13 +1,12 @@
-"""Lossless compression of messages, for links that are slower than a processor.
+"""Lossless compression of messages, for links that are slower than the compressor.
 
-Entries of a model are of like size, and so are their signs and exponents: 15 % of float32's bytes,
-and 31 % of bfloat16's, say nothing new. Blosc puts bytes of equal rank side by side, where its
-entropy coder finds them, and leaves the others as they are.
+A model's weights have similar magnitudes, so their exponents are redundant: about 15 % of the bytes
+of float32 and 31 % of bfloat16. Blosc's byte shuffle groups these bytes for its entropy coder.
 """
 
 import numpy as np
 
-from jaxdec.engines.asynchronous.messages import pieces
+from jaxdec.distributed.transport import chunks
 
 
 class Compressor:
@@ -23,42 +22,42 @@ class Compressor:
     def __init__(self) -> None:
         import blosc2
 
-        blosc2.set_releasegil(True)  # the communicating thread goes on
+        blosc2.set_releasegil(True)  # The communication thread must keep running.
         self._blosc2 = blosc2
-        self._taken, self._made = 0, 0
+        self._raw_bytes, self._compressed_bytes = 0, 0
 
     @property
     def share(self) -> float:
-        """The bytes of all messages so far, divided by those of their arrays."""
-        return self._made / self._taken if self._taken else 1.0
+        """The compressed size of all messages so far, as a fraction of their original size."""
+        return self._compressed_bytes / self._raw_bytes if self._raw_bytes else 1.0
 
     def compress(self, row: np.ndarray) -> np.ndarray:
-        """Compress an array to a message."""
-        chunks = [
+        """Compresses a flat array, and returns the bytes."""
+        frames = [
             self._blosc2.compress2(
-                piece,
+                chunk,
                 typesize=row.itemsize,
                 codec=self._blosc2.Codec.ZSTD,
                 clevel=1,
                 filters=[self._blosc2.Filter.SHUFFLE],
                 nthreads=1,
             )
-            for piece in pieces(row, row.nbytes)  # Blosc counts bytes in 31 bits
+            for chunk in chunks(row, row.nbytes)  # Blosc's limit is 2 GiB.
         ]
-        self._taken += row.nbytes
-        self._made += sum(map(len, chunks))
-        return np.frombuffer(chunks[0] if len(chunks) == 1 else b"".join(chunks), np.uint8)
+        self._raw_bytes += row.nbytes
+        self._compressed_bytes += sum(map(len, frames))
+        return np.frombuffer(frames[0] if len(frames) == 1 else b"".join(frames), np.uint8)
 
     def restore(self, message: np.ndarray, like: np.ndarray) -> np.ndarray:
-        """Restore an array of the size and dtype of `like`; bytes after the message are ignored."""
+        """Decompresses a message to an array like `like`. Trailing bytes are ignored."""
         row = np.empty_like(like)
-        for piece in pieces(row, row.nbytes) if row.size else ():
-            self._blosc2.decompress2(message, dst=piece)
+        for chunk in chunks(row, row.nbytes) if row.size else ():
+            self._blosc2.decompress2(message, dst=chunk)
             _, length, _ = self._blosc2.get_cbuffer_sizes(message)
             message = message[length:]
         return row
 
     def longest(self, row: np.ndarray) -> np.ndarray:
-        """A buffer for the longest message of an array like this."""
-        overhead = self._blosc2.MAX_OVERHEAD * len(pieces(row, row.nbytes))
+        """Returns a buffer that can hold any compressed array of the size of `row`."""
+        overhead = self._blosc2.MAX_OVERHEAD * len(chunks(row, row.nbytes))
         return np.empty(row.nbytes + overhead, np.uint8)

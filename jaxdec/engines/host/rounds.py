@@ -1,19 +1,17 @@
-"""The routes of one node in its topology's rounds: senders, receivers, and weights."""
+"""The senders, receivers and mixing weights of one node in each round of a topology."""
 
 import dataclasses
 from typing import NamedTuple
 
+from jaxdec.engines.encoding import Weight
 from jaxdec.topology import Topology
-
-# Of an exchange: the weight as the topology has it, and the node's own.
-Weight = tuple[float | tuple[float, ...], float]
 
 
 class Route(NamedTuple):
-    """From whom a node receives, and to whom it sends, in an exchange of a round."""
+    """A node's sender and receivers in one exchange of a gossip round."""
 
-    tag: int  # the exchange's number
-    source: int | None  # None: it receives nothing
+    tag: int  # The index of the exchange within its round.
+    source: int | None  # None if the node receives nothing.
     targets: tuple[int, ...]
     weight: Weight
 
@@ -34,15 +32,15 @@ class Rounds:
     node: int
 
     def is_mean(self, step: int) -> bool:
-        """Whether the round is an exact mean: a sum over all nodes, divided."""
+        """Returns whether a step's round is a global average."""
         return self.topology.is_mean(step)
 
     def has_receivers(self, step: int) -> bool:
-        """Whether this node sends its model to another one."""
+        """Returns whether this node sends its model to a neighbour in a step."""
         return not self.is_mean(step) and any(route.targets for route in self.routes(step))
 
     def routes(self, step: int) -> list[Route]:
-        """The node's route in each exchange of a step's round."""
+        """Returns the node's route in each exchange of a step's round."""
         found = []
         exchanges = self.topology.rounds[step % self.topology.period]
         for tag, (source, weight) in enumerate(exchanges):
@@ -53,7 +51,7 @@ class Rounds:
         return found
 
     def weights(self, step: int) -> tuple[Weight, ...] | None:
-        """The weights of the models that arrive in a step's round; None: of an exact mean."""
+        """Returns the weights of the models received in a step, or None for a global average."""
         if self.is_mean(step):
             return None
         return tuple(route.weight for route in self.routes(step) if route.source is not None)

@@ -1,5 +1,6 @@
-"""The steps of a node, bucket by bucket: gossip that overlaps the gradient, or all-reduce."""
+"""The optimizer step of one node: gossip that overlaps the gradient, or all-reduce."""
 
+import dataclasses
 import functools
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -14,18 +15,19 @@ from jax.typing import ArrayLike
 from jaxdec import topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.allreduce import divided_by_weight
+from jaxdec.engines import encoding
+from jaxdec.engines.encoding import Weight
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.buckets import Buckets
 from jaxdec.engines.host.compression import Compressor
 from jaxdec.engines.host.exchange import Exchange
-from jaxdec.engines.host.rounds import Rounds, Weight
-from jaxdec.gossip import Delivered, difference, wire
+from jaxdec.engines.host.rounds import Rounds
+from jaxdec.gossip import Delivered
 from jaxdec.training.build import Run
-from jaxdec.training.configuration import factories
 
 
 class Stepper(Protocol):
-    """Takes the steps of a run's algorithm on one node."""
+    """Holds one node's parameters and optimizer state, and applies the run's algorithm."""
 
     @property
     def params(self) -> PyTree: ...
@@ -35,37 +37,37 @@ class Stepper(Protocol):
 
     @property
     def wire_share(self) -> float:
-        """The bytes sent, divided by those of the messages before compression."""
+        """The bytes sent, as a fraction of the bytes before compression."""
         ...
 
     def begin(self, exchange: Exchange, step: int) -> None:
-        """Start the exchange that a step needs."""
+        """Starts the communication for the first step."""
 
     def take(self, step: int, gradients: PyTree, weight: ArrayLike = 1.0) -> None:
-        """Take a step, with the gradients of `params` on a batch of some weight."""
+        """Applies the gradients of `params`. `weight` is the batch's weight in an all-reduce."""
 
 
 def _delivered(run: Run, delta: PyTree = None) -> Delivered:
-    return Delivered(topology.isolated(run.config.nodes), delta=delta)
+    return Delivered(topology.isolated(run.settings.nodes), delta=delta)
 
 
 def _clipping(norm: float) -> Callable[[PyTree], PyTree]:
-    """Clips gradients by their global norm."""
+    """Returns a function that clips gradients by their global norm."""
     clip = optax.clip_by_global_norm(norm)
     return jax.jit(lambda gradients: clip.update(gradients, optax.EmptyState())[0])
 
 
 class GossipStepper:
-    """Gossip steps X⁺ = W X + u(G; W X): models travel while the gradient is computed.
+    """Takes gossip steps X⁺ = W X + u(G; W X), sending X while the gradient G is computed.
 
-    A bucket is stepped, and its next model sent, as soon as the gradients and its neighbours' are
-    there: the link does not wait for the rest. Gradients are clipped by their norm over all.
+    Each bucket is updated and sent again as soon as the neighbours' copies have arrived, which
+    keeps the link busy. Gradients are clipped beforehand, by their norm over all buckets.
 
     Args:
-      run: of a config whose gossip does not wait for gradients.
-      node: its number.
-      params: of the node.
-      opt_state: likewise.
+      run: A run whose gossip does not depend on the current gradient.
+      node: The index of this node.
+      params: The node's parameters.
+      opt_state: The node's optimizer state.
     """
 
     def __init__(self, run: Run, node: int, params: PyTree, opt_state: PyTree):
@@ -74,20 +76,22 @@ class GossipStepper:
         states = self._buckets.split_state(run.tx, opt_state)
         parts = list(zip(states, self._buckets.split(params), strict=True))
         self._structures: list[Any] = [jax.tree.structure(part) for part in parts]
-        # The leaves of each, which are quicker to dispatch than trees. Steps overwrite them; the
-        # caller's stay, and no two buckets share one.
+        # Lists of leaves dispatch faster than trees. Steps donate them, so they are copied: the
+        # caller keeps its arrays, and no two buckets share one.
         self._leaves = [jax.tree.leaves(jax.tree.map(jnp.copy, part)) for part in parts]
-        self._config = run.config.copy_and_resolve_references()
-        clip = run.config.algorithm.clip_norm
+        self._settings, self._algorithm = run.settings, run.algorithm
+        clip = run.settings.algorithm.clip_norm
         self._clip = None if clip is None else _clipping(clip)
-        if clip is not None:  # which has a state of its own, and is done for all buckets at once
-            self._config.algorithm.clip_norm = float("inf")
+        if clip is not None:  # Keeps the state's structure, without clipping each bucket again.
+            unclipped = run.algorithm.config.copy_and_resolve_references()
+            unclipped.algorithm.clip_norm = float("inf")
+            self._algorithm = dataclasses.replace(run.algorithm, config=unclipped)
         self._message = jax.jit(self._make_message, static_argnames=("number", "is_mean"))
         static = ("number", "weights", "is_mean")
         self._step = jax.jit(self._take_bucket, static_argnames=static, donate_argnums=1)
         self._own: list[list[jax.Array]] = []
         self._arrived: list[Future[list[np.ndarray]]] = []
-        self._compressor = Compressor() if run.config.wire_compression else None
+        self._compressor = Compressor() if run.settings.wire_compression else None
         self._rows = self._empty_rows()
 
     @property
@@ -130,7 +134,7 @@ class GossipStepper:
             self._send(step, number, self._message(part, step, number=number, is_mean=is_mean))
 
     def take(self, step: int, gradients: PyTree, weight: ArrayLike = 1.0) -> None:
-        del weight  # gossip weights all nodes equally
+        del weight  # Gossip weights all nodes equally.
         if self._clip is not None:
             gradients = self._clip(gradients)
         weights, is_mean = self._rounds.weights(step), self._rounds.is_mean(step + 1)
@@ -150,7 +154,7 @@ class GossipStepper:
                 weights=weights,
                 is_mean=is_mean,
             )
-            if step + 1 < self._run.config.steps:
+            if step + 1 < self._run.settings.steps:
                 self._send(step + 1, number, message)
 
     def _send(self, step: int, number: int, pieces: list[jax.Array]) -> None:
@@ -161,17 +165,15 @@ class GossipStepper:
         self._arrived.append(self._exchange.start(step, number, message))
 
     def _make_message(self, part: PyTree, step: Any, number: int, is_mean: bool) -> list[jax.Array]:
-        """Encode the leaves of a bucket for the wire; for an exact mean, decode them again."""
-        key = jax.random.fold_in(jax.random.key(self._config.seed), step)
-        shared = jax.random.fold_in(key, self._config.nodes)
-        pieces = []
-        for at, leaf in zip(self._buckets.members[number], jax.tree.leaves(part), strict=True):
-            message, decode = self._encode(leaf, jax.random.fold_in(shared, at))
-            pieces.append(decode(message) if is_mean else message)
-        return pieces
-
-    def _encode(self, leaf: jax.Array, key: jax.Array) -> tuple[jax.Array, wire.Decode]:
-        return self._run.gossip.format(leaf.dtype).encode(leaf, key)
+        """Encodes a bucket's leaves. For a global average, decodes them again to be summed."""
+        key = jax.random.fold_in(jax.random.key(self._settings.seed), step)
+        shared = jax.random.fold_in(key, self._settings.nodes)
+        leaves = jax.tree.leaves(part)
+        form = self._run.gossip.format(leaves[0].dtype)
+        indexed = zip(self._buckets.members[number], leaves, strict=True)
+        messages = encoding.encode(form, indexed, shared)
+        decode = functools.partial(encoding.decode, form)
+        return jax.tree.map(decode, leaves, messages) if is_mean else messages
 
     def _take_bucket(
         self,
@@ -184,50 +186,31 @@ class GossipStepper:
         weights: tuple[Weight, ...] | None,
         is_mean: bool,
     ) -> tuple[list[jax.Array], list[jax.Array]]:
-        """Update a bucket; returns its leaves, in the order of the old ones, and its message."""
+        """Updates a bucket, and returns its new leaves and its message for the next step."""
         state, part = self._structures[number].unflatten(old)
         leaves = jax.tree.leaves(part)
         structure: Any = jax.tree.structure(part)
         if weights is None:
-            means = buckets.unravel(theirs[0] / self._config.nodes, leaves)
-            mixed = [mean - x for mean, x in zip(means, own, strict=True)]
+            means = buckets.unravel(theirs[0] / self._settings.nodes, leaves)
+            deltas = jax.tree.map(lambda x, q, mean: (mean - q).astype(x.dtype), leaves, own, means)
         else:
-            mixed = self._deltas(leaves, own, theirs, weights)
-        deltas = [delta.astype(x.dtype) for delta, x in zip(mixed, leaves, strict=True)]
+            form = self._run.gossip.format(leaves[0].dtype)
+            delta = functools.partial(encoding.mixing_delta, form, weights)
+            deltas = jax.tree.map(delta, leaves, own, *(buckets.unravel(x, own) for x in theirs))
         delivered = _delivered(self._run, structure.unflatten(deltas))
-        tx = factories.make_algorithm(self._config, delivered)
+        tx = self._algorithm(delivered)
         updates, state = tx.update(structure.unflatten(gradient), state, part, phase=0)
         part = optax.apply_updates(part, updates)
         return jax.tree.leaves((state, part)), self._make_message(part, step + 1, number, is_mean)
 
-    def _deltas(
-        self,
-        leaves: list[jax.Array],
-        own: list[jax.Array],
-        theirs: list[jax.Array],
-        weights: tuple[Weight, ...],
-    ) -> list[jax.Array]:
-        # Only what reads messages is used, which no key has part in.
-        encoded = [self._encode(x, jax.random.key(0)) for x in leaves]
-        heard = [buckets.unravel(row, [like for like, _ in encoded]) for row in theirs]
-        found = []
-        for x, (_, decode), *messages in zip(leaves, encoded, own, *heard, strict=True):
-            q, *others = map(decode, messages)
-            received = [
-                (other, mine, whole) for other, (whole, mine) in zip(others, weights, strict=True)
-            ]
-            is_lossy = self._run.gossip.format(x.dtype).rounds(x.dtype)
-            found.append(difference(q, received, is_lossy=is_lossy))
-        return found
-
 
 class AllReduceStepper:
-    """All-reduce steps, the baseline: any optimizer on the mean gradient, summed by buckets.
+    """Takes data-parallel steps: applies the optimizer to the mean gradient of all nodes.
 
     Args:
-      run: of algorithm "allreduce".
-      params: of the node.
-      opt_state: likewise.
+      run: A run of the algorithm "allreduce".
+      params: The node's parameters.
+      opt_state: The node's optimizer state.
     """
 
     like: tuple[np.ndarray, ...] = ()
@@ -260,7 +243,7 @@ class AllReduceStepper:
             )
             for total, part in zip(sums, self._buckets.split(params), strict=True)
         ]
-        tx = factories.make_algorithm(self._run.config, _delivered(self._run))
+        tx = self._run.algorithm(_delivered(self._run))
         updates, opt_state = tx.update(buckets.join(parts), opt_state, params, phase=0)
         return optax.apply_updates(params, updates), opt_state
 
@@ -268,8 +251,8 @@ class AllReduceStepper:
 def stepper(
     run: Run, node: int, params: PyTree, opt_state: PyTree
 ) -> tuple[AllReduceStepper | GossipStepper, Rounds]:
-    """The stepper of a run's algorithm on a node, and the node's rounds."""
-    if run.config.algorithm.name == "allreduce":
-        complete = topology.complete(run.config.nodes)
+    """Returns the stepper for a run's algorithm on one node, and that node's rounds."""
+    if run.settings.algorithm.name == "allreduce":
+        complete = topology.complete(run.settings.nodes)
         return AllReduceStepper(run, params, opt_state), Rounds(complete, node)
     return GossipStepper(run, node, params, opt_state), Rounds(run.topology, node)

@@ -20,9 +20,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import topology as topologies
 from jaxdec.distributed.world import World
-from jaxdec.engines.asynchronous.messages import Messages
 from jaxdec.engines.host.buckets import members
-from jaxdec.engines.host.exchange import messages_of
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
 from jaxdec.tools.audit.targets import rate
@@ -51,9 +49,9 @@ def sizes_of(model: int) -> list[int]:
     return sorted({int(each) for each in found})
 
 
-def time_transfers(messages: Messages, sizes: Sequence[int]) -> list[Point]:
+def time_transfers(world: World, sizes: Sequence[int]) -> list[Point]:
     """Times permutes and all-reduces of the given sizes in bytes. All processes must call it."""
-    comm, n = messages.world.comm, messages.world.size
+    n = world.size
     graphs = {
         "permute": topologies.one_peer_exponential(n),
         "all_reduce": topologies.complete(n),
@@ -61,14 +59,14 @@ def time_transfers(messages: Messages, sizes: Sequence[int]) -> list[Point]:
     points = []
     for what, graph in graphs.items():
         for size in sizes:
-            own = host.time_messages(messages, graph, size, REPEATS)
-            seconds = np.median(np.mean(comm.allgather(own), axis=0))
+            own = host.time_messages(world, graph, size, REPEATS)
+            seconds = np.median(np.mean(world.all_gather(own), axis=0))
             points.append(Point(what, n, size, float(seconds)))
     return points
 
 
 def of_processes(
-    messages: Messages,
+    world: World,
     run: Run,
     bandwidth: float | None = None,
     least: Callable[[int], float] = lambda step: 0.0,
@@ -76,15 +74,14 @@ def of_processes(
     """Measures a profile of the host engine. All MPI processes must call it.
 
     Args:
-      messages: the connection between the processes.
+      world: the MPI processes.
       run: the run to measure, for `run.config.steps` steps.
       bandwidth: the nominal bandwidth of a NIC in bytes/s.
       least: a function from the step number to a minimum gradient time in seconds.
     """
-    comm = messages.world.comm
-    steps = host.Engine(messages, run).time_steps(WARM, least)
-    every = np.array(comm.allgather(np.array(steps)))  # [nodes, 3, steps]
-    points = time_transfers(messages, sizes_of(run.model.bytes))
+    steps = host.Engine(world, run).time_steps(WARM, least)
+    every = np.array(world.all_gather(np.array(steps)))  # [nodes, 3, steps]
+    points = time_transfers(world, sizes_of(run.model.bytes))
     buckets = len(members(jax.tree.leaves(run.model.params)))
     gradients, updates = every[:, 0], every[:, 1]
     return _profile(run, "host", gradients, updates, points, bandwidth=bandwidth, buckets=buckets)
@@ -200,7 +197,7 @@ def calibrate(
     if world is None:
         raise ConfigError("config.engine='host' needs one process per node; start this with mpirun")
     run = consistency.built(config, lambda: build(config), world)
-    return of_processes(messages_of(world), run, bandwidth)
+    return of_processes(world, run, bandwidth)
 
 
 def _write(profile: Profile) -> None:

@@ -8,13 +8,13 @@ from typing import NamedTuple, TypeVar
 import jax
 import numpy as np
 
+from jaxdec.distributed.world import World
 from jaxdec.engines.asynchronous import build
-from jaxdec.engines.asynchronous.messages import Messages
-from jaxdec.engines.asynchronous.replica import Model
 from jaxdec.engines.host.buckets import BYTES
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.steps import stepper
+from jaxdec.engines.node import Model, make_gradient_fn
 from jaxdec.topology import Topology
 from jaxdec.training.build import Run
 from jaxdec.training.run_context import no_gc_of_existing_objects
@@ -39,8 +39,8 @@ class Steps(NamedTuple):
 class _Stopwatch(Exchange):
     """An exchange that measures how long the node waits for it."""
 
-    def __init__(self, messages: Messages, rounds: Rounds, like: Sequence[np.ndarray], steps: int):
-        super().__init__(messages, rounds, like, steps)
+    def __init__(self, world: World, rounds: Rounds, like: Sequence[np.ndarray], steps: int):
+        super().__init__(world, rounds, like, steps)
         self.waited = 0.0
         self._started: list[Future[list[np.ndarray]]] = []
 
@@ -64,16 +64,16 @@ class Engine:
     """Runs steps of the host engine on one fixed batch, without writing any output.
 
     Args:
-      messages: the connection between the processes.
+      world: the MPI processes.
       run: the run to measure.
     """
 
-    def __init__(self, messages: Messages, run: Run):
-        self._messages, self._run, self._me = messages, run, messages.world.rank
+    def __init__(self, world: World, run: Run):
+        self._world, self._run, self._me = world, run, world.rank
         params = run.model.params
         opt_state = run.tx.init(params)
         self._stepper, self._rounds = stepper(run, self._me, params, opt_state)
-        self._gradient, self._batch = build.make_gradient_fn(run), build.first_batch(run)
+        self._gradient, self._batch = make_gradient_fn(run), build.first_batch(run)
 
     def time_steps(
         self,
@@ -91,13 +91,12 @@ class Engine:
         """
         total, own = self._run.config.steps, self._stepper
         seconds = np.zeros((total, 3))
-        self._messages.world.meet()
-        exchange = _Stopwatch(self._messages, self._rounds, own.like, total)
+        exchange = _Stopwatch(self._world, self._rounds, own.like, total)
         with exchange, no_gc_of_existing_objects():
             own.begin(exchange, 0)
             for step in range(total):
                 if step == 2:  # synchronize once compilation is over
-                    exchange.meet(None, lambda values: None)
+                    exchange.world.meet()
                 exchange.waited = 0.0
                 if not overlaps:
                     exchange.settle()
@@ -111,15 +110,15 @@ class Engine:
                 jax.block_until_ready(own.params)
                 stepped = time.perf_counter() - computed - (exchange.waited - before)
                 seconds[step] = computed - began, stepped, exchange.waited
-            exchange.meet(None, lambda values: None)  # others may still receive
+            exchange.world.meet()  # others may still receive
         return Steps(*seconds[warm:].T)
 
 
-def time_messages(messages: Messages, graph: Topology, size: int, repeats: int) -> np.ndarray:
+def time_messages(world: World, graph: Topology, size: int, repeats: int) -> np.ndarray:
     """Times consecutive model exchanges, and returns this process's seconds, [repeats].
 
     Args:
-      messages: the connection between the processes.
+      world: the MPI processes.
       graph: the topology over the processes. Global-average rounds use an all-reduce.
       size: the model size in bytes. It is sent in buckets, as in training.
       repeats: the number of timed exchanges, which follow two warm-up exchanges.
@@ -128,13 +127,12 @@ def time_messages(messages: Messages, graph: Topology, size: int, repeats: int) 
     like = [np.zeros(size // 4 // count, np.float32)] * count
     sent = [[each.copy() for each in like] for _ in range(2)]
     seconds = np.zeros(2 + repeats)
-    messages.world.meet()
-    with Exchange(messages, Rounds(graph, messages.world.rank), like, len(seconds)) as exchange:
+    with Exchange(world, Rounds(graph, world.rank), like, len(seconds)) as exchange:
         for step in range(len(seconds)):
             began = time.perf_counter()
             buckets = enumerate(sent[step % 2])
             for arrived in [exchange.start(step, number, each) for number, each in buckets]:
                 exchange.get(arrived)
             seconds[step] = time.perf_counter() - began
-        exchange.meet(None, lambda values: None)  # others may still receive
+        exchange.world.meet()  # others may still receive
     return seconds[2:]

@@ -9,7 +9,7 @@ import numpy as np
 
 from jaxdec import nodes
 from jaxdec.engines.asynchronous import build
-from jaxdec.engines.asynchronous.replica import Model
+from jaxdec.engines.node import Model, make_gradient_fn
 from jaxdec.gossip import exchange
 from jaxdec.tools.runtime.fitting import Point
 from jaxdec.training.build import Run
@@ -19,7 +19,7 @@ IN_A_ROW = 5  # transfers per executable, to amortize the dispatch overhead
 
 def time_gradients(run: Run, steps: int) -> tuple[np.ndarray, np.ndarray]:
     """Returns the gradient times and the update times on the first local device, in seconds."""
-    gradient, update = build.make_gradient_fn(run), build.make_update_fn(run)
+    gradient, update = make_gradient_fn(run), build.make_update_fn(run)
     batch = build.first_batch(run)
     model = Model(run.model.params, run.tx.init(run.model.params), run.model.statistics)
     seconds = np.zeros((2 + steps, 2))

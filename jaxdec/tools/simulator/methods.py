@@ -12,7 +12,8 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous import build, shardings
-from jaxdec.engines.asynchronous.replica import Model, Replica
+from jaxdec.engines.asynchronous.replica import Replica
+from jaxdec.engines.node import Model, make_gradient_fn, stacked
 from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.simulator.ad_psgd import (
@@ -90,7 +91,7 @@ def make(config: ConfigDict, run: Run | None) -> Method:
         del replicas[1:]
 
     def state() -> TrainState:
-        return build.stacked([replica.model for replica in replicas], 0)
+        return stacked([replica.model for replica in replicas], 0)
 
     if name == "parameter_server":
         return Method(cluster, ParameterServer(cluster, replicas[0], gradient, total), state)
@@ -127,7 +128,7 @@ def _cluster(config: ConfigDict, run: Run | None) -> Cluster:
 
 def _gradient(run: Run) -> Gradient:
     """Returns a function that computes a worker's gradient on its next batch."""
-    gradient_fn = build.make_gradient_fn(run)
+    gradient_fn = make_gradient_fn(run)
     batches = [build.batches(run, worker, 0) for worker in range(run.config.nodes)]
 
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:

@@ -1,4 +1,4 @@
-"""The transport between workers that are threads of one process: queues."""
+"""Pairwise model exchanges between workers that are threads of one process."""
 
 import queue
 from collections.abc import Sequence
@@ -12,28 +12,28 @@ from jaxdec.errors import PeerLostError
 
 
 class Request:
-    """A `worker.Request`; the asking worker waits for what comes into `answers`."""
+    """A `worker.Request` whose sender waits for the reply on the queue `answers`."""
 
     def __init__(self, exchange: int, params: PyTree, cut: int):
         self.exchange, self.cut = exchange, cut
         self._params = params
         self.answers: queue.SimpleQueue[tuple[PyTree, int]] = queue.SimpleQueue()
-        self.sharding: Sharding | None = None  # of the worker that answers
+        self.sharding: Sharding | None = None  # Set by the worker that answers.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Send the own model and the newest cut; returns the asking worker's model."""
+        """Sends this worker's model and snapshot number, and returns the requester's model."""
         self.answers.put((params, cut))
         return jax.device_put(self._params, self.sharding)
 
 
 class Endpoint:
-    """One worker's side of the transport.
+    """A `worker.Endpoint` that communicates through queues.
 
     Args:
-      worker: its number.
-      inboxes: of all workers.
-      sharding: of the models that it is sent.
-      deadline: seconds to wait for an answer.
+      worker: The index of this worker.
+      inboxes: The request queue of every worker.
+      sharding: Where to place the models that this worker receives.
+      deadline: Seconds to wait for an answer.
     """
 
     def __init__(
@@ -47,14 +47,14 @@ class Endpoint:
         self._deadline = deadline
 
     def tend(self) -> float:
-        """Return the seconds until the next call; queues need no handling."""
+        """Returns the seconds until the next call is due. Queues need no polling."""
         return POLL
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int = 0) -> tuple[PyTree, int]:
-        """Send a model and the newest cut to a passive worker, and get its own.
+        """Sends a model and snapshot number to a passive worker, and returns that worker's.
 
         Raises:
-          PeerLostError: it did not answer in time.
+          PeerLostError: The worker did not answer in time.
         """
         request = Request(exchange, params, cut)
         self._inboxes[peer].put(request)
@@ -67,7 +67,7 @@ class Endpoint:
         return jax.device_put(answer, self._sharding), newest
 
     def next_request(self) -> Request | None:
-        """The oldest request to this worker; None: none came for a while."""
+        """Returns the oldest request to this worker, or None if none arrives within `POLL`."""
         try:
             found = self._inboxes[self._worker].get(timeout=POLL)
         except queue.Empty:
@@ -76,11 +76,11 @@ class Endpoint:
         return found
 
     def give_up(self, peer: int, why: PeerLostError) -> None:
-        """Raise: in one process a neighbour that does not answer is a bug."""
+        """Raises `why`, because within one process an unresponsive worker is a bug."""
         raise why
 
 
 def connect(workers: int, shardings: Sequence[Sharding], deadline: float) -> list[Endpoint]:
-    """An endpoint for each worker, which share the shardings in turn."""
+    """Returns an endpoint for each worker. Shardings are assigned round-robin."""
     inboxes: list[queue.SimpleQueue[Request]] = [queue.SimpleQueue() for _ in range(workers)]
     return [Endpoint(i, inboxes, shardings[i % len(shardings)], deadline) for i in range(workers)]

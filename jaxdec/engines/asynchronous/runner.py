@@ -1,4 +1,4 @@
-"""Runs the threads of workers until all gradients of a run are applied."""
+"""Runs the workers' threads until all gradients of a run are applied."""
 
 import threading
 from collections.abc import Callable, Sequence
@@ -13,16 +13,17 @@ def run(
     watch: Callable[[], None] = lambda: None,
     finish: Callable[[], None] = lambda: None,
 ) -> None:
-    """Compute gradients with all workers; a faster worker computes more of them.
+    """Trains with the given workers. Faster workers compute more of the gradients.
 
     Args:
-      workers: those of this process; each runs in two threads.
-      tickets: as many as gradients are to be taken.
-      watch: called in this thread, now and then while gradients are taken; what it raises ends all.
-      finish: called in this thread once workers compute and ask no more, while they still answer.
+      workers: The workers of this process. Each runs in two threads.
+      tickets: Yields one number for each gradient that remains to be computed.
+      watch: Called periodically on the calling thread during training.
+      finish: Called once on the calling thread after training, while the workers still answer
+        requests from other processes.
 
     Raises:
-      Exception: the first that a thread, `watch` or `finish` raised; the threads are ended before.
+      Exception: The first error of a worker, `watch` or `finish`, after all threads have stopped.
     """
     errors: list[BaseException] = []
     ended = threading.Event()
@@ -39,11 +40,15 @@ def run(
         thread.start()
         return thread
 
-    # Workers answer until nobody asks any more.
-    communicating = [started(partial(worker.communicate, ended)) for worker in workers]
+    def communicate(worker: Worker) -> None:
+        guarded(partial(worker.communicate, ended))
+        worker.disconnected.set()
+
+    # Workers keep answering requests until no worker starts an exchange any more.
+    communicating = [started(partial(communicate, worker)) for worker in workers]
     computing = [started(partial(worker.compute, tickets)) for worker in workers]
-    while any(each.is_alive() for each in computing):
-        computing[0].join(timeout=POLL)
+    while alive := [each for each in computing if each.is_alive()]:
+        alive[0].join(timeout=POLL)
         if not errors:
             guarded(watch)
     for worker, each in zip(workers, communicating, strict=True):

@@ -1,0 +1,97 @@
+"""Averages the models of two workers, optionally through a lossy wire format."""
+
+import dataclasses
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdec._typing import PyTree
+from jaxdec.engines import encoding
+from jaxdec.gossip import wire
+
+
+@dataclasses.dataclass(frozen=True)
+class PairwiseAverage:
+    """Averages two models x and y: x ← x + (q(y) − q(x))/2, and symmetrically for y.
+
+    q rounds to the wire format. Both workers use the same q(x) and q(y), so the sum of their models
+    is preserved, and the rounding error stays in each model for the next exchange. Without a wire
+    format, both get the bitwise same (x + y)/2.
+
+    Attributes:
+      wire_dtype: One of `jaxdec.wire.DTYPES`, or None to send models unchanged.
+      seed: The seed for the stochastic rounding of "int8".
+
+    >>> pairing = PairwiseAverage("bfloat16")
+    >>> x, y = jnp.float32(1.001), jnp.float32(3.0)
+    >>> sent = [pairing.message(model, exchange=0) for model in (x, y)]
+    >>> float(pairing.mean(x, *sent)), float(pairing.mean(y, *sent[::-1]))
+    (2.000999927520752, 2.0)
+    """
+
+    wire_dtype: str | None = None
+    seed: int = 0
+
+    def message(self, params: PyTree, exchange: int) -> PyTree:
+        """Returns the encoded parameters. The exchange number selects the PRNG key."""
+        if self.wire_dtype is None:
+            return params
+        return self._message(params, np.uint32(exchange % 2**32))
+
+    def mean(self, params: PyTree, own: PyTree, other: PyTree) -> PyTree:
+        """Returns the parameters after an exchange.
+
+        Args:
+          params: The parameters at the start of the exchange.
+          own: The message that was made from `params`.
+          other: The neighbour's message.
+        """
+        return midpoint(own, other) if self.wire_dtype is None else self._mix(params, own, other)
+
+    def is_finite(self, params: PyTree, message: PyTree) -> jax.Array:
+        """Returns whether a message, decoded to the shapes of `params`, is finite everywhere."""
+        if self.wire_dtype is None:
+            return is_finite(message)
+        return is_finite(self._decode(params, message))
+
+    def nbytes(self, params: PyTree) -> int:
+        """Returns the size of a model's message in bytes."""
+        made = jax.eval_shape(lambda params: self.message(params, 0), params)
+        return sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(made))
+
+    @functools.partial(jax.jit, static_argnums=0)
+    def _message(self, params: PyTree, exchange: jax.Array) -> PyTree:
+        key = jax.random.fold_in(jax.random.key(self.seed), exchange)
+        leaves, structure = jax.tree.flatten(params)
+        return jax.tree.unflatten(structure, encoding.encode(self._format, enumerate(leaves), key))
+
+    @functools.partial(jax.jit, static_argnums=0)
+    def _decode(self, params: PyTree, message: PyTree) -> PyTree:
+        return jax.tree.map(functools.partial(encoding.decode, self._format), params, message)
+
+    @functools.partial(jax.jit, static_argnums=0)
+    def _mix(self, params: PyTree, own: PyTree, other: PyTree) -> PyTree:
+        delta = functools.partial(encoding.mixing_delta, self._format, [(0.5, 0.5)])
+        return jax.tree.map(lambda x, *messages: x + delta(x, *messages), params, own, other)
+
+    @property
+    def _format(self) -> encoding.Format:
+        assert self.wire_dtype is not None
+        return wire.wire_format(self.wire_dtype)
+
+
+PLAIN = PairwiseAverage()  # Sends models unchanged.
+
+
+@jax.jit
+def midpoint(own: PyTree, other: PyTree) -> PyTree:
+    """Returns (x + y) / 2, which is bitwise equal on both workers."""
+    return jax.tree.map(lambda x, y: (x + y) / 2, own, other)
+
+
+@jax.jit
+def is_finite(tree: PyTree) -> jax.Array:
+    """Returns whether a tree contains no NaN and no infinity."""
+    return jnp.all(jnp.array([jnp.all(jnp.isfinite(leaf)) for leaf in jax.tree.leaves(tree)]))

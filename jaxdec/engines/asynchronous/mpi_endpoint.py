@@ -1,0 +1,217 @@
+"""Pairwise model exchanges between workers that are MPI processes.
+
+A model is copied from its device to pinned host memory and sent from there. The received model is
+copied back to the device. GPU-aware MPI cannot avoid these copies, because JAX has no buffer that
+MPI may write to. This code has been tested on CPU devices only.
+"""
+
+import statistics
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import jax
+import numpy as np
+from jax.flatten_util import ravel_pytree
+
+from jaxdec._typing import PyTree
+from jaxdec.distributed.transport import FIRST_TAG, MAX_SLEEP
+from jaxdec.distributed.world import World
+from jaxdec.engines.asynchronous.group import Group
+from jaxdec.engines.asynchronous.worker import POLL
+from jaxdec.errors import PeerLostError
+
+T = TypeVar("T")
+ASK, REPLY = "ask", "reply"  # The channels of the headers.
+TIMEOUT_EXCHANGES = 10.0  # A process times out after this many typical exchanges,
+MIN_TIMEOUT, MAX_TIMEOUT = 3.0, 60.0  # but within these limits, in seconds.
+
+
+def heartbeat_timeout(usual: float) -> float:
+    """Returns how long a process may be silent if its exchanges usually take `usual` seconds.
+
+    A process sends no heartbeat while it copies a model, so larger models need longer timeouts.
+
+    >>> [heartbeat_timeout(seconds) for seconds in (0.002, 0.8, 30.0)]
+    [3.0, 8.0, 60.0]
+    """
+    return min(max(TIMEOUT_EXCHANGES * usual, MIN_TIMEOUT), MAX_TIMEOUT)
+
+
+class Counts(Iterator[int]):
+    """A `worker.Counter` with this process's latest knowledge of each worker's gradient count.
+
+    Neighbours share their counts in every exchange. A worker stops once the counts that it knows
+    add up to `total`, so a run applies slightly more gradients than that.
+    """
+
+    def __init__(self, worker: int, total: int, first: Sequence[int]):
+        self._worker, self._total = worker, total
+        self._known = list(first)
+
+    def __next__(self) -> int:
+        if self.applied >= self._total:
+            raise StopIteration
+        return self.applied
+
+    @property
+    def known(self) -> tuple[int, ...]:
+        return tuple(self._known)
+
+    @property
+    def applied(self) -> int:
+        return sum(self._known)
+
+    def count_applied(self) -> int:
+        """Counts a gradient of this worker, and returns the new total."""
+        self._known[self._worker] += 1
+        return self.applied
+
+    def merge(self, others: Sequence[int]) -> None:
+        """Merges the counts that another process knows."""
+        for worker, count in enumerate(others):
+            if worker != self._worker:
+                self._known[worker] = max(self._known[worker], count)
+
+    def close(self) -> None:
+        """Ends the iteration."""
+        self._total = 0
+
+
+class Header(NamedTuple):
+    """The control message that two workers send each other before they exchange models."""
+
+    exchange: int
+    cut: int  # The number of the sender's latest global snapshot.
+    counts: Sequence[int]  # The sender's `Counts.known`.
+    lost: Sequence[int]  # The workers that the sender knows to be lost.
+    accepts: bool = True
+
+
+class MpiEndpoint:
+    """A `worker.Endpoint` for a worker that is an MPI process.
+
+    The active worker sends a header, the passive one replies with its own, and then both send
+    their models at the same time. A worker declines a request if it is waiting for a reply itself,
+    or if the two disagree on which workers are lost. Both learn from the headers in any case.
+
+    Args:
+      world: The MPI processes.
+      group: The workers. The endpoint removes those that are lost.
+      counts: The gradient counts, which are sent in the headers and updated from them.
+      params: An example of the messages that will be sent.
+      warn: Called with a message when a worker is lost.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        group: Group,
+        counts: Counts,
+        params: PyTree,
+        warn: Callable[[str], None],
+    ):
+        self._transport, self._group, self._counts = world.transport, group, counts
+
+        def on_lost(worker: int, reason: str) -> None:
+            group.lose([worker])
+            warn(f"worker {worker} is lost: {reason}; {len(group.living)} workers continue")
+
+        self._transport.on_lost = on_lost
+        self._unpack = jax.jit(ravel_pytree(params)[1])
+        self._sharding = jax.tree.leaves(params)[0].sharding
+        host = self._sharding.with_memory_kind("pinned_host")
+        self._pack = jax.jit(lambda tree: ravel_pytree(tree)[0], out_shardings=host)
+        self._seconds: deque[float] = deque(maxlen=20)  # Durations of the latest exchanges.
+        jax.block_until_ready(self._unpack(self._pack(params)))
+
+    def tend(self) -> float:
+        """Polls the transport, and returns the seconds until the next call is due."""
+        self._transport.poll()
+        self._transport.beat()
+        return 2 * MAX_SLEEP
+
+    def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
+        """Exchanges models with a passive worker. See `worker.Endpoint.ask`."""
+
+        def take_reply() -> tuple[int, Any] | None:
+            self._take_request(is_free=False)
+            return self._transport.take(REPLY, peer)
+
+        self._send_header(peer, ASK, exchange, cut)
+        reply = self._read_header(self._wait(take_reply, peer)[1])
+        return (self._swap(peer, params), reply.cut) if reply.accepts else None
+
+    def next_request(self) -> "Request | None":
+        """Returns the oldest request to this worker, or None if none arrives within `POLL`."""
+        deadline = time.monotonic() + POLL
+        request = self._wait(lambda: self._take_request() or time.monotonic() > deadline)
+        return request if isinstance(request, Request) else None
+
+    def give_up(self, peer: int, why: PeerLostError) -> None:
+        """Continues without a neighbour."""
+        self._transport.drop([peer], str(why))
+
+    def accept(self, peer: int, exchange: int, params: PyTree, cut: int) -> PyTree:
+        """Accepts the request of an active worker, and returns that worker's model."""
+        self._send_header(peer, REPLY, exchange, cut)
+        return self._swap(peer, params)
+
+    def _take_request(self, is_free: bool = True) -> "Request | None":
+        """Returns a request that has arrived, or declines it if this worker cannot serve it."""
+        if (arrived := self._transport.take(ASK)) is not None:
+            source, header = arrived[0], self._read_header(arrived[1])
+            is_passive = not self._group.asks(self._transport.rank)
+            if is_free and is_passive and set(header.lost) == self._group.lost:
+                return Request(self, source, header)
+            self._send_header(source, REPLY, header.exchange, 0, accepts=False)
+        return None
+
+    def _send_header(
+        self, peer: int, channel: str, exchange: int, cut: int, accepts: bool = True
+    ) -> None:
+        header = Header(exchange, cut, self._counts.known, list(self._group.lost), accepts)
+        self._transport.post(peer, channel, header)
+
+    def _read_header(self, fields: list[Any]) -> Header:
+        """Returns a received header, after merging its gradient counts and lost workers."""
+        header = Header(*fields)
+        self._counts.merge(header.counts)
+        self._transport.drop(header.lost, "a neighbour reported it")
+        return header
+
+    def _swap(self, peer: int, params: PyTree) -> PyTree:
+        """Sends a model to a peer, and returns the peer's model once all of it has arrived."""
+        began, transport = time.monotonic(), self._transport
+        ours = np.asarray(self._pack(params))
+        theirs = np.empty_like(ours)
+        both = transport.receive(theirs, peer, FIRST_TAG), transport.send(ours, peer, FIRST_TAG)
+        self._wait(lambda: all(map(transport.is_done, both)), peer)
+        other = jax.block_until_ready(self._unpack(jax.device_put(theirs, self._sharding)))
+        self._seconds.append(time.monotonic() - began)
+        transport.timeout = heartbeat_timeout(statistics.median(self._seconds))
+        return other
+
+    def _wait(self, condition: Callable[[], T | None], peer: int | None = None) -> T:
+        """Sends heartbeats until `condition` returns a true value or `peer` is lost."""
+
+        def checked() -> T | None:
+            self._transport.beat()
+            if peer in self._group.lost:
+                raise PeerLostError(f"worker {peer} was lost during an exchange")
+            return condition()
+
+        return self._transport.wait(checked)
+
+
+class Request:
+    """A `worker.Request` over MPI."""
+
+    def __init__(self, endpoint: MpiEndpoint, source: int, header: Header):
+        self._endpoint, self._source = endpoint, source
+        self.exchange, self.cut = header.exchange, header.cut
+
+    def answer(self, params: PyTree, cut: int) -> PyTree:
+        """Sends this worker's model and snapshot number, and returns the requester's model."""
+        return self._endpoint.accept(self._source, self.exchange, params, cut)

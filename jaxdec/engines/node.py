@@ -1,0 +1,94 @@
+"""The state and gradient function of a single node, shared by the host and async engines."""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jaxdec import data, nodes
+from jaxdec._typing import PyTree
+from jaxdec.training.build import Run
+from jaxdec.training.state import TrainState
+from jaxdec.training.step import VALUE, make_gradient
+
+
+class Model(NamedTuple):
+    """The parameters, optimizer state and batch statistics of one node."""
+
+    params: PyTree
+    opt_state: PyTree
+    statistics: PyTree  # Batch statistics are not exchanged between nodes.
+
+
+# (node, model, batch, gradient number) → (metrics, gradient, batch statistics).
+GradientFn = Callable[[int, Model, data.Batch, int], tuple[PyTree, PyTree, PyTree]]
+
+
+def stacked(models: Sequence[Model], step: int) -> TrainState:
+    """Stacks the models of several nodes into one `TrainState` on the first local device."""
+    models = jax.device_put(list(models), jax.local_devices()[0])
+    every = jax.tree.map(lambda *leaves: jnp.stack(leaves), *models)
+    return TrainState(jnp.int32(step), every.params, every.statistics, every.opt_state)
+
+
+def needs_value(run: Run) -> bool:
+    """Returns whether the optimizer takes the loss, which is then passed with each gradient."""
+    return "value" in run.algorithm.extra_args
+
+
+def make_gradient_fn(run: Run) -> GradientFn:
+    """Returns the gradient function. Its PRNG key depends on the node and the gradient number."""
+    settings = run.settings
+    gradient = make_gradient(
+        run.objective, accumulate=settings.accumulate, with_value=needs_value(run)
+    )
+    # One copy of the frozen parameters for each sharding of a worker.
+    frozen = functools.cache(lambda sharding: jax.device_put(run.model.frozen, sharding))
+
+    @jax.jit
+    def compiled(
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+        batch: data.Batch,
+        worker: int,
+        number: int,
+    ) -> tuple[PyTree, PyTree, PyTree]:
+        key = jax.random.fold_in(jax.random.key(settings.seed), number)
+        key = jax.random.fold_in(key, worker)
+        (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
+        metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
+        if needs_value(run):
+            grads = grads, {"value": metrics.pop(VALUE)}
+        return replicate_outputs((metrics, grads, statistics), settings.mesh.data)
+
+    def gradient_fn(worker: int, model: Model, batch: data.Batch, number: int) -> Any:
+        rest = frozen(jax.tree.leaves(model.params)[0].sharding)
+        shared = shard_batch(batch, model)
+        return compiled(model.params, model.statistics, rest, shared, worker, number)
+
+    return gradient_fn
+
+
+def shard_batch(batch: PyTree, model: PyTree) -> PyTree:
+    """Splits a batch evenly over the devices that hold a model."""
+    sharding = jax.tree.leaves(model)[0].sharding
+    if len(sharding.device_set) == 1:
+        return batch
+    return jax.device_put(batch, NamedSharding(sharding.mesh, PartitionSpec("data")))
+
+
+def replicate_outputs(tree: PyTree, each: int) -> PyTree:
+    """Constrains the outputs of a traced function to be replicated on a node's `each` devices.
+
+    Gradients are thereby averaged inside the gradient function. Later updates of the model, which
+    another thread may run at the same time, need no collectives.
+    """
+    if each == 1:
+        return tree
+    mesh = nodes.make_mesh(1, data=each).abstract_mesh
+    return jax.lax.with_sharding_constraint(tree, NamedSharding(mesh, PartitionSpec()))

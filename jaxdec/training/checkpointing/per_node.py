@@ -1,0 +1,76 @@
+"""The layout of checkpoints that are written by one MPI process per node.
+
+Node I writes ordinary checkpoints with a node axis of length 1 below `WORKDIR/nodes/I/`. Before
+each save, all participants write a manifest there, `STEP.json`, that lists them. A step is complete
+when every participant has finished its save. No process needs to see the disk of another.
+"""
+
+import json
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import orbax.checkpoint as ocp
+
+from jaxdec import storage
+
+FOLDER = "nodes"
+
+
+class Manifest(NamedTuple):
+    """Describes a checkpoint that several processes write together."""
+
+    nodes: int  # The number of nodes in the run.
+    members: list[int]  # The nodes that take part. Lost asynchronous workers do not.
+    segment: str  # Identifies one start of the job, so that parts of different ones are not mixed.
+
+
+class Part(NamedTuple):
+    """One node's part of a checkpoint."""
+
+    step: int
+    node: int
+    is_finished: bool
+    manifest: Manifest
+
+
+def folder_of(workdir: storage.Path, node: int) -> storage.Path:
+    """Returns the folder that holds a node's checkpoints, checksums and manifests."""
+    return workdir / FOLDER / str(node)
+
+
+def write_manifest(folder: storage.Path, step: int, manifest: Manifest) -> None:
+    """Writes the manifest of a step to a node's folder."""
+    storage.write_atomically(folder / f"{step}.json", json.dumps(manifest._asdict()).encode())
+
+
+def list_parts(workdir: storage.Path) -> list[Part]:
+    """Returns the checkpoint parts that this process can see in a workdir."""
+    parts = []
+    for folder in (workdir / FOLDER).glob("[0-9]*"):
+        saves = folder / "checkpoints"
+        finished = ocp.utils.checkpoint_steps(saves) if saves.is_dir() else []
+        for path in folder.glob("[0-9]*.json"):
+            step, manifest = int(path.stem), Manifest(**json.loads(path.read_text()))
+            parts.append(Part(step, int(folder.name), step in finished, manifest))
+    return parts
+
+
+def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
+    """Returns, for each complete step, the part that holds each node's state.
+
+    A worker that was lost gets the state of the first survivor.
+    """
+    finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
+    steps = {}
+    for part in sorted(finished.values(), key=lambda x: len(x.manifest.members)):
+        nodes, members, segment = part.manifest
+        keys = [(part.step, segment, i if i in members else members[0]) for i in range(nodes)]
+        if all(key in finished for key in keys):
+            steps[part.step] = [finished[key] for key in keys]
+    return steps
+
+
+def complete_steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
+    """Returns, for each step that is complete in a workdir, the folder of each node's state."""
+    steps = complete(list_parts(workdir))
+    return {step: [folder_of(workdir, x.node) for x in parts] for step, parts in steps.items()}
