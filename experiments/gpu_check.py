@@ -1,15 +1,15 @@
-"""Fifteen minutes on one accelerator: right numbers, and what gossip costs where nodes share it.
+"""Checks correctness and measures throughput on one accelerator, in about fifteen minutes.
 
 Run: python -m experiments.gpu_check --out=gpu.json   (--small for a CPU, in a minute)
 
-1. Every algorithm, simulated nodes in float32 on this device, beside the NumPy oracle in float64.
-2. Tokens a second of a Llama-style model of 20 M parameters on 4 and 8 simulated nodes with
-   accumulated Adam, beside the same step without gossip, beside all-reduce, and beside a loop that
-   takes the nodes one after another. Where there are several devices, also with a node on each.
-3. A step of the three models of `experiments/throughput` on 1 to 64 simulated nodes, as one program
-   and with a program a node, beside a loop in torch, if that is installed for this device.
+1. Compares every algorithm in float32 on this device with the NumPy reference in float64.
+2. Measures tokens per second for a 20 M-parameter Llama-style model on 4 and 8 simulated nodes:
+   with gossip, without it, with all-reduce, and with nodes run sequentially. If there are several
+   devices, it also runs one node per device.
+3. Times the three models of `experiments/throughput` on 1 to 64 simulated nodes: vmapped, node by
+   node, and in a torch loop if torch supports the device.
 
-Prints tables and writes one JSON with the device, its versions and the command.
+Prints tables, and writes the results, hardware and command as JSON.
 """
 
 import argparse
@@ -38,9 +38,9 @@ from jaxdec.training.configuration import factories
 from tests import execution_modes, reference
 
 STEPS = 20
-TOLERANCE = 1e-4  # of the largest entry, after 20 steps in float32
+TOLERANCE = 1e-4  # Relative to the largest entry, after 20 steps in float32.
 REPEATS = 5
-HOW = ("one program", "a program a node", "torch")
+HOW = ("vmapped", "node by node", "torch")
 NODES = (4, 8)
 NODES_BESIDE_TORCH = (1, 8, 64)
 ISOLATED = {"topology.name": "isolated", "allow_unstable": True}
@@ -55,7 +55,7 @@ SMALL = {
 
 
 def deviations() -> dict[str, float]:
-    """The largest deviation of each algorithm from the oracle, over its largest entry."""
+    """Returns each algorithm's largest deviation from the reference, relative to its scale."""
     n = 8
     A, b = reference.least_squares(n, noise=0.5)
     x0 = np.broadcast_to(np.random.default_rng(1).standard_normal(A.shape[-1]), (n, A.shape[-1]))
@@ -88,7 +88,7 @@ def deviations() -> dict[str, float]:
 
 
 def build(fields: dict[str, Any]) -> runs.Run:
-    """A run on random tokens: its model is real, its data set an outline."""
+    """Builds a run with a real model and a placeholder dataset."""
     config = default.get_config()
     config.update_from_flattened_dict(
         {
@@ -111,7 +111,7 @@ def build(fields: dict[str, Any]) -> runs.Run:
 
 
 def stepper(run: runs.Run) -> Callable[[], float]:
-    """Takes a period of steps, and gives the seconds of one step."""
+    """Returns a function that runs one topology period and returns the seconds per step."""
     step, state = run.train_step(), run.initial_state()
     rng = np.random.default_rng(0)
 
@@ -133,7 +133,7 @@ def stepper(run: runs.Run) -> Callable[[], float]:
 
 
 def throughput(nodes: int, windows: int, small: bool, lift: str = "simulate") -> dict[str, Any]:
-    """Tokens a second over all nodes, of steps that take turns."""
+    """Measures the total tokens per second of each variant, in interleaved repeats."""
     fields = {"nodes": nodes, "batch_size": nodes * windows, "lift": lift}
     fields |= SMALL if small else {}
     allreduce = default.ALLREDUCE_ADAM
@@ -164,11 +164,11 @@ def throughput(nodes: int, windows: int, small: bool, lift: str = "simulate") ->
 
 
 def beside_torch(name: str, nodes: int) -> dict[str, Any]:
-    """Milliseconds of a step of simulated nodes, and of a loop in torch; the least of some."""
+    """Measures the best step time of simulated nodes and of a torch loop, in milliseconds."""
     device = "cpu" if jax.default_backend() == "cpu" else "cuda"
     takes: dict[str, Callable[[int], float]] = {
-        "one program": simulated.stepper(name, nodes, vmapped=True),
-        "a program a node": simulated.stepper(name, nodes, vmapped=False),
+        "vmapped": simulated.stepper(name, nodes, vmapped=True),
+        "node by node": simulated.stepper(name, nodes, vmapped=False),
     }
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(simulated.NoTorchError):
@@ -179,7 +179,7 @@ def beside_torch(name: str, nodes: int) -> dict[str, Any]:
 
 
 def hardware() -> dict[str, Any]:
-    """What this ran on."""
+    """Returns the device, driver and software versions."""
     device = jax.devices()[0]
     driver = None
     if device.platform == "gpu":
@@ -195,13 +195,13 @@ def hardware() -> dict[str, Any]:
 
 
 def show(console: Console, found: dict[str, Any]) -> None:
-    """Both tables."""
+    """Prints the results as tables."""
     numbers = Table(title=f"{found['hardware']['device']}: deviation from the oracle, float32")
     numbers.add_column("algorithm")
-    numbers.add_column("of the largest entry", justify="right")
+    numbers.add_column("relative deviation", justify="right")
     for name, value in found["deviations"].items():
         numbers.add_row(name, f"{value:.1e}")
-    speed = Table(title="tokens a second")
+    speed = Table(title="tokens per second")
     speed.add_column("step")
     for entry in found["throughput"]:
         where = "a device each" if entry["lift"] == "mesh" else "simulated"
@@ -210,7 +210,7 @@ def show(console: Console, found: dict[str, Any]) -> None:
         rates = [entry["tokens_per_second"][name] for entry in found["throughput"]]
         speed.add_row(name, *(f"{rate:,.0f}" for rate in rates))
     steps = Table(title="a step of simulated nodes, ms")
-    for column in ("model", "nodes", "one program", "a program a node", "torch"):
+    for column in ("model", "nodes", "vmapped", "node by node", "torch"):
         steps.add_column(column, justify="left" if column == "model" else "right")
     for entry in found["beside_torch"]:
         ms = [f"{entry['ms'].get(how, float('nan')):.1f}" for how in HOW]
@@ -221,13 +221,13 @@ def show(console: Console, found: dict[str, Any]) -> None:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Check. Returns 1 where an algorithm deviates too far."""
+    """Runs all checks. Returns 1 if an algorithm deviates from the reference."""
     parser = argparse.ArgumentParser(prog="python -m experiments.gpu_check", description=__doc__)
-    parser.add_argument("--out", required=True, type=pathlib.Path, help="gets the JSON")
-    parser.add_argument("--small", action="store_true", help="a model and batches for a CPU")
+    parser.add_argument("--out", required=True, type=pathlib.Path, help="the JSON file to write")
+    parser.add_argument("--small", action="store_true", help="use sizes that suit a CPU")
     arguments = parser.parse_args(argv)
     if not arguments.out.parent.is_dir():
-        parser.error(f"--out={arguments.out}: there is no folder {arguments.out.parent}; make it")
+        parser.error(f"--out={arguments.out}: {arguments.out.parent} does not exist; create it")
     windows, devices = 1 if arguments.small else 16, jax.device_count()
     places = [(nodes, "simulate") for nodes in NODES] + [(devices, "mesh")] * (devices > 1)
     found = {

@@ -1,4 +1,4 @@
-"""A non-convex problem that studies of convergence share: regularized logistic regression."""
+"""Logistic regression with a non-convex regularizer, shared by the convergence studies."""
 
 from typing import Any
 
@@ -12,14 +12,14 @@ import jaxdec
 def examples(
     nodes: int, seed: int, *, by_label: bool = False, count: int = 4096, dim: int = 20
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Features [nodes, count/nodes, dim] and labels ±1 [nodes, count/nodes], of a noisy line.
+    """Returns features [nodes, count/nodes, dim] and ±1 labels from a noisy linear classifier.
 
     Args:
-      nodes: a divisor of `count`.
-      seed: of the draw, the same for any number of nodes.
-      by_label: sort them, so that most nodes see one label alone; otherwise they are IID.
-      count: of examples.
-      dim: of the features.
+      nodes: The number of nodes, which must divide `count`.
+      seed: The random seed. The examples do not depend on `nodes`.
+      by_label: Whether to sort by label, so that most nodes see only one. Otherwise they are IID.
+      count: The total number of examples.
+      dim: The number of features.
     """
     rng = np.random.default_rng(seed)
     features = rng.standard_normal((count, dim))
@@ -31,19 +31,19 @@ def examples(
 
 
 def loss(x: jax.Array, features: jax.Array, labels: jax.Array) -> jax.Array:
-    """Mean log(1 + exp(−y ⟨a, x⟩)) + 0.1 Σ x²/(1 + x²)."""
+    """Returns the mean of log(1 + exp(−y ⟨a, x⟩)), plus 0.1 Σ x²/(1 + x²)."""
     return jnp.mean(jax.nn.softplus(-labels * (features @ x))) + 0.1 * jnp.sum(x**2 / (1 + x**2))
 
 
 def mean_squared_gradient(tx: Any, data: Any, steps: int, seed: int, phases: int = 1) -> float:
-    """Train on one example a node a step; the mean over steps of ‖∇f(x̄)‖², x̄ the mean model.
+    """Trains with one example per node and step, and returns the mean of ‖∇f(x̄)‖² over steps.
 
     Args:
-      tx: the algorithm.
-      data: features and labels, from `examples`.
-      steps: a multiple of `phases`.
-      seed: of the examples drawn.
-      phases: the topology's period.
+      tx: The decentralized optimizer.
+      data: The features and labels from `examples`.
+      steps: The number of steps, a multiple of `phases`.
+      seed: The seed for sampling examples.
+      phases: The period of the topology.
     """
 
     def run(features: jax.Array, labels: jax.Array, key: jax.Array) -> jax.Array:

@@ -1,4 +1,4 @@
-"""What the studies share: runs tuned alike, error bars, and tables that READMEs hold."""
+"""Shared code of the studies: learning rate tuning, error bars and README tables."""
 
 import dataclasses
 import json
@@ -15,48 +15,49 @@ from jaxdec.training.run_context import keep_compiled
 
 
 class Cell(NamedTuple):
-    """What is compared: a method in its setting, and the learning rates to try."""
+    """One configuration in a study, with its candidate learning rates."""
 
     overrides: dict[str, Any]
     rates: Sequence[float]
 
     def at(self, rate: float, seed: int) -> dict[str, Any]:
-        """What one run overrides."""
+        """Returns the config overrides for a learning rate and seed."""
         return self.overrides | {"algorithm.learning_rate": rate, "seed": seed}
 
 
 class Outcome(NamedTuple):
-    """A cell at the best of its rates."""
+    """The results of a cell at its best learning rate."""
 
     rate: float
-    at_edge: bool  # it is the least or the largest that was tried
-    lines: list[dict[str, Any]]  # of results.jsonl, by seed
+    at_edge: bool  # Whether the rate is the smallest or largest one tried.
+    lines: list[dict[str, Any]]  # One record of results.jsonl per seed.
 
     def values(self, name: str) -> np.ndarray:
-        """A field's values over seeds."""
+        """Returns a metric's value for each seed."""
         return np.array([line[name] for line in self.lines], float)
 
 
 def bits(outcome: Outcome) -> np.ndarray:
-    """The test loss of a prediction, by seed."""
+    """Returns the test loss in bits for each seed."""
     return outcome.values("eval/loss") / np.log(2)
 
 
 @dataclasses.dataclass(frozen=True)
 class Study:
-    """Cells tuned alike: their rates with the first seed, and the best again with the others.
+    """A set of configurations whose learning rates are all tuned in the same way.
 
-    The first seed chooses the rate and is not reported; a cell of one rate does without it.
+    The first seed selects the learning rate, and the other seeds are reported. A cell with a single
+    learning rate skips the first seed.
 
     Args:
-      folder: gets results.jsonl; runs that it holds are not done again.
-      get_config: the config that cells override.
-      cells: by name.
-      score: the field to tune for; a loss is to be small.
-      seeds: the first one tunes.
-      tuning: what runs that tune override besides, such as a validation split.
-      outward: try a cell's three rates in the middle, and go on until the best is at neither end.
-        Otherwise all of them are tried.
+      folder: The directory of results.jsonl. Runs recorded there are skipped.
+      get_config: Returns the base config.
+      cells: The configurations, by name.
+      score: The metric to maximize, or to minimize if its name ends in "loss".
+      seeds: The tuning seed, followed by the reported seeds.
+      tuning: Extra overrides for tuning runs, such as a validation split.
+      outward: Whether to start with the three middle rates and extend the range until the best is
+        inside it. Otherwise all rates are tried.
     """
 
     folder: pathlib.Path
@@ -68,7 +69,7 @@ class Study:
     outward: bool = False
 
     def run(self, most: int = 8, jobs: int = 1) -> dict[str, Outcome]:
-        """Do what is missing: at most so many runs in a program, so many programs at a time."""
+        """Trains the missing runs, vmapping up to `most` in each of `jobs` processes."""
         keep_compiled()
         return self.run_by(
             lambda added: sweep.sweep(
@@ -77,7 +78,7 @@ class Study:
         )
 
     def run_by(self, do: Callable[[list[dict[str, Any]]], None]) -> dict[str, Outcome]:
-        """The same by other means: `do` is given what runs override, and does those missing."""
+        """Runs the study with `do`, which takes a list of overrides and trains the missing ones."""
         tuned = [cell for cell in self.cells.values() if len(cell.rates) > 1]
         while runs := [self._trial(cell, rate) for cell in tuned for rate in self._to_try(cell)]:
             do(runs)
@@ -89,7 +90,7 @@ class Study:
         return self.outcomes()
 
     def outcomes(self) -> dict[str, Outcome]:
-        """What results.jsonl says of every cell."""
+        """Returns the stored outcome of every cell."""
         results, found = Results(self.folder), {}
         for name, cell in self.cells.items():
             rate = self._best(cell, results)
@@ -99,17 +100,17 @@ class Study:
         return found
 
     def _trial(self, cell: Cell, rate: float) -> dict[str, Any]:
-        """What the run overrides that tries a rate."""
+        """Returns the overrides of a tuning run."""
         return cell.at(rate, self.seeds[0]) | self.tuning
 
     def _tried(self, cell: Cell, results: "Results") -> Sequence[float]:
-        """The rates among which the best is chosen."""
+        """Returns the learning rates among which the best is chosen."""
         if not self.outward or len(cell.rates) == 1:
             return cell.rates
         return [rate for rate in cell.rates if self._trial(cell, rate) in results]
 
     def _to_try(self, cell: Cell) -> Sequence[float]:
-        """The rates to run next with the first seed; none: the best has been found."""
+        """Returns the learning rates to try next, or none if tuning is complete."""
         if not self.outward:
             return cell.rates
         results, rates = Results(self.folder), sorted(cell.rates)
@@ -128,7 +129,7 @@ class Study:
 
 
 class Results:
-    """The lines of results.jsonl, read once, by what each run overrode."""
+    """The records of results.jsonl, indexed by each run's config overrides."""
 
     def __init__(self, folder: pathlib.Path):
         self._folder = folder
@@ -139,10 +140,10 @@ class Results:
         return self._key(overrides) in self._lines
 
     def line(self, overrides: dict[str, Any]) -> dict[str, Any]:
-        """That of a run.
+        """Returns the record of a run.
 
         Raises:
-          LookupError: there is none.
+          LookupError: If the run has no record.
         """
         if overrides not in self:
             raise LookupError(f"{self._folder}/results.jsonl lacks {overrides}; run the study")
@@ -154,38 +155,40 @@ class Results:
 
 
 def read_lines(folder: pathlib.Path, name: str = "results.jsonl") -> list[dict[str, Any]]:
-    """A study's results."""
+    """Reads a study's results from a JSON Lines file."""
     return [json.loads(line) for line in (folder / name).read_text().splitlines()]
 
 
 def write_lines(
     folder: pathlib.Path, lines: Iterable[Mapping[str, Any]], name: str = "results.jsonl"
 ) -> None:
-    """Write a study's results, whole."""
+    """Overwrites a study's results file."""
     (folder / name).write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
 def mean_and_error(values: Sequence[float] | np.ndarray, digits: int = 2) -> str:
-    """The mean ± its standard error.
+    """Formats the mean ± its standard error.
 
-    >>> mean_and_error([1.0, 2.0, 3.0])
-    '2.00 ± 0.58'
+    Examples:
+      >>> mean_and_error([1.0, 2.0, 3.0])
+      '2.00 ± 0.58'
     """
     return f"{np.mean(values):.{digits}f} ± {standard_error(values):.{digits}f}"
 
 
 def standard_error(values: Sequence[float] | np.ndarray) -> float:
-    """Of the mean: s/√n, s² with n − 1."""
+    """Returns the standard error of the mean, using the unbiased sample variance."""
     return float(np.std(values, ddof=1) / len(values) ** 0.5)
 
 
 def difference(values: np.ndarray, others: np.ndarray, digits: int = 2) -> str:
-    """The mean difference ± its standard error, seed by seed; ** where it is two of them or more.
+    """Formats the paired difference ± its standard error, with ** at two standard errors or more.
 
-    A seed draws the initial model and the nodes' data: runs of one seed share them.
+    Runs are paired by seed, which determines the initial model and the data of each node.
 
-    >>> difference(np.array([5.0, 6.0]), np.array([1.0, 3.0]))
-    '+3.50 ± 0.50**'
+    Examples:
+      >>> difference(np.array([5.0, 6.0]), np.array([1.0, 3.0]))
+      '+3.50 ± 0.50**'
     """
     differences = values - others
     mark = "**" if abs(differences.mean()) >= 2 * standard_error(differences) else ""
@@ -193,12 +196,13 @@ def difference(values: np.ndarray, others: np.ndarray, digits: int = 2) -> str:
 
 
 def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A table.
+    """Formats a Markdown table.
 
-    >>> print(markdown(["a", "b"], [["1", "2"]]))
-    | a | b |
-    |---|---|
-    | 1 | 2 |
+    Examples:
+      >>> print(markdown(["a", "b"], [["1", "2"]]))
+      | a | b |
+      |---|---|
+      | 1 | 2 |
     """
     lines = [header, *rows]
     first, *others = ["| " + " | ".join(line) + " |" for line in lines]
@@ -206,10 +210,10 @@ def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def report(folder: pathlib.Path, tables: Mapping[str, str]) -> None:
-    """Print tables, and put each into the README, between the comments "table NAME" and "/table".
+    """Prints tables and writes each into the README, between "table NAME" and "/table" comments.
 
     Raises:
-      ValueError: it has no such place.
+      ValueError: If the README lacks the comments for a table.
     """
     readme = folder / "README.md"
     text = readme.read_text()
@@ -224,15 +228,16 @@ def report(folder: pathlib.Path, tables: Mapping[str, str]) -> None:
 
 
 def log_slope(xs: Iterable[float], ys: Iterable[float]) -> float:
-    """The exponent p of y ∝ xᵖ, fitted to logarithms.
+    """Returns the exponent p of y ∝ xᵖ from a least-squares fit in log-log space.
 
-    >>> round(log_slope([1, 2, 4], [3, 12, 48]), 6)
-    2.0
+    Examples:
+      >>> round(log_slope([1, 2, 4], [3, 12, 48]), 6)
+      2.0
     """
     return float(np.polyfit(np.log(list(xs)), np.log(list(ys)), 1)[0])
 
 
 def plot_means(axes: Axes, xs: Sequence[float], values: Sequence[np.ndarray], **style: Any) -> None:
-    """A line of means over seeds, with their standard errors."""
+    """Plots means over seeds with standard error bars."""
     means, errors = [np.mean(v) for v in values], [standard_error(v) for v in values]
     axes.errorbar(xs, means, errors, marker="o", markersize=4, capsize=2, **style)

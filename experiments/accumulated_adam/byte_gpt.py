@@ -1,4 +1,4 @@
-"""A GPT of one block on bytes: all-reduce's Adam beside the others, by nodes and by size."""
+"""Compares Adam variants on a one-block byte-level GPT, across node counts and model sizes."""
 
 import pathlib
 from collections.abc import Callable
@@ -12,12 +12,12 @@ from experiments.study import Cell, Outcome, Study, bits, difference, markdown, 
 
 
 def by_rule(nodes: int) -> float:
-    """The β₂ whose nodes remember as many examples as all-reduce's second moment at 0.98."""
+    """Returns the β₂ at which a node's second moment spans as many examples as all-reduce's."""
     return round(1 - 0.02 / nodes, 6)
 
 
 def get_config() -> ConfigDict:
-    """A GPT of one block; 32 windows of 32 bytes a step, over all nodes: one each, of 32."""
+    """Returns the config of a one-block GPT with a global batch of 32 sequences of 32 bytes."""
     config = stdlib_gpt.get_config()
     config.batch_size = 32
     config.steps = 2000
@@ -28,7 +28,7 @@ def get_config() -> ConfigDict:
 
 
 RATES = (8e-3, 1.6e-2, 3.2e-2, 6.4e-2)
-# Nodes, and their windows as the paper has them.
+# The paper's accumulation window for each node count.
 WINDOWS = {4: 2, 8: 4, 16: 8, 32: 8}
 _allreduce = default.ALLREDUCE_ADAM | {"topology.symmetric": None}
 BASELINES: dict[str, dict[str, Any]] = {
@@ -50,15 +50,15 @@ CELLS = {name: Cell(fields, RATES) for name, fields in BASELINES.items()} | {
     for name, fields in METHODS.items()
     for n in WINDOWS
 }
-# What else the gap might come from, on the most nodes.
+# Ablations at the largest node count.
 CHANGES: dict[str, dict[str, Any]] = {
-    "every node averages with all": {"topology.name": "complete", "topology.symmetric": None},
-    "gradients are not clipped": {"algorithm.clip_norm": None},
+    "complete graph": {"topology.name": "complete", "topology.symmetric": None},
+    "no gradient clipping": {"algorithm.clip_norm": None},
 }
 CELLS |= {
     name: Cell(_plain | {"nodes": max(WINDOWS)} | fields, RATES) for name, fields in CHANGES.items()
 }
-# By width: parameters, and steps that see as many tokens for each.
+# For each width, the parameter count and the steps that keep tokens per parameter constant.
 SIZES = {16: (7_920, 720), 32: (21_984, 2000), 64: (68_544, 6236)}
 CELLS |= {
     f"{method}, width {width}": Cell(
@@ -76,20 +76,20 @@ study = Study(pathlib.Path(__file__).parent / "gpt", get_config, CELLS, score="e
 
 
 def cell(outcome: Outcome) -> str:
-    """Of a table; † marks a best rate at the edge of those tried."""
+    """Formats a table entry. † marks a best learning rate at the edge of the grid."""
     return mean_and_error(bits(outcome), 3) + "†" * outcome.at_edge
 
 
 def nodes_table() -> str:
-    """Bits a byte, by nodes."""
+    """Returns the table of bits per byte by node count."""
     cells = {name: cell(outcome) for name, outcome in study.outcomes().items()}
     rows = [[name, *[cells[name]] * len(WINDOWS)] for name in BASELINES]
     rows += [[name, *(cells[f"{name}, n = {n}"] for n in WINDOWS)] for name in METHODS]
-    return markdown(["bits a byte", *(f"n = {n}, s = {s}" for n, s in WINDOWS.items())], rows)
+    return markdown(["bits per byte", *(f"n = {n}, s = {s}" for n, s in WINDOWS.items())], rows)
 
 
 def sizes_table() -> str:
-    """Bits a byte of three models, whose steps see as many tokens a parameter."""
+    """Returns the table of bits per byte by model size, at equal tokens per parameter."""
     outcomes, n = study.outcomes(), max(WINDOWS)
     rows = []
     for width, (parameters, steps) in SIZES.items():
@@ -99,15 +99,15 @@ def sizes_table() -> str:
         ours, theirs = (outcomes[name] for name in names[::-1])
         cells = [cell(theirs), cell(ours), difference(bits(ours), bits(theirs), 3)]
         rows.append([f"{parameters:,}", f"{steps:,}", *cells])
-    return markdown(["parameters", "steps", "all-reduce", f"decentralized, {n} nodes", "−"], rows)
+    return markdown(["parameters", "steps", "all-reduce", f"decentralized, {n} nodes", "gap"], rows)
 
 
 def causes_table() -> str:
-    """What decentralized Adam loses on the most nodes, as it is and changed."""
+    """Returns the table of ablations of decentralized Adam at the largest node count."""
     n = max(WINDOWS)
     found = {name: bits(outcome) for name, outcome in study.outcomes().items()}
     as_it_is, ruled = (f"decentralized, β₂ = {b2}, n = {n}" for b2 in ("0.98", "1 − 0.02/n"))
-    changes = {"as it is": as_it_is, "β₂ = 1 − 0.02/n": ruled} | {name: name for name in CHANGES}
+    changes = {"default": as_it_is, "β₂ = 1 − 0.02/n": ruled} | {name: name for name in CHANGES}
     baseline = found[next(iter(BASELINES))]
     rows = [[what, difference(found[name], baseline, 3)] for what, name in changes.items()]
-    return markdown([f"decentralized, {n} nodes", "bits a byte above all-reduce"], rows)
+    return markdown([f"decentralized, {n} nodes", "bits per byte above all-reduce"], rows)

@@ -1,4 +1,4 @@
-"""The recipe small_batches, many runs in one program: a thousand take minutes."""
+"""Trains many runs of the small_batches recipe quickly, by vmapping over hyperparameters."""
 
 import functools
 import itertools
@@ -21,21 +21,21 @@ from jaxdec import algorithms
 from jaxdec._typing import PyTree
 from jaxdec.data import stdlib
 
-TOGETHER = 4  # runs a program; more no longer fit a core's cache
-TESTED = 40_000  # windows of either half of the test files
+TOGETHER = 4  # Runs per vmapped batch. More would not fit in the CPU cache.
+TESTED = 40_000  # The number of validation sequences, and of test sequences.
 
 
 class Text(NamedTuple):
-    """Python's own source as characters; windows of CONTEXT + 1 for validation and test."""
+    """The source code of Python's standard library, as training, validation and test data."""
 
     train: jax.Array  # uint8 [characters]
     valid: jax.Array  # uint8 [TESTED, CONTEXT + 1]; the first half of the test files
-    test: jax.Array  # likewise, the second
+    test: jax.Array  # The same shape, from the second half.
 
 
 @functools.cache
 def text() -> Text:
-    """The files that `jaxdec data prepare stdlib` takes, divided as there."""
+    """Loads and splits the same files as `jaxdec data prepare stdlib`."""
     files = list(stdlib.source_files(pathlib.Path(sysconfig.get_path("stdlib"))).values())
     held = stdlib.divide(np.array([len(file) for file in files]))
     train, test = (
@@ -51,29 +51,30 @@ def text() -> Text:
 
 
 def of_windows(params: PyTree, windows: jax.Array) -> jax.Array:
-    """The recipe's loss."""
+    """Returns the recipe's next-character loss on a batch of sequences."""
     return loss(params, {"inputs": windows[:, :-1], "labels": windows[:, 1:]})
 
 
 def schedule(rate: jax.Array, steps: int) -> optax.Schedule:
-    """A warm-up over a tenth of the steps, then a cosine to a tenth of the rate."""
+    """Returns a schedule with 10 % warm-up and cosine decay to 10 % of the peak rate."""
     shape = optax.warmup_cosine_decay_schedule(0.0, 1.0, steps // 10, steps, 0.1)
     return lambda step: rate * shape(step)
 
 
 @functools.cache
 def program(name: str, graph: str, nodes: int, batch: int, steps: int) -> Callable[..., jax.Array]:
-    """Train runs that differ in seed, rate, β₂ and window alone.
+    """Compiles a batch of runs that differ only in seed, learning rate, β₂ and window.
 
     Args:
-      name: of the algorithm.
-      graph: the name of a topology.
-      nodes: how many.
-      batch: examples a node and step, drawn anew from the whole text.
-      steps: at least so many are taken, a multiple of the graph's period.
+      name: The name of the algorithm.
+      graph: The name of the topology.
+      nodes: The number of nodes.
+      batch: The per-node batch size. Examples are sampled from the whole text.
+      steps: The number of steps, which is rounded up to a multiple of the graph's period.
 
     Returns:
-      (seeds, rates, β₂s, windows, text) → losses [runs, 2] of the mean models, in nats.
+      A function from (seeds, rates, β₂ values, windows, text) to the validation and test losses of
+      the mean models, in nats, with shape [runs, 2].
     """
     topology = jaxdec.topology.by_name(graph, nodes)
     gossip = jaxdec.Gossip(topology)
@@ -118,12 +119,12 @@ def program(name: str, graph: str, nodes: int, batch: int, steps: int) -> Callab
 
 
 def train(added: Iterable[dict[str, Any]], folder: pathlib.Path) -> None:
-    """Do the runs that folder/results.jsonl lacks.
+    """Trains the runs that are missing from `folder`/results.jsonl and appends their losses.
 
     Args:
-      added: what each overrides of a config: nodes, batch_size, steps, seed, and the algorithm's
-        name, learning_rate, b2 and window.
-      folder: gets a line of results.jsonl for each, with valid/loss and eval/loss.
+      added: Each run's config overrides: nodes, batch_size, steps, seed, and the algorithm's name,
+        learning_rate, b2 and window.
+      folder: The directory of the results file.
     """
     done = Results(folder)
     missing = sorted((each for each in added if each not in done), key=_program)
@@ -133,7 +134,7 @@ def train(added: Iterable[dict[str, Any]], folder: pathlib.Path) -> None:
         for each in _few(alike)
     ]
     for which, runs in track(programs, "programs", transient=True):
-        # What is missing to TOGETHER is done twice: one shape, one compilation.
+        # Pad the batch with repeated runs to avoid compiling another shape.
         filled = (runs * TOGETHER)[:TOGETHER]
         columns = [
             np.array([each[field] for each in filled])
@@ -148,7 +149,7 @@ def train(added: Iterable[dict[str, Any]], folder: pathlib.Path) -> None:
 
 
 def _program(overrides: dict[str, Any]) -> tuple[str, str, int, int, int]:
-    """What `program` compiles for a run."""
+    """Returns the arguments of `program` for a run."""
     nodes = overrides["nodes"]
     batch = overrides["batch_size"] // nodes
     graph = overrides.get("topology.name", "one_peer_exponential")
@@ -156,7 +157,7 @@ def _program(overrides: dict[str, Any]) -> tuple[str, str, int, int, int]:
 
 
 def _few(runs: Iterable[Any]) -> Iterator[list[Any]]:
-    """TOGETHER at a time."""
+    """Yields the runs in lists of at most `TOGETHER`."""
     runs = iter(runs)
     while chunk := list(itertools.islice(runs, TOGETHER)):
         yield chunk

@@ -1,10 +1,10 @@
-"""Where small local batches cost Adam accuracy, and what β₂ and accumulated moments recover.
+"""Measures how small per-node batches hurt Adam, and how β₂ and accumulated moments help.
 
 Run: python -m experiments.accumulated_adam.run
      data: jaxdec data prepare stdlib
 
-Writes results.jsonl, gpt/results.jsonl and memory.png beside this file and fills the README's
-tables. Finished runs are not done again.
+Writes results.jsonl, gpt/results.jsonl and memory.png, and updates the README's
+tables. Finished runs are skipped.
 """
 
 import pathlib
@@ -37,11 +37,11 @@ BETAS = (0.98, 0.995, 0.999, 0.9998)
 
 
 class Setting(NamedTuple):
-    """A method in its place on the map."""
+    """A method with its hyperparameters."""
 
     method: str
     b2: float
-    examples: int = 2  # a node and step
+    examples: int = 2  # per node and step
     steps: int = 6000
     nodes: int = 8
     graph: str = "one_peer_exponential"
@@ -59,7 +59,7 @@ class Setting(NamedTuple):
 
     @property
     def remembered(self) -> float:
-        """Examples in the memory of its second moment."""
+        """The effective number of examples over which the second moment averages."""
         each = self.examples * (self.nodes if self.method == ALLREDUCE else 1)
         return each * (METHODS[self.method]["algorithm.window"] or 1) / (1 - self.b2)
 
@@ -91,7 +91,7 @@ STUDIES = (byte_gpt.study,)
 
 
 def tables() -> dict[str, str]:
-    """The README's."""
+    """Returns the README's tables."""
     outcomes = study.outcomes()
 
     def bits_of(setting: Setting) -> np.ndarray:
@@ -101,7 +101,7 @@ def tables() -> dict[str, str]:
         return byte_gpt.cell(outcomes[str(setting)])
 
     def best(method: str, examples: int) -> Setting:
-        """At the β₂ that validation prefers."""
+        """Returns the setting with the β₂ that has the lowest validation loss."""
         tried = [Setting(method, b2, examples) for b2 in BETAS]
         return min(tried, key=lambda s: outcomes[str(s)].values("valid/loss").mean())
 
@@ -111,7 +111,7 @@ def tables() -> dict[str, str]:
             m: bits_of(best(m, examples) if b2 is None else Setting(m, b2, examples))
             for m in METHODS
         }
-        row = [str(examples), "each its best" if b2 is None else str(b2)]
+        row = [str(examples), "tuned per method" if b2 is None else str(b2)]
         row += [difference(found[one], found[other], 3) for one, other in PAIRS]
         differences.append(row)
     graphs = [
@@ -120,7 +120,7 @@ def tables() -> dict[str, str]:
     ]
 
     def lost(*settings: Setting) -> list[str]:
-        """By settings that share all but the method and β₂; the first is all-reduce's."""
+        """Formats each setting's loss relative to the first, which is all-reduce."""
         base = bits_of(settings[0])
         return [difference(bits_of(each), base, 3) for each in settings[1:]]
 
@@ -143,11 +143,11 @@ def tables() -> dict[str, str]:
         "steps": markdown(["steps", "β₂", PLAIN, FOUR], steps),
         "nodes": markdown(["nodes", PLAIN, FOUR, f"{PLAIN}, β₂ = 1 − 0.02/n"], nodes),
         "map": markdown(
-            ["examples a node", "β₂", *METHODS],
+            ["examples per node", "β₂", *METHODS],
             [[str(e), str(b2), *(cell(Setting(m, b2, e)) for m in METHODS)] for e, b2 in MAP],
         ),
         "differences": markdown(
-            ["examples a node", "β₂", *(f"{one} − {other}" for one, other in PAIRS)], differences
+            ["examples per node", "β₂", *(f"{one} − {other}" for one, other in PAIRS)], differences
         ),
         "graphs": markdown(["β₂", "one-peer exponential", "complete"], graphs),
         "gpt": byte_gpt.nodes_table(),
@@ -157,7 +157,7 @@ def tables() -> dict[str, str]:
 
 
 def plot() -> Figure:
-    """What is lost, by how many examples the second moment remembers."""
+    """Plots the excess loss against the number of examples in the second moment's average."""
     figure = Figure(figsize=(7.2, 4.2), layout="constrained")
     axes = figure.subplots()
     outcomes = study.outcomes()
@@ -176,12 +176,12 @@ def plot() -> Figure:
                 marker=marker,
                 color=colour,
                 linewidth=0.8,
-                label=f"{method}, {examples} examples a node",
+                label=f"{method}, {examples} examples per node",
             )
     axes.set(
         xscale="log",
-        xlabel="examples that the second moment remembers",
-        ylabel="bits a character above the best all-reduce",
+        xlabel="examples averaged by the second moment",
+        ylabel="bits per character above the best all-reduce",
     )
     axes.grid(alpha=0.3)
     axes.legend(fontsize="small")

@@ -1,10 +1,9 @@
-"""AD-PSGD on a virtual clock, beside all-reduce, D-PSGD and a parameter server.
+"""Compares AD-PSGD with all-reduce, D-PSGD and a parameter server in simulated time.
 
 Run: python -m experiments.ad_psgd.run
-     data: python -m jaxdec.data prepare fashion_mnist; and stdlib
+     data: jaxdec data prepare fashion_mnist; and stdlib
 
-Times are simulated, models are trained. Writes results.jsonl, a line a run, and time.png beside
-this file, and fills the README's tables. Finished runs are not done again.
+Writes results.jsonl and time.png, and updates the README's tables. Finished runs are skipped.
 """
 
 import functools
@@ -60,7 +59,7 @@ METHODS: dict[str, dict[str, Any]] = {
     },
 }
 STRICT = METHODS["AD-PSGD"] | {"asynchronous.mode": "strict"}
-# An epoch of ImageNet by 16 workers, 32 images a gradient, of ResNet-50.
+# ImageNet epochs with 16 workers and 32 images per gradient.
 WORKERS, EPOCHS, EPOCH_STEPS = 16, 4, 1_281_167 // (16 * 32)
 SLOW = (2, 10, 100)
 SIZES = (1, 2, 4, 8, 16, 32, 64, 128)
@@ -68,16 +67,16 @@ PUBLISHED = {
     "AD-PSGD": ("1.22", "1.28", "1.33", "1.33"),
     "all-reduce or D-PSGD": ("1.47", "2.6", "11.51", "100.4"),
 }
-# Of training: eight workers.
+# The learning rates of the training runs, which have eight workers.
 RATES = (0.01, 0.03, 0.1, 0.3)
-CONDITIONS = {"alike": {}, "one 10× slow": {"clock.preset": "slow_worker_10x"}}
+CONDITIONS = {"equal speed": {}, "one 10× slow": {"clock.preset": "slow_worker_10x"}}
 IMAGES, TARGET = 60_000, 0.86
-# Of the byte-GPT, whose rate was the best of three for all-reduce and for synchronous gossip.
+# The best of three learning rates for the GPT, both with all-reduce and with synchronous gossip.
 GPT_RATE = 1.6e-2
 
 
 def get_config() -> ConfigDict:
-    """ResNet-50's gradients and bytes, on links of 10 Gb/s."""
+    """Returns a config with ResNet-50's gradient time and model size, on 10 Gb/s links."""
     config = default.get_config()
     config.clock.seconds, config.clock.spread = 0.2, 0.1
     config.clock.model_bytes = 102.2e6
@@ -87,7 +86,7 @@ def get_config() -> ConfigDict:
 
 
 def trained_config() -> ConfigDict:
-    """An MLP on Fashion-MNIST, as heavy on the wire."""
+    """Returns a config that trains an MLP on Fashion-MNIST with ResNet-50's simulated timing."""
     config = get_config()
     config.data.name = "fashion_mnist"
     config.model.hidden = (64,)
@@ -101,7 +100,7 @@ def trained_config() -> ConfigDict:
 
 
 def slow_cases() -> dict[tuple[str, str], dict[str, Any]]:
-    """Overrides by method and condition: a slow worker, a slow link, and networks of others."""
+    """Returns overrides for each method with a slow worker, a slow link or a shared network."""
     presets = {f"{what} {x}×": f"slow_{what}_{x}x" for what in ("worker", "link") for x in SLOW}
     conditions = {"none": None} | presets | {"shared network": "shared_network"}
     sizes = {"nodes": WORKERS, "steps": EPOCHS * EPOCH_STEPS}
@@ -113,7 +112,7 @@ def slow_cases() -> dict[tuple[str, str], dict[str, Any]]:
 
 
 def speed_cases() -> dict[tuple[str, int], dict[str, Any]]:
-    """Overrides by method and number of workers; a ring takes three, a pair two."""
+    """Returns overrides for each method and each worker count that it supports."""
     least = {"AD-PSGD": 2, "D-PSGD": 3}
     return {
         (method, n): fields | {"nodes": n, "steps": 500}
@@ -124,7 +123,7 @@ def speed_cases() -> dict[tuple[str, int], dict[str, Any]]:
 
 
 def gpt_config() -> ConfigDict:
-    """The byte-GPT of experiments/stdlib_gpt, with ResNet-50's times and bytes."""
+    """Returns the config of experiments/stdlib_gpt with ResNet-50's simulated timing."""
     config = stdlib_gpt.get_config().copy_and_resolve_references()
     config.clock = get_config().clock
     config.eval_every = config.steps // 20
@@ -146,7 +145,7 @@ gpt = Study(
 
 
 def gpt_timed(method: str, condition: str) -> dict[str, Any]:
-    """Overrides of a simulation without a model: its times are the same."""
+    """Returns overrides that simulate only the timing of a GPT run, without training."""
     timing = {"algorithm.learning_rate": GPT_RATE, "clock.timing_only": True}
     return gpt.cells[method].overrides | CONDITIONS[condition] | timing
 
@@ -156,7 +155,7 @@ def _cell(method: str, condition: str) -> Cell:
 
 
 def _scale(method: str) -> float:
-    """Of learning rates: the server applies every worker's gradient to the one model."""
+    """Returns the learning rate factor. A server applies all workers' gradients to one model."""
     return 1 / 8 if method == "parameter server" else 1.0
 
 
@@ -172,7 +171,7 @@ training = Study(
 
 
 def train(config: ConfigDict, score: str = "eval/accuracy") -> dict[str, Any]:
-    """The summary of a run, and [virtual seconds, test score] at each of its evaluations."""
+    """Returns a run's summary, with [virtual seconds, test score] for each evaluation."""
     with tempfile.TemporaryDirectory() as folder:
         summary = simulate(config, folder)
         lines = read_lines(pathlib.Path(folder), "metrics.jsonl")
@@ -185,7 +184,7 @@ def do(
     config: Callable[[], ConfigDict],
     run: Callable[[ConfigDict], dict[str, Any]],
 ) -> None:
-    """Do the runs that results.jsonl lacks, and write a line each."""
+    """Runs the cases that are missing from results.jsonl and appends their results."""
     path = HERE / "results.jsonl"
     results = Results(HERE)
     for overrides in track([each for each in added if each not in results], "runs"):
@@ -197,7 +196,7 @@ def do(
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl."""
+    """Returns the README's tables from results.jsonl."""
     results, trained, gpts = Results(HERE), training.outcomes(), gpt.outcomes()
     return {
         "slow worker": _slow_table(results, "worker"),
@@ -210,7 +209,7 @@ def tables() -> dict[str, str]:
             ],
         ),
         "pairs": markdown(
-            ["condition", "exchanges a gradient", "staleness", "own", "gap", "gap, uniform"],
+            ["condition", "exchanges per gradient", "staleness", "own", "gap", "gap, uniform"],
             [
                 [condition, *_pairs(results.line(overrides))]
                 for (method, condition), overrides in slow_cases().items()
@@ -234,7 +233,7 @@ def tables() -> dict[str, str]:
             ],
         ),
         "gpt": markdown(
-            ["method", "bits a byte", "− all-reduce", *(f"virtual s, {c}" for c in CONDITIONS)],
+            ["method", "bits per byte", "− all-reduce", *(f"virtual s, {c}" for c in CONDITIONS)],
             [[method, *_gpt(results, gpts, method)] for method in gpts],
         ),
     }
@@ -248,7 +247,7 @@ def _gpt(results: Results, outcomes: dict[str, Outcome], method: str) -> list[st
 
 
 def _epoch(line: dict[str, Any]) -> float:
-    """Time of an epoch, over that of its gradients alone."""
+    """Returns the epoch time divided by the time of computing its gradients."""
     return line["virtual_seconds"] / (EPOCHS * EPOCH_STEPS * get_config().clock.seconds)
 
 
@@ -266,7 +265,7 @@ def _slow_table(results: Results, what: str) -> str:
     if what == "worker":
         for method, times in PUBLISHED.items():
             growth = 100 * (float(times[-1]) / float(times[0]) - 1)
-            label = f"*{method}: published, recalled: shape only*"
+            label = f"*{method}: published (quoted from memory; compare the trend only)*"
             rows.append([label, *times, f"{growth:+.1f} %"])
     return markdown(["method", "none", *(f"{x}×" for x in SLOW), "growth to 100×"], rows)
 
@@ -275,8 +274,8 @@ def _pairs(line: dict[str, Any]) -> list[str]:
     gradients = line["nodes"] * line["steps"]
     return [
         f"{line['exchanges'] / gradients:.3f}",
-        f"{line['staleness_mean']:.1f}, most {line['staleness_max']:,}",
-        f"{line['own_staleness_mean']:.2f}, most {line['own_staleness_max']:,}",
+        f"{line['staleness_mean']:.1f}, max {line['staleness_max']:,}",
+        f"{line['own_staleness_mean']:.2f}, max {line['own_staleness_max']:,}",
         f"{line['mixing_gap']:.4f}",
         f"{line['mixing_gap_uniform']:.4f}",
     ]
@@ -293,7 +292,7 @@ def _speed_table(results: Results) -> str:
             rate = results.line(overrides)["gradients_per_virtual_second"]
             row.append(f"{rate:.1f} ({100 * rate / _line(n):.0f} %)")
         rows.append(row)
-    rows.append(["the line", *(f"{_line(n):.0f}" for n in SIZES)])
+    rows.append(["linear scaling", *(f"{_line(n):.0f}" for n in SIZES)])
     return markdown(["method", *map(str, SIZES)], rows)
 
 
@@ -311,7 +310,7 @@ def _sent(results: Results, method: str, n: int) -> str:
 
 
 def _seconds_to_target(line: dict[str, Any]) -> float:
-    """Virtual seconds at the first evaluation that reached the target; ∞: none did."""
+    """Returns the virtual time at which the target accuracy was first reached, or infinity."""
     return next((s for s, accuracy in line["curve"] if accuracy >= TARGET), float("inf"))
 
 
@@ -331,7 +330,7 @@ def _trained(outcomes: dict[str, Outcome], method: str, condition: str) -> list[
 
 
 def plot() -> Figure:
-    """Gradients a virtual second by workers, and accuracy by virtual time in both conditions."""
+    """Plots throughput against worker count, and accuracy against virtual time."""
     results, trained = Results(HERE), training.outcomes()
     figure = Figure(figsize=(13, 4), layout="constrained")
     speed, *panels = figure.subplots(1, 3)
@@ -348,13 +347,13 @@ def plot() -> Figure:
             curves = np.array([line["curve"] for line in lines])
             seconds, accuracy = curves.mean(axis=0).T
             axes.plot(seconds, 100 * accuracy, marker=".", **style)
-    speed.plot(SIZES, [_line(n) for n in SIZES], "k:", label="n gradients in the time of one")
+    speed.plot(SIZES, [_line(n) for n in SIZES], "k:", label="linear scaling")
     speed.set_xscale("log", base=2)
     speed.set_yscale("log", base=2)
     speed.set_xticks(SIZES, map(str, SIZES))
     ticks = [5 * n for n in SIZES]
     speed.set_yticks(ticks, map(str, ticks))
-    speed.set(xlabel="workers", ylabel="gradients a virtual second", title="speed")
+    speed.set(xlabel="workers", ylabel="gradients per virtual second", title="speed")
     for axes, condition in zip(panels, CONDITIONS, strict=True):
         axes.axhline(100 * TARGET, color="k", linewidth=0.8, linestyle=":")
         axes.set_xscale("log")

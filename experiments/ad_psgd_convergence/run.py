@@ -1,8 +1,8 @@
-"""How the gradient shrinks with the number of gradients taken, by AD-PSGD on a virtual clock.
+"""Measures the convergence rate of AD-PSGD in the total number of gradients.
 
 Run: python -m experiments.ad_psgd_convergence.run   (about ten minutes on one core)
 
-Writes results.jsonl and gradient.png beside this file and fills the README's table.
+Writes results.jsonl and gradient.png, and updates the README's table.
 """
 
 import itertools
@@ -37,15 +37,15 @@ HERE = pathlib.Path(__file__).parent
 HORIZONS = (1000, 4000, 16_000, 64_000)
 SEEDS = range(3)
 SCALE = 0.3  # γ = SCALE · n / √K: the mean model moves by γ/n
-LOOKS = 500  # at the mean model, in a run
+LOOKS = 500  # Evaluations of the mean model per run.
 
 
 class Setting(NamedTuple):
-    """Who trains, on what."""
+    """The workers and the data split of one run."""
 
     workers: int
     by_label: bool = False
-    slow_factor: float = 1.0  # of worker 0
+    slow_factor: float = 1.0  # The slowdown of worker 0.
 
 
 SETTINGS = {
@@ -61,12 +61,12 @@ full = jax.jit(jax.grad(logistic.loss))
 
 @jax.jit
 def stepped(grads: jax.Array, opt_state: Any, x: jax.Array, rate: float) -> tuple[jax.Array, Any]:
-    """SGD."""
+    """Applies one SGD update."""
     return x - rate * grads, opt_state
 
 
 def mean_squared_gradient(setting: Setting, total: int, seed: int) -> float:
-    """Take so many gradients, of one example each; the mean of ‖∇f(x̄)‖² at `LOOKS` of them."""
+    """Trains on `total` single-example gradients and returns the mean of ‖∇f(x̄)‖² over the run."""
     n = setting.workers
     features, labels = logistic.examples(n, seed, by_label=setting.by_label)
     everything = features.reshape(-1, features.shape[-1]), labels.reshape(-1)
@@ -105,18 +105,18 @@ def _found(name: str) -> list[np.ndarray]:
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from results.jsonl."""
+    """Returns the README's table from results.jsonl."""
     rows = []
     for name in SETTINGS:
         values = _found(name)
         slopes = [log_slope(HORIZONS, of_seed) for of_seed in zip(*values, strict=True)]
         rows.append([name, *(f"{1e3 * v.mean():.3f}" for v in values), mean_and_error(slopes)])
-    header = ["who trains", *(f"K = {K:,}" for K in HORIZONS), "slope in K"]
+    header = ["setting", *(f"K = {K:,}" for K in HORIZONS), "slope in K"]
     return {"gradient": markdown(header, rows)}
 
 
 def plot() -> Figure:
-    """Mean ‖∇f(x̄)‖² against K, beside 1/√K."""
+    """Plots the mean of ‖∇f(x̄)‖² against K, with 1/√K for reference."""
     figure = Figure(figsize=(6.4, 4.2), layout="constrained")
     axes = figure.add_subplot()
     for name in SETTINGS:

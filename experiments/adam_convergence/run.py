@@ -1,8 +1,8 @@
-"""How the gradient of the mean model shrinks with K at γ ∝ 1/√K, for decentralized Adams.
+"""Measures the convergence rate of decentralized Adam over K steps, with γ ∝ 1/√K.
 
 Run: python -m experiments.adam_convergence.run   (about 13 minutes on two cores)
 
-Writes results.jsonl and gradient.png beside this file and fills the README's table.
+Writes results.jsonl and gradient.png, and updates the README's table.
 """
 
 import itertools
@@ -46,7 +46,7 @@ def cells() -> Iterator[dict[str, Any]]:
     ):
         topology = jaxdec.topology.by_name(graph, NODES, **fields)
         if method == "allreduce" and graph != "ring":
-            continue  # it is the same on any
+            continue  # All-reduce does not depend on the graph.
         tx = jaxdec.algorithms.by_name(
             method, jaxdec.Gossip(topology), learning_rate=SCALE / K**0.5, **METHODS[method]
         )
@@ -73,7 +73,7 @@ def _gradients(setting: tuple[str, str, str]) -> list[np.ndarray]:
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from results.jsonl."""
+    """Returns the README's table from results.jsonl."""
     rows = []
     for setting in _settings():
         values = _gradients(setting)
@@ -87,7 +87,7 @@ def tables() -> dict[str, str]:
 
 
 def plot() -> Figure:
-    """Mean ‖∇f(x̄)‖² against K, a panel a split, beside 1/√K."""
+    """Plots the mean of ‖∇f(x̄)‖² against K for each data split, with 1/√K for reference."""
     figure = Figure(figsize=(9.6, 3.8), layout="constrained")
     panels = figure.subplots(1, len(SPLITS), sharey=True)
     for axes, split in zip(panels, SPLITS, strict=True):
@@ -100,7 +100,7 @@ def plot() -> Figure:
         axes.set(xscale="log", yscale="log", xlabel="K", title=split)
         axes.grid(alpha=0.3)
     panels[0].set_ylabel("mean ‖∇f(x̄)‖² over K steps")
-    panels[-1].legend(fontsize="x-small")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
     return figure
 
 

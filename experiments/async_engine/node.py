@@ -1,7 +1,8 @@
-"""Live workers that compute next to nothing, and what became of their models; see run.py.
+"""Runs asynchronous workers with emulated gradients and checks their models. See run.py.
 
-Run: python -m experiments.async_engine.node [--workers=4 ...], all in threads; under mpirun, one a
-     process. Prints what it measured as lines of JSON.
+Run: python -m experiments.async_engine.node [--workers=4 ...]
+
+Workers are threads, or processes under mpirun. The measurements are printed as JSON lines.
 """
 
 import argparse
@@ -40,25 +41,25 @@ from jaxdec.engines.host.exchange import Exchange, messages_of
 from jaxdec.topology import pairs as graph
 from jaxdec.training.build import build
 
-WIDTH = 1000  # of a model whose rows are alike: one that is not was torn
-WARM = 2  # steps of the all-reduce that compile, and are not timed
-FEWEST = 4  # of it that are, however long they take
-START = 4.0  # seconds that rates leave out: the first exchanges open connections and map memory
+WIDTH = 1000  # The row length. All rows of a model are equal unless an update was torn.
+WARM = 2  # Untimed all-reduce steps, for compilation.
+FEWEST = 4  # The minimum number of timed all-reduce steps.
+START = 4.0  # Warm-up seconds, in which the first exchanges open connections and map memory.
 
 
 class Report(NamedTuple):
-    """What a worker left."""
+    """The measurements of one worker."""
 
     worker: int
-    seconds: list[float]  # of the host's monotonic clock, when its gradients were applied
-    exchanges: list[float]  # seconds of those that it asked for
-    idle: dict[int, int]  # exchanges without a gradient amid them, and the bits that they left
-    torn: int  # models with rows that differ
-    row: np.ndarray  # of its model
+    seconds: list[float]  # The monotonic time at which each gradient was applied.
+    exchanges: list[float]  # The duration of each exchange that it initiated.
+    idle: dict[int, int]  # The model's checksum after each exchange without a concurrent update.
+    torn: int  # The number of times that the model's rows differed.
+    row: np.ndarray  # The first row of the final model.
 
 
 class Watched(Replica):
-    """A replica that keeps the bits of its model after exchanges that no gradient disturbed."""
+    """A replica that records a checksum after every exchange without a concurrent update."""
 
     def __init__(self, *args: Any):
         super().__init__(*args)
@@ -75,38 +76,38 @@ class Watched(Replica):
 
 @jax.jit
 def bits(x: jax.Array) -> jax.Array:
-    """A number that another order of entries, or another bit of one, changes."""
+    """Returns a checksum that depends on the bits and the order of the entries."""
     weights = 2 * jnp.arange(x.size, dtype=np.uint32) + 1
     return jnp.sum(jax.lax.bitcast_convert_type(x, np.uint32).reshape(-1) * weights)
 
 
 @jax.jit
 def is_torn(x: jax.Array) -> jax.Array:
-    """Whether rows differ."""
+    """Returns whether the rows of `x` differ."""
     return jnp.any(x != x[:1])
 
 
 @jax.jit
 def kicked(kick: PyTree, opt_state: PyTree, params: PyTree, step: int) -> tuple[PyTree, PyTree]:
-    """The update: the same row is added to all rows."""
+    """Adds the same row to every row of the parameters."""
     del step
     return jax.tree.map(jnp.add, params, kick), opt_state
 
 
 def idled(kick: PyTree, opt_state: PyTree, params: PyTree, step: int) -> tuple[PyTree, PyTree]:
-    """The update of pure gossip: none."""
+    """Leaves the parameters unchanged, for runs with gossip only."""
     del kick, step
     return params, opt_state
 
 
 def row(worker: int, number: int) -> np.ndarray:
-    """What a worker's gradient adds to every row; −1: the rows that it begins with."""
+    """Returns the row that a worker's update adds, or its initial row if `number` is −1."""
     rng = np.random.default_rng([worker, number + 1])
     return rng.normal(size=(1, WIDTH)).astype(np.float32)
 
 
 class Late:
-    """An endpoint whose worker is late, by random times."""
+    """Wraps an endpoint and adds random delays to its exchanges."""
 
     def __init__(self, endpoint: Any, delays: Iterator[float]):
         self._endpoint, self._delays = endpoint, delays
@@ -128,7 +129,7 @@ class Late:
 
 
 class Part:
-    """A worker of the measurement, and its report."""
+    """Builds one instrumented worker and collects its report."""
 
     def __init__(self, args: argparse.Namespace, number: int, group: Group):
         self._args, self._number, self._group, self._torn = args, number, group, 0
@@ -159,7 +160,7 @@ class Part:
         )
 
     def _gradient(self, model: Model, batch: None, number: int) -> tuple[PyTree, PyTree, PyTree]:
-        """Emulated: it sleeps, as long as an accelerator would leave the host free."""
+        """Emulates an accelerator by sleeping for the duration of a gradient."""
         del batch
         args, seconds = self._args, self._args.seconds
         if args.checks:
@@ -185,7 +186,7 @@ class Part:
 
 
 def closing(args: argparse.Namespace, counter: Counter, replica: Replica) -> Callable[[], None]:
-    """What ends the taking of gradients, after so many exchanges of a replica or so long."""
+    """Returns a callback that stops training at the limit on time or on exchanges."""
     end, average = time.monotonic() + args.run_seconds, KINDS.index("average")
 
     def watch() -> None:
@@ -196,7 +197,7 @@ def closing(args: argparse.Namespace, counter: Counter, replica: Replica) -> Cal
 
 
 def in_threads(args: argparse.Namespace) -> list[Report]:
-    """All workers in this process."""
+    """Runs all workers as threads and returns their reports."""
     group = Group(graph.pairs(topology.complete_bipartite(args.workers)))
     parts = [Part(args, i, group) for i in group.workers]
     ends = threads.connect(args.workers, worker_shardings(jax.devices()[:1]), deadline=60.0)
@@ -207,7 +208,7 @@ def in_threads(args: argparse.Namespace) -> list[Report]:
 
 
 def in_processes(args: argparse.Namespace, found: world.World) -> list[Report]:
-    """This process's worker; the reports of all."""
+    """Runs this process's worker and returns the reports of all workers."""
     group = Group(graph.pairs(topology.complete_bipartite(found.size)))
     part = Part(args, found.rank, group)
     messages = Messages(found, group, print)
@@ -215,7 +216,7 @@ def in_processes(args: argparse.Namespace, found: world.World) -> list[Report]:
     counts = Counts(found.rank, 10**9, [0] * found.size)
 
     def handle(source: int, note: str) -> None:
-        """The first that takes no more gradients ends all."""
+        """Stops this worker as soon as any other has stopped."""
         ended.add(source)
         counts.close()
 
@@ -234,7 +235,7 @@ def in_processes(args: argparse.Namespace, found: world.World) -> list[Report]:
 
 
 def in_lock_step(args: argparse.Namespace, found: world.World) -> list[Report]:
-    """All-reduce of as large a model by engine="host", each step as long as the slowest worker."""
+    """Runs synchronous all-reduce with engine="host" on a model of the same size."""
     config = default.get_config()
     config.nodes, config.batch_size, config.engine = found.size, found.size, "host"
     config.algorithm.name, config.algorithm.optimizer = "allreduce", "momentum"
@@ -260,13 +261,13 @@ def in_lock_step(args: argparse.Namespace, found: world.World) -> list[Report]:
 
 
 def rate(seconds: Sequence[float], first: float) -> float:
-    """Steps a second, of their ends from a time on."""
+    """Returns the steps per second among the steps that ended after the time `first`."""
     later = [each for each in seconds if each > first]
     return (len(later) - 1) / (later[-1] - later[0]) if len(later) > 1 else 0.0
 
 
 def summary(args: argparse.Namespace, reports: Sequence[Report]) -> dict[str, Any]:
-    """What all reports come to."""
+    """Combines the workers' reports into one result."""
     began = min(each.seconds[0] for each in reports)
     found: dict[str, Any] = {
         "slow": args.slow,
@@ -304,16 +305,18 @@ def summary(args: argparse.Namespace, reports: Sequence[Report]) -> dict[str, An
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--method", choices=("async", "allreduce"), default="async")
-    parser.add_argument("--workers", type=int, default=4, help="of threads")
-    parser.add_argument("--rows", type=int, default=25_000, help=f"of {WIDTH} float32")
-    parser.add_argument("--exchanges", type=int, default=10**9, help="of one worker, until the end")
+    parser.add_argument("--workers", type=int, default=4, help="number of worker threads")
+    parser.add_argument("--rows", type=int, default=25_000, help=f"rows of {WIDTH} float32 values")
+    parser.add_argument("--exchanges", type=int, default=10**9, help="limit for one worker")
     parser.add_argument("--run-seconds", type=float, default=float("inf"))
-    parser.add_argument("--seconds", type=float, default=0.1, help="that a gradient takes")
-    parser.add_argument("--random", action="store_true", help="exponentially distributed ones")
-    parser.add_argument("--late", type=float, default=0.0, help="mean seconds, around exchanges")
+    parser.add_argument("--seconds", type=float, default=0.1, help="duration of a gradient")
+    parser.add_argument("--random", action="store_true", help="sample exponential durations")
+    parser.add_argument("--late", type=float, default=0.0, help="mean delay of exchanges, seconds")
     parser.add_argument("--kicks", action="store_true", help="gradients change models")
     parser.add_argument("--checks", action="store_true", help="look for torn models")
-    parser.add_argument("--slow", nargs="+", default=["0:1"], help="WORKER:FACTOR, one by one")
+    parser.add_argument(
+        "--slow", nargs="+", default=["0:1"], help="WORKER:FACTOR, one run for each"
+    )
     return parser.parse_args()
 
 

@@ -1,10 +1,9 @@
-"""Live asynchronous workers on this machine: exchanges, a stress run, and slow workers.
+"""Measures the asynchronous engine in real time: exchanges, a stress test and slow workers.
 
-Run: python -m experiments.async_engine.run   (half an hour, with nothing beside it)
+Run: python -m experiments.async_engine.run   (up to half an hour on an idle machine)
      with mpi4py and Open MPI: pip install 'jaxdec[async]'
 
-Writes results.jsonl, a line a run, and steps.png beside this file, and fills the README's tables.
-Finished runs are not done again.
+Writes results.jsonl and steps.png, and updates the README's tables. Finished runs are skipped.
 """
 
 import json
@@ -27,22 +26,22 @@ MPIRUN = [
     *("--allow-run-as-root", "--oversubscribe", "--with-ft", "ulfm", "-n", "4"),
 ]
 TRANSPORTS = {"threads": NODE, "MPI": [*MPIRUN, *NODE]}
-# 25 M float32 in four workers, whose gradients take random times.
+# Four workers with 25 M float32 parameters and random gradient times.
 LARGE = ["--seconds=0.2", "--random", "--checks", "--exchanges=560"]
 STRESS = ["--workers=16", "--rows=1000", "--seconds=0.05", "--random", "--late=0.01"]
 STRESS += ["--kicks", "--checks", "--run-seconds=60"]
-# 6.4 M float32, gradients of 0.2 s; one worker's take so many times as long.
+# 6.4 M float32 parameters and 0.2 s per gradient. One worker is slower by each of FACTORS.
 STEPS = ["--rows=6400", "--seconds=0.2", "--kicks", "--run-seconds=16", "--slow"]
 FACTORS = (1, 10, 40)
-ROLES = ("asks", "answers")  # of the slow worker, 0 or 1
+ROLES = ("active", "passive")  # The roles of workers 0 and 1.
 REPEATS = 1
 LABELS = {"threads": "AD-PSGD, threads", "MPI": "AD-PSGD, MPI", "all-reduce": "all-reduce, MPI"}
-# glibc keeps what models are freed of: getting pages anew takes longer than an exchange.
+# Make glibc reuse freed memory, because mapping new pages takes longer than an exchange.
 KEEPING = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**35), "MALLOC_ARENA_MAX": "1"}
 
 
 def cases() -> dict[str, list[str]]:
-    """Commands by name, in the order in which they are run."""
+    """Returns the command of each named case, in the order of execution."""
     found = {f"{transport}, pure gossip": [*run, *LARGE] for transport, run in TRANSPORTS.items()}
     found["stress"] = [*NODE, *STRESS]
     slow = [f"{ROLES.index(role)}:{factor}" for factor, role in slow_workers()]
@@ -55,15 +54,15 @@ def cases() -> dict[str, list[str]]:
 
 
 def slow_workers() -> list[tuple[int, str]]:
-    """By how much a worker is slow, and which one."""
+    """Returns the (slowdown, role) of the slow worker in each run."""
     return [(x, role) for x in FACTORS for role in (ROLES if x > 1 else ROLES[:1])]
 
 
 def measure(command: list[str]) -> list[dict[str, Any]]:
-    """The lines that a command printed.
+    """Runs a command and returns the JSON lines that it printed.
 
     Raises:
-      RuntimeError: nothing.
+      RuntimeError: If it printed none.
     """
     environment = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"} | KEEPING
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600)
@@ -74,13 +73,13 @@ def measure(command: list[str]) -> list[dict[str, Any]]:
 
 
 def results() -> dict[str, dict[str, Any]]:
-    """The lines of results.jsonl, by name."""
+    """Returns the stored results by name."""
     path = HERE / "results.jsonl"
     return {line["name"]: line for line in read_lines(HERE)} if path.exists() else {}
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl: a row for each run that is there."""
+    """Returns the README's tables, with one row per finished run."""
     found = results()
     exchanges = [
         [name, *_exchanges(found[name]["runs"][0])]
@@ -95,17 +94,24 @@ def tables() -> dict[str, str]:
     ]
     return {
         "exchanges": markdown(
-            ["run", "exchanges", "ms an exchange", "drift", "torn", "idle: unequal"], exchanges
+            ["run", "exchanges", "ms per exchange", "drift", "torn", "idle: unequal"], exchanges
         ),
         "steps": markdown(
-            ["method", "slowdown", "the slow one", "steps/s of the others", "share", "its own"],
+            [
+                "method",
+                "slowdown",
+                "slow worker's role",
+                "steps/s of the others",
+                "share",
+                "slow worker's steps/s",
+            ],
             steps,
         ),
     }
 
 
 def _measured(found: dict[str, dict[str, Any]]) -> list[str]:
-    """The methods whose steps were measured."""
+    """Returns the methods whose step rates have been measured."""
     return [method for method in LABELS if f"{method}, steps, 0" in found]
 
 
@@ -121,7 +127,7 @@ def _exchanges(line: dict[str, Any]) -> list[str]:
 
 
 def rates(method: str, factor: int, role: str) -> np.ndarray:
-    """Steps a second of all workers, [repeats, 4], the slow one's last."""
+    """Returns the steps per second with shape [repeats, workers]. The slow worker is last."""
     slow, found = ROLES.index(role), results()
     lines = [
         line["steps_per_second"]
@@ -143,19 +149,21 @@ def _steps(method: str, factor: int, role: str) -> list[str]:
 
 
 def plot() -> Figure:
-    """Steps a second of the workers that are not slow, by how slow the other one is."""
+    """Plots the step rate of the other workers against the slowdown of one."""
     figure = Figure(figsize=(6, 4), layout="constrained")
     axes = figure.subplots()
     for method in _measured(results()):
         others = [rates(method, factor, ROLES[0])[:, :-1].mean() for factor in FACTORS]
         axes.plot(FACTORS, others, marker="o", label=LABELS[method])
     alone = [5 / factor for factor in FACTORS]
-    axes.plot(FACTORS, alone, "k:", linewidth=0.8, label="the slow one's gradients alone")
+    axes.plot(FACTORS, alone, "k:", linewidth=0.8, label="gradient rate of the slow worker")
     axes.set(xscale="log", yscale="log")
     axes.set_xticks(FACTORS, [f"{factor}×" for factor in FACTORS])
     axes.set_yticks([0.1, 0.5, 1, 5], ["0.1", "0.5", "1", "5"])
     axes.minorticks_off()
-    axes.set(xlabel="slowdown of one of four workers", ylabel="steps a second of the others")
+    axes.set(
+        xlabel="slowdown of one of four workers", ylabel="steps per second of the other workers"
+    )
     axes.grid(alpha=0.3)
     axes.legend()
     return figure

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# An emulated cluster: hosts as network namespaces of one Linux machine, their links shaped.
+# Emulates a cluster on one Linux machine, with network namespaces and bandwidth-limited links.
 #
 #   experiments/cluster/cluster.sh HOSTS RATE COMMAND...
 #
-# runs COMMAND once on every host, as one mpirun (Open MPI 5), with each host's outgoing traffic
-# shaped to RATE (as tc writes it: 200mbit). Hosts are 10.77.0.1, 10.77.0.2, …, named node0, node1, …
-# As root, with iproute2 and util-linux. All of it lives in namespaces of this command's own, which
-# the kernel takes down with it, however it ends: nothing to remove, and several run side by side.
+# runs COMMAND on every host under one mpirun (Open MPI 5). Each host's outgoing traffic is limited
+# to RATE, in tc's notation (200mbit). Hosts are 10.77.0.1, 10.77.0.2, …, named node0, node1, …
+# Needs root, iproute2 and util-linux. The kernel removes the namespaces when the command ends, so
+# there is nothing to clean up, and several clusters can run at once.
 set -euo pipefail
 
 network=10.77.0
@@ -16,7 +16,7 @@ usage() {
   exit 2
 }
 
-# Inside the cluster's namespaces: make the hosts, and start COMMAND on them.
+# Runs inside the cluster's namespaces. Creates the hosts and starts COMMAND on them.
 cluster() {
   local hosts=$1 rate=$2 i table
   shift 2
@@ -36,18 +36,18 @@ cluster() {
     ip -n "node$i" link set eth0 up
     ip -n "node$i" link set lo up
     ip netns exec "node$i" tc qdisc add dev eth0 root tbf rate "$rate" burst 2mbit latency 300ms
-    # Every kernel has it, and lets a namespace choose it. The machine's own may be bbr, which leaves
+    # Every kernel allows reno in a namespace. The machine's default may be bbr, which leaves
     # a link idle for up to a fifth of the time where both ends send at once.
     ip netns exec "node$i" bash -c 'echo reno >/proc/sys/net/ipv4/tcp_congestion_control'
   done
-  # Its files are named by its process number, which is the same in every cluster.
+  # Use a private TMPDIR, because mpirun names files by its PID, which is equal in every cluster.
   TMPDIR=/run/netns mpirun --allow-run-as-root --oversubscribe --bind-to none --with-ft ulfm -n "$hosts" \
     --mca btl tcp,self --mca pml ob1 --mca btl_tcp_if_include "$network.0/24" \
     --pmixmca ptl_tcp_if_include "$network.0/24" --prtemca oob_tcp_if_include "$network.0/24" \
     "$0" --host "$@"
 }
 
-# On each host: its own name and table of names, which gloo and torch look up; one thread for XLA.
+# Gives a host its own hostname and /etc/hosts, which gloo and torch need, and one XLA thread.
 host() {
   local node=node$OMPI_COMM_WORLD_RANK
   # shellcheck disable=SC2016  # expanded on the host
@@ -63,7 +63,7 @@ case ${1:-} in
   for tool in ip tc unshare mpirun; do
     command -v "$tool" >/dev/null || { echo "error: $tool is missing; see $0's header" >&2; exit 2; }
   done
-  [[ $EUID -eq 0 ]] || { echo "error: namespaces take root" >&2; exit 2; }
+  [[ $EUID -eq 0 ]] || { echo "error: creating namespaces requires root" >&2; exit 2; }
   mkdir -p /run/netns
   exec unshare --net --mount --pid --fork --kill-child --mount-proc "$0" --inside "$@"
   ;;

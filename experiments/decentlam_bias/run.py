@@ -1,8 +1,8 @@
-"""Momentum's bias on least squares, DecentLaM without it, and both's convergence rates.
+"""Measures the bias that momentum adds on least squares, and DecentLaM's convergence rates.
 
 Run: python -m experiments.decentlam_bias.run   (about 20 minutes on two cores)
 
-Writes results.jsonl and three plots beside this file and fills the README's tables.
+Writes results.jsonl and bias.png, and updates the README's tables.
 """
 
 import itertools
@@ -42,7 +42,7 @@ SEEDS = range(3)
 
 
 def problem(seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """A [N, ROWS, DIM] and b [N, ROWS]: f_i(x) = ½‖A_i x − b_i‖², b_i = A_i x* + noise of 0.1."""
+    """Returns A [N, ROWS, DIM] and b = A x* + noise, for the losses ½‖A_i x − b_i‖²."""
     rng = np.random.default_rng(seed)
     A = rng.standard_normal((N, ROWS, DIM))
     b = A @ rng.standard_normal(DIM) + 0.1 * rng.standard_normal((N, ROWS))
@@ -54,7 +54,7 @@ def optimum(A: np.ndarray, b: np.ndarray) -> np.ndarray:
 
 
 def error(models: np.ndarray, solution: np.ndarray) -> float:
-    """Mean over nodes of ‖x_i − x*‖² / ‖x*‖²."""
+    """Returns the mean over nodes of ‖x_i − x*‖² / ‖x*‖²."""
     return float(np.mean(np.sum((models - solution) ** 2, axis=-1)) / np.sum(solution**2))
 
 
@@ -68,7 +68,7 @@ def fields(method: str, beta: float) -> dict[str, float]:
 
 
 def theory(method: str, W: np.ndarray, rate: float, beta: float, A: Any, b: Any) -> np.ndarray:
-    """The limit [N, DIM]: where (I − W) X + γ C ∇f(X) = 0, with C of the method's momentum."""
+    """Returns the fixed point X of (I − W) X + γ C ∇f(X) = 0, where C depends on the method."""
     eye = np.eye(N)
     if method == "d2_dmsgd":
         return np.broadcast_to(optimum(A, b), (N, DIM))
@@ -98,11 +98,11 @@ def simulate(
     noise: float = 0.0,
     seed: int = 0,
 ) -> dict[str, np.ndarray]:
-    """Train from zero for records · every steps, in float64.
+    """Trains from zero in float64, for `records` intervals of `every` steps.
 
     Returns:
-      By node and record: "last" [N, records, DIM], the model; over the steps of the record its
-      mean, "mean" [N, records, DIM], and that of ‖x − x*‖²/‖x*‖², "error" [N, records].
+      For each node and interval, the final model ("last"), the time-averaged model ("mean"), and
+      the time average of ‖x − x*‖²/‖x*‖² ("error").
     """
     solution = optimum(A, b)
 
@@ -142,7 +142,7 @@ def algorithm(method: str, topology: jaxdec.Topology, rate: float, beta: float) 
 
 
 def limits() -> Iterable[dict[str, Any]]:
-    """Where full gradients end, and where theory says."""
+    """Yields the measured and the theoretical final error with full-batch gradients."""
     A, b = problem(0)
     for graph, method, rate in itertools.product(TOPOLOGIES, METHODS, RATES):
         topology = mixing(graph, method)
@@ -162,7 +162,7 @@ def limits() -> Iterable[dict[str, Any]]:
 
 
 def noisy() -> Iterable[dict[str, Any]]:
-    """The stationary error under gradient noise N(0, σ²/B), and how much of it is bias."""
+    """Yields the stationary error and its bias component under gradient noise N(0, σ²/B)."""
     for method, batch, seed in itertools.product(("dmsgd", "decentlam"), BATCHES, SEEDS):
         A, b = problem(0)
         tx = algorithm(method, mixing("mesh", method), 1e-3, 0.9)
@@ -181,7 +181,7 @@ def noisy() -> Iterable[dict[str, Any]]:
 
 
 def contraction(method: str, W: np.ndarray, rate: float, beta: float, A: np.ndarray) -> float:
-    """The spectral radius of the whole iteration, (X, buffer) → (X⁺, buffer⁺)."""
+    """Returns the spectral radius of the full iteration on parameters and momentum."""
     hessian = np.zeros((N * DIM, N * DIM))
     for i in range(N):
         hessian[i * DIM : (i + 1) * DIM, i * DIM : (i + 1) * DIM] = A[i].T @ A[i]
@@ -197,7 +197,7 @@ def contraction(method: str, W: np.ndarray, rate: float, beta: float, A: np.ndar
 
 
 def linear() -> Iterable[dict[str, Any]]:
-    """The distance from the limit, step by step, under full gradients."""
+    """Yields the distance from the limit over time, with full-batch gradients."""
     A, b = problem(0)
     for graph, method in itertools.product(TOPOLOGIES, ("dsgd", "dmsgd", "decentlam")):
         topology = mixing(graph, method)
@@ -205,7 +205,7 @@ def linear() -> Iterable[dict[str, Any]]:
         limit = theory(method, W, 1e-3, beta, A, b)
         models = simulate(algorithm(method, topology, 1e-3, beta), A, b, 3000, 1)["last"]
         distances = np.linalg.norm(models - limit[:, None], axis=(0, 2))
-        # From where the slowest mode rules, to where rounding does.
+        # Fit the range in which the slowest mode dominates and rounding is negligible.
         window = (distances < 1e-8 * distances[0]) & (distances > 1e-12 * distances[0])
         steps = np.flatnonzero(window)
         yield {
@@ -220,7 +220,7 @@ def linear() -> Iterable[dict[str, Any]]:
 
 
 def nonconvex() -> Iterable[dict[str, Any]]:
-    """Mean ‖∇f(x̄)‖² over K steps at γ = SCALE √(n/K)."""
+    """Yields the mean of ‖∇f(x̄)‖² over K steps at γ = SCALE √(n/K)."""
     for n, K, seed in itertools.product(SIZES, HORIZONS, SEEDS):
         name = "symmetric_exponential" if n > 2 else "complete"
         gossip = jaxdec.Gossip(jaxdec.topology.by_name(name, n))
@@ -243,7 +243,7 @@ def _of(part: str) -> list[dict[str, Any]]:
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl."""
+    """Returns the README's tables from results.jsonl."""
     return {
         "limits": _limits_table(),
         "law": _law_table(),
@@ -254,7 +254,7 @@ def tables() -> dict[str, str]:
 
 
 def _limits_table() -> str:
-    """At γ = 1e-3, and how far off theory any cell of a method is."""
+    """Returns the table of final errors at γ = 1e-3 and the largest deviations from theory."""
     lines, rows = _of("limits"), []
     for method in METHODS:
         own = [line for line in lines if line["method"] == method]
@@ -269,11 +269,11 @@ def _limits_table() -> str:
             cells = [cell for cell in cells for _ in range(2)]
         rows.append([f"`{method}`", *cells, f"{100 * deviation(own):.3f} %"])
     heads = [f"{graph}, β = {beta}" for graph in TOPOLOGIES for beta in (0.8, 0.95)]
-    return markdown(["method", *heads, "off theory, at most"], rows)
+    return markdown(["method", *heads, "max. deviation from theory"], rows)
 
 
 def deviation(lines: list[dict[str, Any]]) -> float:
-    """The largest |measured / theory − 1|; of limits that are zero, the largest error itself."""
+    """Returns the largest relative deviation from theory, or the absolute one if theory gives 0."""
     return max(
         abs(line["measured"] / line["theory"] - 1) if line["theory"] > 1e-20 else line["measured"]
         for line in lines
@@ -281,7 +281,7 @@ def deviation(lines: list[dict[str, Any]]) -> float:
 
 
 def _law_table() -> str:
-    """DmSGD's error over DSGD's, times (1 − β)²: one where the law holds."""
+    """Returns the table of (1 − β)² times the ratio of DmSGD's error to DSGD's."""
     lines = _of("limits")
     plain = {(x["topology"], x["rate"]): x for x in lines if x["method"] == "dsgd"}
     rows = []
@@ -339,7 +339,7 @@ def _nonconvex_table() -> str:
 
 
 def plot() -> Figure:
-    """Bias against momentum, its share against the batch, and both rates of convergence."""
+    """Plots bias against momentum and batch size, and the two convergence rates."""
     figure = Figure(figsize=(10.4, 6.6), layout="constrained")
     (bias, share), (rate, gradient) = figure.subplots(2, 2)
     lines = _of("limits")

@@ -1,10 +1,9 @@
-"""Fashion-MNIST on eight nodes: Adams beside allreduce's, and methods on unequal data.
+"""Compares optimizers on Fashion-MNIST with eight nodes, on IID and non-IID data.
 
 Run: python -m experiments.fashion_mnist.run   (about 75 minutes on two cores)
-     data: python -m jaxdec.data prepare fashion_mnist
+     data: jaxdec data prepare fashion_mnist
 
-Writes results.jsonl and unequal.png beside this file and fills the README's tables. Finished runs
-are not done again.
+Writes results.jsonl and unequal.png, and updates the README's tables. Finished runs are skipped.
 """
 
 import itertools
@@ -55,7 +54,7 @@ TOPOLOGIES = ("ring", "one_peer_exponential")
 def _cell(method: str, topology: str, alpha: float | None) -> Cell:
     fields, rates = METHODS[method]
     if (method, topology) == ("decentlam", "one_peer_exponential"):
-        fields = {"algorithm.momentum": 0.7}  # at 0.9 it is unstable there
+        fields = {"algorithm.momentum": 0.7}  # 0.9 is unstable on this graph.
     split = {} if alpha is None else {"data.partition": "dirichlet", "data.alpha": alpha}
     names = {"algorithm.name": method, "topology.name": topology}
     return Cell(MLP | names | fields | split, rates)
@@ -77,7 +76,7 @@ def _score(outcome: Outcome) -> str:
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl."""
+    """Returns the README's tables from results.jsonl."""
     of_cnn, of_mlp = cnn.outcomes(), unequal.outcomes()
     adams = [
         [
@@ -111,7 +110,7 @@ def tables() -> dict[str, str]:
 
 
 def plot() -> Figure:
-    """Accuracy against α, a panel a topology."""
+    """Plots accuracy against the Dirichlet parameter α for each topology."""
     outcomes = unequal.outcomes()
     figure = Figure(figsize=(8.6, 3.4), layout="constrained")
     panels = figure.subplots(1, len(TOPOLOGIES), sharey=True)

@@ -1,4 +1,4 @@
-"""One host's part of the measurement: seconds a step of engine="host"; see run.py.
+"""Times the steps of engine="host" on one host. run.py starts one such process per host.
 
 Run under mpirun: python -m experiments.host_engine.node --method=gossip [--wire=bfloat16] ...
 """
@@ -20,7 +20,7 @@ WARM = 4  # steps that compile
 
 
 def config_of(args: argparse.Namespace, nodes: int) -> ConfigDict:
-    """6.5 M parameters in eleven layers of 800, AdamW; a batch that takes next to no time."""
+    """Returns the config of a 6.5 M-parameter MLP with AdamW and a negligible batch."""
     config = default.get_config()
     config.nodes, config.batch_size, config.engine = nodes, 8 * nodes, "host"
     config.steps = WARM + args.steps
@@ -35,12 +35,12 @@ def config_of(args: argparse.Namespace, nodes: int) -> ConfigDict:
 
 
 def main() -> None:
-    """Print, on the first host, the seconds of each step as JSON."""
+    """Prints the duration of each step as JSON, on host 0."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--method", choices=("gossip", "allreduce"), required=True)
     parser.add_argument("--topology", default="one_peer_exponential")
     parser.add_argument("--wire")
-    parser.add_argument("--compress", action="store_true", help="without loss")
+    parser.add_argument("--compress", action="store_true", help="use lossless compression")
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--sleep", type=float, default=0.74, help="seconds of a gradient")
     args = parser.parse_args()

@@ -1,7 +1,7 @@
-"""What else there is for this: torch DDP and decent-dp, timed on the same model; see run.py.
+"""Times the baselines, torch DDP and decent-dp, on the same model. See run.py.
 
-Needs torch and decent-dp of their own: pip install torch==2.13.0 && pip install --no-deps
-decent-dp==0.2.3 loguru. Run under mpirun: PYTHON peers.py ddp|complete|ring|one-peer-exp
+Install: pip install torch==2.13.0 && pip install --no-deps decent-dp==0.2.3 loguru
+Run under mpirun: PYTHON peers.py ddp|complete|ring|one-peer-exp
 """
 
 import argparse
@@ -18,7 +18,7 @@ WIDTH, LAYERS, WARM = 800, 11, 4
 
 
 class Accelerator(torch.autograd.Function):
-    """Sleeps in place of a layer's computing: a third of it going forward, the rest going back."""
+    """Emulates a layer's compute time by sleeping: one third forward, two thirds backward."""
 
     @staticmethod
     def forward(ctx, x, seconds):
@@ -33,7 +33,7 @@ class Accelerator(torch.autograd.Function):
 
 
 class Layer(nn.Module):
-    """A dense layer whose time is an accelerator's."""
+    """A dense layer with an emulated compute time."""
 
     def __init__(self, inputs):
         super().__init__()
@@ -51,7 +51,7 @@ def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("method")
     parser.add_argument("--steps", type=int, default=12)
-    parser.add_argument("--sleep", type=float, default=0.74, help="seconds of a step's computing")
+    parser.add_argument("--sleep", type=float, default=0.74, help="compute seconds per step")
     args = parser.parse_args()
     os.environ |= {
         "RANK": os.environ["OMPI_COMM_WORLD_RANK"],

@@ -1,10 +1,9 @@
-"""Seconds a step of engine="host" on four emulated hosts, beside torch DDP and decent-dp.
+"""Compares the step time of engine="host" with torch DDP and decent-dp on four emulated hosts.
 
 Run as root: python -m experiments.host_engine.run [--peers=PYTHON]   (23 minutes)
-     PYTHON: of an environment with torch and decent-dp, see peers.py; without, theirs are left out.
 
-Writes results.jsonl beside this file, a line a run, and fills the README's table. Methods take
-turns; runs that are there already are not done again.
+PYTHON is an interpreter with torch and decent-dp (see peers.py). Without it, those are skipped.
+Writes results.jsonl and updates the README's table. Finished runs are skipped.
 """
 
 import argparse
@@ -55,7 +54,7 @@ def measure(command: list[str]) -> dict:
 
 
 def tables() -> dict[str, str]:
-    """A row a method: the median over repeats of the mean seconds a step, and their range."""
+    """Returns the table of each method's step time, with the median and range over repeats."""
     by_name: dict[str, list[float]] = {}
     for line in read_lines(HERE):
         by_name.setdefault(line["name"], []).append(float(np.mean(line["seconds"])))
@@ -69,11 +68,11 @@ def tables() -> dict[str, str]:
         for name in (*(f"jaxdec, {name}" for name in OURS), *PEERS)
         if name in by_name
     ]
-    return {"steps": markdown(["method", "seconds a step", "least … most", "runs"], rows)}
+    return {"steps": markdown(["method", "seconds per step", "min … max", "runs"], rows)}
 
 
 def main() -> None:
-    """Measure what is missing, and report."""
+    """Runs the missing measurements and updates the README."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--peers", help="python with torch and decent-dp")
     args = parser.parse_args()

@@ -1,10 +1,9 @@
-"""Test accuracy against total batch: who keeps up with all-reduce's momentum SGD.
+"""Compares the test accuracy of decentralized and all-reduce momentum SGD across batch sizes.
 
 Run: python -m experiments.large_batch.run
-     data: python -m jaxdec.data prepare fashion_mnist
+     data: jaxdec data prepare fashion_mnist
 
-Writes results.jsonl and accuracy.png beside this file and fills the README's tables. Finished runs
-are not done again.
+Writes results.jsonl and accuracy.png, and updates the README's tables. Finished runs are skipped.
 """
 
 import itertools
@@ -49,7 +48,7 @@ METHODS = {
 
 
 def get_config() -> ConfigDict:
-    """An MLP on eight nodes."""
+    """Returns the config of an MLP on eight nodes."""
     config = default.get_config()
     config.data.name = "fashion_mnist"
     config.model.hidden = (64,)
@@ -62,7 +61,7 @@ def get_config() -> ConfigDict:
 def _cell(method: str, topology: str, split: str, batch_size: int) -> Cell:
     steps = EPOCHS * IMAGES // batch_size
     sizes = {"batch_size": batch_size, "steps": steps, "schedule.warmup_steps": steps // 10}
-    # All-reduce is the same on every topology: one program, and one line.
+    # All-reduce does not depend on the topology, so it runs only once.
     graph = {} if method.startswith("PmSGD") else {"topology.name": topology}
     rates = LARS_RATES if method.endswith("LARS") else RATES
     return Cell(METHODS[method] | graph | SPLITS[split] | sizes, rates)
@@ -87,7 +86,7 @@ def _score(outcome: Outcome) -> str:
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl."""
+    """Returns the README's tables from results.jsonl."""
     outcomes = study.outcomes()
     found, gaps = {}, []
     for split, topology in itertools.product(SPLITS, TOPOLOGIES):
@@ -113,7 +112,7 @@ def tables() -> dict[str, str]:
 
 
 def plot() -> Figure:
-    """Accuracy against batch, a panel a split and topology."""
+    """Plots accuracy against batch size for each data split and topology."""
     outcomes = study.outcomes()
     figure = Figure(figsize=(9.6, 6.4), layout="constrained")
     panels = figure.subplots(len(SPLITS), len(TOPOLOGIES), sharex=True, sharey="row")

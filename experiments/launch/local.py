@@ -13,10 +13,11 @@ from collections.abc import Sequence
 
 from jaxdec.distributed.launchers import Job
 from jaxdec.tools.launch import local
+from jaxdec.tools.launch.local import PATIENCE as PATIENCE
 
 
 class Launcher(local.Launcher):
-    """A launcher that also tells each process its place by flags."""
+    """A launcher that also passes the coordinator, process count and index as flags."""
 
     def command_for(self, command: Sequence[str], job: Job) -> Sequence[str]:
         fields = ("coordinator", "processes", "process")
@@ -29,9 +30,9 @@ def main() -> None:
     )
     parser.add_argument("--processes", type=int, required=True)
     parser.add_argument("--devices", type=int, default=1, help="CPU devices of each process")
-    parser.add_argument("--module", default="jaxdec", help="what to run, as python -m takes it")
+    parser.add_argument("--module", default="jaxdec", help="the module to run with python -m")
     parser.add_argument("--grace", type=float, default=30.0, help="seconds from SIGTERM to SIGKILL")
-    parser.add_argument("arguments", nargs="*", help="after --, what the module is given")
+    parser.add_argument("arguments", nargs="*", help="the module's arguments, after --")
     given = parser.parse_args()
     if given.processes < 1 or given.devices < 1:
         parser.error("--processes and --devices must be at least 1")

@@ -1,8 +1,8 @@
 """Runs `jaxdec check` under its earlier name: python -m experiments.launch.pod_check FLAGS."""
 
-from jaxdec.tools.check import Check, check, links, main, slow_links, sources, start
+from jaxdec.tools.check import Check, Exchange, check, links, main, slow_links, sources, start
 
-__all__ = ["Check", "check", "links", "main", "slow_links", "sources"]
+__all__ = ["Check", "Exchange", "check", "links", "main", "slow_links", "sources"]
 
 if __name__ == "__main__":
     start()

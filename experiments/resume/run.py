@@ -1,10 +1,9 @@
-"""Kill -9 at twenty random moments: does every run end as if nothing had happened?
+"""Kills twenty runs at random times and checks that each resumes to the same result.
 
 Run: python -m experiments.resume.run   (about six minutes on two cores)
 
-Each run is the same command, killed at a moment drawn over the length of an uninterrupted run, and
-started again until it ends. Exits with 1 if one differs, in parameters, optimizer state or any
-metric but timings, by a single bit.
+Exits with 1 unless the parameters, optimizer state and metrics (except timings) of every run are
+bitwise equal to those of an uninterrupted run.
 """
 
 import hashlib
@@ -42,7 +41,7 @@ def command(folder: pathlib.Path) -> list[str]:
 
 
 def end_of(folder: pathlib.Path) -> dict[str, str]:
-    """Hashes of all that a run ends with, timings aside."""
+    """Returns hashes of a run's final state, metrics and summary, without timings."""
     config = quickstart.get_config()
     config.update_from_flattened_dict(FIELDS)
     checkpoints = Checkpoints(folder, read_only=True)

@@ -1,4 +1,4 @@
-"""What is measured on the emulated cluster, cell by cell."""
+"""The configurations that are measured on the emulated cluster."""
 
 import dataclasses
 from typing import Any
@@ -10,7 +10,7 @@ from scipy import special
 from configs import default
 from jaxdec.tools.runtime.compute import Compute
 
-WARM, STEPS = 4, 12  # steps of a measurement: those left out, and those that count
+WARM, STEPS = 4, 12  # Warm-up steps and timed steps.
 CALIBRATED_ON = (4, 8)  # hosts
 ADAM = {"algorithm.name": "decentralized_adamw"}
 METHODS: dict[str, dict[str, Any]] = {
@@ -29,20 +29,20 @@ OTHERS: dict[str, dict[str, Any]] = {
 
 @dataclasses.dataclass(frozen=True)
 class Cell:
-    """A measurement.
+    """The configuration of one measurement.
 
     Attributes:
-      part: of the study.
-      hosts: of the emulated cluster, a node each.
-      method: a name of `METHODS` or `OTHERS`.
-      rate: megabits a second that leave a host.
-      seconds: of a gradient, the mean; it sleeps for them.
-      spread: their standard deviation / mean; lognormal.
-      width: of the model's layers.
-      layers: how many.
-      inside: megabits a second between hosts 2i and 2i + 1; None: as between all.
-      overlaps: models travel while the gradient is taken.
-      turn: of several measurements of the same.
+      part: The section of the study.
+      hosts: The number of emulated hosts, with one node each.
+      method: A key of `METHODS` or `OTHERS`.
+      rate: Each host's outgoing bandwidth in Mbit/s.
+      seconds: The mean duration of a gradient, which is emulated by sleeping.
+      spread: The coefficient of variation of that duration, which is lognormal.
+      width: The width of the model's layers.
+      layers: The number of layers.
+      inside: The bandwidth between hosts 2i and 2i + 1 in Mbit/s, if it differs from `rate`.
+      overlaps: Whether communication overlaps with the gradient computation.
+      turn: The index of a repeated measurement.
     """
 
     part: str
@@ -58,7 +58,7 @@ class Cell:
     turn: int = 0
 
     def config(self) -> ConfigDict:
-        """Of its run: a batch that takes next to no time."""
+        """Returns the run's config, with a batch whose compute time is negligible."""
         config = default.get_config()
         config.nodes, config.batch_size, config.engine = self.hosts, 8 * self.hosts, "host"
         config.steps = WARM + STEPS
@@ -68,23 +68,23 @@ class Cell:
 
     @property
     def compute(self) -> Compute:
-        """Of the gradients: `STEPS` quantiles of a lognormal distribution."""
+        """The gradient times, which are `STEPS` quantiles of a lognormal distribution."""
         places = (np.arange(STEPS) + 0.5) / STEPS
         samples = Compute(self.seconds, self.spread).seconds(special.ndtri(places))
         std = float(samples.std() / samples.mean())
         return Compute(float(samples.mean()), std, "empirical", samples=tuple(samples.tolist()))
 
     def draws(self, host: int) -> np.ndarray:
-        """Seconds of a host's gradients: [steps], the same for all methods.
+        """Returns a host's gradient time for each step, which is the same for all methods.
 
-        Those that count are all quantiles, in an order of the host's own: no host is slower.
+        The timed steps are a permutation of the quantiles, so no host is slower on average.
         """
         order = np.random.default_rng([host, 17]).permutation(STEPS)
         return np.array(self.compute.samples)[np.concatenate([order[-WARM:], order])]
 
 
 def matrix() -> list[Cell]:
-    """4 and 8 hosts, links slow, balanced and fast, gradients alike and not."""
+    """Returns the main grid of host counts, bandwidths, timing variations and methods."""
     return [
         Cell("matrix", hosts, method, rate, spread=spread)
         for hosts in (4, 8)
@@ -95,7 +95,7 @@ def matrix() -> list[Cell]:
 
 
 def held_out() -> list[Cell]:
-    """A model, a number of hosts and rates that nothing was calibrated with, in three turns."""
+    """Returns three repeats with a model, host count and bandwidths not used for calibration."""
     methods = ["all-reduce", "complete", "ring", "one-peer exponential", "one-peer ring"]
     return [
         Cell("held out", 6, method, rate, seconds=0.3, spread=0.15, width=640, layers=4, turn=turn)
@@ -105,18 +105,18 @@ def held_out() -> list[Cell]:
     ]
 
 
-# What is on: transfers beside the gradient; cheap links inside pairs of hosts; unequal gradients.
+# Each entry is (overlap, bandwidth within pairs of hosts, variation of gradient times).
 FACTORS = {
     "none": (False, None, 0.0),
     "overlap": (True, None, 0.0),
-    "unequal links": (False, 2000, 0.0),
-    "unequal gradients": (False, None, 0.4),
+    "fast local links": (False, 2000, 0.0),
+    "varying gradient times": (False, None, 0.4),
     "all three": (True, 2000, 0.4),
 }
 
 
 def ablation() -> dict[str, tuple[Cell, Cell]]:
-    """All-reduce and pairs of four hosts, by the factor that is on."""
+    """Returns an all-reduce cell and a pairwise gossip cell for each entry of `FACTORS`."""
     return {
         name: (
             Cell("ablation", 4, "all-reduce", 150, spread=spread, inside=inside),
@@ -127,7 +127,7 @@ def ablation() -> dict[str, tuple[Cell, Cell]]:
 
 
 def crossovers() -> dict[str, tuple[Cell, Cell]]:
-    """All-reduce, and a graph that sends more than it."""
+    """Returns pairs of an all-reduce cell and a gossip cell that sends more bytes."""
     on_four = Cell("crossover", 4, "all-reduce", 60, seconds=0.1)
     on_six = held_out()[0]
     return {
@@ -140,7 +140,7 @@ def crossovers() -> dict[str, tuple[Cell, Cell]]:
 
 
 def every() -> list[Cell]:
-    """All cells, each once."""
+    """Returns all distinct cells."""
     pairs = [*ablation().values(), *crossovers().values()]
     found = [*matrix(), *held_out(), *(cell for pair in pairs for cell in pair)]
     return list(dict.fromkeys(found))

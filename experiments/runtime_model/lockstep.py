@@ -1,4 +1,4 @@
-"""engine="spmd" in processes of which one at a time sleeps: gossip by ppermute against psum.
+"""Compares gossip and all-reduce under engine="spmd" with one random straggler per step.
 
 Run under mpirun, on the emulated cluster: python -m experiments.runtime_model.lockstep
 """
@@ -24,7 +24,7 @@ from jaxdec.training.build import build
 HERE, FILE = pathlib.Path(__file__).parent, "lockstep.jsonl"
 PROCESSES = (2, 4)
 WARM, STEPS = 6, 40
-SLEEP = 0.1  # seconds; a process that is drawn sleeps so long before its step
+SLEEP = 0.1  # The straggler's delay in seconds.
 METHODS = {
     "all-reduce": {"algorithm.name": "allreduce", "algorithm.optimizer": "momentum"},
     "one-peer ring": {"algorithm.name": "dsgd", "topology.name": "one_peer_ring"},
@@ -33,13 +33,13 @@ METHODS = {
 
 
 def sleeps(processes: int) -> np.ndarray:
-    """Seconds that each process sleeps before each step: [steps, processes]; one at a time."""
+    """Returns the delays in seconds, with shape [steps, processes] and one straggler per step."""
     drawn = np.random.default_rng(3).integers(processes, size=(WARM + STEPS, 1))
     return SLEEP * (drawn == np.arange(processes))
 
 
 def seconds(method: str, drawn: np.ndarray) -> float:
-    """A step of this process, the mean."""
+    """Returns this process's mean step time under the given delays."""
     processes = drawn.shape[1]
     config = default.get_config()
     config.nodes, config.batch_size = processes, 8 * processes
@@ -60,13 +60,13 @@ def seconds(method: str, drawn: np.ndarray) -> float:
 
 
 def missing() -> list[int]:
-    """Numbers of processes that were not timed yet."""
+    """Returns the process counts that have not been measured yet."""
     done = read_lines(HERE, FILE) if (HERE / FILE).exists() else []
     return [each for each in PROCESSES if each not in {line["processes"] for line in done}]
 
 
 def predicted(method: str, processes: int, alike: float) -> float:
-    """Seconds a step by the model, where one takes `alike` when nobody sleeps."""
+    """Predicts the step time, given the time `alike` of a step without stragglers."""
     graphs = {"one-peer ring": topologies.one_peer_ring, "ring": topologies.ring}
     graph = graphs.get(method, topologies.complete)(processes)
     drawn = [row[:, np.newaxis] + alike for row in sleeps(processes)]
@@ -76,7 +76,7 @@ def predicted(method: str, processes: int, alike: float) -> float:
 
 
 def table() -> str:
-    """A row a method and number of processes."""
+    """Returns a table with one row per method and process count."""
     lines = read_lines(HERE, FILE)
     rows = []
     for alike, slept in zip(lines[::2], lines[1::2], strict=True):
@@ -86,12 +86,12 @@ def table() -> str:
         error = f"{100 * (said / seen - 1):+.0f} %"
         rows.append([str(slept["processes"]), slept["method"], *shown, error])
     return markdown(
-        ["processes", "method", "nobody sleeps", "one does", "predicted", "error"], rows
+        ["processes", "method", "no straggler", "one straggler", "predicted", "error"], rows
     )
 
 
 def main() -> None:
-    """Time each method with and without sleeping; the first process writes the lines."""
+    """Times each method with and without stragglers. Process 0 writes the results."""
     rank, size = (int(os.environ[f"OMPI_COMM_WORLD_{what}"]) for what in ("RANK", "SIZE"))
     with hosts.connect(Job("10.77.0.1:9999", size, rank), 60.0, 60.0):
         for method in METHODS:

@@ -1,4 +1,4 @@
-"""One host's part in the measurements; see run.py, which starts it.
+"""Runs the measurements on one host. run.py starts one such process per host.
 
 Run under mpirun, on the emulated cluster: python -m experiments.runtime_model.node CELLS
 """
@@ -24,11 +24,11 @@ from jaxdec.training.build import build
 from jaxdec.training.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
-FAST, CALIBRATED = 4000, 250  # megabits a second: while compiling, and calibrating
+FAST, CALIBRATED = 4000, 250  # Mbit/s during compilation and during calibration.
 
 
 def shape(host: int, rate: int, inside: int | None) -> None:
-    """Set the rates, in megabits a second, at which traffic leaves this host."""
+    """Limits this host's outgoing bandwidth, in Mbit/s."""
     tc = "tc {} dev eth0 "
     lines = [
         tc.format("qdisc del") + "root",
@@ -48,7 +48,7 @@ def shape(host: int, rate: int, inside: int | None) -> None:
 
 
 def measure(messages: Messages, engines: dict[str, Engine], cell: Cell) -> dict[str, Any]:
-    """The line of results.jsonl of a cell."""
+    """Measures a cell and returns its record for results.jsonl."""
     comm, host = messages.world.comm, messages.world.rank
     config = cell.config()
     name = f"{cell.method}, {cell.layers} × {cell.width}"
@@ -65,7 +65,7 @@ def measure(messages: Messages, engines: dict[str, Engine], cell: Cell) -> dict[
 
 
 def calibrated(messages: Messages, hosts: int) -> Profile:
-    """The profile of so many hosts, at a rate and on a graph that no cell has."""
+    """Calibrates a profile at a bandwidth and on a graph outside the main grid."""
     shape(messages.world.rank, CALIBRATED, None)
     cell = Cell("calibration", hosts, "one-peer ring", CALIBRATED)
     config, draws = cell.config(), cell.draws(messages.world.rank)
@@ -74,7 +74,7 @@ def calibrated(messages: Messages, hosts: int) -> Profile:
 
 
 def main() -> None:
-    """Measure cells one after another; the first host writes a line each."""
+    """Measures the given cells in order. Host 0 writes the results."""
     cells = [Cell(**fields) for fields in json.loads(sys.argv[1])]
     keep_compiled()
     with world.connect(os.environ) as found:

@@ -1,4 +1,4 @@
-"""What the model says of a cell, by a profile that was calibrated elsewhere."""
+"""Predicts the step time of a cell from a profile that was calibrated under other conditions."""
 
 import dataclasses
 import functools
@@ -15,7 +15,7 @@ from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories
 
 HERE = pathlib.Path(__file__).parent
-INPUTS, CLASSES = 64, 10  # of digits
+INPUTS, CLASSES = 64, 10  # The sizes of the digits dataset.
 
 
 @functools.cache
@@ -24,9 +24,9 @@ def _calibrated(hosts: int) -> Profile:
 
 
 def profile_of(cell: Cell) -> Profile:
-    """That of as many hosts, or the next more that were calibrated, for the cell's model and links.
+    """Adapts the profile of 4 or 8 hosts to a cell's model and links.
 
-    Stepping takes as long as the model is large.
+    The optimizer update time is scaled in proportion to the model size.
     """
     found = _calibrated(4 if cell.hosts <= 4 else 8)
     widths = [INPUTS, *[cell.width] * cell.layers, CLASSES]
@@ -48,7 +48,7 @@ def profile_of(cell: Cell) -> Profile:
 
 
 def predict(cell: Cell, engine: str | None = None) -> float:
-    """Seconds a step, by the cell's own engine or another."""
+    """Returns the predicted seconds per step, optionally for another engine."""
     profile, config = profile_of(cell), cell.config()
     gossip, _, summing = ENGINES[engine or profile.engine]
     topology: Topology

@@ -1,9 +1,9 @@
-"""The published milliseconds of three clusters (arXiv 2410.11998), by the model.
+"""Fits the runtime model to the step times of three clusters in arXiv 2410.11998.
 
-A transformer, 25,000 tokens a step over all GPUs; hosts of 8, 4 and 4 GPUs, which gossip as one.
-Of each cluster, three numbers are fitted to four of its nine figures: the seconds of all tokens on
-one GPU, those that a step takes whatever its tokens, and the rate of a host's NIC. One more is
-common to all, since the task is: how much the seconds of gradients vary.
+The workload is a transformer with 25,000 tokens per step and hierarchical gossip. For each cluster,
+three parameters are fitted to four of nine published times: the compute time of all tokens on one
+GPU, a fixed cost per step, and the NIC bandwidth. The variation of gradient times is fitted once
+for all clusters.
 
 Run: python -m experiments.runtime_model.published   (a few minutes; writes published.jsonl)
 """
@@ -22,21 +22,21 @@ from jaxdec.tools.runtime.model import Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.topology import Topology
 
-# Parameters of the transformer of 2017, "base", with the dictionary that its two languages share.
+# The size of Transformer-base with a shared vocabulary.
 MODEL_BYTES = 4 * 63e6
 HERE, FILE = pathlib.Path(__file__).parent, "published.jsonl"
-STDS = (0.0, 0.05, 0.1, 0.15, 0.2)  # of gradients' seconds, as a share of their mean: to try
+STDS = (0.0, 0.05, 0.1, 0.15, 0.2)  # Candidate coefficients of variation of gradient times.
 METHODS = ("all-reduce", "one-peer exponential", "alternating exponential ring")
 
 
 class Cluster(NamedTuple):
-    """What is published of one.
+    """The published data of one cluster.
 
     Attributes:
-      devices: GPUs a host.
-      inside: bytes a second between two of a host: PCIe 3 and 4, NVLink.
-      rate: bytes a second of a host's NIC, nominal: where the fit begins.
-      milliseconds: a step, by GPUs, of `METHODS`.
+      devices: The number of GPUs per host.
+      inside: The bytes per second between GPUs of one host, over PCIe or NVLink.
+      rate: The nominal bytes per second of a host's NIC, from which the fit starts.
+      milliseconds: For each GPU count, the step time of each of `METHODS`.
     """
 
     devices: int
@@ -68,7 +68,7 @@ CLUSTERS = {
 
 
 class Figure(NamedTuple):
-    """A published figure, and the model's."""
+    """A published step time and the model's prediction of it."""
 
     cluster: str
     gpus: int
@@ -79,12 +79,12 @@ class Figure(NamedTuple):
 
     @property
     def error(self) -> float:
-        """Of the prediction, relative."""
+        """The relative error of the prediction."""
         return self.predicted / self.milliseconds - 1
 
 
 def graph(method: str, gpus: int, devices: int) -> tuple[Topology, str]:
-    """The topology of a method, and where its transfers are."""
+    """Returns a method's topology and overlap mode."""
     if method == "all-reduce":
         return topologies.complete(gpus), "backward"
     if method == "one-peer exponential":
@@ -94,7 +94,7 @@ def graph(method: str, gpus: int, devices: int) -> tuple[Topology, str]:
 
 
 def predict(cluster: Cluster, gpus: int, method: str, fitted: np.ndarray, std: float) -> float:
-    """Milliseconds a step, with (seconds of all tokens, of any step, rate of a NIC) fitted."""
+    """Predicts milliseconds per step from the fitted (compute time, fixed cost, NIC bandwidth)."""
     tokens, always, rate = fitted
     work = Work(Compute(tokens / gpus + always, std), MODEL_BYTES, buckets=6)
     network = Network(Link(rate, 2e-5), Link(cluster.inside, 1e-5), cluster.devices)
@@ -103,12 +103,12 @@ def predict(cluster: Cluster, gpus: int, method: str, fitted: np.ndarray, std: f
 
 
 def is_fitted(cluster: Cluster, gpus: int, method: str) -> bool:
-    """Four of nine: all-reduce and the alternating ring, on the fewest and the most GPUs."""
+    """Returns whether a point is fitted: all-reduce or AER, at the smallest or largest size."""
     return gpus in (min(cluster.milliseconds), max(cluster.milliseconds)) and method != METHODS[1]
 
 
 def fit(cluster: Cluster, std: float) -> tuple[np.ndarray, float]:
-    """The three numbers of the least relative squares over the fitted figures, and these."""
+    """Returns the three least-squares parameters and the sum of squared log errors."""
     points = [
         (gpus, method, seen)
         for gpus, row in cluster.milliseconds.items()
@@ -128,7 +128,7 @@ def fit(cluster: Cluster, std: float) -> tuple[np.ndarray, float]:
 
 
 def figures() -> Iterator[Figure]:
-    """All 27, by the fit."""
+    """Fits the model and yields all 27 published times with their predictions."""
     fits = {std: [fit(cluster, std) for cluster in CLUSTERS.values()] for std in STDS}
     std = min(fits, key=lambda std: sum(squares for _, squares in fits[std]))
     for (name, cluster), (fitted, _) in zip(CLUSTERS.items(), fits[std], strict=True):
@@ -141,12 +141,12 @@ def figures() -> Iterator[Figure]:
 
 
 def read() -> list[Figure]:
-    """Those that were written."""
+    """Returns the stored predictions."""
     return [Figure(**line) for line in read_lines(HERE, FILE)]
 
 
 def table() -> str:
-    """A row a cluster and number of GPUs."""
+    """Returns a table with one row per cluster and GPU count."""
     rows: dict[tuple[str, int], list[str]] = {}
     for each in read():
         how = "fitted" if each.is_fitted else f"{100 * each.error:+.0f} %"

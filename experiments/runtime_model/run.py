@@ -1,9 +1,9 @@
-"""Seconds of steps, predicted and measured: on an emulated cluster, and of three published ones.
+"""Compares predicted step times with an emulated cluster and with published measurements.
 
 Run as root: python -m experiments.runtime_model.run   (about twenty minutes)
 
-Measures what results.jsonl and lockstep.jsonl lack, and fills the README's tables. --hosts=4
-measures on clusters of four alone.
+Runs the measurements that are missing from results.jsonl and lockstep.jsonl, and updates the
+README's tables.
 """
 
 import argparse
@@ -38,7 +38,7 @@ SHORT = {
 
 
 def on_cluster(hosts: int, module: str, *arguments: str) -> None:
-    """Run a module on emulated hosts."""
+    """Runs a module on emulated hosts."""
     environment = {
         "JAX_PLATFORMS": "cpu",
         "JAX_NUM_CPU_DEVICES": "1",
@@ -50,7 +50,7 @@ def on_cluster(hosts: int, module: str, *arguments: str) -> None:
 
 
 def measure(only: int | None = None) -> None:
-    """Measure what is missing, all cells of as many hosts in one mpirun."""
+    """Runs the missing measurements, with one mpirun per host count."""
     results = Results(HERE)
     missing = [cell for cell in cells.every() if vars(cell) not in results]
     calibrated = {hosts for hosts in cells.CALIBRATED_ON if (HERE / f"hosts_{hosts}.json").exists()}
@@ -69,14 +69,14 @@ def _results() -> Results:
 
 
 def measured(cell: Cell) -> float:
-    """Seconds a step, the mean."""
+    """Returns the measured mean seconds per step."""
     line = _results().line(vars(cell))
     return float(np.sum([np.mean(line[part]) for part in ("compute", "update", "wait")]))
 
 
 @functools.cache
 def both(cell: Cell) -> tuple[float, float]:
-    """Seconds a step: measured, and predicted."""
+    """Returns the measured and the predicted seconds per step."""
     return measured(cell), predict(cell)
 
 
@@ -91,7 +91,7 @@ def _errors(found: list[Cell]) -> np.ndarray:
 
 
 def _ranked(found: list[Cell]) -> tuple[int, int]:
-    """Of pairs that differ by more than a tenth: how many in the order predicted, and all."""
+    """Returns (correctly ranked, total) for the pairs of cells that differ by more than 10 %."""
     right = total = 0
     for i, one in enumerate(found):
         for other in found[:i]:
@@ -125,12 +125,12 @@ def _summary() -> str:
         right, total = np.sum([_ranked(row) for row in conditions], axis=0)
         shares = [f"{100 * x:.1f} %" for x in (np.median(errors), errors.max())]
         rows.append([str(hosts), str(len(errors)), *shares, f"{right} of {total}"])
-    header = ["hosts", "cells", "median error", "worst", "pairs that differ by 10 %, ranked right"]
+    header = ["hosts", "cells", "median error", "worst", "pairs > 10 % apart, ranked correctly"]
     return markdown(header, rows)
 
 
 def _choice(row: list[Cell]) -> str:
-    """What the plan would choose of all-reduce, which comes first, and of the other methods."""
+    """Returns the method that the planner prefers in `row`, whose first cell is all-reduce."""
     names = {"all-reduce": "all-reduce"}
     names |= {cell.config().topology.name: cell.method for cell in row[1:]}
     config, profile = row[-1].config(), profile_of(row[-1])
@@ -140,7 +140,7 @@ def _choice(row: list[Cell]) -> str:
 
 
 def _held_out() -> str:
-    """The methods of each rate and turn, and what the plan would have chosen of them."""
+    """Returns the table of held-out measurements and the planner's choices."""
     rows = []
     for rate, of_rate in itertools.groupby(cells.held_out(), lambda cell: cell.rate):
         turns = [list(row) for _, row in itertools.groupby(of_rate, lambda cell: cell.turn)]
@@ -157,12 +157,12 @@ def _factors() -> str:
     rows = []
     for name, (baseline, gossip) in cells.ablation().items():
         (slow, slow_said), (fast, fast_said) = both(baseline), both(gossip)
-        # What torch's DDP does, and a jaxdec process cannot: XLA on CPU gives gradients at the end.
+        # torch DDP overlaps with the backward pass. XLA on CPU returns all gradients at once.
         hiding = predict(baseline, engine="buckets")
         ratios = [f"{x:.2f}" for x in (slow / fast, slow_said / fast_said, hiding / fast_said)]
         rows.append([name, _milliseconds(baseline), _milliseconds(gossip), *ratios])
-    header = ["what is on", "all-reduce", "pairs", "speed-up, measured", "predicted"]
-    header.append("over all-reduce beside the backward pass, predicted")
+    header = ["factor", "all-reduce", "pairs", "speed-up, measured", "predicted"]
+    header.append("predicted against overlapped all-reduce")
     return markdown(header, rows)
 
 
@@ -172,7 +172,7 @@ def _crossovers() -> str:
         + [_milliseconds(cell) if _are_measured([cell]) else UNMEASURED for cell in pair]
         for name, pair in cells.crossovers().items()
     ]
-    return markdown(["hosts", "Mbit/s", "graph", "all-reduce", "gossip on it"], rows)
+    return markdown(["hosts", "Mbit/s", "graph", "all-reduce", "gossip"], rows)
 
 
 def _are_measured(wanted: Iterable[Cell]) -> bool:
@@ -180,7 +180,7 @@ def _are_measured(wanted: Iterable[Cell]) -> bool:
 
 
 def tables() -> dict[str, str]:
-    """For the README; a cell is measured / predicted milliseconds (error)."""
+    """Returns the README's tables. Entries are measured / predicted milliseconds (error)."""
     return {
         "summary": _summary(),
         "matrix": _matrix(),
@@ -193,7 +193,7 @@ def tables() -> dict[str, str]:
 
 
 def plot() -> Figure:
-    """Predicted against measured seconds, and the speed-up by factor."""
+    """Plots predicted against measured step times, and the speed-up from each factor."""
     figure = Figure(figsize=(10, 4.4), layout="constrained")
     left, right = figure.subplots(1, 2)
     for method in METHODS:
@@ -202,7 +202,7 @@ def plot() -> Figure:
     ends = np.array(left.get_xlim())
     left.plot(ends, ends, color="black", linewidth=0.8)
     left.fill_between(ends, 0.9 * ends, 1.1 * ends, color="black", alpha=0.08, label="± 10 %")
-    left.set_xlabel("seconds a step, measured")
+    left.set_xlabel("seconds per step, measured")
     left.set_ylabel("predicted")
     left.legend(frameon=False, fontsize=8)
     names = list(cells.FACTORS)
@@ -218,15 +218,15 @@ def plot() -> Figure:
     right.axvline(1.0, color="black", linewidth=0.8)
     right.set_yticks(places, names)
     right.invert_yaxis()
-    right.set_xlabel("speed-up of gossip in pairs over all-reduce, four hosts")
+    right.set_xlabel("speed-up of pairwise gossip over all-reduce")
     right.legend(frameon=False, fontsize=8)
     return figure
 
 
 def main() -> None:
-    """Measure what is missing, and report."""
+    """Runs the missing measurements and updates the README."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--hosts", type=int, help="measure on so many alone, and do not report")
+    parser.add_argument("--hosts", type=int, help="measure only this host count; skip the README")
     args = parser.parse_args()
     measure(args.hosts)
     if args.hosts is None:

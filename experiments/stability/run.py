@@ -1,8 +1,8 @@
-"""Where algorithms diverge: the predicted spectral radius against training.
+"""Tests whether the spectral radius predicts which training runs diverge.
 
 Run: python -m experiments.stability.run   (about 20 minutes on two cores)
 
-Writes results.jsonl and phases.png beside this file and fills the README's tables.
+Writes results.jsonl and phases.png, and updates the README's tables.
 """
 
 import itertools
@@ -43,7 +43,7 @@ TOPOLOGIES: dict[str, dict[str, Any]] = {
 MOMENTA = (0.0, 0.3, 0.5, 0.6, 0.7, 0.8, 0.9, 0.95)
 SIZES = (4, 8, 16)
 STEPS, DIM, RATE = 3000, 4, 1e-3
-GROWTH = 1e4  # diverged: the models are so much farther apart than at the start
+GROWTH = 1e4  # A run has diverged if the distance between models grows by this factor.
 
 
 def mixing(algorithm: str, name: str, n: int) -> jaxdec.Topology:
@@ -54,7 +54,7 @@ def mixing(algorithm: str, name: str, n: int) -> jaxdec.Topology:
 
 
 def diverges(algorithm: str, topology: jaxdec.Topology, beta: float) -> bool:
-    """Train on f_i(x) = ½‖x − c_i‖² from models that differ."""
+    """Returns whether training on f_i(x) = ½‖x − c_i‖² diverges from unequal initial models."""
     tx = jaxdec.algorithms.by_name(
         algorithm, jaxdec.Gossip(topology), learning_rate=RATE, momentum=beta
     )
@@ -96,7 +96,7 @@ def agrees(line: dict[str, Any]) -> bool:
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl."""
+    """Returns the README's tables from results.jsonl."""
     lines = read_lines(HERE)
     groups = {f"`{name}`": [x for x in lines if x["algorithm"] == name] for name in ALGORITHMS}
     rows = [
@@ -120,7 +120,7 @@ def _disagreements(lines: list[dict[str, Any]]) -> str:
             str(line["nodes"]),
             f"{line['beta']:g}",
             f"{line['radius']:.5f}",
-            "diverges" if line["diverges"] else "stays",
+            "diverges" if line["diverges"] else "bounded",
         ]
         for line in lines
         if not agrees(line)
@@ -129,7 +129,7 @@ def _disagreements(lines: list[dict[str, Any]]) -> str:
 
 
 def plot() -> Figure:
-    """The predicted radius by graph and momentum at the largest size; crosses where it diverged."""
+    """Plots the spectral radius by graph and momentum, with crosses for runs that diverged."""
     shown = [a for a in ALGORITHMS if a not in ("dmsgd", "awc_dmsgd", "slowmo")]
     figure = Figure(figsize=(10.4, 5.6), layout="constrained")
     panels = figure.subplots(2, 2, sharex=True, sharey=True).ravel()

@@ -1,10 +1,9 @@
-"""A byte-level GPT on four and on eight nodes, beside allreduce at equal tokens; and wire formats.
+"""Compares gossip, all-reduce and wire formats on a byte-level GPT, at equal token counts.
 
 Run: python -m experiments.stdlib_gpt.run   (110 CPU minutes)
-     data: python -m jaxdec.data prepare stdlib
+     data: jaxdec data prepare stdlib
 
-Writes results.jsonl beside this file and fills the README's tables. Finished runs are not done
-again.
+Writes results.jsonl and updates the README's tables. Finished runs are skipped.
 """
 
 import pathlib
@@ -29,7 +28,7 @@ RATES = (8e-3, 1.6e-2, 3.2e-2)
 
 
 def get_config() -> ConfigDict:
-    """A block of width 32: small enough to be trained to where it flattens, in a minute or two."""
+    """Returns the config of a one-block GPT, which converges in a minute or two."""
     config = stdlib_gpt.get_config()
     config.batch_size = 64
     config.steps = 8000
@@ -51,7 +50,7 @@ study = Study(
     },
     score="eval/loss",
 )
-# Each wire format at the best rate of float32, on the text of one Python.
+# All wire formats use the best learning rate of float32, and the same corpus.
 wires = Study(
     HERE,
     get_config,
@@ -65,7 +64,7 @@ STUDIES = (wires, study)
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl."""
+    """Returns the README's tables from results.jsonl."""
 
     def tuned(outcome: Outcome) -> str:
         return f"{outcome.rate:g}" + "†" * outcome.at_edge
@@ -78,14 +77,14 @@ def tables() -> dict[str, str]:
 
     return {
         "gpt": _table(study.outcomes(), ("run", "allreduce", "learning rate"), tuned),
-        "wires": _table(formats, ("wire format", "float32", "seed by seed"), differs),
+        "wires": _table(formats, ("wire format", "float32", "paired difference"), differs),
     }
 
 
 def _table(
     outcomes: dict[str, Outcome], names: tuple[str, str, str], own: Callable[[Outcome], str]
 ) -> str:
-    """Every outcome beside the first, with a column of the table's own."""
+    """Returns a table that compares each outcome with the first. `own` formats an extra column."""
     base = bits(next(iter(outcomes.values()))).mean()
     rows = [
         [
@@ -98,12 +97,12 @@ def _table(
         for name, outcome in outcomes.items()
     ]
     what, first, column = names
-    return markdown([what, "bits a byte", f"against {first}", column, "consensus distance"], rows)
+    return markdown([what, "bits per byte", f"against {first}", column, "consensus distance"], rows)
 
 
 def main() -> None:
     for part in STUDIES:
-        part.run(most=1, jobs=2)  # of several runs in a program, each takes longer here
+        part.run(most=1, jobs=2)  # Vmapping several runs is slower for this model.
     report(HERE, tables())
 
 

@@ -1,8 +1,8 @@
-"""Gossip and Adam alone, compiled as after the nodes' gradients, beside the memory's bandwidth.
+"""Times gossip and Adam without the gradient, and compares them with the memory bandwidth.
 
 Run: MALLOC_ARENA_MAX=1 python -m experiments.throughput.optimizer   (a minute on two cores)
 
-Writes optimizer.jsonl beside this file and prints the table.
+Writes optimizer.jsonl, and updates the README's table.
 """
 
 import json
@@ -23,15 +23,15 @@ from jaxdec.xla.per_node import IN_PLACE
 HERE = pathlib.Path(__file__).parent
 ROUNDS = 7
 LEAVES = 12
-# Parameters of a node, and nodes.
+# Pairs of (parameters per node, nodes).
 SIZES = ((1_000_000, 8), (25_000_000, 4), (125_000_000, 2))
-# Arrays as large as the model that a node reads or writes at the least: its parameters, its
-# neighbour's, the gradient and both moments; and parameters and moments again.
+# The minimum number of model-sized memory passes. A node reads its parameters, its neighbour's, the
+# gradient and both moments, and writes the parameters and both moments.
 PASSES = 8
 
 
 def stepper(parameters: int, nodes: int) -> Callable[[], float]:
-    """Takes a step of all nodes, and gives its seconds."""
+    """Returns a function that runs one update of all nodes and returns its duration."""
     gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(nodes))
     tx = jaxdec.algorithms.decentralize(optax.adam(1e-3), gossip)
 
@@ -56,7 +56,7 @@ def stepper(parameters: int, nodes: int) -> Callable[[], float]:
 
 
 def copier(size: int) -> Callable[[], float]:
-    """Reads and writes so many bytes on all cores, and gives the seconds."""
+    """Returns a function that times `size` bytes of memory traffic on all cores."""
     x = jnp.ones(size // 8)
     add = jax.jit(lambda x: x + 1, donate_argnums=0)
 
@@ -71,7 +71,7 @@ def copier(size: int) -> Callable[[], float]:
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from optimizer.jsonl."""
+    """Returns the README's table from optimizer.jsonl."""
     rows = [
         [
             f"{line['parameters'] / 1e6:.0f} M",
@@ -82,7 +82,7 @@ def tables() -> dict[str, str]:
         ]
         for line in read_lines(HERE, "optimizer.jsonl")
     ]
-    header = ["parameters", "nodes", "ms", "GB/s", "of the memory"]
+    header = ["parameters", "nodes", "ms", "GB/s", "memory bandwidth, GB/s"]
     return {"optimizer": markdown(header, rows)}
 
 

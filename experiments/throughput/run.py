@@ -1,10 +1,10 @@
-"""What gossip, data loading and a loop over runs cost a step, side by side in one process.
+"""Measures the cost of gossip and data loading, and the gain from vmapping several runs.
 
 Run: python -m experiments.throughput.run   (about nine minutes on two cores)
-     data: python -m jaxdec.data prepare fashion_mnist; python -m jaxdec.data prepare stdlib
+     data: jaxdec data prepare fashion_mnist; jaxdec data prepare stdlib
 
-Writes results.jsonl beside this file and prints the table. Each figure is a ratio of step times,
-the median over rounds in which the two take turns; the spread is its interquartile range.
+Writes results.jsonl and updates the README's table. Each result is a ratio of step times, with its
+median and quartiles over rounds in which the two variants alternate.
 """
 
 import itertools
@@ -50,7 +50,7 @@ def build(fields: dict[str, Any]) -> runs.Run:
 
 
 def stepper(run: runs.Run, batches: Iterator[Any]) -> Callable[[int], float]:
-    """Takes so many steps, and returns the seconds of one."""
+    """Returns a function that runs a number of steps and returns the seconds per step."""
     step, state, taken = run.train_step(), run.initial_state(), 0
 
     def take(count: int) -> float:
@@ -84,7 +84,7 @@ def loading_cost(fields: dict[str, Any], count: int) -> dict:
 
 
 def together_cost(fields: dict[str, Any], steps: int, members: int = 4) -> dict:
-    """Seconds of `members` runs in one program over those of one after another."""
+    """Returns the time of `members` vmapped runs relative to running them sequentially."""
 
     def seconds(chosen: range, size: int) -> float:
         configs = []
@@ -102,7 +102,7 @@ def together_cost(fields: dict[str, Any], steps: int, members: int = 4) -> dict:
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from results.jsonl."""
+    """Returns the README's table from results.jsonl."""
     rows = []
     for line in read_lines(HERE):
         low, high = line["quartiles"]

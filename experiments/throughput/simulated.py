@@ -3,7 +3,7 @@
 Run: python -m experiments.throughput.simulated   (about fifteen minutes on two cores)
      pip install torch
 
-Writes simulated.jsonl beside this file and prints the table. A step is the gradient, gossip and
+Writes simulated.jsonl, and updates the README's table. A step is the gradient, gossip and
 Adam of all nodes.
 """
 
@@ -34,7 +34,7 @@ NODES = (8, 32)
 
 
 class Cnn(nnx.Module):
-    """As a user of Flax writes it."""
+    """A small CNN built from standard Flax layers."""
 
     def __init__(self, rngs: nnx.Rngs):
         self.convs = nnx.List([nnx.Conv(i, o, (3, 3), rngs=rngs) for i, o in ((1, 32), (32, 64))])
@@ -47,7 +47,7 @@ class Cnn(nnx.Module):
         return self.head(nnx.relu(self.dense(x.reshape(len(x), -1))))
 
 
-# A model, and the shape of a node's inputs: what torch_loop.py has by the same names.
+# Each model and its per-node input shape. torch_loop.py defines the same models.
 MODELS: dict[str, tuple[Callable[[nnx.Rngs], nnx.Module], tuple[int, ...]]] = {
     "cnn": (Cnn, (32, 28, 28, 1)),
     "resnet20": (lambda rngs: models.ResNet20((32, 32, 3), 10, rngs=rngs), (16, 32, 32, 3)),
@@ -66,7 +66,7 @@ def loss(model: Any, batch: dict[str, jax.Array]) -> jax.Array:
 
 
 def stepper(name: str, nodes: int, vmapped: bool | None = None) -> Callable[[int], float]:
-    """Takes so many steps of simulated nodes, and gives the seconds of one."""
+    """Returns a function that runs a number of steps and returns the seconds per step."""
     make, (examples, *shape) = MODELS[name]
     rng = np.random.default_rng(0)
     if name.startswith("gpt"):
@@ -109,14 +109,14 @@ def stepper(name: str, nodes: int, vmapped: bool | None = None) -> Callable[[int
 
 
 class NoTorchError(RuntimeError):
-    """It is not installed, or not for the device."""
+    """torch is not installed, or does not support the device."""
 
 
 class Torch:
-    """torch_loop.py, which takes as many steps as it is told.
+    """Controls a torch_loop.py subprocess. Calling it times a number of steps.
 
     Raises:
-      NoTorchError: it cannot.
+      NoTorchError: If the subprocess fails to start.
     """
 
     def __init__(self, name: str, nodes: int, device: str = "cpu"):
@@ -127,7 +127,7 @@ class Torch:
         started = self._read()
         if not started:
             self.close()
-            raise NoTorchError(f"no loop in torch on {device}; write pip install torch")
+            raise NoTorchError(f"the torch loop did not start on {device}; pip install torch")
         self.parameters = int(started)
         self(3)
 
@@ -154,7 +154,7 @@ def seconds(name: str, nodes: int) -> tuple[int, list[tuple[float, float]]]:
 
 
 def in_turns(pairs: Sequence[tuple[float, float]]) -> dict[str, Any]:
-    """The ratio of two sides that took turns, by their seconds in each round."""
+    """Summarizes paired timings by the median and quartiles of their ratios."""
     sides = np.array(pairs)
     low, middle, high = np.percentile(sides[:, 0] / sides[:, 1], [25, 50, 75])
     return {
@@ -172,7 +172,7 @@ def compare(name: str, nodes: int) -> dict[str, Any]:
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from simulated.jsonl."""
+    """Returns the README's table from simulated.jsonl."""
     rows = []
     for line in read_lines(HERE, "simulated.jsonl"):
         (low, high), (ours, theirs) = line["quartiles"], line["ms"]

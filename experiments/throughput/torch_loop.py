@@ -67,7 +67,7 @@ class ResNet20(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention and mlp, each reading a norm of x and adding to x."""
+    """A pre-norm transformer block."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -86,7 +86,7 @@ class Block(nn.Module):
 
 
 class Gpt(nn.Module):
-    """A decoder of bytes whose head is its embedding."""
+    """A byte-level decoder with tied input and output embeddings."""
 
     def __init__(self, layers: int = 5, width: int = 128, heads: int = 4) -> None:
         super().__init__()
@@ -107,7 +107,7 @@ MODELS: dict[str, tuple[Callable[[], nn.Module], Sequence[int]]] = {
 
 
 class Loop:
-    """One model after another: gradient, then Adam; first, all average with a neighbour."""
+    """Computes each model's gradient in turn, then averages pairs of models and applies Adam."""
 
     def __init__(self, name: str, nodes: int, device: str) -> None:
         torch.manual_seed(0)
@@ -122,7 +122,7 @@ class Loop:
         self.taken = 0
 
     def step(self) -> None:
-        """Of all models."""
+        """Runs one training step of all models."""
         for model, step, x, y in zip(
             self.models, self.steps, self.inputs, self.labels, strict=True
         ):
@@ -134,7 +134,7 @@ class Loop:
 
     @torch.no_grad()
     def _average(self) -> None:
-        """Of pairs at a distance of 1, 2, 4, …: the one-peer exponential graph."""
+        """Averages pairs of models along the symmetric one-peer exponential graph."""
         n = len(self.models)
         if n == 1:
             return

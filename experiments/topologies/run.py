@@ -1,8 +1,8 @@
-"""How fast gossip reaches agreement, by rounds and by bytes.
+"""Measures the rounds and bytes that each topology needs to reach consensus.
 
 Run: python -m experiments.topologies.run   (about a minute on two cores)
 
-Writes results.jsonl and consensus.png beside this file and fills the README's tables.
+Writes results.jsonl and consensus.png, and updates the README's tables.
 """
 
 import itertools
@@ -34,12 +34,12 @@ TOPOLOGIES: dict[str, dict[str, Any]] = {
     "base_k": {"k": 1},
     "random_matching": {"seed": 0, "period": 64},
 }
-TARGET = 1e-6  # agreement: the distance from the mean, as a share of that at the start
+TARGET = 1e-6  # The distance from the mean, relative to the start, that counts as consensus.
 MOST, DIM = 2000, 16
 
 
 def consensus(topology: jaxdec.Topology) -> tuple[list[float], list[float]]:
-    """The relative distance from the mean, and models sent a node, after each round."""
+    """Returns the relative distance from the mean and the models sent per node, by round."""
     gossip = jaxdec.Gossip(topology)
     x = jnp.asarray(np.random.default_rng(0).standard_normal((topology.n, DIM)))
     step = jaxdec.nodes.simulate(lambda x, *, phase: x + gossip(x, phase), donate_argnums=())
@@ -86,12 +86,12 @@ def _table(field: str, digits: int) -> str:
 
 
 def tables() -> dict[str, str]:
-    """The README's tables, from results.jsonl."""
+    """Returns the README's tables from results.jsonl."""
     return {"rounds": _table("rounds", 0), "models": _table("models_sent", 1)}
 
 
 def plot(nodes: int = 64) -> Figure:
-    """The distance from agreement at one size, against rounds and against models sent."""
+    """Plots the distance from consensus against rounds and against models sent."""
     figure = Figure(figsize=(10.4, 4.0), layout="constrained")
     panels = figure.subplots(1, 2, sharey=True)
     lines = [line for line in read_lines(HERE) if line["nodes"] == nodes]
@@ -101,7 +101,7 @@ def plot(nodes: int = 64) -> Figure:
         style = {"color": f"C{index % 10}", "linestyle": "-" if index < 10 else "--"}
         for axes, xs in zip(panels, (rounds, sent), strict=True):
             axes.plot(xs, distances, marker=".", markersize=3, label=label, **style)
-    for axes, what in zip(panels, ("rounds", "models that a node has sent"), strict=True):
+    for axes, what in zip(panels, ("rounds", "models sent per node"), strict=True):
         axes.set(yscale="log", xlabel=what, ylim=(TARGET, 1.5), xlim=(0, 60))
         axes.grid(alpha=0.3)
     panels[0].set_ylabel(f"distance from the mean of {nodes} nodes, relative")

@@ -1,10 +1,9 @@
-"""BLEU of a small transformer, German to English, on eight nodes and beside allreduce.
+"""Compares gossip and all-reduce on German-to-English translation with a small transformer.
 
 Run: python -m experiments.trans_de_en.run
-     data: apt-get install trans-de-en; python -m jaxdec.data prepare trans_de_en
+     data: apt-get install trans-de-en; jaxdec data prepare trans_de_en
 
-Writes results.jsonl beside this file and fills the README's table. Finished runs are not done
-again.
+Writes results.jsonl and updates the README's table. Finished runs are skipped.
 """
 
 import pathlib
@@ -19,7 +18,7 @@ RATES = (2e-3, 4e-3, 8e-3)
 
 
 def get_config() -> ConfigDict:
-    """The config with smaller batches, so that a run takes about four minutes."""
+    """Returns the recipe with smaller batches, so that a run takes about four minutes."""
     config = trans_de_en.get_config()
     config.batch_size = 1024
     config.schedule.name = "cosine"
@@ -40,7 +39,7 @@ STUDIES = (study,)
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from results.jsonl."""
+    """Returns the README's table from results.jsonl."""
     outcomes = study.outcomes()
     first, *_ = outcomes
     base = outcomes[first].values("eval/bleu")
@@ -54,12 +53,12 @@ def tables() -> dict[str, str]:
         ]
         for name, outcome in outcomes.items()
     ]
-    header = ["run", "BLEU", "against allreduce", "test loss, nats a token", "learning rate"]
+    header = ["run", "BLEU", "against allreduce", "test loss, nats per token", "learning rate"]
     return {"bleu": markdown(header, rows)}
 
 
 def main() -> None:
-    study.run(most=1, jobs=2)  # a program of several runs would be compiled apart from that of one
+    study.run(most=1, jobs=2)  # Vmapping several runs would need a second compilation.
     report(HERE, tables())
 
 

@@ -1,7 +1,7 @@
-"""A detection task small enough for two cores: digits on a canvas, found by a single-shot head.
+"""A small object detection task: a single-shot detector finds digits on a canvas.
 
-A cell of an 8 × 8 grid answers for the digit whose centre lies in it: ten class logits, trained by
-the focal loss (arXiv 1708.02002), and the box's centre in the cell and log side.
+Each cell of an 8 × 8 grid predicts the digit whose centre it contains. It outputs ten class logits,
+trained with the focal loss (arXiv 1708.02002), the box centre and the log side length.
 """
 
 import dataclasses
@@ -18,13 +18,13 @@ from jaxdec.models.cnn import PatchConv
 
 SIDE, GRID, CLASSES = 32, 8, 10
 STRIDE = SIDE // GRID
-SIDES = (8, 16)  # of a digit
-MOST = 3  # digits a canvas
+SIDES = (8, 16)  # Digit sizes in pixels.
+MOST = 3  # The maximum number of digits per canvas.
 
 
 @dataclasses.dataclass(frozen=True)
 class Canvases:
-    """Images, and what is on them."""
+    """Images with the classes and bounding boxes of their digits."""
 
     images: np.ndarray  # float32 [N, SIDE, SIDE]
     classes: np.ndarray  # int32 [N, MOST]; −1: no digit
@@ -39,9 +39,9 @@ class Canvases:
         return self.classes[:, 0]
 
     def take(self, index: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
-        """A batch: "inputs" [B, SIDE, SIDE], "classes" [B, GRID, GRID], "boxes" [B, GRID, GRID, 3].
+        """Returns the images at `index`, with a class and a box for each grid cell.
 
-        Class −1 is background. Boxes are the centre in its cell, in cells, and log(side/STRIDE).
+        Class −1 is background. A box is its centre's offset in cell units, and log(side/STRIDE).
         """
         del rng
         classes = np.full((len(index), GRID, GRID), -1, np.int32)
@@ -56,12 +56,12 @@ class Canvases:
 
 
 def canvases(count: int, split: str, seed: int) -> Canvases:
-    """One to three handwritten digits, of one size or twice that, none over another.
+    """Generates canvases with one to three non-overlapping handwritten digits.
 
     Args:
-      count: of canvases.
-      split: "train" or "test": whose digits.
-      seed: of the draw.
+      count: The number of canvases.
+      split: The split from which digits are taken, "train" or "test".
+      seed: The random seed.
     """
     digits = load("digits")
     source = digits.train if split == "train" else digits.test
@@ -88,7 +88,7 @@ def canvases(count: int, split: str, seed: int) -> Canvases:
 
 
 class Detector(nnx.Module):
-    """Three convolutions and a head of CLASSES + 3 numbers a cell."""
+    """Three convolutions and a head that outputs class logits and a box per grid cell."""
 
     def __init__(self, channels: Sequence[int] = (16, 32, 64), *, rngs: nnx.Rngs):
         first, second, third = channels
@@ -113,9 +113,9 @@ class Detector(nnx.Module):
 
 
 def loss(logits: jax.Array, boxes: jax.Array, batch: Batch, gamma: float = 2.0) -> jax.Array:
-    """Focal loss of the classes + L1 of the boxes, over the number of digits."""
+    """Returns the focal classification loss plus the L1 box loss, per digit."""
     is_digit = batch["classes"] >= 0
-    one_hot = jax.nn.one_hot(batch["classes"], CLASSES)  # none of −1
+    one_hot = jax.nn.one_hot(batch["classes"], CLASSES)  # All zeros for the background.
     p = jax.nn.sigmoid(logits)
     right = jnp.where(one_hot == 1, p, 1 - p)
     log_right = jax.nn.log_sigmoid(jnp.where(one_hot == 1, logits, -logits))
@@ -126,9 +126,9 @@ def loss(logits: jax.Array, boxes: jax.Array, batch: Batch, gamma: float = 2.0) 
 
 
 def detections(logits: np.ndarray, boxes: np.ndarray, most: int = 20) -> list[np.ndarray]:
-    """Of each image its best guesses: rows (class, score, x, y, side), after suppression.
+    """Returns each image's detections as rows (class, score, x, y, side).
 
-    Of guesses of one class that overlap by an IoU above 0.5, the best stays.
+    Non-maximum suppression is applied per class, at an IoU of 0.5.
     """
     found = []
     for scores, box in zip(1 / (1 + np.exp(-logits)), boxes, strict=True):
@@ -145,10 +145,11 @@ def detections(logits: np.ndarray, boxes: np.ndarray, most: int = 20) -> list[np
 
 
 def overlap(box: np.ndarray, other: np.ndarray) -> float:
-    """Intersection over union of two squares (x, y, side).
+    """Returns the intersection over union of two squares (x, y, side).
 
-    >>> round(overlap(np.array([4.0, 4.0, 8.0]), np.array([8.0, 4.0, 8.0])), 3)
-    0.333
+    Examples:
+      >>> round(overlap(np.array([4.0, 4.0, 8.0]), np.array([8.0, 4.0, 8.0])), 3)
+      0.333
     """
     low = np.maximum(box[:2] - box[2] / 2, other[:2] - other[2] / 2)
     high = np.minimum(box[:2] + box[2] / 2, other[:2] + other[2] / 2)
@@ -157,10 +158,10 @@ def overlap(box: np.ndarray, other: np.ndarray) -> float:
 
 
 def mean_average_precision(found: Sequence[np.ndarray], truth: Canvases) -> float:
-    """The mean over classes of the area under precision against recall, at an IoU of 0.5.
+    """Returns the mean average precision at an IoU of 0.5, as in PASCAL VOC since 2010.
 
-    A guess is right if it overlaps a digit of its class that no better guess has; precision at a
-    recall is the best at it or beyond, as in PASCAL VOC since 2010.
+    A detection is correct if it matches a digit of its class that no higher-scoring one has
+    matched. The precision at a recall is the maximum at that or any higher recall.
     """
     areas = []
     for label in range(CLASSES):

@@ -1,9 +1,9 @@
-"""DecentLaM, DmSGD and all-reduce's momentum SGD at a large batch, on five models and a detector.
+"""Compares DecentLaM, DmSGD and all-reduce at a large batch, on five classifiers and a detector.
 
 Run: python -m experiments.vision_variety.run
 
-Writes results.jsonl, detection.jsonl and accuracy.png beside this file and fills the README's
-tables. Finished runs are not done again.
+Writes results.jsonl, detection.jsonl and accuracy.png, and updates the README's
+tables. Finished runs are skipped.
 """
 
 import functools
@@ -63,7 +63,7 @@ MODELS: dict[str, dict[str, Any]] = {
 
 
 def get_config() -> ConfigDict:
-    """A quarter of the digits a step."""
+    """Returns a config whose global batch is a quarter of the digits dataset."""
     config = default.get_config()
     config.batch_size = 352
     config.steps = 150
@@ -88,13 +88,13 @@ study = Study(
 STUDIES = (study,)
 
 CANVASES, STEPS, BATCH = 2048, 400, 256
-DETECTORS_RATES = (0.01, 0.03, 0.1, 0.3)  # at 1.0 none learns
+DETECTORS_RATES = (0.01, 0.03, 0.1, 0.3)  # No method learns at 1.0.
 
 
 def detect(
     method: str, rates: list[float], seeds: list[int], steps: int = STEPS, tested: int = 500
 ) -> list[float]:
-    """Train detectors, one a (rate, seed), in one program; the mAP of each's mean model."""
+    """Trains one detector per (rate, seed) under `vmap`, and returns each mean model's mAP."""
     fields = {name.removeprefix("algorithm."): value for name, value in METHODS[method].items()}
     gossip = jaxdec.Gossip(jaxdec.topology.symmetric_exponential(NODES))
     shape = optax.warmup_cosine_decay_schedule(0.0, 1.0, steps // 10, steps)
@@ -151,7 +151,7 @@ _canvases = functools.cache(lambda: detection.canvases(CANVASES, "train", seed=0
 
 
 def detectors() -> list[dict[str, Any]]:
-    """Each method at every rate with seed 0, and at its best with seeds 1 to 3."""
+    """Tunes each method's learning rate with seed 0, and evaluates it with seeds 1 to 3."""
     lines = []
     for method in METHODS:
         scores = detect(method, list(DETECTORS_RATES), [0] * len(DETECTORS_RATES))
@@ -169,7 +169,7 @@ def detectors() -> list[dict[str, Any]]:
 
 
 def _scores() -> dict[tuple[str, str], tuple[np.ndarray, bool]]:
-    """By task and method: percent, over seeds; and whether the best rate is at the edge."""
+    """Maps (task, method) to per-seed scores and whether the best rate is at the grid's edge."""
     found = {}
     for name, outcome in study.outcomes().items():
         task, method = name.rsplit(" ", 1)
@@ -184,7 +184,7 @@ TASKS = (*MODELS, "detection, mAP")
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from the results."""
+    """Returns the README's table."""
     rows, scores = [], _scores()
     for task in TASKS:
         found = {method: scores[task, method] for method in METHODS}
@@ -198,7 +198,7 @@ def tables() -> dict[str, str]:
 
 
 def plot() -> Figure:
-    """A bar a method, a group a task."""
+    """Plots the score of each method, grouped by task."""
     figure = Figure(figsize=(9.6, 3.8), layout="constrained")
     axes, scores = figure.add_subplot(), _scores()
     for index, method in enumerate(METHODS):

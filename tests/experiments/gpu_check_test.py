@@ -1,4 +1,4 @@
-"""The check of one accelerator, on a CPU."""
+"""Runs the accelerator check on a CPU."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Studies: READMEs hold the tables of their results, and a small cell of each runs."""
+"""Checks that each study's README matches its results, and that a small case of it runs."""
 
 import dataclasses
 import importlib
@@ -26,7 +26,7 @@ TUNED = [name for name, module in MODULES.items() if hasattr(module, "STUDIES")]
 
 @pytest.mark.parametrize("name", WITH_TABLES)
 def test_tables_are_the_results(name):
-    """Or say that there are none."""
+    """A study without results must say so."""
     readme = (FOLDER / name / "README.md").read_text()
     assert ("Not run yet" in readme) == (name not in RUN)
     if name in RUN:
@@ -62,8 +62,8 @@ SMALL = {
 
 
 @pytest.mark.parametrize("name", TUNED)
-def test_a_study_knows_what_it_has_done(name):
-    """Else its command would do all of it again."""
+def test_a_study_recognizes_its_finished_runs(name):
+    """Stored keys must match the configs, or the study would repeat its runs."""
     for study in MODULES[name].STUDIES:
         for line in studies.read_lines(study.folder)[::50]:
             config = study.get_config()
@@ -74,7 +74,7 @@ def test_a_study_knows_what_it_has_done(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TUNED)
 def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
-    """Its last one, on digits with a small model."""
+    """Runs the last cell on digits with a small model."""
     whole = MODULES[name].STUDIES[-1]
     config = whole.get_config()
     others = {f"model.{field}": None for field in config.model if field not in ("name", "hidden")}
@@ -142,7 +142,7 @@ def test_rates_are_tried_outward_until_the_best_has_others_on_both_sides(tmp_pat
 
 @pytest.mark.slow
 def test_small_models_train_together(tmp_path):
-    """Three runs, of which one more fills the program; those done are not done again."""
+    """An incomplete batch of runs is padded, and finished runs are skipped."""
     characters = importlib.import_module("experiments.accumulated_adam.characters")
     adam = MODULES["accumulated_adam"]
     cell = adam.Setting(adam.FOUR, b2=0.99, steps=60).cell
