@@ -56,6 +56,7 @@ class Algorithm:
         self, gossip: Gossip, schedule: optax.Schedule | None = None
     ) -> optax.GradientTransformationExtraArgs:
         """Returns the transform. `schedule` overrides the learning rate of a built-in algorithm."""
+        gossip = dataclasses.replace(gossip, explicit_phase=True)
         if self.own is None:
             return factories.make_algorithm(self.config, gossip, schedule)
         if self.layout is None:
@@ -195,7 +196,31 @@ def own_algorithm(
             "optimizer must be an optax transform such as optax.adamw(1e-3), the name of an "
             f"algorithm, or a function from a Gossip to a transform; got {optimizer!r}"
         )
-    return factories.OWN, optimizer
+    return factories.OWN, functools.partial(_from_factory, optimizer)
+
+
+def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+    """Calls a user's function of the gossip, whose result may wrap the gossip in `MultiSteps`.
+
+    That wrapper discards most updates, so the round must follow its count of completed steps. If it
+    is outermost, the count is passed explicitly. For a wrapper deeper in the transform, or one that
+    may skip updates, only stack inspection can tell whether it encloses the gossip.
+    """
+    made = factory(gossip)
+    accumulates = isinstance(getattr(made.update, "__self__", None), optax.MultiSteps)
+
+    def is_wrapper(state: optax.OptState) -> bool:
+        return isinstance(state, optax.MultiStepsState | optax.ApplyIfFiniteState)
+
+    def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> Any:
+        tx, inner = made, state
+        if accumulates and not jax.tree.leaves(state.skip_state):
+            extra["phase"], inner = state.gradient_step, state.inner_opt_state
+        if any(map(is_wrapper, jax.tree.leaves(inner, is_wrapper))):
+            tx = factory(dataclasses.replace(gossip, explicit_phase=False))
+        return _as_transform(tx).update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(made.init, update)
 
 
 def _gossips(tx: optax.GradientTransformation) -> bool:

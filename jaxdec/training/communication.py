@@ -47,6 +47,7 @@ def make_gossip(
             buckets=compiler.buckets(platform, exchanges) if is_mesh else 0,
             parts=parts,
             by_permutes=by_permutes,
+            explicit_phase=True,
         )
 
 

@@ -12,6 +12,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.algorithms import decentralize
 from jaxdec.errors import ConfigError
+from jaxdec.gossip import stack_inspection
 
 pytestmark = pytest.mark.slow
 
@@ -163,3 +164,33 @@ def test_a_pytree_that_only_holds_arrays_trains():
 def test_a_mask_of_another_model_is_an_error():
     with pytest.raises(ConfigError, match=r"^optimizer cannot update this model: .*masks and"):
         fit(PARAMS, squared, optax.adamw(0.1, mask={"other": True}))
+
+
+def outer_multi_steps(gossip):
+    """Only the first update moves the nodes, so two different rounds bring them to consensus."""
+    return optax.MultiSteps(decentralize(optax.sgd(lambda t: 1.0 * (t == 0)), gossip), 2)
+
+
+def distance_after_six_steps(optimizer):
+    train = jaxdec.each_node(lambda node: node * X)
+    fields = {"nodes": 4, "batch_size": 8, "steps": 6, "lift": "simulate"}
+    result = jaxdec.fit(PARAMS, squared, train=train, optimizer=optimizer, **fields)
+    return result.summary["consensus_distance"]
+
+
+@pytest.mark.parametrize(
+    "optimizer", [None, "allreduce", TRANSFORMS["multi steps"], outer_multi_steps]
+)
+def test_fit_does_not_inspect_the_stack(optimizer, monkeypatch):
+    monkeypatch.setattr(stack_inspection, "_frames", lambda _: pytest.fail("read the stack"))
+    agrees = distance_after_six_steps(optimizer) < 1e-5
+    assert agrees == (optimizer in ("allreduce", outer_multi_steps))
+
+
+def test_a_users_other_wrappers_around_gossip_are_still_detected():
+    def chained(gossip):
+        return optax.chain(optax.zero_nans(), outer_multi_steps(gossip))
+
+    assert distance_after_six_steps(chained) < 1e-5
+    with pytest.raises(ConfigError, match="apply_if_finite around gossip"):
+        distance_after_six_steps(lambda g: optax.apply_if_finite(decentralize(optax.sgd(1), g), 3))

@@ -3,11 +3,11 @@
 from typing import Any
 
 import jax
-from jax.interpreters import partial_eval
 
 from jaxdec.data.dataset import Batch, abstract_batch
 from jaxdec.data.normalize import columns
 from jaxdec.training.tasks.objective import Objective
+from jaxdec.xla import internals
 
 
 def columns_read(objective: Objective, rows: int, batch: Batch, train: bool) -> set[str]:
@@ -27,5 +27,5 @@ def columns_read(objective: Objective, rows: int, batch: Batch, train: bool) -> 
     pure = objective.pure
     model = pure.params, pure.statistics, pure.frozen
     jaxpr = jax.make_jaxpr(outputs)(abstract_batch(batch, rows), *model).jaxpr
-    _, used = partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    _, used = internals.dce_jaxpr(jaxpr)
     return {column for column, is_used in zip(columns(batch), used, strict=False) if is_used}

@@ -212,7 +212,7 @@ def test_without_an_argument_a_config_is_the_first(name):
     ("argument", "message"),
     [
         ("16k", "data.name='imagenet2012' is not prepared in"),
-        ("4k", "batch '4k' is unknown; write :2k, :8k, :16k, :32k after the file"),
+        ("4k", "batch '4k' is unknown; append one of :2k, :8k, :16k, :32k"),
     ],
 )
 def test_an_argument_follows_the_file(argument, message, tmp_path):
