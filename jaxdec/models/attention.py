@@ -6,6 +6,68 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 from flax import nnx
+from jax.typing import DTypeLike
+
+from jaxdec.models.remat import remat
+
+# A layer with more attention scores than this recomputes them in the backward pass.
+MAX_STORED_SCORES = 2**26
+
+
+def cudnn_obstacle(dtype: DTypeLike, head_size: int, dropout: float) -> str | None:
+    """Returns the reason why cuDNN's flash attention cannot be used, or None if it can."""
+    if _cuda_capability() < 8:
+        return "cuDNN needs an NVIDIA GPU of compute capability 8.0 or more"
+    if dtype != jnp.bfloat16:
+        return "cuDNN needs dtype='bfloat16'"
+    if head_size % 8 or head_size > 128:
+        return f"cuDNN needs a head size that is a multiple of 8 up to 128, not {head_size}"
+    if dropout:
+        return "jax.nn.dot_product_attention does not support dropout"
+    return None
+
+
+def _cuda_capability() -> float:
+    """Returns the compute capability of the default device, or 0 if it is not a CUDA GPU."""
+    device = jax.local_devices()[0]
+    return float(device.compute_capability) if "cuda" in device.client.platform_version else 0.0
+
+
+class CausalAttention(nnx.Module):
+    """Causal grouped-query attention, without projections.
+
+    Args:
+      dropout: the dropout rate of the attention weights.
+      flash: whether to use cuDNN's flash attention where it is supported.
+    """
+
+    def __init__(self, dropout: float, flash: bool):
+        self.drop = nnx.Dropout(dropout)
+        self.flash = flash
+
+    def __call__(
+        self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None = None
+    ) -> jax.Array:
+        """Attends with queries [B, T, heads, D] to keys and values [B, T, kv_heads, D]."""
+        batch, length, heads, head_size = q.shape
+        if self.flash and cudnn_obstacle(q.dtype, head_size, self.drop.rate) is None:
+            # The backward pass needs an even length. The causal mask hides the padding.
+            q, k, v = (jnp.pad(x, ((0, 0), (0, length % 2), (0, 0), (0, 0))) for x in (q, k, v))
+            output = jax.nn.dot_product_attention(q, k, v, is_causal=True, implementation="cudnn")
+            return output[:, :length]
+        if batch * heads * length**2 > MAX_STORED_SCORES:
+            return remat(CausalAttention._with_xla)(self, q, k, v, key)
+        return self._with_xla(q, k, v, key)
+
+    def _with_xla(
+        self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None
+    ) -> jax.Array:
+        # The "xla" implementation of jax.nn.dot_product_attention computes the same scores, but
+        # has no dropout and is slower on CPU.
+        batch, length, heads, _ = q.shape
+        k, v = (jnp.repeat(x, heads // x.shape[2], axis=2) for x in (k, v))
+        causal = jnp.broadcast_to(jnp.tri(length, dtype=bool), (batch, length, length))
+        return attend(q, k, v, causal, lambda weights: self.drop(weights, rngs=key))
 
 
 def attend(

@@ -1,4 +1,4 @@
-"""GPT-2, and the same decoder with Llama's layers."""
+"""A decoder-only transformer with the architecture of GPT-2 or Llama."""
 
 import functools
 import math
@@ -11,13 +11,14 @@ from jax.typing import DTypeLike
 
 from jaxdec.models import attention, blocks
 from jaxdec.models.remat import remat
+from jaxdec.models.scan import LayerStack
 from jaxdec.models.tied import tied_logits
 
 STYLES = ("gpt2", "llama")
 
 
 class Gpt(nnx.Module):
-    """A decoder-only transformer with pre-norm blocks and tied input and output embeddings.
+    """A decoder-only transformer with pre-norm blocks.
 
     x ← embed(tokens); x ← x + attention(norm(x)), x ← x + mlp(norm(x)) in each block;
     logits = norm(x) embedᵀ.
@@ -40,6 +41,13 @@ class Gpt(nnx.Module):
         Training drives the probability of the extra tokens towards zero.
       remat: whether to use gradient checkpointing on each block.
       dtype: the compute dtype; parameters, norms, softmax and logits are float32.
+      kv_heads: the number of key-value heads, for grouped-query attention. Defaults to `heads`.
+      mlp: the hidden size of the MLPs. Defaults to 4 · width, or about 8/3 · width for "llama".
+      rope_base: the base of the rotary embeddings' wavelengths, for "llama".
+      tie_embeddings: whether the output layer shares the input embedding's weights.
+      scan_layers: whether to stack the blocks' parameters and run the blocks in a `lax.scan`.
+        This changes the parameter tree and the initial values.
+      flash_attention: whether to use cuDNN's flash attention where it is supported.
       rngs: the random streams for initialization.
 
     Raises:
@@ -63,10 +71,24 @@ class Gpt(nnx.Module):
         vocabulary_multiple: int = 1,
         dtype: DTypeLike = jnp.float32,
         *,
+        kv_heads: int | None = None,
+        mlp: int | None = None,
+        rope_base: float = 10_000.0,
+        tie_embeddings: bool = True,
+        scan_layers: bool = False,
+        flash_attention: bool = True,
         rngs: nnx.Rngs,
     ):
         if style not in STYLES:
             raise ValueError(f"{style=} is unknown; choices: {', '.join(STYLES)}")
+        kv_heads = heads if kv_heads is None else kv_heads
+        for name, value in dict(
+            heads=heads, kv_heads=kv_heads, mlp=mlp, rope_base=rope_base
+        ).items():
+            if value is not None and not value > 0:
+                raise ValueError(f"{name}={value} must be positive")
+        if heads % kv_heads:
+            raise ValueError(f"{kv_heads=} must divide {heads=}")
         if width % heads or (style == "llama" and width // heads % 2):
             even = "an even multiple" if style == "llama" else "a multiple"
             raise ValueError(f"{width=} must be {even} of {heads=} for style {style!r}")
@@ -75,7 +97,8 @@ class Gpt(nnx.Module):
         if vocabulary_multiple < 1:
             raise ValueError(f"{vocabulary_multiple=} must be at least 1")
         (self.context,) = input_shape
-        self.heads = heads
+        self.layers, self.heads, self.kv_heads = layers, heads, kv_heads
+        self.flash_attention = flash_attention
         self.dtype = blocks.compute_dtype(dtype)
         self.remat = remat
         init = nnx.initializers.normal(0.02)
@@ -87,34 +110,71 @@ class Gpt(nnx.Module):
             else None
         )
         self.drop = nnx.Dropout(dropout)
-        self.blocks = nnx.List(
-            [
-                Block(heads, width, layers, style, dropout, dtype=self.dtype, rngs=rngs)
-                for _ in range(layers)
-            ]
+        make_block = functools.partial(
+            Block,
+            heads,
+            width,
+            layers,
+            style,
+            dropout,
+            kv_heads=kv_heads,
+            mlp=mlp,
+            rope_base=rope_base,
+            flash_attention=flash_attention,
+            dtype=self.dtype,
+        )
+        self.blocks = (
+            LayerStack(make_block, layers, remat=remat, rngs=rngs)
+            if scan_layers
+            else nnx.List([make_block(rngs=rngs) for _ in range(layers)])
         )
         self.norm = _norm(style, width, rngs)
+        self.head = (
+            None if tie_embeddings else nnx.Embed(rows, width, embedding_init=init, rngs=rngs)
+        )
 
     def __call__(
         self, tokens_BxT: jax.Array, rngs: nnx.Rngs | jax.Array | None = None
     ) -> jax.Array:
+        """Returns the next-token logits, float32 [B, T, vocabulary]."""
+        return self.logits(self.features(tokens_BxT, rngs))
+
+    def features(
+        self, tokens_BxT: jax.Array, rngs: nnx.Rngs | jax.Array | None = None
+    ) -> jax.Array:
+        """Returns the input of the output layer, [B, T, width]."""
         length = tokens_BxT.shape[1]
         if length > self.context:
             raise ValueError(
                 f"a sequence of {length} tokens does not fit input_shape=({self.context},)"
             )
         key = attention.dropout_key(self.drop, rngs)
-        keys = attention.split_key(key, len(self.blocks) + 1)
+        keys = attention.split_key(key, self.layers + 1)
         # The lookup is in float32 so that the gradients of repeated tokens accumulate in float32.
         x = self.embed(tokens_BxT)
         if self.positions is not None:
             x += jnp.broadcast_to(self.positions(jnp.arange(length)), x.shape)
         x = self.drop(x, rngs=keys[0]).astype(self.dtype)
-        apply_block = remat(Block.__call__) if self.remat else Block.__call__
-        for block, key in zip(self.blocks, keys[1:], strict=True):
-            x = apply_block(block, x, key)
-        x = self.norm(x).astype(self.dtype)
-        return tied_logits(x, self.embed.embedding.astype(self.dtype)).astype(jnp.float32)
+        if isinstance(self.blocks, LayerStack):
+            x = self.blocks(x, None if key is None else jnp.array(keys[1:]))
+        else:
+            apply_block = remat(Block.__call__) if self.remat else Block.__call__
+            for block, key in zip(self.blocks, keys[1:], strict=True):
+                x = apply_block(block, x, key)
+        return self.norm(x).astype(self.dtype)
+
+    def logits(self, features_BxTxD: jax.Array) -> jax.Array:
+        """Applies the output layer to the `features` of any number of positions."""
+        head = self.embed if self.head is None else self.head
+        return tied_logits(features_BxTxD, head.embedding.astype(self.dtype)).astype(jnp.float32)
+
+    def describe_attention(self) -> str:
+        """Returns a log line that names the attention implementation, and the reason for it."""
+        if not self.flash_attention:
+            return "attention: XLA (flash_attention=False)"
+        head_size = self.embed.features // self.heads
+        obstacle = attention.cudnn_obstacle(self.dtype, head_size, self.drop.rate)
+        return f"attention: XLA ({obstacle})" if obstacle else "attention: cuDNN flash attention"
 
     def split_axes(self, devices: int) -> dict[str, int]:
         """Returns {parameter name: sharded axis} for tensor parallelism over `devices` devices.
@@ -124,27 +184,29 @@ class Gpt(nnx.Module):
         Raises:
           ValueError: `devices` does not divide the number of heads or the vocabulary size.
         """
-        if self.heads % devices:
-            raise ValueError(
-                f"heads={self.heads} do not divide over {devices} devices; use a multiple of "
-                f"{devices}, or style='fsdp'"
-            )
+        for name, heads in (("heads", self.heads), ("kv_heads", self.kv_heads)):
+            if heads % devices:
+                raise ValueError(
+                    f"{name}={heads} do not divide over {devices} devices; use a multiple of "
+                    f"{devices}, or style='fsdp'"
+                )
         rows = self.embed.num_embeddings
         if rows % devices:
             raise ValueError(
                 f"a vocabulary of {rows} does not divide over {devices} devices; set "
                 f"vocabulary_multiple={devices}, or style='fsdp'"
             )
-        return {
-            "embed.embedding": 0,
+        embeddings = {"embed.embedding": 0, "head.embedding": 0}
+        kernels = {
             "qkv.kernel": 1,
-            "qkv.bias": 0,
             "attention_out.kernel": 0,
             "gate.kernel": 1,
             "up.kernel": 1,
-            "up.bias": 0,
             "down.kernel": 0,
         }
+        if isinstance(self.blocks, LayerStack):
+            return embeddings | {name: axis + 1 for name, axis in kernels.items()}
+        return embeddings | kernels | {"qkv.bias": 0, "up.bias": 0}
 
 
 class Block(nnx.Module):
@@ -158,6 +220,10 @@ class Block(nnx.Module):
         style: str,
         dropout: float,
         *,
+        kv_heads: int | None = None,
+        mlp: int | None = None,
+        rope_base: float = 10_000.0,
+        flash_attention: bool = True,
         dtype: DTypeLike,
         rngs: nnx.Rngs,
     ):
@@ -172,14 +238,15 @@ class Block(nnx.Module):
             )
 
         residual_std = 0.02 / math.sqrt(2 * layers)
-        self.heads = heads
-        self.rotary = style == "llama"
+        self.heads, self.kv_heads = heads, kv_heads or heads
+        self.rope_base = rope_base if style == "llama" else None
         self.dtype = dtype
         self.attention_norm = _norm(style, width, rngs)
-        self.qkv = linear(width, 3 * width)
+        self.qkv = linear(width, (heads + 2 * self.kv_heads) * (width // heads))
+        self.attend = attention.CausalAttention(dropout, flash_attention)
         self.attention_out = linear(width, width, residual_std)
         self.mlp_norm = _norm(style, width, rngs)
-        hidden = 4 * width if style == "gpt2" else -(-8 * width // 3 // 64) * 64
+        hidden = mlp or (4 * width if style == "gpt2" else -(-8 * width // 3 // 64) * 64)
         self.gate = linear(width, hidden) if style == "llama" else None
         self.up = linear(width, hidden)
         self.down = linear(hidden, width, residual_std)
@@ -194,14 +261,17 @@ class Block(nnx.Module):
 
     def _attention(self, x_BxTxD: jax.Array, key: jax.Array | None) -> jax.Array:
         batch, length, width = x_BxTxD.shape
-        # Columns are ordered by head, so that tensor parallelism can shard them.
-        qkv = self.qkv(x_BxTxD).reshape(batch, length, self.heads, 3, -1)
-        q, k, v = (qkv[:, :, :, i] for i in range(3))
-        if self.rotary:
-            q, k = rotate(q), rotate(k)
-        causal = jnp.broadcast_to(jnp.tri(length, dtype=bool), (batch, length, length))
-        attended = attention.attend(q, k, v, causal, functools.partial(self.drop, rngs=key))
-        return self.attention_out(attended.reshape(batch, length, width))
+        # Columns are grouped by key-value head, as (queries..., key, value), so that tensor
+        # parallelism can shard them.
+        qkv = self.qkv(x_BxTxD).reshape(batch, length, self.kv_heads, -1, width // self.heads)
+        group = self.heads // self.kv_heads
+        q, k, v = (
+            x.reshape(batch, length, -1, width // self.heads)
+            for x in jnp.split(qkv, [group, group + 1], axis=3)
+        )
+        if self.rope_base is not None:
+            q, k = rotate(q, self.rope_base), rotate(k, self.rope_base)
+        return self.attention_out(self.attend(q, k, v, key).reshape(batch, length, width))
 
     def _mlp(self, x_BxTxD: jax.Array) -> jax.Array:
         if self.gate is None:

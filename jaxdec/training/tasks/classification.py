@@ -7,7 +7,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jaxdec.models.gpt import Gpt
 from jaxdec.models.pure import outputs
+
+# A GPT computes at most this many logits at a time (512 MB in float32), or those of one position.
+MAX_LOGITS = 2**27
 
 
 def token_scores(
@@ -40,14 +44,20 @@ def make_loss(
 ) -> Callable[..., tuple[jax.Array, dict[str, jax.Array]]]:
     """Returns a mean cross-entropy loss for batches with "inputs" and "labels".
 
-    Label smoothing affects only the gradient. The reported loss is never smoothed.
+    Label smoothing affects only the gradient. The reported loss is never smoothed. For a `Gpt`,
+    large logits are computed in chunks of positions, and recomputed in the backward pass.
     """
 
     def cross_entropy(
         model: Any, batch: dict[str, Any], key: jax.Array, train: bool
     ) -> tuple[jax.Array, dict[str, jax.Array]]:
-        logits = outputs(model, batch["inputs"], key if train else None)
-        return scores(logits, batch["labels"], label_smoothing if train else 0.0)
+        dropout_key, smoothing = (key, label_smoothing) if train else (None, 0.0)
+        inputs, labels = batch["inputs"], batch["labels"]
+        # A subclass may override `__call__`, which the chunked path would skip.
+        if type(model) is Gpt and labels.size * model.embed.num_embeddings > MAX_LOGITS:
+            features = model.features(inputs, dropout_key)
+            return _means(_chunked_sums(model, features, labels, smoothing), labels)
+        return scores(outputs(model, inputs, dropout_key), labels, smoothing)
 
     return cross_entropy
 
@@ -56,10 +66,44 @@ def scores(
     logits: jax.Array, labels: jax.Array, label_smoothing: float
 ) -> tuple[jax.Array, dict[str, jax.Array]]:
     """Returns the mean smoothed loss, and metrics whose weight is the number of labels."""
+    return _means(_sums(logits, labels, label_smoothing), labels)
+
+
+def _sums(logits: jax.Array, labels: jax.Array, label_smoothing: float) -> dict[str, jax.Array]:
+    """Returns the smoothed loss and the metrics, each summed over the labels."""
+    smoothed, correct = token_scores(logits, labels, label_smoothing)
+    sums = {"smoothed": smoothed, "accuracy": correct}
+    if label_smoothing:
+        sums["loss"] = token_scores(logits, labels)[0]
+    return sums
+
+
+def _means(sums: dict[str, jax.Array], labels: jax.Array) -> tuple[jax.Array, dict[str, jax.Array]]:
+    """Converts the result of `_sums` to the result of `scores`."""
     weight = jnp.sum(labels >= 0).astype(jnp.float32)
     count = jnp.maximum(weight, 1)
-    loss, correct = token_scores(logits, labels, label_smoothing)
-    metrics = {"accuracy": correct / count, "weight": weight}
-    if label_smoothing:
-        metrics["loss"] = token_scores(logits, labels)[0] / count
-    return loss / count, metrics
+    means = {name: total / count for name, total in sums.items()}
+    loss = means.pop("smoothed")
+    return loss, means | {"weight": weight}
+
+
+def _chunked_sums(
+    model: Gpt, features_BxTxD: jax.Array, labels_BxT: jax.Array, label_smoothing: float
+) -> dict[str, jax.Array]:
+    """Computes `_sums` in chunks of positions. The batch axis stays whole, as it may be sharded."""
+    batch, length = labels_BxT.shape
+    longest = max(1, MAX_LOGITS // (batch * model.embed.num_embeddings))
+    size = 2 ** (longest.bit_length() - 1)  # a power of two divides most sequence lengths
+
+    def chunks(x: jax.Array, fill: int) -> jax.Array:
+        padding = [(0, 0), (0, -length % size), (0, 0)][: x.ndim]
+        x = jnp.pad(x, padding, constant_values=fill)
+        return x.reshape(batch, -1, size, *x.shape[2:]).swapaxes(0, 1)
+
+    def chunk_sums(chunk: tuple[jax.Array, jax.Array]) -> dict[str, jax.Array]:
+        features, labels = chunk
+        return _sums(model.logits(features), labels, label_smoothing)
+
+    recomputed = jax.checkpoint(chunk_sums, prevent_cse=False)
+    sums = jax.lax.map(recomputed, (chunks(features_BxTxD, 0), chunks(labels_BxT, -1)))
+    return jax.tree.map(jnp.sum, sums)
