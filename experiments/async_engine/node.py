@@ -21,11 +21,9 @@ from configs import default
 from jaxdec import topology
 from jaxdec._typing import PyTree
 from jaxdec.distributed import world
-from jaxdec.engines.asynchronous import engine, threads
+from jaxdec.engines.asynchronous import runner, thread_endpoint
 from jaxdec.engines.asynchronous.group import Group
-from jaxdec.engines.asynchronous.messages import Messages
-from jaxdec.engines.asynchronous.mpi import Counts
-from jaxdec.engines.asynchronous.mpi import Endpoint as MpiEndpoint
+from jaxdec.engines.asynchronous.mpi_endpoint import Counts, MpiEndpoint
 from jaxdec.engines.asynchronous.replica import KINDS, Event, Model, Replica
 from jaxdec.engines.asynchronous.shardings import worker_shardings
 from jaxdec.engines.asynchronous.worker import (
@@ -37,7 +35,7 @@ from jaxdec.engines.asynchronous.worker import (
     Worker,
 )
 from jaxdec.engines.host import steps
-from jaxdec.engines.host.exchange import Exchange, messages_of
+from jaxdec.engines.host.exchange import Exchange
 from jaxdec.topology import pairs as graph
 from jaxdec.training.build import build
 
@@ -200,10 +198,10 @@ def in_threads(args: argparse.Namespace) -> list[Report]:
     """Runs all workers as threads and returns their reports."""
     group = Group(graph.pairs(topology.complete_bipartite(args.workers)))
     parts = [Part(args, i, group) for i in group.workers]
-    ends = threads.connect(args.workers, worker_shardings(jax.devices()[:1]), deadline=60.0)
+    ends = thread_endpoint.connect(args.workers, worker_shardings(jax.devices()[:1]), deadline=60.0)
     tickets = Tickets(10**9)
     workers = [part.worker(end) for part, end in zip(parts, ends, strict=True)]
-    engine.run(workers, tickets, closing(args, tickets, parts[0].replica))
+    runner.run(workers, tickets, closing(args, tickets, parts[0].replica))
     return [part.report() for part in parts]
 
 
@@ -211,27 +209,28 @@ def in_processes(args: argparse.Namespace, found: world.World) -> list[Report]:
     """Runs this process's worker and returns the reports of all workers."""
     group = Group(graph.pairs(topology.complete_bipartite(found.size)))
     part = Part(args, found.rank, group)
-    messages = Messages(found, group, print)
-    ended: set[int] = {found.rank}
+    transport, ended = found.transport, {found.rank}
     counts = Counts(found.rank, 10**9, [0] * found.size)
+    end = MpiEndpoint(found, group, counts, part.replica.like_sent(), print)
 
-    def handle(source: int, note: str) -> None:
-        """Stops this worker as soon as any other has stopped."""
-        ended.add(source)
-        counts.close()
-
-    messages.handle = handle
-    end = MpiEndpoint(messages, counts, part.replica.like_sent())
+    def watch() -> None:
+        """Stops this worker once any worker has stopped."""
+        close_if_done()
+        for source, _ in iter(lambda: transport.take("ended"), None):
+            ended.add(source)
+            counts.close()
 
     def finish() -> None:
-        messages.broadcast("ended")
-        while ended != set(group.living):
+        transport.post_to_peers("ended", None)
+        while not ended.issuperset(group.living):
             time.sleep(1e-3)
+            watch()
 
-    found.comm.Barrier()
-    engine.run([part.worker(end)], counts, closing(args, counts, part.replica), finish)
-    messages.flush()
-    return found.comm.allgather(part.report())
+    found.meet()
+    close_if_done = closing(args, counts, part.replica)
+    runner.run([part.worker(end)], counts, watch, finish)
+    transport.flush()
+    return transport.comm.allgather(part.report())
 
 
 def in_lock_step(args: argparse.Namespace, found: world.World) -> list[Report]:
@@ -246,18 +245,18 @@ def in_lock_step(args: argparse.Namespace, found: world.World) -> list[Report]:
     factor = args.factor if found.rank == args.slow else 1.0
     grads = jax.tree.map(jnp.zeros_like, params)
     ends: list[float] = []
-    with Exchange(messages_of(found), rounds, stepper.like, config.steps) as exchange:
+    with Exchange(found, rounds, stepper.like, config.steps) as exchange:
         stepper.begin(exchange, 0)
         for step in itertools.count():
             time.sleep(args.seconds * factor * (step >= WARM))
             stepper.take(step, grads)
             jax.block_until_ready(stepper.params)
             ends.append(time.monotonic())
-            seconds = exchange.meet(ends[-1] - ends[:WARM][-1], max)
+            seconds = found.reduce(ends[-1] - ends[:WARM][-1], max)
             if seconds > args.run_seconds and step + 1 >= WARM + FEWEST:
                 break
     mine = Report(found.rank, ends[WARM:], [], {}, 0, np.zeros(0))
-    return found.comm.allgather(mine)
+    return found.transport.comm.allgather(mine)
 
 
 def rate(seconds: Sequence[float], first: float) -> float:

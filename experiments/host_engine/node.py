@@ -12,7 +12,6 @@ from ml_collections import ConfigDict
 
 from configs import default
 from jaxdec.distributed import world
-from jaxdec.engines.host.exchange import messages_of
 from jaxdec.tools.runtime.host import Engine
 from jaxdec.training.build import build
 
@@ -48,7 +47,7 @@ def main() -> None:
         assert found is not None
         config = config_of(args, found.size)
         run = build(config)
-        steps = Engine(messages_of(found), run).time_steps(WARM, lambda step: args.sleep)
+        steps = Engine(found, run).time_steps(WARM, lambda step: args.sleep)
         if found.rank == 0:
             size = sum(x.nbytes for x in jax.tree.leaves(run.model.params))
             print(json.dumps({"seconds": sum(steps).tolist(), "model_bytes": size}), flush=True)

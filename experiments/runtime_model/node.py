@@ -14,9 +14,7 @@ from typing import Any
 import numpy as np
 
 from experiments.runtime_model.cells import CALIBRATED_ON, WARM, Cell
-from jaxdec.distributed import world
-from jaxdec.engines.asynchronous.messages import Messages
-from jaxdec.engines.host.exchange import messages_of
+from jaxdec.distributed.world import World, connect
 from jaxdec.tools.runtime.calibrate import of_processes
 from jaxdec.tools.runtime.host import Engine
 from jaxdec.tools.runtime.profile import Profile
@@ -47,29 +45,29 @@ def shape(host: int, rate: int, inside: int | None) -> None:
         subprocess.run(line.split(), check=True, capture_output=True)
 
 
-def measure(messages: Messages, engines: dict[str, Engine], cell: Cell) -> dict[str, Any]:
+def measure(world: World, engines: dict[str, Engine], cell: Cell) -> dict[str, Any]:
     """Measures a cell and returns its record for results.jsonl."""
-    comm, host = messages.world.comm, messages.world.rank
+    host = world.rank
     config = cell.config()
     name = f"{cell.method}, {cell.layers} × {cell.width}"
     if name not in engines:
-        engines[name] = Engine(messages, build(config))
+        engines[name] = Engine(world, build(config))
         shape(host, FAST, None)
         engines[name].time_steps(warm=WARM)  # compiles
     shape(host, cell.rate, cell.inside)
     draws = cell.draws(host)
     steps = engines[name].time_steps(WARM, draws.__getitem__, cell.overlaps)
-    every = np.array(comm.allgather(np.array(steps)))  # [hosts, 3, steps]
+    every = np.array(world.all_gather(np.array(steps)))  # [hosts, 3, steps]
     of_steps = every.mean(axis=0).round(5)
     return dict(zip(("compute", "update", "wait"), of_steps.tolist(), strict=True))
 
 
-def calibrated(messages: Messages, hosts: int) -> Profile:
+def calibrated(world: World, hosts: int) -> Profile:
     """Calibrates a profile at a bandwidth and on a graph outside the main grid."""
-    shape(messages.world.rank, CALIBRATED, None)
+    shape(world.rank, CALIBRATED, None)
     cell = Cell("calibration", hosts, "one-peer ring", CALIBRATED)
-    config, draws = cell.config(), cell.draws(messages.world.rank)
-    profile = of_processes(messages, build(config), CALIBRATED * 1e6 / 8, draws.__getitem__)
+    config, draws = cell.config(), cell.draws(world.rank)
+    profile = of_processes(world, build(config), CALIBRATED * 1e6 / 8, draws.__getitem__)
     return dataclasses.replace(profile, machine=f"{hosts} emulated hosts on 2 CPU cores")
 
 
@@ -77,17 +75,17 @@ def main() -> None:
     """Measures the given cells in order. Host 0 writes the results."""
     cells = [Cell(**fields) for fields in json.loads(sys.argv[1])]
     keep_compiled()
-    with world.connect(os.environ) as found:
-        assert found is not None
-        messages, engines = messages_of(found), {}
-        path = HERE / f"hosts_{found.size}.json"
-        if found.size in CALIBRATED_ON and not found.comm.bcast(path.exists()):
-            profile = calibrated(messages, found.size)
-            if found.rank == 0:
+    with connect(os.environ) as world:
+        assert world is not None
+        engines = {}
+        path = HERE / f"hosts_{world.size}.json"
+        if world.size in CALIBRATED_ON and not world.broadcast(path.exists):
+            profile = calibrated(world, world.size)
+            if world.rank == 0:
                 profile.save(path)
         for cell in cells:
-            line = {"overrides": vars(cell)} | measure(messages, engines, cell)
-            if found.rank == 0:
+            line = {"overrides": vars(cell)} | measure(world, engines, cell)
+            if world.rank == 0:
                 with (HERE / "results.jsonl").open("a") as file:
                     file.write(json.dumps(line) + "\n")
 

@@ -108,7 +108,7 @@ def test_a_replay_names_the_first_difference(tmp_path, capsys):
     found.save(tmp_path)
     code, printed = _replay(tmp_path, capsys)
     assert code == 1
-    assert "the model of worker 2 is not what it was" in printed.out
+    assert "the model of worker 2 differs" in printed.out
     steps = found.events[1].steps
     last = max(i for i, event in enumerate(found.events[1]) if event.kind == "apply")
     steps[last] += 1000  # another learning rate
