@@ -15,6 +15,7 @@ from ml_collections import ConfigDict
 from rich.console import Console
 
 from jaxdec import algorithms, engines, errors, storage
+from jaxdec._compat.checkpoints import as_saved
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
@@ -28,6 +29,7 @@ from jaxdec.training.configuration import elastic, validate
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.reporting.metrics import RunLog, read_records, summary_table, with_null
+from jaxdec.training.results.collect import collect_result
 from jaxdec.training.results.result import Result
 from jaxdec.training.run_context import (
     RunContext,
@@ -71,7 +73,8 @@ def fit(
 
     Args:
       model: An `nnx.Module`, a Linen module, a `jaxdec.Stateful`, or any pytree of arrays and NNX
-        modules. It is not modified.
+        modules. It is not modified. It may also be a function of `rngs` or `key` that builds one,
+        which lets a sharded model be initialized directly in its shards.
       loss: A function `loss(model, batch)` that returns the loss on one node's batch, or a pair of
         the loss and a dict of metrics. It also receives `train` and `key` if its signature names
         them. See `jaxdec.Task`.
@@ -227,12 +230,12 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
             f"--workdir={folder} was trained on {theirs} nodes; set config.nodes={theirs}"
         )
     like = run.abstract_state()
-    checkpoints, step = restore.open_latest(folder, f"--workdir={folder}", config, like)
-    source = restore.Source(folder, step, checkpoints.num_nodes(step))
+    saved = restore.open_compatible(folder, f"--workdir={folder}", config, like)
+    source = restore.Source(folder, saved.step, saved.nodes)
     state, _ = restore.load_resized(source, like, run.placement, "mean")
     evaluation = run.evaluation()
     scores = evaluation(state.params, state.statistics) | run.final_scores(evaluation, state)
-    return {"step": step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
+    return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
 
 
 def train_and_evaluate(
@@ -413,12 +416,14 @@ def _check(config: ConfigDict, world: World | None, folder: storage.Path | None)
 
 def _result(trained: _Trained, world: World | None) -> Result:
     """Returns the result of a finished run, on every process."""
+    if world is None:
+        return collect_result(trained.run, trained.checkpoints, trained.records, trained.summary)
 
     def collect() -> tuple[Any, ...]:
         return jax.tree.leaves(_final_models(trained)), trained.records, trained.summary
 
     # With MPI, only the leader has the models and metrics of all nodes.
-    leaves, records, summary = collect() if world is None else world.broadcast(collect)
+    leaves, records, summary = world.broadcast(collect)
     pure = trained.run.model
     structure = jax.tree.structure(((pure.params, pure.statistics),) * 2)
     stacked, mean = jax.tree.unflatten(structure, leaves)
@@ -430,6 +435,6 @@ def _final_models(trained: _Trained) -> tuple[Any, Any]:
     run, checkpoints = trained.run, trained.checkpoints
     latest = checkpoints.latest_step()
     assert latest is not None
-    state = restore.as_saved(checkpoints, latest, run.abstract_state())
+    state = as_saved(checkpoints, latest, run.abstract_state())
     stacked = state.params, state.statistics
     return jax.tree.map(run.placement.fetch, (stacked, run.evaluation().mean_model(*stacked)))

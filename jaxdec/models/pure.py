@@ -13,6 +13,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters import container, flax_linen, flax_nnx, pytree
 from jaxdec.models.adapters.base import Adapter, Use, as_filter, is_array
+from jaxdec.models.annotations import Annotation, read_annotations
 
 
 class Pure(NamedTuple):
@@ -27,6 +28,8 @@ class Pure(NamedTuple):
         model's randomness derives from `key`.
       bind: (params, statistics, frozen) → the model in evaluation mode.
       adapter: the adapter of the model's framework, or None for a model given as functions.
+      annotations: the Flax partitioning annotations, by parameter name.
+      initialize: () → (params, frozen), for a model that has only their shapes so far.
     """
 
     params: PyTree
@@ -36,6 +39,8 @@ class Pure(NamedTuple):
     call: Callable[..., tuple[Any, PyTree]]
     bind: Callable[..., Any]
     adapter: Adapter | None = None
+    annotations: dict[str, Annotation] | None = None
+    initialize: Callable[[], tuple[PyTree, PyTree]] | None = None
 
     @property
     def bytes(self) -> int:
@@ -91,7 +96,8 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
     else:
         adapter, parts = pytree.split(model, chosen, use)
     _check(parts.params, type(model).__name__, trainable)
-    return Pure(*parts, adapter.compute_dtypes(parts), adapter.call, adapter.bind, adapter)
+    dtypes = adapter.compute_dtypes(parts)
+    return Pure(*parts, dtypes, adapter.call, adapter.bind, adapter, read_annotations(model))
 
 
 def arrays(model: Any) -> PyTree:

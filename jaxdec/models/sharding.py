@@ -1,5 +1,6 @@
 """Partition specs that shard one node's parameters across its devices."""
 
+from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -8,12 +9,23 @@ from jax.sharding import PartitionSpec
 
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import by_name, name_of
+from jaxdec.models.annotations import Annotation
 
 STYLES = ("fsdp", "tensor")
 AXIS = "model"
+# The axis names in Flax annotations that each style shards, in order of preference.
+ANNOTATED_AXES = {"fsdp": ("fsdp", "data", "model"), "tensor": ("tensor", "tp", "model")}
+# Optimizer state that matches no parameter is sharded if it has at least this many entries.
+_MIN_SHARDED_SIZE = 2**12
 
 
-def specs(model: nnx.Module, params: PyTree, devices: int, style: str) -> PyTree:
+def specs(
+    model: nnx.Module,
+    params: PyTree,
+    devices: int,
+    style: str,
+    annotations: Mapping[str, Annotation] | None = None,
+) -> PyTree:
     """Returns the PartitionSpec of each parameter over the mesh axis "model".
 
     "fsdp" shards each parameter of rank two or more along its longest divisible axis. The compiler
@@ -21,14 +33,17 @@ def specs(model: nnx.Module, params: PyTree, devices: int, style: str) -> PyTree
     axes given by the model's `split_axes` method, as in Megatron-LM (arXiv 1909.08053). All other
     parameters are replicated.
 
+    Flax annotations choose the axis for "fsdp", and for "tensor" if there is no `split_axes`.
+
     Args:
       model: the model, which may be abstract.
       params: its parameters, or their shapes.
       devices: the size of the mesh axis.
       style: one of `STYLES`.
+      annotations: the model's partitioning annotations, by parameter name.
 
     Raises:
-      ValueError: for "tensor", the model has no `split_axes`, or an axis is not divisible.
+      ValueError: for "tensor", the model marks nothing to shard, or an axis is not divisible.
 
     >>> from jaxdec.models import Mlp, functional
     >>> model = Mlp((4,), 3, hidden=(8,), rngs=nnx.Rngs(0))
@@ -36,35 +51,69 @@ def specs(model: nnx.Module, params: PyTree, devices: int, style: str) -> PyTree
     >>> split.layers[0].kernel.get_value(), split.layers[0].bias.get_value()
     (P(None, 'model'), P())
     """
-    if style == "fsdp":
-        return jax.tree.map(lambda x: _longest(x.shape, devices), params)
-    if not hasattr(model, "split_axes"):
-        raise ValueError(
-            f"{type(model).__name__} has no split_axes method, which style='tensor' needs; use "
-            "'fsdp'"
-        )
-    axes = model.split_axes(devices)
-
-    def of(path: Any, x: jax.Array) -> PartitionSpec:
-        name = ".".join(jax.tree_util.keystr(path, simple=True, separator=".").split(".")[-3:-1])
-        if name not in axes:
-            return PartitionSpec()
-        axis = axes[name]
-        if x.shape[axis] % devices:
+    annotated = annotations or {}
+    split_axes = None
+    if style == "tensor":
+        if hasattr(model, "split_axes"):
+            split_axes = model.split_axes(devices)
+        elif not any(_annotated_axes(each, style) for each in annotated.values()):
             raise ValueError(
-                f"axis {axis} of {name} has {x.shape[axis]} entries, which do not divide over "
-                f"{devices} devices; pad it to a multiple, or use style='fsdp'"
+                f"{type(model).__name__} has no split_axes method, which style='tensor' needs; use "
+                "'fsdp', or annotate parameters with with_partitioning(init, (None, 'model'))"
             )
-        return _split(axis)
 
-    return jax.tree_util.tree_map_with_path(of, params)
+    def spec_of(path: Any, x: jax.Array) -> PartitionSpec:
+        name = name_of(path).removesuffix(".value")
+        annotation = annotated.get(name, ())
+        axes = _annotated_axes(annotation[: x.ndim], style)
+        if style == "fsdp":
+            if annotation and not any(annotation):
+                return PartitionSpec()
+            axes = [axis for axis in axes if x.shape[axis] % devices == 0]
+            return _split(axes[0]) if axes else _longest(x.shape, devices)
+        if split_axes is not None:
+            name = ".".join(name_of(path).split(".")[-3:-1])
+            axes = [split_axes[name]] if name in split_axes else []
+        if axes and x.shape[axes[0]] % devices:
+            raise ValueError(
+                f"axis {axes[0]} of {name} has {x.shape[axes[0]]} entries, which do not divide "
+                f"over {devices} devices; pad it to a multiple, or use style='fsdp'"
+            )
+        return _split(axes[0]) if axes else PartitionSpec()
+
+    return jax.tree.map_with_path(spec_of, params)
 
 
-def state_specs(state: PyTree, params: PyTree, param_specs: PyTree) -> PyTree:
+def _annotated_axes(annotation: Annotation, style: str) -> list[int]:
+    """Returns the axes that an annotation marks for a style, best first."""
+    return [
+        axis
+        for name in ANNOTATED_AXES[style]
+        for axis, names in enumerate(annotation)
+        if name in names
+    ]
+
+
+def shard_locally(tree: PyTree, devices: int) -> PyTree:
+    """Shards host arrays as in FSDP, over at most `devices` devices of this process.
+
+    The result can be used without the other processes.
+    """
+    local = jax.local_devices()[:devices]
+    if len(local) == 1:
+        return jax.device_put(tree)
+    mesh = jax.sharding.Mesh(local, (AXIS,))
+    return jax.tree.map(
+        lambda x: jax.device_put(x, jax.NamedSharding(mesh, _longest(x.shape, len(local)))), tree
+    )
+
+
+def state_specs(state: PyTree, params: PyTree, param_specs: PyTree, devices: int = 1) -> PyTree:
     """Returns the PartitionSpec of each array of an optimizer's state.
 
     An array is split like a parameter if it has that parameter's shape, and its path ends in that
-    parameter's. All others are replicated.
+    parameter's. Other large arrays, such as the history of L-BFGS, are split over `devices` along
+    their longest divisible axis.
     """
     pairs = zip(by_name(params).items(), jax.tree.leaves(param_specs), strict=True)
     known = {(name, x.shape): spec for (name, x), spec in pairs}
@@ -72,14 +121,16 @@ def state_specs(state: PyTree, params: PyTree, param_specs: PyTree) -> PyTree:
     def spec_of(path: Any, x: jax.Array) -> PartitionSpec:
         parts = name_of(path).split(".")
         endings = ((".".join(parts[i:]), x.shape) for i in range(len(parts)))
-        return next((known[ending] for ending in endings if ending in known), PartitionSpec())
+        is_large = devices > 1 and x.size >= _MIN_SHARDED_SIZE
+        other = _longest(x.shape, devices, min_rank=1) if is_large else PartitionSpec()
+        return next((known[ending] for ending in endings if ending in known), other)
 
     return jax.tree.map_with_path(spec_of, state)
 
 
-def _longest(shape: tuple[int, ...], devices: int) -> PartitionSpec:
+def _longest(shape: tuple[int, ...], devices: int, min_rank: int = 2) -> PartitionSpec:
     fitting = [axis for axis, size in enumerate(shape) if size % devices == 0]
-    if len(shape) < 2 or not fitting:
+    if len(shape) < min_rank or not fitting:
         return PartitionSpec()
     return _split(max(fitting, key=lambda axis: shape[axis]))
 

@@ -7,17 +7,17 @@ in the workdir's config.json. Export only workdirs that you trust.
 import argparse
 import sys
 
+import jax
 import orbax.checkpoint as ocp
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.models.pure import arrays
 from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 from jaxdec.training.results.loading import load
 
 
 def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
-    """Write the mean model of a run's newest checkpoint. Returns its step.
+    """Writes the mean model of a run's newest checkpoint, and returns its step.
 
     Raises:
       ConfigError: no run is there, it has no checkpoint, or `out` exists.
@@ -25,10 +25,10 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
     """
     out = storage.path(out, "OUT")
     if retried(f"looking for {out}", out.exists):
-        raise ConfigError(f"{out} exists; write another folder")
+        raise ConfigError(f"{out} exists; choose another folder")
     result = load(workdir)
     with as_checkpoint_error(f"writing {out}"), ocp.StandardCheckpointer() as checkpointer:
-        checkpointer.save(storage.absolute(out), arrays(result.model))
+        checkpointer.save(storage.absolute(out), jax.device_put(result.host_arrays()))
     return int(result.summary["steps"])
 
 

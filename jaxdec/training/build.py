@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -16,15 +16,17 @@ from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.models import sharding
+from jaxdec.models import builders, sharding
+from jaxdec.models.annotations import Annotation
 from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology, isolated
-from jaxdec.training import communication
+from jaxdec.training import communication, eval_batches
 from jaxdec.training.algorithm import Algorithm, algorithm_for
 from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.initialization import frozen_initializer, params_initializer
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.state import AXES, TrainState
@@ -56,6 +58,7 @@ class Run:
     algorithm: Algorithm
     phases: tuple[int, ...]  # The static gossip phase of each step in a period.
     placement: Placement
+    frozen_specs: PyTree = REPLICATED  # How the frozen parameters are sharded within a node.
 
     @property
     def model(self) -> Pure:
@@ -74,7 +77,10 @@ class Run:
 
     def initial_state(self) -> TrainState:
         """Returns the state at step 0 on the run's devices. All nodes start with the same model."""
-        params = self.placement.spread(self.model.params, self._specs.params)
+        if self.model.initialize is None:
+            params = self.placement.spread(self.model.params, self._specs.params)
+        else:
+            params = params_initializer(self.model, self.placement, self._specs.params)()
         statistics = self.placement.spread(self.model.statistics)
         opt_state = self._lifted_init(params)
         step = self.placement.replicate(np.zeros([], np.int32))
@@ -113,7 +119,7 @@ class Run:
         lifted = self.placement.lift(
             step, in_axes=(AXES, 0, None), out_axes=(AXES, 0), out_shardings=(state, None)
         )
-        return TrainStep(lifted, self.model.frozen, self.placement)
+        return TrainStep(lifted, self.model.frozen, self.placement, self.frozen_specs)
 
     def abstract_state(self) -> TrainState:
         """Returns the shapes, dtypes and shardings of `initial_state` without allocating it."""
@@ -163,6 +169,60 @@ class Run:
         batch = self.abstract_batch(shape)
         return self.train_step().lower(self.abstract_state(), batch, phase=phase)
 
+    def lower_initialization(self) -> dict[str, jax.stages.Lowered]:
+        """Lowers each executable that creates the state. Existing weights are only copied."""
+        model, placement, lowered = self.model, self.placement, {}
+        if model.initialize is not None:
+            lowered["parameters"] = params_initializer(model, placement, self._specs.params).lower()
+            if jax.tree.leaves(model.frozen):
+                lowered["frozen"] = frozen_initializer(model, placement, self.frozen_specs).lower()
+        return lowered | {"optimizer": self._lifted_init.lower(self.abstract_state().params)}
+
+    def lower_evaluation(self) -> dict[str, jax.stages.Lowered]:
+        """Lowers each executable of an evaluation. There are none without test data."""
+        state, test = self.abstract_state(), self.dataset.test
+        if not test:
+            return {}
+        if isinstance(test, list):
+            batch = test[0]
+        else:
+            rows = min(self.eval_rows, self.config.eval_examples or len(test), len(test))
+            rows += -rows % self._batch_shards if self.config.eval_batch is None else 0
+            batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), self._microbatch)
+        return self._evaluation().lower(state.params, state.statistics, batch)
+
+    @functools.cached_property
+    def eval_rows(self) -> int:
+        """The number of test examples that a node evaluates at a time."""
+        replicas = self.placement.n if self.placement.mesh is None else 1
+        return self.config.eval_batch or eval_batches.default_rows(
+            self.objective, self._microbatch, self._batch_shards, replicas
+        )
+
+    @property
+    def _batch_shards(self) -> int:
+        return 1 if self.placement.mesh is None else self.settings.mesh.batch_shards
+
+    @property
+    def _microbatch(self) -> data.Batch:
+        """The shapes of one node's training microbatch, with the longest sentences if they vary."""
+        return jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct(
+                (x.shape[0] // self.settings.accumulate, *x.shape[1:]), x.dtype
+            ),
+            self._sample_batches.abstract(self.batch_shapes - 1),
+        )
+
+    def with_frozen(self, frozen: PyTree) -> "Run":
+        """Returns a copy of the run with other frozen parameters."""
+        pure = self.model._replace(frozen=frozen)
+        return dataclasses.replace(self, objective=dataclasses.replace(self.objective, pure=pure))
+
+    @property
+    def model_shards(self) -> int:
+        """The number of devices over which one model is sharded."""
+        return 1 if self.gossip.specs is None else self.settings.mesh.model
+
     def bytes_sent(self, phase: int) -> float:
         """Returns the bytes that a node sends in one step of a phase, averaged over nodes."""
         return self.algorithm.bytes_sent(self.gossip, self.model.params, phase)
@@ -176,11 +236,24 @@ class Run:
         count = self.config.recalibrate_batches if jax.tree.leaves(self.model.statistics) else 0
         drawn = sources.drawn(self.node_batches(None, count)) if count else ()
         pooled = (jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), batch) for batch in drawn)
+        test = self.dataset.test
+        if test is None or isinstance(test, list):
+            return self._evaluation(test or (), pooled)
+        batches = sources.tests(test, self.eval_rows, self.config.eval_examples)
+        if self.config.eval_batch is None:
+            batches = eval_batches.Shardable(batches, self.eval_rows, self._batch_shards)
+        return self._evaluation(batches, pooled)
+
+    def _evaluation(
+        self, batches: Iterable[data.Batch] = (), recalibration: Iterable[data.Batch] = ()
+    ) -> Evaluation:
         return Evaluation(
-            MeshObjective(**vars(self.objective)),
+            MeshObjective(**vars(self.objective), gathers=self._is_fsdp),
             self.placement,
-            sources.tests(self.dataset.test, self.config.eval_batch, self.config.eval_examples),
-            pooled,
+            batches,
+            recalibration,
+            specs=self._specs.params,
+            frozen_specs=self.frozen_specs,
         )
 
     @property
@@ -212,7 +285,9 @@ class Run:
         if self.gossip.specs is None:
             return TrainState(*[replicated] * 4)
         shapes = jax.eval_shape(self.tx.init, self.model.params)
-        opt_state = sharding.state_specs(shapes, self.model.params, self.gossip.specs)
+        opt_state = sharding.state_specs(
+            shapes, self.model.params, self.gossip.specs, self.model_shards
+        )
         return TrainState(replicated, self.gossip.specs, replicated, opt_state)
 
     @functools.cached_property
@@ -233,9 +308,11 @@ class Run:
 class TrainStep:
     """The jitted training step, bound to the run's frozen parameters."""
 
-    def __init__(self, lifted: Lifted, frozen: Any, placement: Placement):
+    def __init__(
+        self, lifted: Lifted, frozen: PyTree, placement: Placement, specs: PyTree = REPLICATED
+    ):
         self.lifted, self._placement = lifted, placement
-        self._frozen = frozen
+        self._frozen, self._specs = frozen, specs
 
     @property
     def note(self) -> str | None:
@@ -248,14 +325,11 @@ class TrainStep:
 
     @functools.cached_property
     def _placed(self) -> Any:
-        return self._placement.replicate(self._frozen)
+        return self._placement.replicate(self._frozen, self._specs)
 
     def trace(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Traced:
         """Traces the step for the shapes and shardings of the arguments."""
-        replicated = self._placement.replicated
-        frozen = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=replicated), self._frozen
-        )
+        frozen = self._placement.abstract_shared(self._frozen, self._specs)
         return self.lifted.trace(state, batch, frozen, phase=phase)
 
     def lower(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Lowered:
@@ -270,6 +344,7 @@ def build(
     *,
     abstract: bool = False,
     devices: Sequence[jax.Device] | None = None,
+    lazy: bool = False,
 ) -> Run:
     """Validates a config and builds its run.
 
@@ -280,21 +355,31 @@ def build(
       abstract: Whether to use only the shapes of a built-in dataset and model. Such a run can be
         lowered but not trained.
       devices: The devices for the mesh, which may be compile-only. Defaults to `jax.devices()`.
+      lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
 
     Raises:
       ConfigError: The config or task is invalid.
     """
     serialization.complete(config)
     settings, builtin = validate.validate(config, abstract=abstract, devices=devices)
-    task, dataset, parts = _task_and_data(config, task, builtin, abstract=abstract)
+    sharded = _is_sharded(settings)
+    task, dataset, parts = _task_and_data(
+        config, task, builtin, abstract=abstract, lazy=lazy or sharded
+    )
     placement = _place(settings, devices)
-    made = _objective(settings, task, dataset, parts, placement.own[:1])
+    task, made = _objective(
+        settings, task, dataset, parts, placement.own[:1], lazy=lazy or sharded or abstract
+    )
     if isinstance(dataset, sources.UserData):
         rows = config.batch_size // config.nodes
         dataset.normalizer.set_columns_read(functools.partial(columns_read, made, rows))
-    specs = parameter_specs(settings, task.model, made.pure.params)
+    pure = made.pure
+    specs, frozen_specs = (
+        parameter_specs(settings, task.model, tree, pure.annotations)
+        for tree in (pure.params, pure.frozen)
+    )
     gossip = communication.make_gossip(settings, placement.platform, specs, made.pure.bytes)
-    return Run(
+    run = Run(
         config=config,
         settings=settings,
         task=task,
@@ -306,7 +391,14 @@ def build(
         algorithm=algorithm_for(config, optimizer, made, gossip),
         phases=settings.phases,
         placement=placement,
+        frozen_specs=frozen_specs if sharded else REPLICATED,
     )
+    if abstract or not sharded or not jax.tree.leaves(pure.frozen):
+        return run
+    # The step and the evaluation share one sharded copy.
+    if pure.initialize is None:
+        return run.with_frozen(placement.replicate(pure.frozen, frozen_specs))
+    return run.with_frozen(frozen_initializer(pure, placement, frozen_specs)())
 
 
 def model_of(config: ConfigDict) -> tuple[str, Pure]:
@@ -314,16 +406,23 @@ def model_of(config: ConfigDict) -> tuple[str, Pure]:
     settings = resolve(config, isolated(config.nodes))  # The model does not depend on the graph.
     builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
     task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
-    return _name(config, task), _objective(settings, task, dataset, parts, [0]).pure
+    task, made = _objective(settings, task, dataset, parts, [0], lazy=True)
+    return _name(config, task), made.pure
 
 
-def parameter_specs(settings: Settings, model: Any, params: PyTree) -> PyTree:
+def _is_sharded(settings: Settings) -> bool:
+    return settings.mesh.model > 1 and settings.lift == "mesh"
+
+
+def parameter_specs(
+    settings: Settings, model: Any, params: PyTree, annotations: dict[str, Annotation] | None = None
+) -> PyTree:
     """Returns the parameters' PartitionSpecs over "model", or None if there is no such axis."""
     mesh = settings.mesh
-    if mesh.model == 1 or settings.lift != "mesh":
+    if not _is_sharded(settings):
         return None
     with factories.as_config_error():
-        return sharding.specs(model, params, mesh.model, mesh.model_parallel)
+        return sharding.specs(model, params, mesh.model, mesh.model_parallel, annotations)
 
 
 def _name(config: ConfigDict, task: Task) -> str:
@@ -331,11 +430,17 @@ def _name(config: ConfigDict, task: Task) -> str:
 
 
 def _task_and_data(
-    config: ConfigDict, task: Task | None, builtin: BuiltinData | None, *, abstract: bool
+    config: ConfigDict,
+    task: Task | None,
+    builtin: BuiltinData | None,
+    *,
+    abstract: bool,
+    lazy: bool = False,
 ) -> tuple[Task, data.Dataset | sources.UserData, Sequence[np.ndarray]]:
     """Returns a run's task, its dataset, and the indices of each node's training examples."""
     if task is None and builtin is not None:
-        return make_task(config, builtin.dataset, abstract=abstract), builtin.dataset, builtin.parts
+        task = make_task(config, builtin.dataset, abstract=abstract, lazy=lazy)
+        return task, builtin.dataset, builtin.parts
     task = load(config) if task is None else task
     console = screen(quiet=jax.process_index() > 0)
     normalizer = Normalizer(functools.partial(console.print, soft_wrap=True))
@@ -352,12 +457,20 @@ def _objective(
     dataset: data.Dataset | sources.UserData,
     parts: Sequence[np.ndarray],
     nodes: Sequence[int],
-) -> Objective:
+    *,
+    lazy: bool,
+) -> tuple[Task, Objective]:
+    """Returns the task, in which a model replaces any builder function, and its objective."""
     batch = settings.batches(dataset, parts, nodes).abstract()
-    made = objective(task.model, task.loss, batch, seed=settings.seed, trainable=task.trainable)
+    made = objective(
+        task.model, task.loss, batch, seed=settings.seed, trainable=task.trainable, lazy=lazy
+    )
     if made.spans_nodes:
         validate.check_axis_spans_nodes(settings)
-    return dataclasses.replace(made, pure=with_master_weights(made.pure))
+    pure = made.pure
+    if builders.is_builder(task.model):
+        task = dataclasses.replace(task, model=pure.bind(pure.params, pure.statistics, pure.frozen))
+    return task, dataclasses.replace(made, pure=with_master_weights(pure))
 
 
 def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:

@@ -1,6 +1,8 @@
 """Evaluates the mean model and each node's model, and measures their consensus distance."""
 
-from collections.abc import Iterable
+import functools
+import itertools
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import jax
@@ -9,13 +11,18 @@ import numpy as np
 
 from jaxdec import nodes
 from jaxdec._typing import PyTree
-from jaxdec.training.placement import Placement
+from jaxdec.training.eval_batches import row_count
+from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Objective
+
+_Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.
 
 
 class Evaluation:
     """Computes test metrics for the mean model and for each node's model.
+
+    Each node evaluates its own model on all batches, and the mean model on its share of them.
 
     Args:
       objective: The model and its loss.
@@ -23,6 +30,8 @@ class Evaluation:
       batches: The test batches, which are iterated once per evaluation.
       recalibration: Training batches without a node axis, on which the mean model updates its batch
         statistics. If empty, it uses the mean of the nodes' statistics.
+      specs: The PartitionSpecs of the parameters within a node. The mean model has them too.
+      frozen_specs: The PartitionSpecs of the frozen parameters.
     """
 
     def __init__(
@@ -31,11 +40,14 @@ class Evaluation:
         placement: Placement,
         batches: Iterable[PyTree],
         recalibration: Iterable[PyTree] = (),
+        *,
+        specs: PyTree = REPLICATED,
+        frozen_specs: PyTree = REPLICATED,
     ):
         self._placement = placement
         self.batches = batches
         self._recalibration = list(recalibration)
-        self._frozen = placement.replicate(objective.pure.frozen)
+        self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
 
         def scores(
             params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, number: jax.Array
@@ -44,25 +56,59 @@ class Evaluation:
             key = jax.random.fold_in(jax.random.key(0), number)
             return objective(params, statistics, frozen, batch, key, train=False)[1]
 
+        def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
+            """Hides the other nodes from the model's collectives, since their batches differ."""
+            alone = jax.vmap(lambda: scores(*arguments), axis_name="node", axis_size=1)
+            return jax.tree.map(lambda x: x[0], alone())
+
         def recalibrated(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
             key = jax.random.key(0)
             return objective(params, statistics, frozen, batch, key, train=True)[2]
 
-        self._scores = jax.jit(scores)
-        self._recalibrate = jax.jit(recalibrated)
-        self._node_scores = placement.lift(
-            scores, in_axes=(0, 0, None, None, None), donate_argnums=()
+        replicated = placement.replicated
+        lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
+        self._node_scores = lift(scores, in_axes=(0, 0, None, None, None))
+        self._mean_scores = lift(
+            isolated_scores if objective.spans_nodes else scores, in_axes=(None, None, None, 0, 0)
         )
-        self._mean = jax.jit(nodes.mean, out_shardings=placement.replicated)
-        self._distance = jax.jit(consensus_distance, out_shardings=placement.replicated)
+        self._scores = jax.jit(scores)
+        self._recalibrate = jax.jit(recalibrated, out_shardings=replicated)
+        self._mean = jax.jit(nodes.mean, out_shardings=placement.shared((specs, REPLICATED)))
+        self._distance = jax.jit(consensus_distance, out_shardings=replicated)
+
+    @functools.cached_property
+    def _frozen(self) -> PyTree:
+        return self._placement.replicate(self._model.frozen, self._frozen_specs)
 
     def mean_model(self, params: PyTree, statistics: PyTree) -> tuple[PyTree, PyTree]:
         """Returns the mean model's parameters and statistics, given those of all nodes."""
         mean, statistics = self._mean((params, statistics))
+        return mean, self.recalibrate(mean, statistics)
+
+    def recalibrate(self, params: PyTree, statistics: PyTree) -> PyTree:
+        """Returns one model's batch statistics after it has seen the recalibration batches."""
+        placement = self._placement
         for batch in self._recalibration:
-            batch = self._placement.replicate(batch)
-            statistics = self._recalibrate(mean, statistics, self._frozen, batch)
-        return mean, statistics
+            batch = placement.replicate(batch, placement.row_specs(batch, across_nodes=True))
+            statistics = self._recalibrate(params, statistics, self._frozen, batch)
+        return statistics
+
+    def lower(
+        self, params: PyTree, statistics: PyTree, batch: PyTree
+    ) -> dict[str, jax.stages.Lowered]:
+        """Lowers each executable of an evaluation, given abstract stacked arrays and one batch."""
+        placement, number = self._placement, np.uint32(0)
+        shared, rows = placement.abstract_shared, placement.row_specs(batch)
+        mean = shared(self._model.params, self._specs), shared(self._model.statistics)
+        frozen = shared(self._model.frozen, self._frozen_specs)
+        same_batch = shared((batch, number), (rows, REPLICATED))
+        own_batch = placement.abstract((batch, number), (rows, REPLICATED))
+        return {
+            "mean model": self._mean.lower((params, statistics)),
+            "mean scores": self._mean_scores.lower(*mean, frozen, *own_batch),
+            "node scores": self._node_scores.lower(params, statistics, frozen, *same_batch),
+            "consensus distance": self._distance.lower(params),
+        }
 
     def __call__(self, params: PyTree, statistics: PyTree) -> dict[str, np.ndarray]:
         """Evaluates parameters and batch statistics that are stacked over nodes.
@@ -71,21 +117,35 @@ class Evaluation:
           "eval/NAME" for each metric of the mean model, "eval/NAME_nodes" with one value per node,
             and "consensus_distance".
         """
-        mean, weights = None, []
+        placement, mean, weights = self._placement, None, []
         of_mean, of_nodes = [], []
-        for number, batch in enumerate(self.batches):
+        for group in _groups(self.batches, 1 if placement.mesh is None else placement.n):
             if mean is None:
                 mean = self.mean_model(params, statistics)
-            weights.append(len(jax.tree.leaves(batch)[0]))
-            batch = self._placement.replicate(batch)
-            rest = self._frozen, batch, self._placement.replicate(np.uint32(number))
-            of_mean.append(self._scores(*mean, *rest))
-            of_nodes.append(self._node_scores(params, statistics, *rest))
+            specs = placement.row_specs(group[0][0]), REPLICATED
+            for batch, number in group:
+                weights.append(row_count(batch))
+                placed = placement.replicate((batch, number), specs)
+                of_nodes.append(self._node_scores(params, statistics, self._frozen, *placed))
+                jax.block_until_ready(of_nodes[-2:-1])  # At most two batches are in flight.
+            of_mean += self._score_mean(mean, group, specs)
         found = {}
         for suffix, scores in (("", of_mean), ("_nodes", of_nodes)):
             for name, value in self._weighted_means(scores, weights).items():
                 found[f"eval/{name}{suffix}"] = value
         return found | {"consensus_distance": self._placement.fetch(self._distance(params))}
+
+    def _score_mean(
+        self, mean: PyTree, group: list[_Numbered], specs: PyTree
+    ) -> list[dict[str, Any]]:
+        """Returns the mean model's metrics on each batch of a group, one batch per node."""
+        placement = self._placement
+        if placement.mesh is None:
+            return [self._scores(*mean, self._frozen, *each) for each in group]
+        padded = group + group[-1:] * (placement.n - len(group))
+        stacked = placement.put(jax.tree.map(lambda *xs: np.stack(xs), *padded), specs)
+        scores = jax.tree.map(placement.fetch, self._mean_scores(*mean, self._frozen, *stacked))
+        return [{name: x[i, ...] for name, x in scores.items()} for i in range(len(group))]
 
     def _weighted_means(
         self, scores: list[dict[str, jax.Array]], rows: list[int]
@@ -103,6 +163,14 @@ class Evaluation:
             name: weighted_mean([each[name] for each in every], weights, axis=0)
             for name in (every[0] if every else {})
         }
+
+
+def _groups(batches: Iterable[PyTree], size: int) -> Iterator[list[_Numbered]]:
+    """Yields groups of up to `size` consecutive batches that have the same shapes."""
+    numbered = ((batch, np.uint32(i)) for i, batch in enumerate(batches))
+    for _, alike in itertools.groupby(numbered, lambda each: jax.tree.map(np.shape, each)):
+        while group := list(itertools.islice(alike, size)):
+            yield group
 
 
 def consensus_distance(params: PyTree) -> jax.Array:

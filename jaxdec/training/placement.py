@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -136,17 +137,43 @@ class Placement:
         batched = self._batched
         return jax.tree.map(lambda x: _abstract(x, batched), self._stacked_shapes(tree))
 
-    def replicate(self, tree: PyTree) -> PyTree:
-        """Copies host arrays, identical on all processes, to every device."""
-        return jax.tree.map(lambda x: _put_whole(x, self.replicated), tree)
+    def replicate(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
+        """Copies arrays that all nodes share to the devices, sharded within a node by `specs`."""
+        return jax.tree.map(
+            lambda x, spec: _put_whole(x, self.shared(spec)), tree, jax.tree.broadcast(specs, tree)
+        )
+
+    def shared(self, specs: PyTree) -> PyTree:
+        """Returns shardings for arrays without a node axis, given their PartitionSpecs."""
+        mesh = self.mesh
+        return None if mesh is None else jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
+
+    def abstract_shared(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
+        """Returns the result of `replicate` as `ShapeDtypeStruct`s."""
+        return jax.tree.map(
+            lambda x, spec: _abstract(x, self.shared(spec)), tree, jax.tree.broadcast(specs, tree)
+        )
+
+    def row_specs(self, batch: PyTree, *, across_nodes: bool = False) -> PyTree:
+        """Returns PartitionSpecs that split a batch over a node's devices, or those of all nodes.
+
+        An array whose rows do not divide evenly is replicated.
+        """
+        sizes = {} if self.mesh is None else self.mesh.shape
+        wanted = (*nodes.MANUAL_AXES, *self.batch_axes) if across_nodes else self.batch_axes
+        axes = tuple(axis for axis in wanted if axis in sizes)
+        shards = math.prod(sizes[axis] for axis in axes)
+
+        def spec(x: Any) -> PartitionSpec:
+            return (
+                PartitionSpec(axes) if axes and x.ndim and x.shape[0] % shards == 0 else REPLICATED
+            )
+
+        return jax.tree.map(spec, batch)
 
     def fetch(self, x: jax.Array | np.ndarray) -> np.ndarray:
         """Copies an array to the host. If it spans processes, all of them must call this."""
-        if isinstance(x, np.ndarray) or x.is_fully_addressable:
-            return np.asarray(x)
-        if x.is_fully_replicated:
-            return np.asarray(x.addressable_data(0))
-        return np.asarray(multihost_utils.process_allgather(x, tiled=True))
+        return to_host(x)
 
     def fetch_own(self, x: jax.Array) -> np.ndarray:
         """Copies the rows of this process's nodes from a stacked array to the host."""
@@ -189,10 +216,21 @@ class Placement:
         return jax.make_array_from_callback((self.n, *rows.shape[1:]), sharding, part)
 
 
+def to_host(x: jax.Array | np.ndarray) -> np.ndarray:
+    """Copies an array to the host. If it spans processes, all of them must call this."""
+    if isinstance(x, np.ndarray) or x.is_fully_addressable:
+        return np.asarray(x)
+    if x.is_fully_replicated:
+        return np.asarray(x.addressable_data(0))
+    return np.asarray(multihost_utils.process_allgather(x, tiled=True))
+
+
 def _put_whole(x: Any, sharding: jax.sharding.Sharding | None) -> jax.Array:
     """Copies a host array to `sharding`, or to the default device if that is None."""
     if sharding is None:
         return jnp.asarray(x)
+    if isinstance(x, jax.Array) and x.sharding == sharding:
+        return x
     if isinstance(x, jax.Array) and is_key(x):
         data = _put_whole(jax.random.key_data(x), sharding)
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))

@@ -47,4 +47,4 @@ def test_bad_folders_are_named(run, tmp_path, capsys):
     assert "holds no run" in capsys.readouterr().err
     (tmp_path / "there").mkdir()
     assert export.main([str(folder), str(tmp_path / "there")]) == 2
-    assert "exists; write another folder" in capsys.readouterr().err
+    assert "exists; choose another folder" in capsys.readouterr().err

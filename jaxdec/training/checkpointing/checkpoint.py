@@ -17,8 +17,8 @@ from absl import logging
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
-from jaxdec.training.checkpointing import checksums, migration
-from jaxdec.training.checkpointing.frozen_files import host_arrays_like, stacked_frozen
+from jaxdec.training.checkpointing import checksums, migration, stored
+from jaxdec.training.checkpointing.frozen_files import stacked_frozen
 from jaxdec.training.checkpointing.retries import (
     T,
     as_checkpoint_error,
@@ -33,11 +33,7 @@ Window = list[dict[str, list[float]]]
 
 def is_saved(folder: storage.Path) -> bool:
     """Returns whether a workdir holds a complete checkpoint, without writing to it."""
-    checkpoints = folder / "checkpoints"
-    return retried(
-        f"listing {checkpoints}",
-        lambda: checkpoints.is_dir() and bool(ocp.utils.checkpoint_steps(checkpoints)),
-    )
+    return bool(stored.steps(folder))
 
 
 def check_locks(folder: storage.Path) -> None:
@@ -94,7 +90,7 @@ class Checkpoints:
     def __init__(
         self, folder: storage.Path, keep: int = 2, *, read_only: bool = False, clean: bool = True
     ):
-        self._workdir, self._folder = folder, folder / "checkpoints"
+        self.workdir, self._folder = folder, folder / "checkpoints"
         self._summing: threading.Thread | None = None
         self._cancelled = threading.Event()
         self._has_saved = False
@@ -146,7 +142,7 @@ class Checkpoints:
         names = {name: dtype.name for name, dtype in migration.named_leaves(dtypes).items()}
         # Copy the window, because the caller keeps appending to it during the write.
         items = ocp.args.Composite(
-            state=ocp.args.StandardSave(state),
+            state=ocp.args.StandardSave(state, save_args=jax.tree.map(_save_args, state)),
             log=ocp.args.JsonSave({"window": list(window), "dtypes": names}),
         )
         with as_checkpoint_error(f"writing a checkpoint of step {step} to {self._folder}"):
@@ -172,7 +168,7 @@ class Checkpoints:
 
     def _upgraded(self, saved: Any, wanted: migration.Named) -> dict[str, Any]:
         nodes = jax.tree.leaves(saved["params"])[0].shape[0]
-        frozen = functools.partial(stacked_frozen, self._workdir, nodes)
+        frozen = functools.partial(stacked_frozen, self.workdir, nodes)
         return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
 
     def num_nodes(self, step: int) -> int:
@@ -206,7 +202,7 @@ class Checkpoints:
           CheckpointError: The checkpoint cannot be read, or does not match `like`.
         """
         if difference := self.difference(step, like):
-            self._verify(step)
+            checksums.verify(self.workdir, step)
             raise CheckpointError(
                 f"{self._folder / str(step)} was saved with a different model or optimizer: "
                 f"{difference}; use the original ones, or another workdir"
@@ -220,31 +216,18 @@ class Checkpoints:
         return placed, restored["log"]["window"]
 
     def _restore(self, step: int, **items: Any) -> Any:
-        self._verify(step)
+        checksums.verify(self.workdir, step)
         return self._read(
             step, lambda: self._manager.restore(step, args=ocp.args.Composite(**items))
         )
-
-    def _verify(self, step: int) -> None:
-        """Raises `DamagedCheckpointError` if a checksum is wrong in every attempt."""
-
-        def verify() -> None:
-            if (name := checksums.damaged(self._workdir, step)) is not None:
-                raise DamagedCheckpointError(
-                    f"{self._folder / str(step)} is damaged: {name} does not match its checksum; "
-                    "remove that folder and rerun the command to resume from the previous "
-                    "checkpoint"
-                )
-
-        retried(f"verifying the checkpoint of step {step} in {self._folder}", verify)
 
     def _read(self, step: int, read: Callable[[], T]) -> T:
         """Reads with retries. Only wrong content counts as damage, and an I/O error never does."""
         try:
             return retried(f"reading the checkpoint of step {step} in {self._folder}", read)
         except CheckpointError as error:
-            if checksums.is_noted(self._workdir, step):
-                self._verify(step)
+            if checksums.is_noted(self.workdir, step):
+                checksums.verify(self.workdir, step)
             elif is_corruption(error.__cause__):
                 raise DamagedCheckpointError(str(error)) from error
             raise
@@ -261,17 +244,17 @@ class Checkpoints:
 
     def _start_checksums(self, unfinished: int | None = None) -> None:
         """Records the missing checksums of finished checkpoints in a background thread."""
-        if storage.is_remote(self._workdir) or (self._summing and self._summing.is_alive()):
+        if storage.is_remote(self.workdir) or (self._summing and self._summing.is_alive()):
             return
         steps = [step for step in self._manager.all_steps() if step != unfinished]
-        checksums.remove_others(self._workdir, steps)
+        checksums.remove_others(self.workdir, steps)
 
         def record() -> None:
             for step in steps:
                 # Orbax may delete the checkpoint meanwhile. If not, the next save tries again.
-                with contextlib.suppress(OSError):
-                    if not checksums.is_noted(self._workdir, step):
-                        checksums.write(self._workdir, step, self._cancelled)
+                with contextlib.suppress(OSError, KeyError, ValueError):
+                    if not checksums.is_noted(self.workdir, step):
+                        checksums.write(self.workdir, step, self._cancelled)
 
         self._summing = threading.Thread(target=record, daemon=True)
         self._summing.start()
@@ -282,12 +265,12 @@ class Checkpoints:
 
     def set_aside(self, step: int) -> storage.Path:
         """Moves a damaged checkpoint out of the way, and returns its new path."""
-        aside = self._workdir / "damaged" / str(step)
+        aside = self.workdir / "damaged" / str(step)
         aside.parent.mkdir(exist_ok=True)
         shutil.rmtree(aside, ignore_errors=True)
         (self._folder / str(step)).rename(aside)
         self._manager.reload()
-        checksums.remove_others(self._workdir, self.steps())
+        checksums.remove_others(self.workdir, self.steps())
         return aside
 
 
@@ -330,6 +313,16 @@ class InMemory:
 def shapes(state: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
     """Returns the per-node shape of every array in a state, keyed by its checkpoint path."""
     return {path: tuple(x.shape[1:]) for path, x in ocp.tree.to_flat_dict(state).items()}
+
+
+def host_arrays_like(tree: Any) -> Any:
+    """Returns placeholders, which take no memory, that make Orbax restore NumPy arrays."""
+    return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)
+
+
+def _save_args(x: Any) -> ocp.SaveArgs:
+    """Stores each node of a large array in its own chunk, so that it can be read alone."""
+    return ocp.SaveArgs(shard_axes=(0,) if np.size(x) > 2**18 else ())
 
 
 def _abstract(x: Any) -> Any:

@@ -2,8 +2,12 @@
 
 Each process records the files that it wrote, in `checksums/STEP.PROCESS.json`. Workdirs in a bucket
 have no such records, because Cloud Storage checksums its objects itself.
+
+Orbax packs many arrays into each file. So that the models can be verified without reading the
+optimizer state, each of their chunks also has a checksum, named `STORE#KEY`.
 """
 
+import functools
 import json
 import pathlib
 import threading
@@ -11,8 +15,12 @@ import zlib
 from collections.abc import Iterator
 
 import jax
+import tensorstore as ts
 
 from jaxdec import storage
+from jaxdec.errors import DamagedCheckpointError
+from jaxdec.training.checkpointing.retries import retried
+from jaxdec.training.checkpointing.stored_arrays import kvstore_spec
 
 FOLDER = "checksums"
 _CHUNK = 2**20
@@ -26,21 +34,46 @@ def write(workdir: storage.Path, step: int, cancelled: threading.Event | None = 
     """
     folder = pathlib.Path(workdir, "checkpoints", str(step))
     sums = {str(path.relative_to(folder)): _sum(path, cancelled) for path in _own_files(folder)}
+    for store in folder.glob("state/ocdbt.process_*"):
+        if _is_own(store.name.rpartition("_")[2]):
+            chunks = _model_sums(store, cancelled)
+            sums |= {f"{store.relative_to(folder)}#{key}": crc for key, crc in chunks.items()}
     record = _record(workdir, step)
     record.parent.mkdir(exist_ok=True)
     storage.write_atomically(record, json.dumps(sums).encode())
 
 
-def damaged(workdir: storage.Path, step: int) -> str | None:
+def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> None:
+    """Raises `DamagedCheckpointError` if a checksum is wrong in every attempt to read."""
+    folder = workdir / "checkpoints"
+
+    def attempt() -> None:
+        if (name := damaged(workdir, step, models_only=models_only)) is not None:
+            raise DamagedCheckpointError(
+                f"{folder / str(step)} is damaged: {name} does not match its checksum; remove "
+                "that folder and rerun the command to resume from the previous checkpoint"
+            )
+
+    retried(f"verifying the checkpoint of step {step} in {folder}", attempt)
+
+
+def damaged(workdir: storage.Path, step: int, *, models_only: bool = False) -> str | None:
     """Returns the name of a file that is missing or has changed, or None if none is known.
+
+    With `models_only`, the optimizer state is skipped, except in checkpoints of version 0.1.
 
     Raises:
       OSError: A file could not be read, which says nothing about its content.
     """
+    folder, model_sums = workdir / "checkpoints" / str(step), functools.cache(_model_sums)
     for record in _own_records(workdir, f"{step}.*.json"):
-        for name, expected in sorted(json.loads(record.read_text()).items()):
+        sums = json.loads(record.read_text())
+        chunks = {name for name in sums if "#" in name}
+        for name in sorted(chunks if models_only and chunks else sums.keys() - chunks):
+            path, _, key = name.partition("#")
             try:
-                if _sum(workdir / "checkpoints" / str(step) / name) != expected:
+                found = model_sums(folder / path).get(key) if key else _sum(folder / path)
+                if found != sums[name]:
                     return name
             except FileNotFoundError:
                 return name
@@ -89,3 +122,14 @@ def _sum(path: storage.Path, cancelled: threading.Event | None = None) -> int:
                 raise InterruptedError
             found = zlib.crc32(chunk, found)
     return found
+
+
+def _model_sums(folder: storage.Path, cancelled: threading.Event | None = None) -> dict[str, int]:
+    """Returns the CRC32 of each chunk of parameters and statistics in one process's store."""
+    store, sums = ts.KvStore.open(kvstore_spec(folder)).result(), {}
+    for key in store.list().result():
+        if cancelled is not None and cancelled.is_set():
+            raise InterruptedError
+        if key.startswith((b"params", b"statistics")):
+            sums[key.decode()] = zlib.crc32(store[key])
+    return sums

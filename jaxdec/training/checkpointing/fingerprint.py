@@ -65,8 +65,11 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
         now |= _probe(run, next(iter(local.values())), before)
         if before is not None:
             _refuse(folder, _probe_changes(before, now))
-            if run.config.restore is None and not digests.same_digest(
-                before["weights"], now["weights"]
+            weights = before["weights"], now["weights"]
+            if (
+                run.config.restore is None
+                and None not in weights
+                and not digests.same_digest(*weights)
             ):
                 _warn(f"{folder} began with other initial weights; its saved weights are used")
             now = before | {"nodes": now["nodes"], "data": data}
@@ -128,11 +131,14 @@ def _describe_data(
 
 
 def _describe_model(run: Run) -> Fingerprint:
+    shapes = [list(x.shape) for x in jax.tree.leaves(run.model.params)]
+    if run.model_shards > 1:  # No single process has the initial weights.
+        return {"parameters": shapes, "weights": None}
     weights = jax.tree.leaves((run.model.params, run.model.frozen))
     numeric = (x for x in weights if not jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key))
     some = [np.asarray(x).flat[:: 1 + x.size // _SAMPLED_WEIGHTS].real for x in numeric]
     return {
-        "parameters": [list(x.shape) for x in jax.tree.leaves(run.model.params)],
+        "parameters": shapes,
         "weights": digests.digest(np.concatenate([x.astype(float) for x in some])),
     }
 
@@ -152,11 +158,14 @@ def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
         batch = probes.describe_batch(sample, rows)
     else:
         batch = before["batch"]
-    found = {"loss or model": _attempt(probes.probe_loss, run.objective, sample, batch)}
+    found = {
+        "loss or model": _attempt(probes.probe_loss, run.objective, sample, batch, run.model_shards)
+    }
     if run.algorithm.own is not None:
-        arguments = run.algorithm, run.model.params, config.steps
+        arguments = run.algorithm, run.model.params, config.steps, run.model_shards
         found["optimizer"] = _attempt(probes.probe_optimizer, *arguments)
-    return {"batch": batch, "probes": found, "software": _software(), "hardware": _hardware()}
+    hardware = _hardware() + (["sharded"] if run.model_shards > 1 else [])
+    return {"batch": batch, "probes": found, "software": _software(), "hardware": hardware}
 
 
 def _attempt(probe: Callable[..., probes.Probe], *arguments: Any) -> probes.Probe:

@@ -1,6 +1,5 @@
 """Saves and restores frozen parameters, which are written only once per workdir."""
 
-import dataclasses
 from typing import Any
 
 import jax
@@ -14,8 +13,9 @@ from jaxdec.models.adapters.base import is_key
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import migration
 from jaxdec.training.checkpointing.checkpoint import is_saved
-from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, read_frozen
+from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, open_frozen
 from jaxdec.training.checkpointing.retries import as_checkpoint_error
+from jaxdec.training.checkpointing.stored_arrays import StoredArray, place
 
 FOLDER = FROZEN
 
@@ -31,7 +31,9 @@ def save(run: Run, folder: storage.Path) -> None:
         return
     if not hosts.on_process_0(lambda: has_frozen(folder) and is_saved(folder), CheckpointError):
         with as_checkpoint_error(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(path, run.placement.replicate(run.model.frozen), force=True)
+            checkpointer.save(
+                path, run.placement.replicate(run.model.frozen, run.frozen_specs), force=True
+            )
 
 
 def read(like: PyTree, folder: storage.Path) -> PyTree:
@@ -45,11 +47,11 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     Raises:
       CheckpointError: The parameters cannot be read, or do not match `like`.
     """
-    stored = read_frozen(folder)
+    stored = open_frozen(folder)
     if stored is None:
         return like
     if like is None:
-        return jax.device_put(stored)
+        return jax.device_put(jax.tree.map(StoredArray.read, stored))
     arrays = migration.named_leaves(stored)
 
     def restore(name: str, x: Any) -> Any:
@@ -58,15 +60,13 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
                 f"{folder / FOLDER} has no {name} of shape {x.shape}; use the model and the "
                 "trainable filter of that run"
             )
-        if is_key(x):
-            return jax.random.wrap_key_data(arrays[name], impl=jax.random.key_impl(x))
-        found = arrays[name].astype(x.dtype, copy=False)
-        return jax.device_put(found) if isinstance(x, jax.Array) else found
+        if isinstance(x, jax.Array) or is_key(x):
+            return place(arrays[name].read, x)
+        return arrays[name].read().astype(x.dtype, copy=False)
 
     return migration.map_named(restore, like)
 
 
 def restored(run: Run, folder: storage.Path) -> Run:
     """Returns a copy of `run` that uses the frozen parameters saved in a workdir."""
-    pure = run.model._replace(frozen=read(run.model.frozen, folder))
-    return dataclasses.replace(run, objective=dataclasses.replace(run.objective, pure=pure))
+    return run.with_frozen(read(run.model.frozen, folder))

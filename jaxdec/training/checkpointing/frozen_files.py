@@ -9,6 +9,7 @@ import orbax.checkpoint as ocp
 from jaxdec import storage
 from jaxdec.training.checkpointing import migration
 from jaxdec.training.checkpointing.retries import retried
+from jaxdec.training.checkpointing.stored_arrays import StoredArray, open_tree
 
 FROZEN = "frozen"  # The subfolder with the parameters that are not trained.
 
@@ -23,22 +24,15 @@ def has_frozen(folder: storage.Path) -> bool:
 
 def read_frozen(folder: storage.Path) -> Any:
     """Returns a run's frozen parameters as nested dicts of NumPy arrays, or None if it has none."""
-    path = storage.absolute(folder / FROZEN)
+    return jax.tree.map(StoredArray.read, open_frozen(folder))
 
-    def restore() -> Any:
-        with ocp.StandardCheckpointer() as checkpointer:
-            stored = host_arrays_like(checkpointer.metadata(path).item_metadata.tree)
-            return checkpointer.restore(path, stored)
 
-    return retried(f"reading {path}", restore) if has_frozen(folder) else None
+def open_frozen(folder: storage.Path) -> Any:
+    """Returns a run's frozen parameters as `StoredArray`s, or None if it has none."""
+    return open_tree([folder / FROZEN]) if has_frozen(folder) else None
 
 
 def stacked_frozen(folder: storage.Path, nodes: int) -> dict[str, np.ndarray]:
     """Returns a run's frozen parameters by name, broadcast over a leading axis of nodes."""
     arrays = migration.named_leaves(read_frozen(folder))
     return {name: np.broadcast_to(x, (nodes, *x.shape)) for name, x in arrays.items()}
-
-
-def host_arrays_like(tree: Any) -> Any:
-    """Returns placeholders, which take no memory, that make Orbax restore NumPy arrays."""
-    return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)

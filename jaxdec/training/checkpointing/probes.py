@@ -16,6 +16,7 @@ from jaxdec import topology
 from jaxdec._typing import PyTree
 from jaxdec.data.normalize import columns
 from jaxdec.gossip import Gossip
+from jaxdec.models.sharding import shard_locally
 from jaxdec.training.algorithm import Algorithm
 from jaxdec.training.tasks.objective import Objective
 
@@ -40,13 +41,16 @@ def describe_batch(batch: PyTree, rows: dict[str, int]) -> dict[str, Any]:
     return {name: describe(x, rows[name]) for name, x in columns(batch).items()}
 
 
-def probe_loss(objective: Objective, like: PyTree, described: dict[str, Any]) -> Probe:
+def probe_loss(
+    objective: Objective, like: PyTree, described: dict[str, Any], shards: int = 1
+) -> Probe:
     """Returns the loss, gradient and metrics of a model with synthetic weights.
 
     Args:
       objective: the model and its loss.
       like: a batch that provides the structure and dtypes.
       described: the result of `describe_batch` when the run began.
+      shards: the number of local devices over which to shard the weights.
     """
     rng = np.random.RandomState(0)
 
@@ -64,7 +68,7 @@ def probe_loss(objective: Objective, like: PyTree, described: dict[str, Any]) ->
 
     pure = objective.pure
     inputs = (
-        *_weights((pure.params, pure.statistics, pure.frozen)),
+        *_weights((pure.params, pure.statistics, pure.frozen), shards),
         jax.tree.map_with_path(draw, like),
     )
     with jax.default_matmul_precision("highest"):
@@ -72,7 +76,7 @@ def probe_loss(objective: Objective, like: PyTree, described: dict[str, Any]) ->
         return _probe(traced.lower().compile()(*inputs), traced)
 
 
-def probe_optimizer(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
+def probe_optimizer(algorithm: Algorithm, params: PyTree, steps: int, shards: int = 1) -> Probe:
     """Returns the sizes of an optimizer's updates, for step counts that span a run of `steps`."""
 
     def shrink(x: Any) -> jax.ShapeDtypeStruct:
@@ -81,7 +85,7 @@ def probe_optimizer(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
     try:
         return _probe_updates(algorithm, _weights(jax.tree.map(shrink, params)), steps)
     except (TypeError, ValueError):  # it needs the real shapes, for an elementwise mask, say
-        return _probe_updates(algorithm, _weights(params), steps)
+        return _probe_updates(algorithm, _weights(params, shards), steps)
 
 
 def _probe_updates(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
@@ -127,7 +131,7 @@ def _with_count(state: PyTree, count: jax.Array) -> PyTree:
     return jax.tree.map_with_path(replace, state)
 
 
-def _weights(like: PyTree) -> PyTree:
+def _weights(like: PyTree, shards: int = 1) -> PyTree:
     """Returns synthetic weights. Vectors and scalars are positive, since they may be variances."""
     rng = np.random.RandomState(0)
 
@@ -143,7 +147,7 @@ def _weights(like: PyTree) -> PyTree:
             values = values / math.sqrt(max(x.shape))
         return np.resize(values.astype(x.dtype), x.shape)
 
-    return jax.tree.map(draw, like)
+    return jax.tree.map(lambda x: shard_locally(draw(x), shards), like)
 
 
 def _masses(tree: PyTree) -> jax.Array:

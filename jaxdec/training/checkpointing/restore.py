@@ -2,23 +2,19 @@
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any
 
-import jax
-import jax.numpy as jnp
-import numpy as np
 from ml_collections import ConfigDict
 
-from jaxdec import nodes, storage
+from jaxdec import storage
 from jaxdec.errors import ConfigError, DamagedCheckpointError
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import workdir
+from jaxdec.training.checkpointing import stored, workdir
 from jaxdec.training.checkpointing.checkpoint import (
     Checkpoints,
     InMemory,
     Window,
-    is_saved,
 )
+from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.placement import Placement
@@ -52,12 +48,12 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
     theirs = workdir.num_nodes_of(folder, config)
     if config.algorithm.name == "choco":
         _check_choco(config, folder, theirs)
-    checkpoints, latest = open_latest(folder, f"config.restore={folder}", config, like)
-    if latest >= config.steps:
+    saved = open_compatible(folder, f"config.restore={folder}", config, like)
+    if saved.step >= config.steps:
         raise ConfigError(
-            f"config.restore={folder} is at step {latest} already; set config.steps above that"
+            f"config.restore={folder} is at step {saved.step} already; set config.steps above that"
         )
-    return Source(folder, latest, checkpoints.num_nodes(latest))
+    return Source(folder, saved.step, saved.nodes)
 
 
 def _check_rule(config: ConfigDict) -> None:
@@ -83,10 +79,10 @@ def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
         )
 
 
-def open_latest(
+def open_compatible(
     folder: storage.Path, named: str, config: ConfigDict, like: TrainState
-) -> tuple[Checkpoints, int]:
-    """Opens a workdir's checkpoints read-only, and returns them with the newest step.
+) -> StoredState:
+    """Opens a workdir's newest checkpoint, and checks that a run can use it.
 
     Args:
       folder: The workdir.
@@ -98,12 +94,8 @@ def open_latest(
       ConfigError: There is no checkpoint, or its arrays do not match `like`.
       CheckpointError: The checkpoint cannot be read.
     """
-    if not is_saved(folder):
-        raise ConfigError(f"{named} holds no checkpoint yet; wait until that run has saved one")
-    checkpoints = Checkpoints(folder, read_only=True)
-    latest = checkpoints.latest_step()
-    assert latest is not None
-    if checkpoints.difference(latest, like):
+    saved = stored.latest(folder, named)
+    if saved.difference(like):
         source, own = workdir.read_config(folder, named), serialization.fields_of(config)
         fields = ("algorithm", "data")
         found = differences({f: source[f] for f in fields}, {f: own[f] for f in fields})
@@ -111,7 +103,7 @@ def open_latest(
             f"{named} holds arrays that do not match this run's state; use the saved run's model "
             f"and optimizer settings (differences: {'; '.join(found) or 'none in the config'})"
         )
-    return checkpoints, latest
+    return saved
 
 
 def resume(
@@ -137,11 +129,13 @@ def resume(
     """
     if isinstance(checkpoints, InMemory):
         return None
+    newest = max(stored.steps(checkpoints.workdir), default=None)
+    if run is not None and newest is not None and newest not in checkpoints.steps():
+        return _resume_by_node(StoredState(checkpoints.workdir, newest), like, run, note)
     while (latest := checkpoints.latest_step()) is not None:
         try:
             if run is not None and checkpoints.num_nodes(latest) != run.config.nodes:
-                # The metrics that were not logged yet belong to the former nodes.
-                return _resume_resized(checkpoints, latest, like, run, note), []
+                return _resume_by_node(StoredState(checkpoints.workdir, latest), like, run, note)
             found = checkpoints.restore(latest, like)
         except DamagedCheckpointError as error:
             if len(checkpoints.steps()) == 1 or not is_alone:
@@ -154,17 +148,21 @@ def resume(
     return None
 
 
-def _resume_resized(
-    checkpoints: Checkpoints, step: int, like: TrainState, run: Run, note: Callable[[str], None]
-) -> TrainState:
+def _resume_by_node(
+    saved: StoredState, like: TrainState, run: Run, note: Callable[[str], None]
+) -> tuple[TrainState, Window]:
+    """Resumes a checkpoint that has another number of nodes, or that MPI processes wrote."""
     config = run.config
+    state, how = _restore_resized(saved, like, config.nodes, config.restore_rule)
+    if saved.nodes == config.nodes:
+        note(f"continuing from the checkpoint of step {saved.step}")
+        return state, saved.log()["window"]
     _check_rule(config)
-    state, how = _restore_resized(checkpoints, step, like, run.placement, config.restore_rule)
     note(
-        f"elastic: resuming from step {step} with {config.nodes} nodes instead of "
-        f"{checkpoints.num_nodes(step)}, and batch_size={config.batch_size}: {how}"
+        f"elastic: resuming from step {saved.step} with {config.nodes} nodes instead of "
+        f"{saved.nodes}, and batch_size={config.batch_size}: {how}"
     )
-    return state
+    return state, []  # The metrics that were not logged yet belong to the former nodes.
 
 
 def load_resized(
@@ -182,71 +180,22 @@ def load_resized(
     Returns:
       The state, and a description of the applied rule for the log.
     """
-    with Checkpoints(source.folder, read_only=True) as checkpoints:
-        return _restore_resized(checkpoints, source.step, like, placement, rule)
+    return _restore_resized(StoredState(source.folder, source.step), like, placement.n, rule)
+
+
+def source_nodes(before: int, n: int, rule: str) -> tuple[list[int] | None, str]:
+    """Returns the saved node for each of `n` nodes (None for the mean), and a line for the log."""
+    if before == n:
+        return list(range(n)), "every node keeps its own state"
+    if rule == "mean":
+        return None, f"all {n} nodes start from the mean state of the {before} saved nodes"
+    nearest = [i * before // n for i in range(n)]
+    return nearest, f"each of {n} nodes starts from the nearest of the {before} saved nodes"
 
 
 def _restore_resized(
-    checkpoints: Checkpoints, step: int, like: TrainState, placement: Placement, rule: str
+    saved: StoredState, like: TrainState, n: int, rule: str
 ) -> tuple[TrainState, str]:
-    state = as_saved(checkpoints, step, like)
-    before = _num_nodes(state)
-    if before == placement.n:
-        return state, "every node keeps its own state"
-    how = (
-        f"all {placement.n} nodes start from the mean state of the {before} saved nodes"
-        if rule == "mean"
-        else f"each of {placement.n} nodes starts from the nearest of the {before} saved nodes"
-    )
-    return placement.put_like(resized(state, placement.n, rule), like), how
-
-
-def as_saved(checkpoints: Checkpoints | InMemory, step: int, like: TrainState) -> TrainState:
-    """Restores all nodes of a checkpoint: to host memory if `like` has another number of them."""
-    if isinstance(checkpoints, Checkpoints):
-        saved_nodes = checkpoints.num_nodes(step)
-        if saved_nodes != _num_nodes(like):
-            like = _of_nodes(like, saved_nodes)
-    return checkpoints.restore(step, like)[0]
-
-
-def _num_nodes(state: TrainState) -> int:
-    return jax.tree.leaves(state.params)[0].shape[0]
-
-
-def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:
-    """Resizes a state in host memory to `n` nodes. See `load_resized` for the rules.
-
-    Integer counters are equal on all nodes, so they are copied rather than averaged.
-
-    Examples:
-      >>> one = np.zeros((2, 0), np.float32)
-      >>> state = TrainState(np.int32(3), np.float32([[1], [3]]), one, np.array([7, 7]))
-      >>> resized(state, 3).params.tolist(), resized(state, 3).opt_state.tolist()
-      ([[2.0], [2.0], [2.0]], [7, 7, 7])
-      >>> resized(state, 4, "nearest").params.tolist()
-      [[1.0], [1.0], [3.0], [3.0]]
-    """
-
-    def leaf(x: np.ndarray) -> np.ndarray:
-        if rule == "nearest":
-            return x[np.arange(n) * len(x) // n]
-        one = np.asarray(nodes.mean(x)) if jnp.issubdtype(x.dtype, jnp.floating) else x[0]
-        return np.broadcast_to(one, (n, *one.shape))
-
-    return _map_stacked(leaf, state)
-
-
-def _of_nodes(state: TrainState, n: int) -> TrainState:
-    """Returns host placeholders with the shapes and dtypes of `state` for `n` nodes."""
-
-    def leaf(x: jax.Array) -> Any:
-        return np.broadcast_to(np.zeros([], x.dtype), (n, *x.shape[1:]))
-
-    step: Any = np.zeros([], state.step.dtype)
-    return dataclasses.replace(_map_stacked(leaf, state), step=step)
-
-
-def _map_stacked(leaf: Any, state: TrainState) -> TrainState:
-    stacked = (state.params, state.statistics, state.opt_state)
-    return TrainState(state.step, *jax.tree.map(leaf, stacked))
+    sources, how = source_nodes(saved.nodes, n, rule)
+    saved.verify()
+    return saved.restore(like, sources), how

@@ -196,7 +196,9 @@ def locked(workdir: storage.Path) -> Iterator[None]:
 
 
 def _compared(config: dict[str, Any]) -> dict[str, Any]:
-    return config | {"task": task.label(config["task"]), "elastic": None, "check_workdir": None}
+    """Returns a config without the fields that may change when its run is resumed."""
+    ignored = dict.fromkeys(("elastic", "check_workdir", "eval_batch"))
+    return config | ignored | {"task": task.label(config["task"])}
 
 
 def _shape_of(config: dict[str, Any]) -> dict[str, Any]:

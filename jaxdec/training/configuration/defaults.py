@@ -9,6 +9,8 @@ DECENTRALIZED_ADAM = {"algorithm.name": "decentralized_adamw"}
 ALLREDUCE_ADAM = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
 ADAMS = (ACCUMULATED_ADAM, DECENTRALIZED_ADAM, ALLREDUCE_ADAM)
 
+MAX_EVAL_BATCH = 1000
+
 # Dotted name: (default, help for `jaxdec train --help`). A type in place of the default declares an
 # optional field of that type, which defaults to None. `ConfigDict` declares a group of fields.
 FIELDS: dict[str, tuple[object, str]] = {
@@ -272,7 +274,11 @@ FIELDS: dict[str, tuple[object, str]] = {
     "task.source": (str, "Source code of the file, which is saved with the run."),
     "log_every": (10, "Steps between records of the training metrics."),
     "eval_every": (100, "Steps between evaluations."),
-    "eval_batch": (1000, "Batch size for evaluation."),
+    "eval_batch": (
+        int,
+        "Test examples per node and evaluation batch. None uses the size of a training "
+        f"microbatch, or up to {MAX_EVAL_BATCH} if that needs little memory.",
+    ),
     "eval_examples": (int, "Evaluate only this many evenly spaced test examples. None uses all."),
     "recalibrate_batches": (
         0,

@@ -17,7 +17,7 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec.training.configuration import file_digests
-from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH, default_config
 from jaxdec.training.tasks import task
 
 FORMAT = 2
@@ -134,6 +134,7 @@ def identity(config: ConfigDict) -> Fields:
     fields = _flat(json.loads(config.to_json()))
     own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
     fields["task.file"] = task.label(own)
+    fields["eval_batch"] = config.eval_batch or MAX_EVAL_BATCH  # The default of version 0.1.
     return unflatten_dict(
         {
             name: value

@@ -125,7 +125,6 @@ def _check_fields(config: ConfigDict) -> None:
         "batch_size",
         "log_every",
         "eval_every",
-        "eval_batch",
         "checkpoint_every",
         "accumulate",
         "max_executables",
@@ -135,6 +134,8 @@ def _check_fields(config: ConfigDict) -> None:
     for field in ("seed", "recalibrate_batches", "profile_steps"):
         if config[field] is None or config[field] < 0:
             raise ConfigError(f"config.{field}={config[field]} must be 0 or more")
+    if config.eval_batch is not None and config.eval_batch < 1:
+        raise ConfigError(f"config.eval_batch={config.eval_batch} must be at least 1, or None")
     if config.eval_examples is not None and config.eval_examples < 1:
         raise ConfigError(
             f"config.eval_examples={config.eval_examples} must be at least 1, or None for all"

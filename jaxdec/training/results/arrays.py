@@ -4,17 +4,15 @@ import dataclasses
 from typing import Any
 
 import jax
-import numpy as np
+import orbax.checkpoint as ocp
 from flax.traverse_util import unflatten_dict
 
-from jaxdec import nodes, storage
-from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing import frozen
-from jaxdec.training.checkpointing.checkpoint import Checkpoints, is_saved
+from jaxdec import storage
+from jaxdec.training.checkpointing import stored
+from jaxdec.training.checkpointing.frozen_files import read_frozen
+from jaxdec.training.checkpointing.stored_arrays import mean_of
 from jaxdec.training.checkpointing.workdir import read_config, read_summary
 from jaxdec.training.reporting.metrics import history_of, read_records
-
-Flat = dict[tuple[str, ...], np.ndarray]
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -69,33 +67,21 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
     """
     folder = storage.path(workdir, "workdir")
     config = read_config(folder, f"workdir={folder}")
-    step, params, statistics = read_nodes(folder)
+    saved = stored.latest(folder)
+    saved.verify(models_only=True)
+    params, statistics = jax.tree.map(mean_of, model_arrays(saved))
     return RunArrays(
-        step=step,
-        params=_nested_mean(params),
-        statistics=_nested_mean(statistics),
-        frozen=jax.device_get(frozen.read(None, folder) or {}),
+        step=saved.step,
+        params=params,
+        statistics=statistics,
+        frozen=read_frozen(folder) or {},
         history=history_of(read_records(folder)),
         summary=read_summary(folder) or {},
         config=config,
     )
 
 
-def read_nodes(folder: storage.Path) -> tuple[int, Flat, Flat]:
-    """Returns the newest checkpoint's step, and its stacked parameters and statistics by path."""
-    if not is_saved(folder):
-        raise ConfigError(
-            f"workdir={folder} holds no checkpoint yet; wait until that run has saved one"
-        )
-    with Checkpoints(folder, read_only=True) as checkpoints:
-        step = checkpoints.steps()[-1]
-        arrays = checkpoints.arrays(step)
-    params, statistics = (
-        {path[1:]: x for path, x in arrays.items() if path[0] == part}
-        for part in ("params", "statistics")
-    )
-    return step, params, statistics
-
-
-def _nested_mean(stacked: Flat) -> dict[str, Any]:
-    return unflatten_dict({path: np.asarray(nodes.mean(x)) for path, x in stacked.items()})
+def model_arrays(saved: stored.StoredState) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Returns the unread parameters and statistics of a checkpoint as nested dicts."""
+    nested = unflatten_dict(ocp.tree.to_flat_dict(saved.tree))
+    return nested["params"], nested.get("statistics", {})

@@ -1,16 +1,17 @@
 """The result of a run: its trained models and metrics."""
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import flax.linen as nn
 import jax
-import jax.numpy as jnp
 from flax import nnx
 
 from jaxdec._typing import PyTree
 from jaxdec.models.pure import Pure
+from jaxdec.models.pure import arrays as arrays_of
+from jaxdec.models.sharding import shard_locally
 from jaxdec.training.reporting.metrics import history_of, with_nan
 
 if TYPE_CHECKING:
@@ -22,10 +23,12 @@ class Result:
 
     Args:
       pure: The model as pure functions, with its frozen parameters.
-      nodes: The parameters and statistics of all nodes, stacked along the leading axis.
+      nodes: The parameters and statistics of all nodes, stacked along the leading axis, or a
+        function that returns those of node `i`.
       mean: The parameters and statistics of the mean model.
       records: The logged metrics, as in metrics.jsonl.
       summary: The content of summary.json.
+      shards: The number of local devices over which `model` and `node` shard the parameters.
 
     Attributes:
       summary: The final metrics and the throughput, keyed by name.
@@ -39,15 +42,18 @@ class Result:
       ({1: 2.0}, (2,))
     """
 
+    _shards = 1  # For results that version 0.1 pickled.
+
     def __init__(
         self,
         pure: Pure,
-        nodes: tuple[PyTree, PyTree],
+        nodes: tuple[PyTree, PyTree] | Callable[[int], tuple[PyTree, PyTree]],
         mean: tuple[PyTree, PyTree],
         records: Sequence[Mapping[str, Any]],
         summary: dict[str, Any],
+        shards: int = 1,
     ):
-        self._bind, self._frozen = pure.bind, pure.frozen
+        self._bind, self._frozen, self._shards = pure.bind, pure.frozen, shards
         self._nodes, self._mean, self._records = nodes, mean, records
         self.summary = with_nan(summary)
 
@@ -73,11 +79,24 @@ class Result:
         )
 
     def node(self, i: int) -> Any:
-        """Returns the model of node `i` in evaluation mode."""
+        """Returns the model of node `i` in evaluation mode.
+
+        A node that this process did not train is read from the workdir, which must still exist.
+        """
+        if callable(self._nodes):
+            return self._bound(self._nodes(i))
         return self._bound(jax.tree.map(lambda x: x[i], self._nodes))
 
+    def host_arrays(self) -> PyTree:
+        """Returns all arrays of the mean model, without copying the parameters to a device."""
+        return arrays_of(self._bind(*self._mean, self._frozen))
+
     def _bound(self, arrays: tuple[PyTree, PyTree]) -> Any:
-        return self._bind(*jax.tree.map(jnp.asarray, arrays), self._frozen)
+        return self._bind(*shard_locally(arrays, self._shards), self._placed_frozen)
+
+    @functools.cached_property
+    def _placed_frozen(self) -> PyTree:
+        return shard_locally(self._frozen, self._shards)
 
     @functools.cached_property
     def history(self) -> dict[str, dict[int, Any]]:
@@ -92,7 +111,11 @@ class Result:
 
     def __getstate__(self) -> dict[str, Any]:
         # The cached model is bound again on demand. A bound Linen module cannot be pickled.
-        return {name: value for name, value in vars(self).items() if name != "model"}
+        return {
+            name: value
+            for name, value in vars(self).items()
+            if name not in ("model", "_placed_frozen")
+        }
 
     def __repr__(self) -> str:
         scores = {

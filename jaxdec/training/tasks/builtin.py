@@ -1,5 +1,6 @@
 """Creates the task for a config that names a built-in model and dataset."""
 
+import functools
 from typing import Any
 
 from flax import nnx
@@ -12,16 +13,20 @@ from jaxdec.training.tasks.classification import make_loss
 from jaxdec.training.tasks.task import Task
 
 
-def make_task(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = False) -> Task:
+def make_task(
+    config: ConfigDict, dataset: data.Dataset, *, abstract: bool = False, lazy: bool = False
+) -> Task:
     """Returns the task for a built-in model and dataset.
 
     Args:
       config: The run's config.
       dataset: The result of `factories.make_dataset`.
       abstract: Whether the model has shapes in place of arrays.
+      lazy: Whether the task has a function that builds the model, instead of the model.
     """
+    builder = functools.partial(factories.make_model, config, dataset)
     return Task(
-        model=factories.make_model(config, dataset, abstract=abstract),
+        model=builder if lazy else builder(abstract=abstract),
         loss=make_loss(config.label_smoothing),
         train=dataset,
         test=dataset.test,

@@ -13,7 +13,10 @@ import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
+from jaxdec.models import builders
+from jaxdec.models.adapters.base import is_key
 from jaxdec.models.pure import Pure, take_apart
+from jaxdec.training.placement import to_host
 from jaxdec.xla import meshless
 
 Metrics = dict[str, jax.Array]
@@ -90,8 +93,8 @@ class MeshObjective(Objective):
         *,
         train: bool,
     ) -> tuple[jax.Array, Metrics, PyTree]:
-        if self.gathers:
-            params = jax.lax.with_sharding_constraint(params, jax.sharding.PartitionSpec())
+        if self.gathers and not jax.sharding.get_abstract_mesh().empty:
+            params, frozen = jax.lax.with_sharding_constraint((params, frozen), jax.P())
         single_device = functools.partial(super().__call__, train=train)
         return meshless.call(single_device, params, statistics, frozen, batch, key)
 
@@ -106,16 +109,24 @@ def _with_node_axis(f: Callable[[], Any]) -> Any:
 
 
 def objective(
-    model: Any, loss: Callable[..., Any], batch: PyTree, *, seed: int = 0, trainable: Any = None
+    model: Any,
+    loss: Callable[..., Any],
+    batch: PyTree,
+    *,
+    seed: int = 0,
+    trainable: Any = None,
+    lazy: bool = False,
 ) -> Objective:
     """Builds an `Objective`, and traces it to check that the model, loss and batch fit together.
 
     Args:
-      model: An NNX module, a Linen module or a pytree of arrays.
+      model: An NNX module, a Linen module, a pytree of arrays, or a function that builds one.
       loss: The loss function, as described in `Task`.
       batch: One node's batch, or its shapes.
-      seed: The seed for initializing a Linen module.
+      seed: The seed for initializing a Linen module or calling such a function.
       trainable: A filter that selects the parameters to train. See `take_apart`.
+      lazy: Whether to keep parameters off the devices. Existing ones are copied to the host, and
+        new ones are left to `Pure.initialize`.
 
     Raises:
       ConfigError: The model has no trainable parameters, or the loss is not a scalar.
@@ -130,7 +141,7 @@ def objective(
       >>> float(value)
       4.0
     """
-    trace = functools.partial(_traced, model, as_objective(loss), batch, seed, trainable)
+    trace = functools.partial(_traced, model, as_objective(loss), batch, seed, trainable, lazy=lazy)
     try:
         return trace(spans_nodes=False)
     except NameError as error:
@@ -153,6 +164,7 @@ def _traced(
     seed: int,
     trainable: Any,
     *,
+    lazy: bool,
     spans_nodes: bool,
 ) -> Objective:
     """Splits the model, and traces the loss to learn its metrics."""
@@ -161,18 +173,37 @@ def _traced(
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), batch)
         return loss(model, zeros, jax.random.key(seed), True)[1].get(_STATE)
 
-    def initialize(key: jax.Array) -> PyTree:
-        init = functools.partial(nn.init(use, model, mutable=True), {"params": key})
+    def initialize(module: nn.Module, key: jax.Array) -> PyTree:
+        init = functools.partial(nn.init(use, module, mutable=True), {"params": key})
         return _with_node_axis(init) if spans_nodes else init()
 
-    if isinstance(model, nn.Module) and model.scope is None:
-        model = model, jax.jit(initialize)(jax.random.key(seed))
-    pure = take_apart(model, trainable, use)
+    def create() -> Any:
+        made = builders.call(model, seed) if builders.is_builder(model) else model
+        if _is_unbound(made):
+            return made, jax.jit(functools.partial(initialize, made))(jax.random.key(seed))
+        return made
+
+    def unplaced(x: Any) -> Any:
+        """Copies an array to the host if `lazy`, or if it is on a mesh of the user's."""
+        if not isinstance(x, jax.Array) or is_key(x):
+            return x
+        return to_host(x) if lazy or isinstance(x.sharding, jax.NamedSharding) else x
+
+    if lazy and (builders.is_builder(model) or _is_unbound(model)):
+        pure = builders.take_apart_lazily(create, trainable, use)
+    else:
+        pure = take_apart(create(), trainable, use)
+    params, statistics, frozen = jax.tree.map(unplaced, (pure.params, pure.statistics, pure.frozen))
+    pure = pure._replace(params=params, statistics=statistics, frozen=frozen)
     found = Objective(pure, loss, {}, spans_nodes)
     given = pure.params, pure.statistics, pure.frozen, batch, jax.random.key(0)
     _, metrics, after = jax.eval_shape(functools.partial(found, train=True), *given)
     statistics = _like_after_a_step(pure.statistics, after)
     return Objective(pure._replace(statistics=statistics), loss, metrics, spans_nodes)
+
+
+def _is_unbound(model: Any) -> bool:
+    return isinstance(model, nn.Module) and model.scope is None
 
 
 def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:

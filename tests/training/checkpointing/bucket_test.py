@@ -30,7 +30,7 @@ EMULATOR = {
 
 CONFIG = """
 import jaxdec
-from tests import placements
+from tests.programs import placements
 
 def get_config():
     config = jaxdec.default_config()
@@ -64,7 +64,8 @@ with open("/tmp/found", "wb") as file:
 OTHER_COMMANDS = """
 import pathlib, pytest, jaxdec
 from jaxdec import storage
-from tests import placements, runs
+from tests import runs
+from tests.programs import placements
 
 def call(*words):
     done = runs.call(*words)

@@ -1,0 +1,85 @@
+"""The version 0.1 checkpoint functions, which hold all nodes in memory at once."""
+
+import dataclasses
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax.traverse_util import flatten_dict
+from ml_collections import ConfigDict
+
+from jaxdec import nodes, storage
+from jaxdec.training.checkpointing import restore, stored
+from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory
+from jaxdec.training.results.arrays import model_arrays
+from jaxdec.training.state import TrainState
+
+Flat = dict[tuple[str, ...], np.ndarray]
+
+
+def open_latest(
+    folder: storage.Path, named: str, config: ConfigDict, like: TrainState
+) -> tuple[Checkpoints, int]:
+    """Returns a workdir's checkpoints and their newest step. See `restore.open_compatible`."""
+    step = restore.open_compatible(folder, named, config, like).step
+    return Checkpoints(folder, read_only=True), step
+
+
+def read_nodes(folder: storage.Path) -> tuple[int, Flat, Flat]:
+    """Returns the newest checkpoint's step, and its stacked parameters and statistics by path."""
+    saved = stored.latest(folder)
+    saved.verify(models_only=True)
+    params, statistics = jax.tree.map(lambda x: np.stack(list(x.rows())), model_arrays(saved))
+    return saved.step, flatten_dict(params), flatten_dict(statistics)
+
+
+def as_saved(checkpoints: Checkpoints | InMemory, step: int, like: TrainState) -> TrainState:
+    """Restores all nodes of a checkpoint: to host memory if `like` has another number of them."""
+    if isinstance(checkpoints, Checkpoints):
+        saved_nodes = checkpoints.num_nodes(step)
+        if saved_nodes != _num_nodes(like):
+            like = _of_nodes(like, saved_nodes)
+    return checkpoints.restore(step, like)[0]
+
+
+def _num_nodes(state: TrainState) -> int:
+    return jax.tree.leaves(state.params)[0].shape[0]
+
+
+def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:
+    """Resizes a state in host memory to `n` nodes. See `load_resized` for the rules.
+
+    Integer counters are equal on all nodes, so they are copied rather than averaged.
+
+    Examples:
+      >>> one = np.zeros((2, 0), np.float32)
+      >>> state = TrainState(np.int32(3), np.float32([[1], [3]]), one, np.array([7, 7]))
+      >>> resized(state, 3).params.tolist(), resized(state, 3).opt_state.tolist()
+      ([[2.0], [2.0], [2.0]], [7, 7, 7])
+      >>> resized(state, 4, "nearest").params.tolist()
+      [[1.0], [1.0], [3.0], [3.0]]
+    """
+
+    def leaf(x: np.ndarray) -> np.ndarray:
+        if rule == "nearest":
+            return x[np.arange(n) * len(x) // n]
+        one = np.asarray(nodes.mean(x)) if jnp.issubdtype(x.dtype, jnp.floating) else x[0]
+        return np.broadcast_to(one, (n, *one.shape))
+
+    return _map_stacked(leaf, state)
+
+
+def _of_nodes(state: TrainState, n: int) -> TrainState:
+    """Returns host placeholders with the shapes and dtypes of `state` for `n` nodes."""
+
+    def leaf(x: jax.Array) -> Any:
+        return np.broadcast_to(np.zeros([], x.dtype), (n, *x.shape[1:]))
+
+    step: Any = np.zeros([], state.step.dtype)
+    return dataclasses.replace(_map_stacked(leaf, state), step=step)
+
+
+def _map_stacked(leaf: Any, state: TrainState) -> TrainState:
+    stacked = (state.params, state.statistics, state.opt_state)
+    return TrainState(state.step, *jax.tree.map(leaf, stacked))

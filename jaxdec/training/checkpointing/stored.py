@@ -1,0 +1,163 @@
+"""Reads single nodes or their mean from a checkpoint, in memory independent of the node count."""
+
+import functools
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import orbax.checkpoint as ocp
+
+from jaxdec import storage
+from jaxdec._typing import PyTree
+from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.training.checkpointing import checksums, migration, per_node
+from jaxdec.training.checkpointing.frozen_files import stacked_frozen
+from jaxdec.training.checkpointing.retries import retried
+from jaxdec.training.checkpointing.stored_arrays import (
+    Index,
+    StoredArray,
+    mean_of,
+    open_tree,
+    place,
+    row_of,
+)
+
+
+def steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
+    """Returns {step: the folders that hold its nodes} for each complete checkpoint."""
+    folder = workdir / "checkpoints"
+    found = retried(
+        f"listing {folder}", lambda: ocp.utils.checkpoint_steps(folder) if folder.is_dir() else []
+    )
+    by_node = retried(f"listing {workdir}", lambda: per_node.complete_steps(workdir))
+    return by_node | {step: [workdir] for step in found}
+
+
+class StoredState:
+    """A checkpoint that is read on demand. No method waits for other processes.
+
+    Args:
+      workdir: The run's workdir.
+      step: The step of the checkpoint.
+      folders: The folders whose checkpoints/ hold the nodes: one for all, or one for each. By
+        default they are looked up with `steps`.
+
+    Attributes:
+      step: The step of the checkpoint.
+      tree: The saved `TrainState`, as nested dicts of `StoredArray`s.
+      nodes: The number of saved nodes.
+    """
+
+    def __init__(self, workdir: storage.Path, step: int, folders: Sequence[storage.Path] = ()):
+        self.step, self._workdir = step, workdir
+        folders = folders or steps(workdir).get(step, [workdir])
+        self._folders = [storage.absolute(folder) for folder in folders]
+        self._paths = [folder / "checkpoints" / str(step) for folder in self._folders]
+        self.tree = open_tree([path / "state" for path in self._paths])
+        self.nodes: int = jax.tree.leaves(self.tree["params"])[0].shape[0]
+        self._version = self._manifest()
+
+    def log(self) -> dict[str, Any]:
+        """Returns the metrics "window" and, except for version 0.1.0, the parameters' "dtypes"."""
+        path = self._paths[0] / "log" / "metadata"
+        return retried(f"reading {path}", lambda: json.loads(path.read_bytes()))
+
+    def verify(self, *, models_only: bool = False) -> None:
+        """Raises `DamagedCheckpointError` if a checksum is wrong."""
+        for folder in dict.fromkeys(self._folders):
+            checksums.verify(folder, self.step, models_only=models_only)
+
+    def arrays(self, like: PyTree) -> dict[str, Any]:
+        """Returns the unread arrays by current name. `like` is a state, or a dict of its fields."""
+        wanted = migration.named_leaves(like)
+        saved = (
+            {part: self.tree.get(part) for part in like} if isinstance(like, dict) else self.tree
+        )
+        frozen = functools.partial(stacked_frozen, self._workdir, self.nodes)
+        return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
+
+    def difference(self, like: PyTree) -> str | None:
+        """Describes an array whose per-node shape differs from that in `like`, if there is one."""
+        return migration.difference(self.arrays(like), migration.named_leaves(like))
+
+    def node(self, arrays: PyTree, i: int) -> PyTree:
+        """Reads node `i` of a tree of this checkpoint's arrays into host memory.
+
+        Raises:
+          IndexError: There is no such node.
+          CheckpointError: The checkpoint was deleted or replaced after it was opened.
+        """
+        if not -self.nodes <= i < self.nodes:
+            raise IndexError(f"node {i} does not exist; the run has {self.nodes} nodes")
+        if self._manifest() != self._version:
+            raise CheckpointError(
+                f"node {i} is read on demand from {self._paths[0]}, which has been deleted or "
+                "replaced; call jaxdec.load again"
+            )
+        return jax.tree.map(lambda x: row_of(x, i % self.nodes), arrays)
+
+    def restore(self, like: PyTree, sources: Sequence[int] | None) -> PyTree:
+        """Reads the shards that this process needs for `like`, without verifying checksums.
+
+        Args:
+          like: A `TrainState`, or a dict of some of its fields, with the target shapes, dtypes and
+            shardings. Leaves that are NumPy arrays are restored to host memory.
+          sources: The saved node for each node of `like`. If None, every node gets the mean.
+
+        Raises:
+          CheckpointError: The checkpoint cannot be read, or does not match `like`.
+        """
+        if difference := self.difference(like):
+            raise CheckpointError(
+                f"{self._paths[0]} was saved with a different model or optimizer: {difference}; "
+                "use the original ones, or another workdir"
+            )
+        arrays = self.arrays(like)
+
+        def leaf(name: str, target: Any) -> Any:
+            if name == "step":
+                return place(lambda _: np.asarray(self.step), target)
+            return _restore_array(arrays[name], target, sources)
+
+        return migration.map_named(leaf, like)
+
+    def _manifest(self) -> bytes | None:
+        """Returns a file that is unique to each save, or None if the checkpoint is gone."""
+        path = self._paths[0] / "state" / "manifest.ocdbt"
+        return retried(f"reading {path}", lambda: path.read_bytes() if path.exists() else None)
+
+
+def latest(workdir: storage.Path, named: str | None = None) -> StoredState:
+    """Opens a workdir's newest checkpoint. Errors call the workdir `named`.
+
+    Raises:
+      ConfigError: There is no checkpoint.
+    """
+    if not (found := steps(workdir)):
+        named = named or f"workdir={workdir}"
+        raise ConfigError(f"{named} holds no checkpoint yet; wait until that run has saved one")
+    return StoredState(workdir, max(found), found[max(found)])
+
+
+def _restore_array(saved: Any, like: Any, sources: Sequence[int] | None) -> Any:
+    means: dict[str, np.ndarray] = {}  # The nodes of a process share each shard of the mean.
+
+    def row(node: int, index: Index) -> np.ndarray:
+        if sources is not None:
+            return row_of(saved, sources[node], index)
+        if str(index) not in means:  # Counters and PRNG keys are copied rather than averaged.
+            is_float = jnp.issubdtype(saved.dtype, jnp.inexact)
+            means[str(index)] = mean_of(saved, index) if is_float else row_of(saved, 0, index)
+        return means[str(index)]
+
+    def shard(index: Index) -> np.ndarray:
+        wanted = range(like.shape[0])[index[0]]
+        reads_all = sources is not None and [sources[i] for i in wanted] == [*range(saved.shape[0])]
+        if reads_all and isinstance(saved, StoredArray):
+            return np.stack(list(saved.rows(index[1:])))
+        return np.stack([row(node, index[1:]) for node in wanted])
+
+    return place(shard, like)

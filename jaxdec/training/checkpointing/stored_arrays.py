@@ -1,0 +1,131 @@
+"""Reads slices of the arrays in an Orbax checkpoint, without involving other processes."""
+
+import dataclasses
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import orbax.checkpoint as ocp
+import tensorstore as ts
+from etils import epath
+
+from jaxdec import nodes, storage
+from jaxdec._typing import PyTree
+from jaxdec.models.adapters.base import is_key
+from jaxdec.training.checkpointing.retries import retried
+
+Index = tuple[slice, ...]
+
+
+def kvstore_spec(folder: storage.Path) -> dict[str, Any]:
+    """Returns the TensorStore spec of the key-value store that Orbax wrote to a folder."""
+    path = f"{storage.absolute(folder)}/"
+    return {
+        "driver": "ocdbt",
+        "base": path if storage.is_remote(folder) else {"driver": "file", "path": path},
+    }
+
+
+@dataclasses.dataclass(frozen=True)
+class StoredArray:
+    """An array on disk. Indexing reads only the chunks that the index touches.
+
+    Attributes:
+      folders: The Orbax checkpoint that holds the array, or one checkpoint for each of its rows.
+      name: The array's name in the checkpoint.
+      shape: The shape of the whole array.
+      dtype: The stored dtype.
+    """
+
+    folders: Sequence[storage.Path]
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, index: Index = ()) -> np.ndarray:
+        """Returns a slice of an array that is stored in a single checkpoint."""
+        [folder] = self.folders
+        return self._with_store(folder, lambda store: store[index].read().result())
+
+    def row(self, i: int, index: Index = ()) -> np.ndarray:
+        """Returns a slice of row `i`."""
+        folder, row = (self.folders[0], i) if len(self.folders) == 1 else (self.folders[i], 0)
+        return self._with_store(folder, lambda store: store[row][index].read().result())
+
+    def rows(self, index: Index = ()) -> Iterator[np.ndarray]:
+        """Yields a slice of each row, and decodes each chunk only once."""
+        size = self._with_store(
+            self.folders[0], lambda store: store.chunk_layout.read_chunk.shape[0]
+        )
+        for first in range(0, self.shape[0], size):
+            if size == 1:
+                yield self.row(first, index)
+            else:
+                yield from self.read((slice(first, min(first + size, self.shape[0])), *index))
+
+    def mean(self, index: Index = ()) -> np.ndarray:
+        """Returns a slice of `nodes.mean` of the array, keeping only a running sum in memory."""
+        rows = self.rows(index)
+        if not jnp.issubdtype(self.dtype, jnp.inexact):
+            return np.asarray(nodes.mean(np.stack(list(rows))))
+        total = np.array(next(rows), np.promote_types(self.dtype, np.float32))
+        for row in rows:
+            total += row
+            del row  # Free it before the next one is read.
+        total *= 1 / self.shape[0]
+        return total.astype(self.dtype, copy=False)
+
+    def _with_store(self, folder: storage.Path, use: Callable[[Any], Any]) -> Any:
+        spec = {
+            "driver": "zarr",
+            "kvstore": kvstore_spec(folder) | {"path": self.name},
+            "fill_missing_data_reads": False,
+        }
+        return retried(
+            f"reading {self.name} in {folder}", lambda: use(ts.open(spec, read=True).result())
+        )
+
+
+def row_of(x: StoredArray | np.ndarray, i: int, index: Index = ()) -> np.ndarray:
+    """Returns a slice of one node's row. Arrays that a migration adds are in memory."""
+    return x.row(i, index) if isinstance(x, StoredArray) else x[i][index]
+
+
+def mean_of(x: StoredArray | np.ndarray, index: Index = ()) -> np.ndarray:
+    """Returns a slice of the mean over nodes."""
+    return x.mean(index) if isinstance(x, StoredArray) else np.asarray(nodes.mean(x))[index]
+
+
+def open_tree(folders: Sequence[storage.Path]) -> PyTree:
+    """Returns a checkpoint as a tree of `StoredArray`s. Several folders each provide one row."""
+    first = storage.absolute(folders[0])
+    metadata = retried(
+        f"reading {first}", lambda: ocp.PyTreeCheckpointHandler().metadata(epath.Path(first))
+    )
+
+    def stored(x: Any) -> StoredArray:
+        shape = (len(folders) * x.shape[0], *x.shape[1:]) if x.shape else ()
+        return StoredArray(folders, x.name, shape, np.dtype(x.dtype))
+
+    return jax.tree.map(stored, metadata.tree)
+
+
+def place(read: Callable[[Index], np.ndarray], like: Any) -> Any:
+    """Creates an array with the shape, dtype and sharding of `like` from the slices that it needs.
+
+    If `like` is a NumPy array, so is the result.
+    """
+    if is_key(like):
+        shape = jax.eval_shape(jax.random.key_data, like)
+        data = place(read, jax.ShapeDtypeStruct(shape.shape, shape.dtype, sharding=like.sharding))
+        return jax.random.wrap_key_data(data, dtype=like.dtype)
+
+    def shard(index: Any) -> np.ndarray:
+        return np.asarray(read(index), like.dtype)
+
+    if isinstance(getattr(like, "sharding", None), jax.NamedSharding):
+        return jax.make_array_from_callback(like.shape, like.sharding, shard)
+    whole = shard((slice(None),) * like.ndim)
+    return whole if isinstance(like, np.ndarray) else jax.device_put(whole)

@@ -1,0 +1,66 @@
+"""Chooses test batches that fit in device memory wherever the training batches fit."""
+
+import dataclasses
+import functools
+import operator
+from collections.abc import Iterable, Iterator
+
+import jax
+from jax.extend import core
+
+from jaxdec._typing import PyTree
+from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH
+from jaxdec.training.tasks.objective import Objective
+
+# A test batch exceeds the training microbatch only while its activations stay below this size.
+SMALL_BYTES = 2**28
+
+
+def default_rows(objective: Objective, microbatch: PyTree, shards: int, replicas: int) -> int:
+    """Returns the default evaluation batch size: the training microbatch, or more if that is cheap.
+
+    Args:
+      objective: The model and its loss.
+      microbatch: The shapes of one node's training microbatch.
+      shards: The number of devices over which a node's batch is split.
+      replicas: The number of nodes on one device.
+    """
+    pure, rows = objective.pure, row_count(microbatch)
+    forward = jax.make_jaxpr(functools.partial(objective, train=True))
+    traced = forward(pure.params, pure.statistics, pure.frozen, microbatch, jax.random.key(0))
+    cheap = rows * SMALL_BYTES // max(1, replicas * _intermediate_bytes(traced.jaxpr))
+    return max(1, min(max(rows, cheap), MAX_EVAL_BATCH) // shards) * shards
+
+
+def _intermediate_bytes(jaxpr: core.Jaxpr) -> int:
+    """Returns the total size of all intermediate arrays, as if none were fused or freed."""
+    total = 0
+    for equation in jaxpr.eqns:
+        arrays = (v.aval for v in equation.outvars if isinstance(v.aval, jax.core.ShapedArray))
+        total += sum(x.size * x.dtype.itemsize for x in arrays)
+        total += sum(map(_intermediate_bytes, core.jaxprs_in_params(equation.params)))
+    return total
+
+
+def row_count(batch: PyTree) -> int:
+    """Returns the number of examples in a batch."""
+    return next(x.shape[0] for x in jax.tree.leaves(batch) if x.shape)
+
+
+@dataclasses.dataclass(frozen=True)
+class Shardable:
+    """Iterates over `batches` of up to `rows` examples, so that no device gets more than its share.
+
+    A batch that does not divide over `shards` devices is replicated, so it is cut into small ones.
+    """
+
+    batches: Iterable[PyTree]
+    rows: int
+    shards: int
+
+    def __iter__(self) -> Iterator[PyTree]:
+        for batch in self.batches:
+            count = row_count(batch)
+            size = self.rows // self.shards if count % self.shards else count
+            for first in range(0, count, size):
+                yield jax.tree.map(operator.itemgetter(slice(first, first + size)), batch)

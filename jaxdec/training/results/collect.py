@@ -1,0 +1,78 @@
+"""Collects the `Result` of a run that has just finished."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+
+from jaxdec._typing import PyTree
+from jaxdec.models.adapters.base import is_key
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import stored
+from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory
+from jaxdec.training.checkpointing.stored_arrays import mean_of
+from jaxdec.training.placement import to_host
+from jaxdec.training.results.loading import stored_models
+from jaxdec.training.results.result import Result
+
+
+@dataclasses.dataclass(frozen=True)
+class NodeModels:
+    """Returns a node's parameters and statistics: from `held` if it is there, or else by `read`."""
+
+    held: dict[int, tuple[PyTree, PyTree]]
+    read: Callable[[int], tuple[PyTree, PyTree]]
+
+    def __call__(self, i: int) -> tuple[PyTree, PyTree]:
+        return self.held[i] if i in self.held else self.read(i)
+
+
+def collect_result(
+    run: Run,
+    checkpoints: Checkpoints | InMemory,
+    records: list[dict[str, Any]],
+    summary: dict[str, Any],
+) -> Result:
+    """Returns the result in host memory. All JAX processes must call this.
+
+    With a workdir, it holds the mean model and this process's nodes. Otherwise it holds all nodes.
+    """
+    if isinstance(checkpoints, InMemory):
+        state, _ = checkpoints.restore(run.settings.steps, run.abstract_state())
+        stacked = state.params, state.statistics
+        nodes, mean = _to_host((stacked, run.evaluation().mean_model(*stacked)))
+    else:
+        saved = stored.latest(checkpoints.workdir)
+        saved.verify(models_only=True)
+        arrays = stored_models(checkpoints.workdir, saved, run.model)
+        mean = _to_host(_mean_model(run, saved, arrays))
+        read = functools.partial(saved.node, arrays)
+        nodes = NodeModels({i: read(i) for i in run.placement.own if i < saved.nodes}, read)
+    pure = (
+        run.model._replace(frozen=_to_host(run.model.frozen)) if run.model_shards > 1 else run.model
+    )
+    return Result(pure, nodes, mean, records, summary, run.model_shards)
+
+
+def _mean_model(run: Run, saved: stored.StoredState, arrays: PyTree) -> tuple[PyTree, PyTree]:
+    """Averages on the devices, so that each process only reads its own shards."""
+    if saved.nodes != run.settings.nodes:  # A finished elastic run, opened by another job.
+        params, statistics = jax.tree.map(mean_of, arrays)
+        params = run.placement.replicate(params, run.gossip.specs or jax.P())
+        return params, run.evaluation().recalibrate(params, statistics)
+    like, sources = run.abstract_state(), range(saved.nodes)
+    stacked = saved.restore({"params": like.params, "statistics": like.statistics}, sources)
+    return run.evaluation().mean_model(**stacked)
+
+
+def _to_host(tree: PyTree) -> PyTree:
+    def leaf(x: Any) -> Any:
+        if is_key(x):
+            return jax.random.wrap_key_data(
+                jax.device_put(to_host(jax.random.key_data(x))), dtype=x.dtype
+            )
+        return to_host(x)
+
+    return jax.tree.map(leaf, tree)
