@@ -127,7 +127,7 @@ class Normalizer:
             if self._columns_read is None:
                 self._unchecked.append((batch, name))
                 break
-            if column in self._columns_read(batch, name != "test"):
+            if column in self._columns_read(batch, not name.startswith("test")):
                 raise ConfigError(
                     f"{name}{column} has the integer {value}, which does not fit 32 bits, and the "
                     "loss reads it; rescale or renumber the column, or set JAX_ENABLE_X64=1"

@@ -1,7 +1,7 @@
 """Turns the `train` and `test` arguments of `fit` into batches for each node."""
 
 import dataclasses
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -102,7 +102,7 @@ class UserData:
 
     Attributes:
       train: the training examples, or None for an iterator or `each_node`.
-      test: the test examples, a list of test batches, or None.
+      test_sets: the examples or list of batches of each test set. An unnamed one has the key "".
     """
 
     def __init__(
@@ -115,17 +115,34 @@ class UserData:
     ):
         self._source, self.normalizer = train, normalizer or Normalizer()
         self.train: Arrays | Indexed | None = None
-        self.test: Examples | list[Batch] | None = None
+        self.test_sets: dict[str, Examples | list[Batch]] = {}
+        self._batch_size, self._eval_examples = batch_size, eval_examples
         self._stream: Stream | None = None
         self._own: dict[int, Any] = {}
         if not isinstance(train, EachNode):
             self.train = self._examples(train, "train", batch_size)
             if self.train is None:
                 self._stream = Stream(train, "train", batch_size, self.normalizer)
-        if test is not None:
-            self.test = self._examples(test, "test", batch_size)
-            if self.test is None:
-                self.test = _read_test(test, eval_examples, self.normalizer)
+        self.add_test(test)
+
+    @property
+    def test(self) -> Examples | list[Batch] | None:
+        """The unnamed test set, or None."""
+        return self.test_sets.get("")
+
+    def add_test(self, test: Any, train_batch: Batch | None = None, name: str = "") -> None:
+        """Adds test data. A mapping that shares no key with `train_batch` holds named test sets."""
+        if train_batch is not None and _is_named_sets(test, train_batch):
+            for key, each in test.items():
+                self.add_test(each, train_batch, f"{name}/{key}".strip("/"))
+        elif test is not None:
+            label = _test_label(name)
+            if name in self.test_sets:
+                raise ConfigError(f"{label} is given twice; use a different name for each test set")
+            found = self._examples(test, label, self._batch_size)
+            self.test_sets[name] = found or _read_test(
+                test, self._eval_examples, self.normalizer, label
+            )
 
     def _examples(self, source: Any, name: str, batch_size: int) -> Arrays | Indexed | None:
         found = examples(source, name, self.normalizer)
@@ -154,7 +171,8 @@ class UserData:
             }
         else:
             train = {"train": self._stream or self.train}
-        return train | {"test": self.test}
+        tests = {_test_label(name): each for name, each in self.test_sets.items()}
+        return train | {"test": None} | tests
 
     @property
     def is_stream(self) -> bool:
@@ -190,12 +208,28 @@ class UserData:
         return NodeBatches(own, parts, batch_size, seed, steps, [node])
 
 
-def _read_test(source: Iterable[Any], most: int | None, normalizer: Normalizer) -> list[Batch]:
+def _test_label(name: str) -> str:
+    return f"test[{name!r}]" if name else "test"
+
+
+def _is_named_sets(test: Any, train_batch: Batch) -> bool:
+    """Returns whether `test` maps names to datasets, rather than column names to arrays."""
+    if not isinstance(test, Mapping) or not test:
+        return False
+    if hasattr(train_batch, "shape"):  # Each dataset is a single array.
+        return True
+    shares_keys = isinstance(train_batch, Mapping) and not test.keys().isdisjoint(train_batch)
+    return not shares_keys and not any(hasattr(type(x), "dtype") for x in test.values())
+
+
+def _read_test(
+    source: Iterable[Any], most: int | None, normalizer: Normalizer, name: str
+) -> list[Batch]:
     """Reads the batches of a test iterator, up to `most` examples, for all evaluations to use."""
     batches: list[Batch] = []
     count, size, rows = 0, 0, None
     for given in source:
-        batch = normalizer.batch(given, "test", rows)
+        batch = normalizer.batch(given, name, rows)
         lengths = [length for length in leading_sizes(batch) if length]
         if not lengths:
             continue
@@ -203,7 +237,7 @@ def _read_test(source: Iterable[Any], most: int | None, normalizer: Normalizer) 
         end = most - count if most is not None and len(lengths) == 1 else None
         # Copied, because a loader may reuse its buffers.
         batch = jax.tree.map(lambda x, end=end: np.copy(x[:end] if x.ndim else x), batch)
-        batches.append(normalizer.check_integers(batch, "test"))
+        batches.append(normalizer.check_integers(batch, name))
         count += rows
         size += sum(x.nbytes for x in jax.tree.leaves(batch))
         if most is not None and count >= most:
@@ -211,11 +245,13 @@ def _read_test(source: Iterable[Any], most: int | None, normalizer: Normalizer) 
         is_bounded = most is not None or known_length(source) is not None
         if not is_bounded and (len(batches) > MAX_TEST_BATCHES or size > MAX_TEST_BYTES):
             raise ConfigError(
-                f"test has not ended after {count:,} examples, and may be endless; set "
+                f"{name} has not ended after {count:,} examples, and may be endless; set "
                 "config.eval_examples to the number of examples to evaluate on"
             )
     if not batches:
-        normalizer.note("test yields no batch, so nothing is evaluated; is its iterator used up?")
+        normalizer.note(
+            f"{name} yields no batch, so nothing is evaluated; is its iterator used up?"
+        )
     return batches
 
 

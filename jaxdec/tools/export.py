@@ -1,19 +1,24 @@
-"""Write a run's mean model as a plain Flax NNX checkpoint: jaxdec export WORKDIR OUT.
+"""Write a run's mean model to Orbax or safetensors: jaxdec export WORKDIR OUT.
 
 If a config file with task(config) defined the run, this executes its Python source, which is stored
 in the workdir's config.json. Export only workdirs that you trust.
 """
 
 import argparse
+import json
 import sys
+from typing import Any
 
-import jax
-import orbax.checkpoint as ocp
+from flax.traverse_util import flatten_dict, unflatten_dict
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
+from jaxdec.training.checkpointing import fingerprint
+from jaxdec.training.checkpointing.workdir import read_config, read_if_exists
+from jaxdec.training.results import model_files
+from jaxdec.training.results.arrays import RunArrays, load_arrays
 from jaxdec.training.results.loading import load
+from jaxdec.training.tasks.task import OBJECTS
 
 
 def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
@@ -23,20 +28,39 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
       ConfigError: no run is there, it has no checkpoint, or `out` exists.
       CheckpointError: the checkpoint cannot be read.
     """
-    out = storage.path(out, "OUT")
-    if retried(f"looking for {out}", out.exists):
-        raise ConfigError(f"{out} exists; choose another folder")
-    result = load(workdir)
-    with as_checkpoint_error(f"writing {out}"), ocp.StandardCheckpointer() as checkpointer:
-        checkpointer.save(storage.absolute(out), jax.device_put(result.host_arrays()))
-    return int(result.summary["steps"])
+    folder, out = storage.path(workdir, "workdir"), storage.path(out, "OUT")
+    model_files.check_destination(out)
+    config = read_config(folder, f"workdir={folder}")
+    if config["task"]["file"] != OBJECTS:
+        result = load(folder)
+        result.export(out)
+        return int(result.summary["steps"])
+    run = load_arrays(folder)
+    if run.statistics and config["recalibrate_batches"]:
+        raise ConfigError(
+            f"workdir={folder} has recalibrate_batches={config['recalibrate_batches']}, which "
+            "needs the training data; repeat the jaxdec.fit(...) call and use result.export"
+        )
+    model_files.write(_merged(run, folder), out, fits_on_device=config["mesh"]["model"] == 1)
+    return run.step
+
+
+def _merged(run: RunArrays, folder: storage.Path) -> dict[str, Any]:
+    """Merges the arrays of a run of `fit` into one tree with the paths of the user's model."""
+    parts = [run.params, run.frozen]
+    if json.loads(read_if_exists(folder / fingerprint.FILE) or "{}").get("linen"):
+        parts = [{"params": part} for part in parts]
+    flat: dict[str, Any] = {}
+    for part in (*parts, run.statistics):
+        flat |= {".".join(map(str, path)): x for path, x in flatten_dict(part).items()}
+    return unflatten_dict(flat, sep=".")
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run the command. Returns 2, after one line on stderr, where it could not."""
+    """Runs the command. On failure, prints one line to stderr and returns 2."""
     parser = argparse.ArgumentParser(prog="jaxdec export", description=__doc__)
     parser.add_argument("workdir", help="folder or gs:// URL of a run")
-    parser.add_argument("out", help="folder or gs:// URL to write")
+    parser.add_argument("out", help="Orbax folder or *.safetensors file to write, local or gs://")
     arguments = parser.parse_args(argv)
     try:
         step = export(arguments.workdir, arguments.out)

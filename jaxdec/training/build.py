@@ -180,7 +180,7 @@ class Run:
 
     def lower_evaluation(self) -> dict[str, jax.stages.Lowered]:
         """Lowers each executable of an evaluation. There are none without test data."""
-        state, test = self.abstract_state(), self.dataset.test
+        state, test = self.abstract_state(), max(self.test_sets.values(), key=len, default=None)
         if not test:
             return {}
         if isinstance(test, list):
@@ -189,7 +189,7 @@ class Run:
             rows = min(self.eval_rows, self.config.eval_examples or len(test), len(test))
             rows += -rows % self._batch_shards if self.config.eval_batch is None else 0
             batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), self._microbatch)
-        return self._evaluation().lower(state.params, state.statistics, batch)
+        return self._evaluation({}).lower(state.params, state.statistics, batch)
 
     @functools.cached_property
     def eval_rows(self) -> int:
@@ -236,16 +236,25 @@ class Run:
         count = self.config.recalibrate_batches if jax.tree.leaves(self.model.statistics) else 0
         drawn = sources.drawn(self.node_batches(None, count)) if count else ()
         pooled = (jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), batch) for batch in drawn)
-        test = self.dataset.test
-        if test is None or isinstance(test, list):
-            return self._evaluation(test or (), pooled)
-        batches = sources.tests(test, self.eval_rows, self.config.eval_examples)
-        if self.config.eval_batch is None:
-            batches = eval_batches.Shardable(batches, self.eval_rows, self._batch_shards)
+        batches = {name: self._test_batches(test) for name, test in self.test_sets.items()}
         return self._evaluation(batches, pooled)
 
+    @property
+    def test_sets(self) -> dict[str, data.Examples | list[data.Batch]]:
+        """The test sets by name. An unnamed one has the empty string as its key."""
+        dataset = self.dataset
+        return dataset.test_sets if isinstance(dataset, sources.UserData) else {"": dataset.test}
+
+    def _test_batches(self, test: data.Examples | list[data.Batch]) -> Iterable[data.Batch]:
+        if isinstance(test, list):
+            return test
+        batches = sources.tests(test, self.eval_rows, self.config.eval_examples)
+        if self.config.eval_batch is None:
+            return eval_batches.Shardable(batches, self.eval_rows, self._batch_shards)
+        return batches
+
     def _evaluation(
-        self, batches: Iterable[data.Batch] = (), recalibration: Iterable[data.Batch] = ()
+        self, batches: dict[str, Iterable[data.Batch]], recalibration: Iterable[data.Batch] = ()
     ) -> Evaluation:
         return Evaluation(
             MeshObjective(**vars(self.objective), gathers=self._is_fsdp),
@@ -444,9 +453,7 @@ def _task_and_data(
     task = load(config) if task is None else task
     console = screen(quiet=jax.process_index() > 0)
     normalizer = Normalizer(functools.partial(console.print, soft_wrap=True))
-    own = sources.UserData(
-        task.train, task.test, config.batch_size, config.eval_examples, normalizer
-    )
+    own = sources.UserData(task.train, None, config.batch_size, config.eval_examples, normalizer)
     validate.check_data(config, own)
     return task, own, factories.make_partition(config, own)
 
@@ -462,6 +469,8 @@ def _objective(
 ) -> tuple[Task, Objective]:
     """Returns the task, in which a model replaces any builder function, and its objective."""
     batch = settings.batches(dataset, parts, nodes).abstract()
+    if isinstance(dataset, sources.UserData):
+        dataset.add_test(task.test, batch)
     made = objective(
         task.model, task.loss, batch, seed=settings.seed, trainable=task.trainable, lazy=lazy
     )

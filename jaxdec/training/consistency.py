@@ -129,7 +129,9 @@ def _describe_run(run: Run) -> dict[str, Any]:
         | {"task": task.label(config.task.to_dict()), "restore": _describe_source(config.restore)},
         "parameters": _shapes((model.params, model.statistics, model.frozen)),
         "batch": _shapes(run.abstract_batch()),
-        "data": {name: _describe_split(getattr(run.dataset, name)) for name in ("train", "test")},
+        "data": {"train": _describe_split(run.dataset.train), "test": "none"}
+        | {f"test {name}".strip(): _describe_split(x) for name, x in run.test_sets.items()}
+        | {"order of test sets": list(run.test_sets) or [""]},
     }
 
 

@@ -2,7 +2,7 @@
 
 import functools
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -27,7 +27,8 @@ class Evaluation:
     Args:
       objective: The model and its loss.
       placement: The devices of the nodes.
-      batches: The test batches, which are iterated once per evaluation.
+      batches: The test batches, which are iterated once per evaluation, or a dict with the batches
+        of each named test set.
       recalibration: Training batches without a node axis, on which the mean model updates its batch
         statistics. If empty, it uses the mean of the nodes' statistics.
       specs: The PartitionSpecs of the parameters within a node. The mean model has them too.
@@ -38,14 +39,15 @@ class Evaluation:
         self,
         objective: Objective,
         placement: Placement,
-        batches: Iterable[PyTree],
+        batches: Iterable[PyTree] | Mapping[str, Iterable[PyTree]],
         recalibration: Iterable[PyTree] = (),
         *,
         specs: PyTree = REPLICATED,
         frozen_specs: PyTree = REPLICATED,
     ):
         self._placement = placement
-        self.batches = batches
+        self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
+        self.batches = self.test_sets.get("", ())
         self._recalibration = list(recalibration)
         self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
 
@@ -115,25 +117,37 @@ class Evaluation:
 
         Returns:
           "eval/NAME" for each metric of the mean model, "eval/NAME_nodes" with one value per node,
-            and "consensus_distance".
+            and "consensus_distance". Metrics of a named test set begin with "eval/SET/".
         """
-        placement, mean, weights = self._placement, None, []
+        mean, found = functools.cache(lambda: self.mean_model(params, statistics)), {}
+        for name, batches in self.test_sets.items():
+            for metric, value in self._evaluate(batches, mean, params, statistics).items():
+                found[f"eval/{name}/{metric}" if name else f"eval/{metric}"] = value
+        return found | {"consensus_distance": self._placement.fetch(self._distance(params))}
+
+    def _evaluate(
+        self,
+        batches: Iterable[PyTree],
+        mean: Callable[[], PyTree],
+        params: PyTree,
+        statistics: PyTree,
+    ) -> dict[str, np.ndarray]:
+        """Returns the metrics of the mean model and of each node on one test set."""
+        placement, weights = self._placement, []
         of_mean, of_nodes = [], []
-        for group in _groups(self.batches, 1 if placement.mesh is None else placement.n):
-            if mean is None:
-                mean = self.mean_model(params, statistics)
+        for group in _groups(batches, 1 if placement.mesh is None else placement.n):
             specs = placement.row_specs(group[0][0]), REPLICATED
             for batch, number in group:
                 weights.append(row_count(batch))
                 placed = placement.replicate((batch, number), specs)
                 of_nodes.append(self._node_scores(params, statistics, self._frozen, *placed))
                 jax.block_until_ready(of_nodes[-2:-1])  # At most two batches are in flight.
-            of_mean += self._score_mean(mean, group, specs)
+            of_mean += self._score_mean(mean(), group, specs)
         found = {}
         for suffix, scores in (("", of_mean), ("_nodes", of_nodes)):
             for name, value in self._weighted_means(scores, weights).items():
-                found[f"eval/{name}{suffix}"] = value
-        return found | {"consensus_distance": self._placement.fetch(self._distance(params))}
+                found[name + suffix] = value
+        return found
 
     def _score_mean(
         self, mean: PyTree, group: list[_Numbered], specs: PyTree

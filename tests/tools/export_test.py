@@ -1,13 +1,17 @@
 """The exported mean model loads in plain Flax and is the mean model."""
 
+import flax.linen as nn
 import jax
 import numpy as np
 import orbax.checkpoint as ocp
 import pytest
+import safetensors.numpy
 from flax import nnx
 
+import jaxdec
 from configs import quickstart
 from jaxdec import data, models
+from jaxdec.models.pure import arrays
 from jaxdec.tools import export
 from jaxdec.trainer import train_and_evaluate
 from tests import runs
@@ -47,4 +51,35 @@ def test_bad_folders_are_named(run, tmp_path, capsys):
     assert "holds no run" in capsys.readouterr().err
     (tmp_path / "there").mkdir()
     assert export.main([str(folder), str(tmp_path / "there")]) == 2
-    assert "exists; choose another folder" in capsys.readouterr().err
+    assert "exists; choose another path" in capsys.readouterr().err
+
+
+FITTED = {
+    "first.kernel": (lambda rngs: runs.SmallNorm((4,), 2, rngs=rngs), lambda m, x: m(x).var()),
+    "params.kernel": (nn.Dense(2), lambda m, x: m(x).var()),
+    "0.kernel": (
+        [{"kernel": np.eye(4, 2, dtype="f"), "bias": np.ones((), "f")}],
+        lambda m, x: (x @ m[0]["kernel"] * m[0]["bias"]).var(),
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("undrawn")
+@pytest.mark.parametrize("name", FITTED)
+def test_a_run_of_fit_is_exported_with_and_without_its_model(name, tmp_path):
+    x = np.random.default_rng(0).normal(size=(128, 4)).astype("f")
+    fields = {"nodes": 2, "steps": 1, "trainable": lambda path, _: "bias" not in path}
+    result = jaxdec.fit(*FITTED[name], train=x, workdir=tmp_path / "run", **fields)
+    expected = arrays(result.model)
+    for suffix in ("", ".safetensors"):
+        result.export(tmp_path / f"a{suffix}")
+        assert export.main([str(tmp_path / "run"), str(tmp_path / f"b{suffix}")]) == 0
+    for out in "ab":
+        if out == "b" and isinstance(expected, list):  # A workdir only knows the paths.
+            expected = {"0": expected[0]}
+        restored = ocp.StandardCheckpointer().restore(tmp_path / out, expected)
+        jax.tree.map(np.testing.assert_array_equal, restored, expected)
+        tensors = safetensors.numpy.load_file(tmp_path / f"{out}.safetensors")
+        assert name in tensors
+        np.testing.assert_equal(jax.tree.leaves(tensors), jax.device_get(jax.tree.leaves(expected)))

@@ -18,6 +18,7 @@ from jaxdec.data.normalize import columns
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.training import consistency
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import probes, workdir
@@ -60,6 +61,7 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
             data |= described
             changes += changed
         now = {"nodes": run.config.nodes, "data": data, **_describe_model(run)}
+        now["linen"] = isinstance(run.model.adapter, LinenAdapter)  # For `jaxdec export`.
         if before is not None:
             _refuse(folder, changes + _model_changes(before, now))
         now |= _probe(run, next(iter(local.values())), before)
@@ -118,7 +120,8 @@ def _describe_data(
         return described, ["train (no longer each_node)"]
     if "train(0)" in described and "train" in before["data"]:
         return described, ["train (now each_node)"]
-    changes = []
+    renamed = sorted(described.keys() ^ before["data"].keys())
+    changes = [f"{name} (added or removed)" for name in renamed if name.startswith("test[")]
     for name, source in local.items():
         if (old := before["data"].get(name)) is None:
             continue

@@ -8,11 +8,13 @@ import flax.linen as nn
 import jax
 from flax import nnx
 
+from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.models.pure import Pure
 from jaxdec.models.pure import arrays as arrays_of
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.reporting.metrics import history_of, with_nan
+from jaxdec.training.results import model_files
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -87,9 +89,22 @@ class Result:
             return self._bound(self._nodes(i))
         return self._bound(jax.tree.map(lambda x: x[i], self._nodes))
 
-    def host_arrays(self) -> PyTree:
-        """Returns all arrays of the mean model, without copying the parameters to a device."""
-        return arrays_of(self._bind(*self._mean, self._frozen))
+    def export(self, path: storage.PathLike) -> None:
+        """Saves the mean model with its statistics and frozen parameters, for use without jaxdec.
+
+        In a multi-process job, call this on one process only.
+
+        Args:
+          path: A new file ending in ".safetensors", or else a new folder for an Orbax checkpoint.
+
+        Raises:
+          ConfigError: `path` exists, or safetensors is not installed.
+          CheckpointError: `path` cannot be written.
+        """
+        out = storage.path(path, "path")
+        model_files.check_destination(out)
+        arrays = arrays_of(self._bind(*self._mean, self._frozen))
+        model_files.write(arrays, out, fits_on_device=self._shards == 1)
 
     def _bound(self, arrays: tuple[PyTree, PyTree]) -> Any:
         return self._bind(*shard_locally(arrays, self._shards), self._placed_frozen)

@@ -1,0 +1,55 @@
+"""Writes a model's arrays to an Orbax checkpoint or a safetensors file."""
+
+import importlib.util
+
+import jax
+import numpy as np
+import orbax.checkpoint as ocp
+
+from jaxdec import storage
+from jaxdec._typing import PyTree
+from jaxdec.errors import ConfigError
+from jaxdec.models.adapters.base import is_array, is_key
+from jaxdec.training.checkpointing.migration import named_leaves
+from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
+
+
+def check_destination(out: storage.Path) -> None:
+    """Raises a `ConfigError` if `out` exists, or its format needs a package that is missing."""
+    if retried(f"looking for {out}", out.exists):
+        raise ConfigError(f"{out} exists; choose another path")
+    if out.suffix == ".safetensors" and importlib.util.find_spec("safetensors") is None:
+        raise ConfigError(f"writing {out} needs safetensors: pip install 'jaxdec[safetensors]'")
+
+
+def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
+    """Writes host arrays from this process alone, in the format that the suffix of `out` selects.
+
+    Orbax restores the type that it was given, so it gets JAX arrays where that is possible.
+    """
+    with as_checkpoint_error(f"writing {out}"):
+        out.parent.mkdir(parents=True, exist_ok=True)
+        if out.suffix == ".safetensors":
+            _write_safetensors(arrays, out)
+            return
+        if jax.process_count() > 1:  # Orbax rejects process-local JAX arrays there.
+            arrays = jax.tree.map(_as_numpy, arrays)
+        elif fits_on_device:
+            arrays = jax.device_put(arrays)
+        me = jax.process_index()
+        alone = ocp.options.MultiprocessingOptions(primary_host=me, active_processes={me})
+        with ocp.StandardCheckpointer(multiprocessing_options=alone) as checkpointer:
+            checkpointer.save(
+                storage.absolute(out), {"value": arrays} if is_array(arrays) else arrays
+            )
+
+
+def _as_numpy(x: jax.Array) -> np.ndarray:
+    return np.asarray(jax.random.key_data(x) if is_key(x) else x, order="C")
+
+
+def _write_safetensors(arrays: PyTree, out: storage.Path) -> None:
+    import safetensors.numpy
+
+    tensors = {name: _as_numpy(x) for name, x in named_leaves(arrays).items()}
+    storage.write_atomically(out, safetensors.numpy.save(tensors))
