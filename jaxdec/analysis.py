@@ -1,11 +1,13 @@
 """Measures how fast a topology reaches consensus, and whether an algorithm is stable on it."""
 
 import functools
+import inspect
 from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from jaxdec import algorithms
+from jaxdec.algorithms import linear
 from jaxdec.algorithms.linear import Step
 from jaxdec.topology import Topology, by_name, is_connected, iteration, lazy, spectrum
 from jaxdec.topology.blocks import edges
@@ -156,7 +158,10 @@ def largest_stable_momentum(
       >>> round(largest_stable_momentum("decentlam", jaxdec.topology.one_peer_exponential(8)), 2)
       0.71
     """
-    radius = _radii(_step(algorithm, nesterov), topology, mu)
+    return _largest_stable(_radii(_step(algorithm, nesterov), topology, mu))
+
+
+def _largest_stable(radius: Callable[[float], float]) -> float:
     low, high = 0.0, 1.0
     while high - low > 1e-3:
         beta = (low + high) / 2
@@ -199,22 +204,7 @@ def check(
     row = algorithms.TABLE[algorithm]
     if row.zero_gradient is None or topology.n == 1:
         return
-    rounds = [edges(topology, phase) for phase in topology.distinct_phases]
-    adjacency = np.zeros((topology.n, topology.n), bool)
-    for each in rounds:
-        adjacency[each.receiver, each.source] = True
-    if not is_connected(adjacency):
-        raise ValueError(
-            f"{topology.name} is not connected over its period: some nodes cannot reach "
-            "others; add edges, or use ring or one_peer_exponential"
-        )
-    for each in rounds:
-        off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
-        if off > GIVEN_TOLERANCE:
-            raise ValueError(
-                f"{topology.name} is not doubly stochastic (a column is off by {off:.2g}), so "
-                f"{algorithm} would not preserve the mean model; make every column sum to one"
-            )
+    _check_mixing(algorithm, topology)
     if row.needs_static_symmetric:
         _check_static_symmetric(algorithm, topology)
     if algorithm == "d2_dmsgd":
@@ -236,6 +226,71 @@ def check(
             f"radius is {radius:.4f}, and must be below 1; "
             + _remedy(algorithm, topology, momentum, mu, nesterov)
         )
+
+
+def check_outer(
+    name: str, topology: Topology, learning_rate: float | None = None, momentum: float | None = None
+) -> None:
+    """Checks that an outer optimizer of `local_steps` can be used on a topology.
+
+    Like `check`, it tests whether differences between nodes decay when all gradients are zero.
+
+    Args:
+      name: A key of `jaxdec.algorithms.outer.NAMES` or `jaxdec.algorithms.NAMES`.
+      topology: The communication graph.
+      learning_rate: The outer learning rate, or None for the optimizer's default.
+      momentum: The outer momentum coefficient, or None for the optimizer's default.
+
+    Raises:
+      ValueError: If the topology is unsuitable, or the momentum is unstable on it.
+
+    Examples:
+      >>> import jaxdec
+      >>> jaxdec.analysis.check_outer("noloco", jaxdec.topology.random_matching(8), momentum=0.5)
+    """
+    if name not in algorithms.outer.NAMES:
+        check(name, topology, momentum)
+        return
+    _check_mixing(name, topology)
+    if name not in ("noloco", "gasloc") or topology.n == 1:
+        return  # The momentum of the others does not depend on gossip, so it just decays.
+    defaults = inspect.signature(algorithms.outer.NAMES[name]).parameters
+    rate = defaults["learning_rate"].default if learning_rate is None else learning_rate
+    momentum = defaults["momentum"].default if momentum is None else momentum
+    share = rate if name == "noloco" else 1.0
+
+    def step(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
+        # At zero gradient, GASLoC is DecentLaM on W, and NoLoCo is DecentLaM on I + η (W − I).
+        return linear.decentlam(share * W + (1 - share) * np.eye(W.shape[-1]), beta, mu)
+
+    radius = _radii(step, topology, None)
+    if (growth := radius(momentum)) >= 1 - TOLERANCE:
+        largest = int(100 * _largest_stable(radius)) / 100
+        lower = f"an outer momentum up to {largest:g}, or " if 0 < largest < momentum else ""
+        raise ValueError(
+            f"{name} with momentum={momentum:g} is unstable on {topology.name}: the spectral "
+            f"radius is {growth:.4f}, and must be below 1; use {lower}the outer optimizer nesterov"
+        )
+
+
+def _check_mixing(algorithm: str, topology: Topology) -> None:
+    """Raises ValueError unless the graph is connected and doubly stochastic."""
+    rounds = [edges(topology, phase) for phase in topology.distinct_phases]
+    adjacency = np.zeros((topology.n, topology.n), bool)
+    for each in rounds:
+        adjacency[each.receiver, each.source] = True
+    if not is_connected(adjacency):
+        raise ValueError(
+            f"{topology.name} is not connected over its period: some nodes cannot reach "
+            "others; add edges, or use ring or one_peer_exponential"
+        )
+    for each in rounds:
+        off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
+        if off > GIVEN_TOLERANCE:
+            raise ValueError(
+                f"{topology.name} is not doubly stochastic (a column is off by {off:.2g}), so "
+                f"{algorithm} would not preserve the mean model; make every column sum to one"
+            )
 
 
 def _check_static_symmetric(algorithm: str, topology: Topology) -> None:

@@ -12,8 +12,10 @@ In the formulas, X holds the parameters of all nodes, X⁺ their next value, and
 W is the mixing matrix of the step, γ the learning rate and β the momentum coefficient.
 """
 
+from jaxdec.algorithms import outer
 from jaxdec.algorithms.accumulated import scale_by_accumulated_adam
 from jaxdec.algorithms.decentralize import decentralize
+from jaxdec.algorithms.local_updates import local_steps
 from jaxdec.algorithms.table import *  # noqa: F403  # every algorithm, by its name
 from jaxdec.algorithms.table import (
     NAMES,
@@ -38,6 +40,8 @@ __all__ = [
     "decentralize",
     "default_of",
     "having",
+    "local_steps",
+    "outer",
     "scale_by_accumulated_adam",
     "waits_for_gradient",
 ]

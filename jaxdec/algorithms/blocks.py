@@ -9,6 +9,7 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.gossip import Gossip, stack_inspection, wire
+from jaxdec.xla import replicated
 
 Decay = Literal["all", "matrices"]
 Order = Literal["awc", "atc"]
@@ -103,7 +104,7 @@ def stepped(
         del extra
         need_params(name, params)
         if phase is None or (not explicit_phase and stack_inspection.completed_steps() is not None):
-            phase = state.steps
+            phase = replicated.assume_equal(state.steps)
         updates = jax.tree.map(lambda g, x: jnp.asarray(g, jnp.result_type(x)), updates, params)
         rate = learning_rate(state.steps) if callable(learning_rate) else learning_rate
         updates, inner = step_fn(updates, state.inner, params, rate, phase, key)

@@ -7,6 +7,7 @@ import optax
 
 from jaxdec.algorithms.accumulated import AccumulatedAdamState
 from jaxdec.gossip import Gossip, stack_inspection
+from jaxdec.xla import replicated
 
 # Optax states whose `count` is the number of updates. Others, such as `apply_every`, reset it.
 COUNTING = (
@@ -51,7 +52,7 @@ def round_of(
         return 0 if phase is None else phase
     completed = None if gossip.explicit_phase else stack_inspection.completed_steps()
     if completed is not None:
-        return completed
+        return replicated.assume_equal(completed)
     if phase is not None:
         return phase
     steps = _steps(state)
@@ -61,7 +62,7 @@ def round_of(
             "call update(..., phase=step), or give the optimizer a schedule, whose state "
             "counts steps: learning_rate=optax.constant_schedule(0.1)"
         )
-    return steps
+    return replicated.assume_equal(steps)
 
 
 def _steps(state: Any) -> jax.Array | None:

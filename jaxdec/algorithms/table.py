@@ -17,6 +17,7 @@ from jaxdec.algorithms.decentlam import decentlam
 from jaxdec.algorithms.decentralize import awc_dmsgd, dmsgd, dsgd
 from jaxdec.algorithms.deep_squeeze import deep_squeeze
 from jaxdec.algorithms.gradient_tracking import gradient_tracking
+from jaxdec.algorithms.muon import muon
 from jaxdec.algorithms.qg_dmsgd import qg_dmsgd
 from jaxdec.algorithms.slowmo import slowmo
 from jaxdec.gossip import Gossip, all_reduce_bytes, wire
@@ -71,6 +72,7 @@ TABLE: dict[str, Row] = {
     "dmsgd": Row(dmsgd, linear.local_momentum, is_local=True),
     "dsgd": Row(dsgd, linear.gossip_only, overlaps=True, is_local=True),
     "gradient_tracking": Row(gradient_tracking, linear.tracking, models_sent=2),
+    "muon": Row(muon, linear.gossip_only, is_local=True),
     "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global),
     "slowmo": Row(slowmo, linear.local_momentum, has_exact_means=True),
 }
@@ -90,7 +92,7 @@ def having(**facts: bool | int) -> tuple[str, ...]:
     Examples:
       >>> from jaxdec.algorithms import having
       >>> having(is_local=True, overlaps=False)
-      ('dmsgd',)
+      ('dmsgd', 'muon')
     """
     return tuple(
         name

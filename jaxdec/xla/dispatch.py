@@ -1,7 +1,9 @@
 """Calls compiled per-node functions, with one executable per distinct gossip round."""
 
 import contextlib
+import dataclasses
 import functools
+import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -27,6 +29,21 @@ class Schedule(Protocol):
     def phase(self, step: int) -> int: ...
 
 
+@dataclasses.dataclass(frozen=True)
+class Cycle:
+    """A `Schedule` that lists the phase of each step in its period."""
+
+    phases: tuple[int, ...]
+    mean_every = None
+
+    @property
+    def period(self) -> int:
+        return len(self.phases)
+
+    def phase(self, step: int) -> int:
+        return self.phases[step % self.period]
+
+
 _used_topologies: ContextVar[list[Schedule] | None] = ContextVar("used_topologies", default=None)
 
 
@@ -35,6 +52,29 @@ def record_topology(topology: Schedule) -> None:
     used = _used_topologies.get()
     if used is not None and topology not in used:
         used.append(topology)
+
+
+@contextlib.contextmanager
+def recording(topologies: list[Schedule] | None) -> Iterator[None]:
+    """Makes `record_topology` append to a list, or do nothing if the list is None."""
+    token = _used_topologies.set(topologies)
+    try:
+        yield
+    finally:
+        _used_topologies.reset(token)
+
+
+def is_recording() -> bool:
+    """Returns whether `record_topology` has an effect, as it does while a `Lifted` is traced."""
+    return _used_topologies.get() is not None
+
+
+def period_of(f: Callable[[int], Any]) -> int | None:
+    """Traces `f(phase)` and returns its period, or None if it uses more than `phase % n`."""
+    phase = _RecordingInt(0)
+    with recording(None):
+        jax.eval_shape(lambda: f(phase))
+    return math.lcm(*phase.uses) or None
 
 
 class Lifted:
@@ -78,7 +118,7 @@ class Lifted:
         def traced(*args: Any, **static: Any) -> Any:
             if self._watched is not None:
                 static["phase"] = self._watched
-            with self._recording_topologies():
+            with recording(self._topologies):
                 return lifted(*args, **static)
 
         jitted = functools.partial(
@@ -90,15 +130,6 @@ class Lifted:
         )
         self._jit = jitted(compiler_options=compiler_options)
         self._inner = jitted()  # A nested `jax.jit` does not accept compiler options.
-
-    @contextlib.contextmanager
-    def _recording_topologies(self) -> Iterator[None]:
-        """Records the topologies used by any gossip that is traced in this context."""
-        token = _used_topologies.set(self._topologies)
-        try:
-            yield
-        finally:
-            _used_topologies.reset(token)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the function. Donated arguments cannot be used afterwards."""

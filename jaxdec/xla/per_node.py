@@ -21,7 +21,7 @@ from jax import lax
 from jax.extend import core
 
 from jaxdec.xla import compiler, internals, memory
-from jaxdec.xla.dispatch import Lifted, bind_keywords
+from jaxdec.xla.dispatch import Lifted, bind_keywords, recording
 from jaxdec.xla.jaxpr_split import Halves, split
 from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution
 from jaxdec.xla.replicated import leaf_axes
@@ -115,7 +115,7 @@ class Simulated(Lifted):
             return None
         donated = [i in self._donates for i, arg in enumerate(args) for _ in jax.tree.leaves(arg)]
         f = functools.partial(self._f, **static)
-        with self._recording_topologies():
+        with recording(self._topologies):
             programs = _Programs(f, args, axes, self._out_axes, donated, sizes[0][0], self._known)
         if self.vmapped is None:
             self.vmapped = not programs.is_faster
@@ -188,7 +188,8 @@ class _Programs:
     def __call__(self, leaves: Sequence[jax.Array]) -> Any:
         """Runs the local stage for each node, then the joint stage, and returns the result."""
         leaves = [*self._constants, *leaves]
-        # Compile in the calling thread, because settings such as x64 are thread-local.
+        # Convert and compile in the calling thread, because settings such as x64 are thread-local.
+        leaves = [x if isinstance(x, jax.Array) else jnp.asarray(x) for x in leaves]
         alone, stack, together = self._alone, self._stack, self._together
         taken = [*itertools.compress(leaves, self._halves.takes)]
         values = self._allocate()

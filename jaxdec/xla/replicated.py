@@ -50,6 +50,12 @@ def call(
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
+@jax.jit
+def assume_equal(count: jax.Array) -> jax.Array:
+    """Marks a step count as equal on all nodes, although each node stores its own copy."""
+    return jax.lax.optimization_barrier(count)  # JAX would bypass a jitted identity.
+
+
 def divergent_exchange(construct: str, axis: str) -> ValueError:
     """Returns the error for a collective inside control flow that differs along `axis`."""
     return ValueError(
@@ -75,6 +81,8 @@ def _propagate(jaxpr: Any, inputs: Sequence[Axes], control: Axes) -> list[Axes]:
 
 def _equation(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Axes]:
     name, params = equation.primitive.name, equation.params
+    if params.get("name") == "assume_equal":
+        return [Axes()]
     if name == "axis_index":
         return [axis_names(equation)]
     if name in _REPLICATING or name in _SCATTERING:

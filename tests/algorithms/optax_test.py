@@ -262,3 +262,18 @@ def test_a_node_whose_gradient_is_not_finite_still_gossips(lift):
     x, g = np.arange(4, dtype=np.float32), np.asarray([2, 2, np.nan, 2], np.float32)
     found = step(execution_modes.placed(x, lift, 4), execution_modes.placed(g, lift, 4))
     np.testing.assert_allclose(found, topology.matrix(0) @ x - [1, 1, 0, 1], rtol=1e-6)
+
+
+@pytest.mark.parametrize("name", ["adam", "decentlam"])
+def test_a_step_count_stored_per_node_selects_the_round_on_a_mesh(name):
+    tx = COUNTED[name]()
+
+    def step(x, state):
+        updates, state = tx.update(jnp.zeros_like(x), state, x)
+        return x + updates, state
+
+    x = jnp.arange(float(N))
+    state, step = jax.vmap(tx.init)(x), execution_modes.lift(step, "mesh", N)
+    for _ in range(2):
+        x, state = step(x, state)
+    np.testing.assert_allclose(x, _expected(MATCHINGS, 2), rtol=1e-6)

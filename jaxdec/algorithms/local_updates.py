@@ -1,0 +1,285 @@
+"""Local steps: nodes train independently, and an outer optimizer combines them periodically."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jaxdec._typing import PyTree
+from jaxdec.algorithms import blocks
+from jaxdec.gossip import stack_inspection
+from jaxdec.xla import dispatch, replicated
+
+
+class Sync(NamedTuple):
+    """One exchange of one fragment."""
+
+    fragment: int
+    round: int  # The number of earlier exchanges of this fragment, which selects the gossip round.
+
+
+@dataclasses.dataclass(frozen=True)
+class SyncSchedule:
+    """Tells in which steps the exchanges of `local_steps` start and finish. Steps count from 0.
+
+    Attributes:
+      every: The number of steps between two exchanges of a fragment.
+      delay: The number of steps from the start of an exchange until its result is applied.
+      fragments: The number of groups of parameters, whose exchanges are evenly staggered.
+    """
+
+    every: int
+    delay: int = 0
+    fragments: int = 1
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.every, int | np.integer) or self.every < 1:
+            raise ValueError(f"the number of local steps must be an integer ≥ 1, got {self.every}")
+        for name, value, least in (("delay", self.delay, 0), ("fragments", self.fragments, 1)):
+            if not isinstance(value, int | np.integer) or not least <= value <= self.every:
+                raise ValueError(
+                    f"{name}={value} must be an integer from {least} to the number of local "
+                    f"steps, {self.every}"
+                )
+
+    @functools.cached_property
+    def offsets(self) -> tuple[int, ...]:
+        """The step at whose end each fragment's first exchange starts."""
+        return tuple((i + 1) * self.every // self.fragments - 1 for i in range(self.fragments))
+
+    def started(self, step: int) -> Sync | None:
+        """Returns the exchange that starts at the end of a step, if any."""
+        round_, offset = divmod(step, self.every)
+        return Sync(self.offsets.index(offset), round_) if offset in self.offsets else None
+
+    def finished(self, step: int) -> Sync | None:
+        """Returns the exchange that a step applies, if any. A negative round has no effect."""
+        return self.started(step - self.delay)
+
+    def phases(self, rounds: tuple[int, ...]) -> tuple[int, ...]:
+        """Maps each step of a full cycle to the first step that can share its executable.
+
+        Args:
+          rounds: The `Topology.phase` of each round in the period of the graph.
+        """
+        first: dict[object, int] = {}
+        phases = []
+        for step in range(self.every * len(rounds)):
+            start, end = self.started(step), self.finished(step)
+            work = start and start.fragment, end and (end.fragment, rounds[end.round])
+            phases.append(first.setdefault(work, step))
+        return tuple(phases)
+
+
+class FragmentState(NamedTuple):
+    """The state of one fragment. Its trees have None in place of other fragments' parameters."""
+
+    anchor: optax.Params  # The parameters z of the outer optimizer.
+    outer: optax.OptState
+    snapshot: optax.Params | None  # The parameters when the exchange started, if it is delayed.
+
+
+class LocalStepsState(NamedTuple):
+    """State of `local_steps`."""
+
+    steps: jax.Array  # The number of completed steps, an int32 scalar.
+    inner: optax.OptState
+    fragments: tuple[FragmentState, ...]
+
+
+@dataclasses.dataclass(frozen=True)
+class LocalSteps:
+    """Implements `local_steps`, with the exchange as a method that can run in the background.
+
+    The state keeps the inputs of a delayed exchange until its result is applied. A checkpoint
+    therefore never has to wait for an exchange, and a resumed run simply repeats it.
+    """
+
+    inner: optax.GradientTransformationExtraArgs
+    outer: optax.GradientTransformationExtraArgs
+    schedule: SyncSchedule
+
+    def init(self, params: optax.Params) -> LocalStepsState:
+        """Returns the initial state, whose anchors are copies of the parameters."""
+        fragments = []
+        for i in range(self.schedule.fragments):
+            anchor = jax.tree.map(jnp.array, self.select(params, i))
+            snapshot = jax.tree.map(jnp.array, anchor) if self.schedule.delay else None
+            fragments.append(FragmentState(anchor, self.outer.init(anchor), snapshot))
+        return LocalStepsState(jnp.zeros([], jnp.int32), self.inner.init(params), tuple(fragments))
+
+    def select(self, tree: PyTree, fragment: int) -> PyTree:
+        """Returns a tree like the parameters, with None for the leaves of other fragments."""
+        leaves, structure = jax.tree.flatten(tree)
+        owners = _assign([jnp.size(x) for x in leaves], self.schedule.fragments)
+        kept = [x if owners[i] == fragment else None for i, x in enumerate(leaves)]
+        return jax.tree.unflatten(structure, kept)
+
+    def exchange(
+        self, state: FragmentState, round_: int | jax.Array, key: jax.Array | None = None
+    ) -> tuple[optax.Updates, FragmentState]:
+        """Runs the outer optimizer on a fragment's snapshot. No other method communicates.
+
+        Returns:
+          The correction to add to the fragment's parameters, and its new state.
+        """
+        gradient = blocks.subtract(state.anchor, state.snapshot)
+        updates, outer = self.outer.update(
+            gradient, state.outer, state.anchor, phase=round_, key=key
+        )
+        anchor = optax.apply_updates(state.anchor, updates)
+        snapshot = anchor if self.schedule.delay else None
+        return blocks.subtract(anchor, state.snapshot), FragmentState(anchor, outer, snapshot)
+
+    def update(
+        self,
+        updates: optax.Updates,
+        state: LocalStepsState,
+        params: optax.Params | None = None,
+        *,
+        phase: int | jax.Array | None = None,
+        key: jax.Array | None = None,
+        exchanged: tuple[optax.Updates, FragmentState] | None = None,
+        **extra: Any,
+    ) -> tuple[optax.Updates, LocalStepsState]:
+        """Runs an inner step, and starts or finishes the exchanges that are due.
+
+        `exchanged` is the result of `exchange` for the fragment that finishes in this step, if
+        the caller has already computed it.
+        """
+        blocks.need_params("local_steps", params)
+        every, delay = self.schedule.every, self.schedule.delay
+        step = replicated.assume_equal(state.steps) if phase is None else phase
+        if isinstance(step, int) and dispatch.is_recording():
+            step = self._share_executables(step, state.fragments[0], key)
+        updates, inner = self.inner.update(updates, state.inner, params, **extra)
+        updates = jax.tree.map(lambda u, x: jnp.asarray(u, jnp.result_type(x)), updates, params)
+
+        def start(i: int, updates: PyTree, fragment: FragmentState) -> tuple[PyTree, FragmentState]:
+            snapshot = self.select(optax.apply_updates(params, updates), i)
+            return updates, fragment._replace(snapshot=snapshot)
+
+        def finish(i: int, updates: PyTree, old: FragmentState) -> tuple[PyTree, FragmentState]:
+            if not delay:
+                _, old = start(i, updates, old)
+            with dispatch.recording(None):
+                result = exchanged or self.exchange(old, (step - delay) // every, key)
+            if self.schedule.offsets[i] + delay >= every:
+                # The schedule is periodic, but in the first period nothing has been sent yet.
+                unchanged = blocks.zeros_like(old.anchor), old
+                result = optax.tree.where(state.steps >= delay, result, unchanged)
+            return _add_fragment(updates, result[0]), result[1]
+
+        fragments = list(state.fragments)
+        for i, offset in enumerate(self.schedule.offsets):
+            finishes = (step - delay) % every == offset
+            updates, fragments[i] = _run_if(finishes, finish, i, updates, fragments[i])
+            if delay:
+                _, fragments[i] = _run_if(step % every == offset, start, i, updates, fragments[i])
+        return updates, LocalStepsState(optax.safe_increment(state.steps), inner, tuple(fragments))
+
+    def _share_executables(self, step: int, state: FragmentState, key: jax.Array | None) -> int:
+        """Tells `simulate` or `on_mesh` which steps are alike, and returns an equivalent step."""
+        example = state._replace(snapshot=state.anchor)
+        rounds = dispatch.period_of(lambda round_: self.exchange(example, round_, key))
+        if rounds is None:
+            return step
+        cycle = dispatch.Cycle(self.schedule.phases(tuple(range(rounds))))
+        dispatch.record_topology(cycle)
+        return cycle.phase(step)
+
+
+def local_steps(
+    inner: optax.GradientTransformation,
+    outer: optax.GradientTransformation,
+    every: int,
+    *,
+    delay: int = 0,
+    fragments: int = 1,
+) -> optax.GradientTransformationExtraArgs:
+    """Creates an optimizer that communicates only once per `every` steps.
+
+    Each node keeps an anchor z, which starts at its parameters x. After `every` steps of `inner`,
+    `outer` updates z with z − x as the gradient, and x is set to the new z. The graph advances by
+    one round per exchange. With Nesterov momentum on the complete graph, this is DiLoCo.
+
+    Pass the step number to `update` as `phase`. With a Python int, the steps between exchanges
+    contain no collective, and `simulate` and `on_mesh` compile them only once. Without `phase`, the
+    transform counts steps itself and uses `lax.cond`.
+
+    Args:
+      inner: An optax optimizer without communication. Its state stays local, and it receives all
+        keywords of `update` except `phase` and `key`.
+      outer: Any jaxdec algorithm, such as `outer.nesterov(gossip)`.
+      every: The number of local steps between exchanges.
+      delay: The number of steps, at most `every`, after which an exchange takes effect. The new z
+        minus the x that was sent is then added to x, so no local step is discarded.
+      fragments: The number of groups of whole leaves, of similar total size, that are exchanged
+        in turn. Each has its own outer state, and is exchanged once per `every` steps.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If `every`, `delay` or `fragments` is out of range.
+
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax, jaxdec
+      >>> outer = jaxdec.algorithms.outer.local_sgd(jaxdec.Gossip(jaxdec.topology.complete(2)))
+      >>> tx = jaxdec.algorithms.local_steps(optax.sgd(0.5), outer, every=2)
+      >>> @jaxdec.nodes.simulate
+      ... def step(x, state, target, *, phase):
+      ...     updates, state = tx.update(x - target, state, x, phase=phase)
+      ...     return x + updates, state
+      >>> x = jnp.zeros(2)
+      >>> state = jax.vmap(tx.init)(x)
+      >>> for t in range(2):
+      ...     x, state = step(x, state, jnp.array([0.0, 8.0]), phase=t)
+      ...     print(x)
+      [0. 4.]
+      [3. 3.]
+    """
+    local = LocalSteps(
+        optax.with_extra_args_support(inner),
+        optax.with_extra_args_support(outer),
+        SyncSchedule(every, delay, fragments),
+    )
+
+    def update(*args: Any, **kwargs: Any) -> tuple[optax.Updates, LocalStepsState]:
+        if stack_inspection.completed_steps() is not None:
+            raise ValueError(
+                "optax.MultiSteps around local_steps would discard exchanges; move it inside, as "
+                "in local_steps(optax.MultiSteps(inner, k), outer, every=k * steps)"
+            )
+        return local.update(*args, **kwargs)
+
+    return optax.GradientTransformationExtraArgs(local.init, update)
+
+
+def _assign(sizes: list[int], fragments: int) -> dict[int, int]:
+    """Maps leaf indices to fragments, putting the largest leaf left into the smallest fragment."""
+    if fragments > len(sizes):
+        raise ValueError(
+            f"fragments={fragments} exceeds the parameter array count; use at most {len(sizes)}"
+        )
+    totals, owners = [0] * fragments, {}
+    for i in sorted(range(len(sizes)), key=lambda i: -sizes[i]):
+        owners[i] = totals.index(min(totals))
+        totals[owners[i]] += sizes[i]
+    return owners
+
+
+def _add_fragment(tree: PyTree, fragment: PyTree) -> PyTree:
+    return jax.tree.map(lambda x, y: x if y is None else x + y, tree, fragment)
+
+
+def _run_if(condition: bool | jax.Array, f: Callable[..., Any], i: int, *operands: Any) -> Any:
+    """Returns `f(i, *operands)` if a static or traced condition holds, and else the operands."""
+    if isinstance(condition, jax.Array):
+        return jax.lax.cond(condition, functools.partial(f, i), lambda *same: same, *operands)
+    return f(i, *operands) if condition else operands

@@ -1,0 +1,49 @@
+"""Decentralized Muon."""
+
+import optax
+
+from jaxdec.algorithms import blocks
+from jaxdec.algorithms.decentralize import decentralize
+from jaxdec.gossip import Gossip
+
+
+def muon(
+    gossip: Gossip,
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float = 0.95,
+    order: blocks.Order = "awc",
+    weight_decay: float = 0.0,
+    clip_norm: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Creates decentralized Muon, which orthogonalizes the momentum of each weight matrix.
+
+    This is `optax.contrib.muon` with gossip. Parameters that do not have exactly two axes use Adam.
+    Matrix updates are scaled to an RMS of about 0.2, so learning rates carry over from AdamW.
+
+    Args:
+      gossip: The gossip operator. Its mixing matrices must be doubly stochastic.
+      learning_rate: The learning rate, a number or an optax schedule.
+      momentum: The momentum coefficient of the matrices, in [0, 1).
+      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      weight_decay: The decoupled weight decay of the matrices.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> tx = jaxdec.algorithms.muon(jaxdec.Gossip(jaxdec.topology.ring(4)), 0.01)
+      >>> step = jaxdec.nodes.simulate(lambda x: x + tx.update(x, tx.init(x), x, phase=0)[0])
+      >>> step(jnp.ones((4, 2, 3))).shape
+      (4, 2, 3)
+    """
+    blocks.check_momentum(momentum=momentum)
+    blocks.check_not_negative(weight_decay=weight_decay)
+    inner = optax.contrib.muon(
+        learning_rate, beta=momentum, weight_decay=weight_decay, consistent_rms=0.2
+    )
+    return blocks.prepared(decentralize(inner, gossip, order), 0.0, clip_norm)

@@ -1,0 +1,49 @@
+"""A dense NumPy reference for local steps, with one row per node. It does not use jaxdec."""
+
+import numpy as np
+
+
+def _outer_step(name, W, x, z, m, rate, momentum):
+    """Returns the new anchor and buffer. The buffer `m` is None before the first exchange."""
+    d = z - x
+    if name == "local_sgd":
+        return W @ (z - rate * d), None
+    if name == "gasloc":
+        v = z - rate * d
+        return W @ v + momentum * (v - (z if m is None else m)), v
+    m = 0 if m is None else m
+    if name == "noloco":
+        m = momentum * m + rate * W @ (x - z) + rate * (W @ z - z)
+        return z + m, m
+    if name == "decentlam":
+        m = momentum * m + z - W @ (z - rate * d)
+        return z - m, m
+    assert name == "nesterov"
+    m = momentum * m + d
+    return W @ (z - rate * (d + momentum * m)), m
+
+
+def trajectory(
+    name, matrices, x0, inner, steps, *, every, rate, momentum=0.0, delay=0, columns=(slice(None),)
+):
+    """Returns the models after each step, with shape [steps, n, d].
+
+    `inner(x, t)` returns the models after a local step, and `columns` has a slice per fragment.
+    Corrections are computed when they are sent, and queued until they are due.
+    """
+    x, z = np.array(x0, float), np.array(x0, float)
+    buffers, counts, queue, models = {}, [0] * len(columns), {}, []
+    for t in range(steps):
+        x = inner(x, t) + queue.pop(t, 0)
+        for i, part in enumerate(columns):
+            if t + 1 == counts[i] * every + (i + 1) * every // len(columns):
+                W = matrices[counts[i] % len(matrices)]
+                counts[i] += 1
+                z[:, part], buffers[i] = _outer_step(
+                    name, W, x[:, part], z[:, part], buffers.get(i), rate, momentum
+                )
+                queue[t + delay] = np.zeros_like(x)
+                queue[t + delay][:, part] = (z - x)[:, part]
+        x = x + queue.pop(t, 0)
+        models.append(x)
+    return np.array(models)
