@@ -1,7 +1,7 @@
 """Run a config's `sweep(add)`: jaxdec sweep --config=configs/NAME.py --workdir=DIR.
 
-Runs that differ only in seed and learning rate train together, in one program. A run's line in
-DIR/results.jsonl is written once it is done; the same command does what is missing.
+Runs that differ only in seed and learning rate are batched into one executable. Each finished run
+adds a line to DIR/results.jsonl. Repeating the command trains only the missing runs.
 """
 
 import argparse
@@ -20,35 +20,34 @@ from concurrent.futures.process import BrokenProcessPool
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from ml_collections import ConfigDict
 from rich.progress import track
 from rich.table import Table
 
-from jaxdec import data, nodes, storage
+from jaxdec import storage
 from jaxdec.errors import ConfigError
+from jaxdec.training import batched
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing.workdir import locked, write_whole
-from jaxdec.training.configuration import factories, recipes, serialization, validate
+from jaxdec.training.configuration import recipes, serialization, validate
 from jaxdec.training.configuration.settings import resolve, resolve_data
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.reporting.metrics import WEIGHTS, weighted_mean
 from jaxdec.training.run_context import keep_compiled
-from jaxdec.training.state import AXES, TrainState
-from jaxdec.training.step import make_node_step
+from jaxdec.training.state import TrainState
 from jaxdec.training.tasks import task
 
 Overrides = dict[str, Any]
 
 
 def read(path: str) -> list[tuple[Overrides, ConfigDict]]:
-    """Read the runs of a config file or recipe: the overrides and the config of each.
+    """Returns the overrides and the config of each run in a config file's sweep.
 
     The file's `sweep(add)` calls `add(*arguments_of_get_config, **overrides)` for each run.
 
     Raises:
-      ConfigError: no such file, one without `sweep`, or a run that cannot be.
+      ConfigError: The file is missing, has no `sweep`, or adds an invalid run.
     """
     try:
         path = recipes.find(path)
@@ -56,7 +55,7 @@ def read(path: str) -> list[tuple[Overrides, ConfigDict]]:
         raise ConfigError(str(error)) from error
     spec = importlib.util.spec_from_file_location("swept", path)
     if spec is None or spec.loader is None:
-        raise ConfigError(f"--config={path} is no config file")
+        raise ConfigError(f"--config={path} is not a Python file")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     if not hasattr(module, "sweep"):
@@ -76,15 +75,15 @@ def read(path: str) -> list[tuple[Overrides, ConfigDict]]:
 def configured(
     get_config: Callable[[], ConfigDict], added: Iterable[Overrides], path: str | None = None
 ) -> list[tuple[Overrides, ConfigDict]]:
-    """The configs of runs that override fields of one config.
+    """Applies each set of overrides to a new config, and returns (overrides, config) pairs.
 
     Args:
-      get_config: makes it.
-      added: what each run overrides.
-      path: of its file, which may define a task.
+      get_config: Creates the base config.
+      added: The overrides of each run.
+      path: The config file, which may define a task.
 
     Raises:
-      ConfigError: one of them cannot run.
+      ConfigError: One of the configs is invalid.
     """
     found = []
     for overrides in added:
@@ -102,10 +101,10 @@ def configured(
 
 
 def groups(runs: Sequence[tuple[Overrides, ConfigDict]], most: int) -> list[list[int]]:
-    """Indices of the runs that train together: alike but for seed and learning rate.
+    """Groups the indices of runs that differ only in seed and learning rate.
 
-    At most `most` of them at a time. Where batches differ in shape, so do those of two seeds, and
-    each seed is apart.
+    A group has at most `most` runs. If batch shapes vary, as in translation, they also depend on
+    the seed, so different seeds are not grouped.
 
     >>> from configs import quickstart
     >>> def run(**overrides):
@@ -115,110 +114,49 @@ def groups(runs: Sequence[tuple[Overrides, ConfigDict]], most: int) -> list[list
     >>> groups([run(seed=0), run(seed=1, steps=9), run(seed=1)], most=8)
     [[0, 2], [1]]
     """
-    alike: dict[str, list[int]] = {}
+    grouped: dict[str, list[int]] = {}
     for index, (_, config) in enumerate(runs):
         common = json.loads(config.to_json())
         common["algorithm"]["learning_rate"] = None
         if config.task.file or resolve_data(config, resolve(config)).batch_shapes == 1:
             common["seed"] = None
-        alike.setdefault(json.dumps(common, sort_keys=True), []).append(index)
+        grouped.setdefault(json.dumps(common, sort_keys=True), []).append(index)
     return [
         members[first : first + most]
-        for members in alike.values()
+        for members in grouped.values()
         for first in range(0, len(members), most)
     ]
 
 
 class AlikeRuns:
-    """Runs that are alike but for seed and learning rate, trained by one program on one device.
-
-    `nodes.simulate` with the learning rate as an argument, under a further `vmap` over runs; where
-    each node is a program of its own, the runs take turns.
-
-    Args:
-      members: their configs.
-    """
+    """Trains configs that differ only in seed and learning rate together, on one device."""
 
     def __init__(self, members: Sequence[ConfigDict]):
-        self._runs = []
         for config in members:
             config.lift = "simulate"
-            self._runs.append(build(config))
-        run = self._runs[0]
-        self._config = run.config
-        self._rates = jnp.asarray([c.algorithm.learning_rate for c in members], jnp.float32)
-        self._seeds = jnp.asarray([c.seed for c in members], jnp.int32)
-
-        def step(
-            state: TrainState,
-            batch: data.Batch,
-            frozen: Any,
-            rate: jax.Array,
-            seed: jax.Array,
-            *,
-            phase: int,
-        ) -> Any:
-            shape = factories.make_schedule(self._config, peak=1.0)
-            tx = factories.make_algorithm(self._config, run.gossip, lambda t: rate * shape(t))
-            accumulate = self._config.accumulate
-            node_step = make_node_step(
-                run.objective,
-                tx,
-                accumulate=accumulate,
-                seed=seed,
-                extra_args=run.algorithm.extra_args,
-            )
-            return node_step(state, batch, frozen, phase=phase)
-
-        one = nodes.simulate(step, (AXES, 0, None, None, None), (AXES, 0))
-
-        @functools.partial(
-            jax.jit,
-            static_argnames="phase",
-            donate_argnums=0,
-            compiler_options=run.placement.compiler_options,
-        )
-        def every(state: Any, batch: Any, frozen: Any, rate: Any, seed: Any, *, phase: int) -> Any:
-            each = jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0, 0))
-            return each(state, batch, frozen, rate, seed)
-
-        self._step, self._one = every, one
+        self._runs = [build(config) for config in members]
 
     def train(self, *, quiet: bool = False) -> tuple[list[TrainState], list[dict[str, jax.Array]]]:
-        """Every run's state of all nodes after its steps, and the metrics of its last step."""
-        run, config = self._runs[0], self._config
-        frozen = jax.device_put(run.model.frozen)
-        states = [each.initial_state() for each in self._runs]
-        drawn = zip(*(each.batches() for each in self._runs), strict=True)
-        own = list(zip(self._rates, self._seeds, strict=True))
-        first = next(drawn)
-        one = states[0], first[0], frozen, *own[0]
-        takes_turns = not self._one.is_one_program(*one, phase=run.phases[0])
-        state: Any = states if takes_turns else _stacked(states)
-        metrics: Any = []
-        steps = track(range(config.steps), f"{len(own)} runs", transient=True, disable=quiet)
-        for step, batches in zip(steps, itertools.chain([first], drawn), strict=False):
-            phase = run.phases[step % len(run.phases)]
-            before = metrics
-            if takes_turns:
-                found = [
-                    self._one(state, batch, frozen, rate, seed, phase=phase)
-                    for state, batch, (rate, seed) in zip(state, batches, own, strict=True)
-                ]
-                state, metrics = map(list, zip(*found, strict=True))
-            else:
-                given = state, _stacked(batches), frozen, self._rates, self._seeds
-                state, metrics = self._step(*given, phase=phase)
-            jax.block_until_ready(before)
-        if takes_turns:
-            return state, metrics
-        each = [jax.tree.map(lambda x, i=i: x[i], (state, metrics)) for i in range(len(own))]
-        return [state for state, _ in each], [metrics for _, metrics in each]
+        """Returns each run's final state and the metrics of its last step."""
+        runs, first = self._runs, self._runs[0]
+        states = [run.initial_state() for run in runs]
+        rates = [run.config.algorithm.learning_rate for run in runs]
+        together = batched.BatchedRuns(runs, states, rates, batched.builtin_at_rate(first))
+        del states
+        drawn = zip(*(run.batches() for run in runs), strict=True)
+        steps = track(drawn, f"{len(runs)} runs", first.config.steps, transient=True, disable=quiet)
+        metrics: dict[str, jax.Array] = {}
+        for batches, phase in zip(steps, itertools.cycle(first.phases)):
+            previous, metrics = metrics, together.step(batches, phase)
+            jax.block_until_ready(previous)
+        last = [{name: x[i] for name, x in metrics.items()} for i in range(len(runs))]
+        return [together.state(i) for i in range(len(runs))], last
 
     def results(self, *, quiet: bool = False) -> Iterator[dict[str, Any]]:
-        """Train, and give each run's scores: those of its summary.json, and its last losses."""
-        config, evaluation = self._config, self._runs[0].evaluation()
-        for run, state, metrics in zip(self._runs, *self.train(quiet=quiet), strict=True):
+        """Trains, and yields each run's final test metrics and last training loss."""
+        config, evaluations = self._runs[0].config, batched.evaluations(self._runs)
+        trained = zip(self._runs, evaluations, *self.train(quiet=quiet), strict=True)
+        for run, evaluation, state, metrics in trained:
             losses = np.asarray(metrics["train/loss_nodes"], np.float64)
             scores = evaluation(state.params, state.statistics)
             scores |= run.final_scores(evaluation, state)
@@ -233,23 +171,19 @@ class AlikeRuns:
             }
 
 
-def _stacked(trees: Sequence[Any]) -> Any:
-    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
-
-
 def sweep(
     runs: Sequence[tuple[Overrides, ConfigDict]],
     folder: storage.Path,
     most: int = 8,
     jobs: int = 1,
 ) -> list[dict[str, Any]]:
-    """Train the runs that folder/results.jsonl lacks.
+    """Trains the runs that are not yet in folder/results.jsonl.
 
     Args:
-      runs: what each overrides, and its config.
-      folder: gets results.jsonl.
-      most: runs in a program.
-      jobs: programs at a time, each in a process of its own with its share of the CPU's cores.
+      runs: The overrides and the config of each run.
+      folder: The folder for results.jsonl.
+      most: The largest number of runs to batch together.
+      jobs: The number of worker processes, which divide the CPU cores among them.
 
     Returns:
       The lines of results.jsonl, in the order of runs.
@@ -275,7 +209,7 @@ def sweep(
 def _trained(
     programs: Sequence[Sequence[ConfigDict]], jobs: int
 ) -> Iterator[tuple[int, list[dict[str, Any]]]]:
-    """Each program's number and results, as they are done."""
+    """Yields the index and the results of each group of runs as it finishes."""
     if jobs == 1:
         for number, members in enumerate(programs):
             yield number, list(AlikeRuns(members).results())
@@ -288,7 +222,9 @@ def _trained(
     with ProcessPoolExecutor(jobs, context, _start_job, (shares,)) as pool:
         started = {pool.submit(_results, list(each)): i for i, each in enumerate(programs)}
         try:
-            for future in track(as_completed(started), "programs", len(started), transient=True):
+            for future in track(
+                as_completed(started), "batches of runs", len(started), transient=True
+            ):
                 yield started[future], future.result()
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
@@ -311,7 +247,7 @@ def _key(config: ConfigDict) -> str:
 
 
 def _lines(path: storage.Path) -> dict[str, dict[str, Any]]:
-    """The finished runs; a line that was cut short is of one that was not."""
+    """Reads the finished runs by key, and skips a truncated line."""
     found = {}
     for text in path.read_text().splitlines() if path.exists() else ():
         try:
@@ -323,7 +259,7 @@ def _lines(path: storage.Path) -> dict[str, dict[str, Any]]:
 
 
 def table(lines: Sequence[Mapping[str, Any]]) -> Table:
-    """The table of the runs' overrides and final scores."""
+    """Returns a table of the runs' overrides and final metrics."""
     names = list(dict.fromkeys(name for line in lines for name in line["overrides"]))
     scores = [name for name in ("eval/loss", "eval/accuracy") if name in lines[0]]
     found = Table(*(name.rpartition(".")[2] for name in names), *scores, "consensus")
@@ -334,12 +270,12 @@ def table(lines: Sequence[Mapping[str, Any]]) -> Table:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run the command. Returns 2, after one line on stderr, where it could not."""
+    """Runs the command and returns its exit code."""
     parser = argparse.ArgumentParser(prog="jaxdec sweep", description=__doc__)
     parser.add_argument("--config", required=True, help="a file or recipe with sweep(add)")
-    parser.add_argument("--workdir", required=True, help="gets results.jsonl")
-    parser.add_argument("--together", type=int, default=8, help="most runs in one program")
-    parser.add_argument("--jobs", type=int, default=1, help="programs at a time, on a CPU")
+    parser.add_argument("--workdir", required=True, help="the folder for results.jsonl")
+    parser.add_argument("--together", type=int, default=8, help="the most runs to batch together")
+    parser.add_argument("--jobs", type=int, default=1, help="the number of processes, on a CPU")
     arguments = parser.parse_args(argv)
     keep_compiled()
     try:
@@ -349,8 +285,8 @@ def main(argv: list[str] | None = None) -> int:
             lines = sweep(runs, folder, arguments.together, arguments.jobs)
     except BrokenProcessPool:
         print(
-            f"error: one of --jobs={arguments.jobs} died, perhaps for want of memory; the same "
-            "command does what is missing",
+            f"error: one of --jobs={arguments.jobs} died, possibly out of memory; run the same "
+            "command to train the missing runs",
             file=sys.stderr,
         )
         return 1

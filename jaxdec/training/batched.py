@@ -1,0 +1,127 @@
+"""Steps several simulated runs that differ only in seed and learning rate, compiling once."""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jaxdec import data, nodes
+from jaxdec._typing import PyTree
+from jaxdec.training.build import Run
+from jaxdec.training.configuration import factories
+from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.state import AXES, TrainState
+from jaxdec.training.step import make_node_step
+
+# Creates the runs' optimizer for a learning rate, which may be traced.
+AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
+
+
+def builtin_at_rate(run: Run) -> AtRate:
+    """Returns a run's built-in algorithm as a function of its peak learning rate."""
+    shape = factories.make_schedule(run.config, peak=1.0)
+    return lambda rate: run.algorithm(run.gossip, lambda step: rate * shape(step))
+
+
+def evaluations(runs: Sequence[Run]) -> list[Evaluation]:
+    """Returns each run's evaluator. They share one, unless evaluation depends on the seed."""
+    if _have_same_frozen(runs) and not runs[0].config.recalibrate_batches:
+        return [runs[0].evaluation()] * len(runs)
+    return [run.evaluation() for run in runs]
+
+
+def _have_same_frozen(runs: Sequence[Run]) -> bool:
+    """Returns whether runs share their frozen parameters, rather than draw them from their seed."""
+    leaves = zip(*(jax.tree.leaves(run.model.frozen) for run in runs), strict=True)
+    return all(x is first or (x == first).all() for first, *others in leaves for x in others)
+
+
+class BatchedRuns:
+    """The states of several runs, and a step function that takes seed and rate as arguments.
+
+    Small models are batched with `jax.vmap` over runs. If `nodes.simulate` would not even batch the
+    nodes of one run, the runs take turns with the same executables.
+
+    Args:
+      runs: Simulated runs with the same model structure, loss and topology.
+      states: Each run's current state.
+      rates: Each run's learning rate.
+      optimizer: Creates the optimizer for one of `rates`.
+    """
+
+    def __init__(
+        self,
+        runs: Sequence[Run],
+        states: Sequence[TrainState],
+        rates: Sequence[float],
+        optimizer: AtRate,
+    ):
+        run = runs[0]
+
+        def node_step(
+            state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *, phase: int
+        ) -> Any:
+            rate, seed = own
+            return make_node_step(
+                run.objective,
+                optimizer(rate),
+                accumulate=run.settings.accumulate,
+                seed=seed,
+                extra_args=run.algorithm.extra_args,
+            )(state, batch, frozen, phase=phase)
+
+        one = nodes.simulate(
+            node_step, (AXES, 0, None, None), (AXES, 0), vmapped=run.settings.vmapped
+        )
+
+        def step_all(*arguments: Any, phase: int) -> Any:
+            return jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0))(*arguments)
+
+        self._step_one = one
+        self._step_all = jax.jit(
+            step_all,
+            static_argnames="phase",
+            donate_argnums=0,
+            compiler_options=run.placement.compiler_options,
+        )
+        is_shared = _have_same_frozen(runs)
+        self._frozen = [jax.device_put(x.model.frozen) for x in (runs[:1] if is_shared else runs)]
+        own = [(float(r), np.uint32(x.settings.seed)) for r, x in zip(rates, runs, strict=True)]
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), run.abstract_batch())
+        self._is_vmapped = is_shared and one.is_one_program(
+            states[0], batch, self._frozen[0], own[0], phase=run.phases[0]
+        )
+        self._states: Any = _stack(states) if self._is_vmapped else list(states)
+        self._own: Any = _stack(own) if self._is_vmapped else jax.device_put(own)
+
+    def step(self, batches: Sequence[data.Batch], phase: int) -> dict[str, jax.Array]:
+        """Trains each run on its batch, and returns the metrics with shape [runs, nodes]."""
+        if self._is_vmapped:
+            batch = jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
+            arguments = self._states, batch, self._frozen[0], self._own
+            self._states, stacked = self._step_all(*arguments, phase=phase)
+            return stacked
+        metrics = []
+        for i, batch in enumerate(batches):
+            arguments = self._states[i], batch, self._frozen[i % len(self._frozen)], self._own[i]
+            self._states[i], outputs = self._step_one(*arguments, phase=phase)
+            metrics.append(outputs)
+        return _stack(metrics)
+
+    def state(self, index: int) -> TrainState:
+        """Returns one run's current state. The next step may donate its buffers."""
+        return _select(self._states, index) if self._is_vmapped else self._states[index]
+
+
+@jax.jit
+def _stack(trees: Sequence[PyTree]) -> PyTree:
+    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
+
+
+@jax.jit
+def _select(tree: PyTree, index: int) -> PyTree:
+    return jax.tree.map(lambda x: x[index], tree)
