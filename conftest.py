@@ -38,7 +38,7 @@ os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.1"
 def uncollected():
     """`fit` skips its garbage collection, which is slow in a test process, until `.undo()`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("jaxdec.trainer._release_memory", lambda: None)
+        patch.setattr("jaxdec.trainer.release_memory", lambda: None)
         yield patch
 
 

@@ -10,13 +10,16 @@ __version__ = "0.2.0"
 _imports.install()
 
 __all__ = [
+    "EarlyStopping",
     "Gossip",
+    "KeepBest",
     "Stateful",
     "Task",
     "Topology",
     "__version__",
     "algorithms",
     "analysis",
+    "compare",
     "default_config",
     "each_node",
     "exchange",
@@ -32,10 +35,13 @@ __all__ = [
 # Exports are imported on first use, so that `import jaxdec` does not import JAX. Type checkers read
 # the imports below instead.
 _MODULES = {
+    "EarlyStopping": "jaxdec.training.callbacks",
     "Gossip": "jaxdec.gossip",
+    "KeepBest": "jaxdec.training.callbacks",
     "Stateful": "jaxdec.models",
     "Task": "jaxdec.training.tasks.task",
     "Topology": "jaxdec.topology",
+    "compare": "jaxdec.tools.compare.training",
     "default_config": "jaxdec.training.configuration.defaults",
     "each_node": "jaxdec.data.sources",
     "exchange": "jaxdec.gossip",
@@ -52,8 +58,10 @@ if TYPE_CHECKING:
     from jaxdec.distributed.script import initialize
     from jaxdec.gossip import Gossip, exchange, wire
     from jaxdec.models import Stateful
+    from jaxdec.tools.compare.training import compare
     from jaxdec.topology import Topology
     from jaxdec.trainer import fit
+    from jaxdec.training.callbacks import EarlyStopping, KeepBest
     from jaxdec.training.configuration.defaults import default_config
     from jaxdec.training.results.arrays import load_arrays
     from jaxdec.training.results.loading import load

@@ -29,6 +29,7 @@ COMMANDS = {
     ),
     "check": Command("jaxdec.tools.check", "start", "test the links between the hosts of a job"),
     "sweep": Command("jaxdec.tools.sweep", "main", "run a config's hyperparameter sweep"),
+    "compare": Command("jaxdec.tools.compare.command", "main", "tabulate and plot existing runs"),
     "audit": Command(
         "jaxdec.tools.audit.__main__", "start", "check overlap and memory for a target platform"
     ),

@@ -1,48 +1,44 @@
 """Trains a run from start to finish, for `fit` and for config files."""
 
 import contextlib
+import dataclasses
 import functools
 import gc
 import importlib.util
-import os
-import re
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import jax
 import numpy as np
 from ml_collections import ConfigDict
 from rich.console import Console
 
-from jaxdec import algorithms, engines, errors, storage
+from jaxdec import engines, storage
 from jaxdec._compat.checkpoints import as_saved
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training import consistency
-from jaxdec.training.algorithm import Factory, Optimizer, own_algorithm
-from jaxdec.training.build import Run, build
-from jaxdec.training.checkpointing import fingerprint, frozen, restore, workdir
+from jaxdec.training import arguments, consistency
+from jaxdec.training.algorithm import Optimizer
+from jaxdec.training.build import Run
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.checkpointing import best, fingerprint, frozen, restore, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, check_locks, is_saved
-from jaxdec.training.configuration import elastic, validate
-from jaxdec.training.configuration.defaults import default_config
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.reporting.callback_runner import CallbackRunner
+from jaxdec.training.reporting.console import screen, silenced
 from jaxdec.training.reporting.metrics import RunLog, read_records, summary_table, with_null
 from jaxdec.training.results.collect import collect_result
-from jaxdec.training.results.result import Result
+from jaxdec.training.results.result import Result, with_best
 from jaxdec.training.run_context import (
     RunContext,
     Sigterm,
     Trace,
+    deferred_interrupt,
     no_gc_of_existing_objects,
     wandb_board,
 )
-from jaxdec.training.tasks.task import OBJECTS, Data, Loss, Model, Task, Trainable
-
-# Config fields that the arguments of `fit` replace.
-REPLACED = ("label_smoothing", "mode", "model", "task")
-OF_DATA = ("partition", "alpha")
+from jaxdec.training.tasks.task import Data, Loss, Model, Trainable
 
 
 def fit(
@@ -54,9 +50,11 @@ def fit(
     optimizer: Optimizer | str | None = None,
     trainable: Trainable = None,
     workdir: storage.PathLike | None = None,
-    nodes: int = 8,
-    topology: str | Mapping[str, object] = "one_peer_exponential",
-    steps: int = 1000,
+    nodes: int | None = None,
+    topology: arguments.Graph = "one_peer_exponential",
+    algorithm: str | Mapping[str, object] | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
     batch_size: int = 128,
     accumulate: int = 1,
     seed: int = 0,
@@ -64,6 +62,8 @@ def fit(
     log_every: int = 10,
     eval_every: int = 100,
     checkpoint_every: int = 500,
+    callbacks: Sequence[Callback] = (),
+    verbose: bool = True,
     **fields: object,
 ) -> Result:
     """Trains a model on several nodes, each of which averages its own copy with a few neighbours.
@@ -77,11 +77,11 @@ def fit(
         which lets a sharded model be initialized directly in its shards.
       loss: A function `loss(model, batch)` that returns the loss on one node's batch, or a pair of
         the loss and a dict of metrics. It also receives `train` and `key` if its signature names
-        them. See `jaxdec.Task`.
+        them, and `step` if it names that without a default. See `jaxdec.Task`.
       train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
-      test: The evaluation data, in any format of `train` except `each_node`. If None, the model is
-        not evaluated.
+      test: The evaluation data, in any format of `train` except `each_node`, or a dict of named
+        test sets. If None, the model is not evaluated.
       optimizer: An optax transform, to which gossip is added; the name of an algorithm; or a
         function that takes a `Gossip` and returns a transform. Defaults to "accumulated_adamw".
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
@@ -89,9 +89,13 @@ def fit(
       workdir: A folder or `gs://` URL for metrics, plots and checkpoints. The same call resumes an
         interrupted run, and `jaxdec.load` returns its result again. If None, nothing is written. A
         call with another loss, optimizer or data is an error, unless `check_workdir=False`.
-      nodes: The number of model replicas.
-      topology: The name of the communication graph, or a dict with "name" and its options.
-      steps: The number of training steps.
+      nodes: The number of model replicas. Defaults to the size of a given graph, or else to 8.
+      topology: The communication graph: a name, a dict with "name" and options, a `Topology`, a
+        NetworkX graph, or a mixing matrix.
+      algorithm: "allreduce" to apply an optax `optimizer` to the mean gradient without gossip,
+        or a dict with the hyperparameters of a named algorithm.
+      steps: The number of training steps. Defaults to 1000.
+      epochs: The number of passes over the training data, as an alternative to `steps`.
       batch_size: The global batch size, which is split evenly across nodes.
       accumulate: The number of microbatches per step, for gradient accumulation.
       seed: The seed for the data partition, the batch order and the keys of model and loss.
@@ -100,6 +104,9 @@ def fit(
       log_every: The number of steps between records of the training metrics.
       eval_every: The number of steps between evaluations.
       checkpoint_every: The number of steps between checkpoints.
+      callbacks: Functions that receive a `Progress` after each evaluation and can stop the run,
+        such as `jaxdec.EarlyStopping()` and `jaxdec.KeepBest()`.
+      verbose: Whether to print progress and notes.
       **fields: Other fields of `jaxdec.default_config()`. Pass a group of fields as a dict, or as a
         string to set only its name, as in `schedule="cosine"`.
 
@@ -111,6 +118,7 @@ def fit(
       CheckpointError: A checkpoint cannot be written or read.
       TrainingDivergedError: A loss or gradient is not finite.
       TrainingInterruptedError: The process received SIGTERM. The same call resumes the run.
+      KeyboardInterrupt: After Ctrl-C. If there is a workdir, a checkpoint is saved first.
 
     Examples:
       >>> import jax.numpy as jnp, numpy as np, optax, jaxdec
@@ -125,91 +133,44 @@ def fit(
       >>> print(f"{result.model['slope']:.2f}")
       3.00
     """
-    task = Task(model, loss, train, test, trainable=trainable)
-    fields |= {
-        "nodes": nodes,
-        "topology": topology,
-        "steps": steps,
-        "batch_size": batch_size,
-        "accumulate": accumulate,
-        "seed": seed,
-        "mesh": mesh or {},
-        "log_every": log_every,
-        "eval_every": eval_every,
-        "checkpoint_every": checkpoint_every,
-    }
-    try:
-        config, own = _config(optimizer, {"engine": script.default_engine()} | fields)
+    with arguments.keyword_errors(), silenced(not verbose):
+        request = arguments.parse(
+            model,
+            loss,
+            train=train,
+            test=test,
+            optimizer=optimizer,
+            trainable=trainable,
+            nodes=nodes,
+            topology=topology,
+            algorithm=algorithm,
+            steps=steps,
+            epochs=epochs,
+            batch_size=batch_size,
+            accumulate=accumulate,
+            seed=seed,
+            mesh=mesh,
+            log_every=log_every,
+            eval_every=eval_every,
+            checkpoint_every=checkpoint_every,
+            callbacks=callbacks,
+            **fields,
+        )
         folder = None if workdir is None else storage.path(workdir)
-        with script.training(config.engine, config.watchdog_seconds) as world:
-            config = elastic.fit_to_job(config, world)
-            make_run = functools.partial(build, config, task, own)
-            result = _result(
-                _train(consistency.built(config, make_run, world), folder, world), world
+        with script.training(request.config.engine, request.config.watchdog_seconds) as world:
+            result = result_of(
+                train_run(request.build(world), folder, world, request.callbacks), world
             )
-    except ConfigError as error:
-        raise ConfigError(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
-    _release_memory()
+    release_memory()
     return result
 
 
-def _release_memory() -> None:
+def release_memory() -> None:
     """Frees a finished run, whose compiled functions hold the model and data in reference cycles.
 
     Python would rarely do so by itself, because it does not count memory held by arrays.
     """
     gc.collect()
-
-
-def _plain(value: Any) -> Any:
-    """Converts NumPy and JAX numbers and paths, also in containers, to the types of a config."""
-    if isinstance(value, np.generic | np.ndarray | jax.Array) and value.ndim <= 1:
-        value = value.tolist()
-    if isinstance(value, Mapping):
-        return {name: _plain(each) for name, each in value.items()}
-    if isinstance(value, list | tuple):
-        return tuple(map(_plain, value))
-    return os.fspath(value) if isinstance(value, os.PathLike) else value
-
-
-def _config(
-    optimizer: Optimizer | str | None, fields: Mapping[str, Any]
-) -> tuple[ConfigDict, Factory | None]:
-    """Converts the arguments of `fit` to a config and, for a custom optimizer, its factory."""
-    config, own = default_config(), None
-    config.task.file = OBJECTS
-    for name, value in _plain(fields).items():
-        if name not in config or name in REPLACED:
-            raise ConfigError(
-                f"{name}={value!r} is not an option of fit; {_remedy(config, name, value)}"
-            )
-        if not isinstance(config[name], ConfigDict):
-            value = {name: value}
-        elif isinstance(value, str):
-            value = {name: {"name": value}}
-        else:
-            value = {name: dict(value)}
-        try:
-            config.lock().update(value)
-        except (AttributeError, KeyError, TypeError, ValueError) as error:
-            reason = " ".join(str(error).replace("\\n", " ").split())
-            raise ConfigError(f"{name}={fields[name]!r}: {reason}") from error
-    for name in fields.get("data", {}):
-        if name not in OF_DATA:
-            raise ConfigError(f"data.{name} does not apply when you pass train and test; remove it")
-    if isinstance(optimizer, str):
-        validate.check_choice("optimizer", optimizer, algorithms.NAMES)
-        config.algorithm.name = optimizer
-    elif optimizer is not None:
-        for name in ("algorithm", "schedule"):
-            given = fields.get(name, {})
-            if isinstance(given, str) or set(given) - {"order"}:
-                raise ConfigError(
-                    f"{name}={given!r} cannot be combined with a custom optimizer; remove it and "
-                    "configure the optimizer itself"
-                )
-        config.algorithm.name, own = own_algorithm(optimizer, config.algorithm.order)
-    return config, own
 
 
 def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
@@ -234,7 +195,9 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     source = restore.Source(folder, saved.step, saved.nodes)
     state, _ = restore.load_resized(source, like, run.placement, "mean")
     evaluation = run.evaluation()
-    scores = evaluation(state.params, state.statistics) | run.final_scores(evaluation, state)
+    scores = evaluation(state.params, state.statistics, int(state.step)) | run.final_scores(
+        evaluation, state
+    )
     return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
 
 
@@ -264,28 +227,32 @@ def train_and_evaluate(
         scores = evaluate_checkpoint(config, folder)
         _console(world).print(summary_table(scores))
         return scores
-    summary = _train(consistency.build_alike(config, world), folder, world).summary
+    summary = train_run(consistency.build_alike(config, world), folder, world).summary
     # With MPI, the process that has the summary prints it, because process 0 may have failed.
     console = _console(None) if world is None else screen(quiet=not summary)
     console.print(summary_table(summary))
     return summary
 
 
-def _remedy(config: ConfigDict, name: str, value: Any) -> str:
-    groups = [group for group, fields in config.items() if isinstance(fields, ConfigDict)]
-    for group in groups:
-        if group not in REPLACED and name in config[group]:
-            return f"use {group}={{{name!r}: {value!r}}}"
-    return errors.suggestion(name, [field for field in config if field not in REPLACED])
+@dataclasses.dataclass
+class OpenRun:
+    """A run whose workdir is ready. `open_run` fills in the summary and records when it closes.
 
-
-class _Trained(NamedTuple):
-    """A finished run with its metrics and checkpoints."""
+    Attributes:
+      run: The run, with the frozen parameters of its workdir.
+      summary: The summary, which is empty until the run has finished.
+      records: The logged metrics.
+      checkpoints: The run's checkpoints.
+      context: The inputs for an engine, or None if the run had already finished.
+      measured: What the engine returned. Setting it marks the run as finished.
+    """
 
     run: Run
     summary: dict[str, Any]
     records: list[dict[str, Any]]
     checkpoints: Checkpoints | InMemory
+    context: RunContext | None = None
+    measured: dict[str, Any] | None = None
 
 
 def _console(world: World | None) -> Console:
@@ -293,8 +260,21 @@ def _console(world: World | None) -> Console:
     return screen(quiet=not is_first)
 
 
-def _train(run: Run, folder: storage.Path | None, world: World | None = None) -> _Trained:
-    """Prepares the workdir and trains a run to its last step, unless it has already finished."""
+def train_run(
+    run: Run, folder: storage.Path | None, world: World | None, callbacks: Sequence[Callback] = ()
+) -> OpenRun:
+    """Trains a run to its last step, unless it has already finished."""
+    with open_run(run, folder, world, callbacks) as opened:
+        if opened.context is not None:
+            opened.measured = engines.find(run.config, world)(opened.context, world)
+    return opened
+
+
+@contextlib.contextmanager
+def open_run(
+    run: Run, folder: storage.Path | None, world: World | None, callbacks: Sequence[Callback] = ()
+) -> Iterator[OpenRun]:
+    """Checks and locks a run's workdir, and yields the run in its initial or resumed state."""
     config, console = run.config, _console(world)
     _check(config, world, folder)
     like, source = run.abstract_state(), None
@@ -303,7 +283,8 @@ def _train(run: Run, folder: storage.Path | None, world: World | None = None) ->
         source = restore.locate_source(config, like)
         run = frozen.restored(run, source.folder)
     if folder is None:
-        return _run_engine(run, None, InMemory(), source, console, world)
+        yield from _started(run, None, InMemory(), source, console, world, callbacks)
+        return
     on_process_0 = (world or hosts).on_process_0
     finished = on_process_0(lambda: workdir.create_or_resume(folder, config), ConfigError)
     workdir.check_shared(folder)
@@ -311,7 +292,8 @@ def _train(run: Run, folder: storage.Path | None, world: World | None = None) ->
         fingerprint.check_or_record(run, folder, world, finished=True)
         console.print(f"the run in {folder} has already finished; nothing to do", soft_wrap=True)
         checkpoints = Checkpoints(folder, read_only=True)
-        return _Trained(frozen.restored(run, folder), finished, read_records(folder), checkpoints)
+        yield OpenRun(frozen.restored(run, folder), finished, read_records(folder), checkpoints)
+        return
     on_process_0(lambda: check_locks(folder), ConfigError)
     with contextlib.nullcontext() if console.quiet else workdir.locked(folder):
         fingerprint.check_or_record(run, folder, world, finished=False)
@@ -322,22 +304,24 @@ def _train(run: Run, folder: storage.Path | None, world: World | None = None) ->
             world.on_process_0(lambda: frozen.save(run, folder), CheckpointError)
         run = frozen.restored(run, folder)
         checkpoints = Checkpoints(folder, clean=world is None or world.rank == 0)
-        return _run_engine(run, folder, checkpoints, source, console, world)
+        yield from _started(run, folder, checkpoints, source, console, world, callbacks)
 
 
-def _run_engine(
+def _started(
     run: Run,
     folder: storage.Path | None,
     checkpoints: Checkpoints | InMemory,
     source: restore.Source | None,
     console: Console,
     world: World | None,
-) -> _Trained:
-    """Restores or initializes the state, runs the engine, and writes the summary and plots."""
+    callbacks: Sequence[Callback],
+) -> Iterator[OpenRun]:
+    """Restores or initializes the state, yields for training, and writes the summary and plots."""
     config = run.config
     note = functools.partial(console.print, soft_wrap=True)
+    graph = f" on {run.topology.name}" if run.settings.algorithm.gossips else ""
     note(
-        f"{config.algorithm.name} on {run.topology.name}: {config.nodes} nodes, lift "
+        f"{config.algorithm.name}{graph}: {config.nodes} nodes, lift "
         f"{run.settings.lift}, {run.executables} executables, "
         f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
         + ("" if folder is None else f" → {folder}")
@@ -364,23 +348,27 @@ def _run_engine(
         board = wandb_board(config.wandb, folder, config.to_dict())
     with (
         Sigterm() as terminated,
+        contextlib.nullcontext() if folder is None else deferred_interrupt(terminated),
         checkpoints,
         Trace(folder, start + run.first_steps, config.profile_steps) as trace,
         RunLog(folder, config.steps, console, start, board, quiet=console.quiet) as log,
         no_gc_of_existing_objects(),
     ):
-        session = RunContext(run, folder, state, window, checkpoints, log, trace, terminated)
-        del state, resumed  # The first step donates their buffers.
-        measured = engines.find(config, world)(session, world)
-        if measured is None:
-            return _Trained(run, {}, [], checkpoints)
-    summary = _summary(run, measured, log, 1 if world is None else world.size)
+        runner = CallbackRunner(callbacks, run, folder, log) if callbacks else None
+        context = RunContext(
+            run, folder, state, window, checkpoints, log, trace, terminated, runner
+        )
+        opened = OpenRun(run, {}, [], checkpoints, context)
+        yield opened
+    opened.records = log.history
+    if opened.measured is None:
+        return
+    opened.summary = _summary(run, opened.measured, log, 1 if world is None else world.size)
     if folder is not None and not log.quiet:
         from jaxdec.training.reporting import plots
 
         plots.save_run(folder / "plots", run.topology, log.history)
-        workdir.write_json(folder / "summary.json", with_null(summary))
-    return _Trained(run, summary, log.history, checkpoints)
+        workdir.write_json(folder / "summary.json", with_null(opened.summary))
 
 
 def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> dict[str, Any]:
@@ -390,7 +378,7 @@ def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> d
         "topology": config.topology.name,
         "nodes": config.nodes,
         "lift": run.settings.lift,
-        "steps": config.steps,
+        "steps": log.history[-1]["step"],  # A callback may have stopped the run early.
         "seed": config.seed,
         **measured,
         "examples_per_second": measured["steps_per_second"] * config.batch_size,
@@ -414,10 +402,11 @@ def _check(config: ConfigDict, world: World | None, folder: storage.Path | None)
             raise ConfigError(f"config.{field}={config[field]!r} needs a workdir; pass one")
 
 
-def _result(trained: _Trained, world: World | None) -> Result:
+def result_of(trained: OpenRun, world: World | None) -> Result:
     """Returns the result of a finished run, on every process."""
     if world is None:
-        return collect_result(trained.run, trained.checkpoints, trained.records, trained.summary)
+        result = collect_result(trained.run, trained.checkpoints, trained.records, trained.summary)
+        return with_best(result, _kept_model(trained))
 
     def collect() -> tuple[Any, ...]:
         return jax.tree.leaves(_final_models(trained)), trained.records, trained.summary
@@ -430,7 +419,15 @@ def _result(trained: _Trained, world: World | None) -> Result:
     return Result(pure, stacked, mean, records, summary)
 
 
-def _final_models(trained: _Trained) -> tuple[Any, Any]:
+def _kept_model(trained: OpenRun) -> best.Best | None:
+    """Returns the mean model that a callback kept, from the workdir or else from memory."""
+    if isinstance(trained.checkpoints, Checkpoints):
+        return best.read(trained.checkpoints.workdir)
+    assert trained.context is not None
+    return None if trained.context.callbacks is None else trained.context.callbacks.best
+
+
+def _final_models(trained: OpenRun) -> tuple[Any, Any]:
     """Returns the stacked models of all nodes and the mean model, in host memory."""
     run, checkpoints = trained.run, trained.checkpoints
     latest = checkpoints.latest_step()

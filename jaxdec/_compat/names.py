@@ -204,6 +204,8 @@ RENAMED: dict[str, str] = {
     "training.restore.as_saved": "_compat.checkpoints.as_saved",
     "training.restore.open_latest": "_compat.checkpoints.open_latest",
     "training.restore.resized": "_compat.checkpoints.resized",
+    "trainer.OF_DATA": "training.arguments.OF_DATA",
+    "trainer.REPLACED": "training.arguments.REPLACED",
     "workdir.claim": "create_or_resume",
     "workdir.source_nodes": "num_nodes_of",
     "xla.dispatch.meet": "record_topology",

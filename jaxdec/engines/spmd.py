@@ -5,7 +5,7 @@ import numpy as np
 
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
-from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.reporting.reporter import Reporter
 from jaxdec.training.run_context import RunContext
 
@@ -21,10 +21,14 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
     train_step, batches = run.train_step(), run.batches(start)
     pending: dict[str, jax.Array] | None = None
     for step in range(start, settings.steps):
+        if reporter.is_stopped:
+            break
         try:
             batch = run.placement.put_batch(next(batches))
-        except ConfigError:  # The batch is invalid. Save the steps that are done.
-            if step > start and jax.process_count() == 1:
+        except (
+            Exception
+        ):  # The batch is invalid, or its loader failed. Save the steps that are done.
+            if step > reporter.saved and jax.process_count() == 1:
                 if pending is not None:
                     reporter.window.add(pending)
                 reporter.save(step, state, reporter.window.entries())

@@ -4,6 +4,7 @@ import functools
 import os
 import pathlib
 import re
+import signal
 import sys
 import traceback
 import warnings
@@ -157,6 +158,8 @@ def failures() -> Iterator[None]:
         yield
     except tuple(EXIT_CODES) as error:
         _fail(error, exit_code(error))
+    except KeyboardInterrupt as error:
+        _fail(f"interrupted; {error}" if error.args else "interrupted", 128 + signal.SIGINT)
     except OSError as error:
         _fail(f"{error}; free disk space or fix the permissions, then rerun to resume", 1)
     except Exception as error:

@@ -17,6 +17,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms
 from jaxdec._typing import PyTree
+from jaxdec.algorithms.data_parallel import data_parallel
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.training.configuration import factories
@@ -112,7 +113,11 @@ def algorithm_for(
     Raises:
       ConfigError: The optimizer accepts none of them, or needs what the engine cannot give.
     """
-    may_average_gradients = config.algorithm.name in ("allreduce", factories.OWN)
+    may_average_gradients = config.algorithm.name in (
+        "allreduce",
+        factories.ALLREDUCED,
+        factories.OWN,
+    )
     weighted = [(WEIGHT,), ()] if may_average_gradients and WEIGHT in objective.metrics else [()]
     if own is None:
         return Algorithm(config, extra_args=weighted[0])
@@ -170,7 +175,7 @@ def _with_lookahead_support(
 
 
 def own_algorithm(
-    optimizer: Any, order: str | None = None
+    optimizer: Any, order: str | None = None, *, allreduce: bool = False
 ) -> tuple[str, Callable[[Gossip], optax.GradientTransformationExtraArgs]]:
     """Returns the value of `config.algorithm.name` for a custom optimizer, and its factory.
 
@@ -178,6 +183,7 @@ def own_algorithm(
       optimizer: An optax transform, to which gossip is added, or a function that takes a `Gossip`
         and returns a transform.
       order: When an optax transform gossips. See `algorithms.decentralize`.
+      allreduce: Whether an optax transform gets the mean gradient, in place of gossip.
 
     Raises:
       ConfigError: `optimizer` has another type, or is a transform that already gossips.
@@ -189,8 +195,15 @@ def own_algorithm(
                 "optimizer gossips already, and fit would add gossip again; pass the plain optax "
                 "transform, or a function: optimizer=lambda gossip: ..."
             )
+        if allreduce:
+            return factories.ALLREDUCED, functools.partial(data_parallel, optimizer)
         inner = functools.partial(algorithms.decentralize, optimizer)
         return factories.DECENTRALIZED, functools.partial(inner, order=order or "awc")
+    if allreduce:
+        raise ConfigError(
+            f"algorithm='allreduce' needs an optax transform, but optimizer={optimizer!r}; pass "
+            "one such as optax.adamw(1e-3)"
+        )
     if not callable(optimizer):
         raise ConfigError(
             "optimizer must be an optax transform such as optax.adamw(1e-3), the name of an "

@@ -11,6 +11,8 @@ import optax
 
 from jaxdec import data, nodes
 from jaxdec._typing import PyTree
+from jaxdec.data.sources import UserData
+from jaxdec.data.streams import Stream
 from jaxdec.training.build import Run
 from jaxdec.training.configuration import factories
 from jaxdec.training.evaluate import Evaluation
@@ -19,6 +21,21 @@ from jaxdec.training.step import make_node_step
 
 # Creates the runs' optimizer for a learning rate, which may be traced.
 AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
+
+
+def can_batch(run: Run) -> bool:
+    """Returns whether a run is simulated, and can be trained at the same time as others.
+
+    A loader cannot always be iterated twice at once, and the profiler and W&B are global.
+    """
+    config, dataset = run.config, run.dataset
+    if (config.engine, run.settings.lift) != ("spmd", "simulate"):
+        return False
+    if isinstance(dataset, UserData):
+        sources = dataset.named_sources(run.placement.own, config.batch_size // config.nodes)
+        if any(isinstance(source, Stream) for source in sources.values()):
+            return False
+    return not (config.profile_steps or config.wandb)
 
 
 def builtin_at_rate(run: Run) -> AtRate:

@@ -45,7 +45,7 @@ class Evaluation:
         specs: PyTree = REPLICATED,
         frozen_specs: PyTree = REPLICATED,
     ):
-        self._placement = placement
+        self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
         self.batches = self.test_sets.get("", ())
         self._recalibration = list(recalibration)
@@ -112,16 +112,17 @@ class Evaluation:
             "consensus distance": self._distance.lower(params),
         }
 
-    def __call__(self, params: PyTree, statistics: PyTree) -> dict[str, np.ndarray]:
-        """Evaluates parameters and batch statistics that are stacked over nodes.
+    def __call__(self, params: PyTree, statistics: PyTree, step: int = 0) -> dict[str, np.ndarray]:
+        """Evaluates parameters and batch statistics that are stacked over nodes, at `step`.
 
         Returns:
           "eval/NAME" for each metric of the mean model, "eval/NAME_nodes" with one value per node,
             and "consensus_distance". Metrics of a named test set begin with "eval/SET/".
         """
         mean, found = functools.cache(lambda: self.mean_model(params, statistics)), {}
+        frozen = self._at_step(self._frozen, self._placement.replicate(np.int32(step)))
         for name, batches in self.test_sets.items():
-            for metric, value in self._evaluate(batches, mean, params, statistics).items():
+            for metric, value in self._evaluate(batches, mean, params, statistics, frozen).items():
                 found[f"eval/{name}/{metric}" if name else f"eval/{metric}"] = value
         return found | {"consensus_distance": self._placement.fetch(self._distance(params))}
 
@@ -131,6 +132,7 @@ class Evaluation:
         mean: Callable[[], PyTree],
         params: PyTree,
         statistics: PyTree,
+        frozen: PyTree,
     ) -> dict[str, np.ndarray]:
         """Returns the metrics of the mean model and of each node on one test set."""
         placement, weights = self._placement, []
@@ -140,9 +142,9 @@ class Evaluation:
             for batch, number in group:
                 weights.append(row_count(batch))
                 placed = placement.replicate((batch, number), specs)
-                of_nodes.append(self._node_scores(params, statistics, self._frozen, *placed))
+                of_nodes.append(self._node_scores(params, statistics, frozen, *placed))
                 jax.block_until_ready(of_nodes[-2:-1])  # At most two batches are in flight.
-            of_mean += self._score_mean(mean(), group, specs)
+            of_mean += self._score_mean(mean(), frozen, group, specs)
         found = {}
         for suffix, scores in (("", of_mean), ("_nodes", of_nodes)):
             for name, value in self._weighted_means(scores, weights).items():
@@ -150,15 +152,15 @@ class Evaluation:
         return found
 
     def _score_mean(
-        self, mean: PyTree, group: list[_Numbered], specs: PyTree
+        self, mean: PyTree, frozen: PyTree, group: list[_Numbered], specs: PyTree
     ) -> list[dict[str, Any]]:
         """Returns the mean model's metrics on each batch of a group, one batch per node."""
         placement = self._placement
         if placement.mesh is None:
-            return [self._scores(*mean, self._frozen, *each) for each in group]
+            return [self._scores(*mean, frozen, *each) for each in group]
         padded = group + group[-1:] * (placement.n - len(group))
         stacked = placement.put(jax.tree.map(lambda *xs: np.stack(xs), *padded), specs)
-        scores = jax.tree.map(placement.fetch, self._mean_scores(*mean, self._frozen, *stacked))
+        scores = jax.tree.map(placement.fetch, self._mean_scores(*mean, frozen, *stacked))
         return [{name: x[i, ...] for name, x in scores.items()} for i in range(len(group))]
 
     def _weighted_means(

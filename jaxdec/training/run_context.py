@@ -1,4 +1,4 @@
-"""Services for a running engine: compilation cache, SIGTERM handling, profiling and W&B logging."""
+"""Services for a running engine: compilation cache, signal handling, profiling and W&B logging."""
 
 import contextlib
 import dataclasses
@@ -14,9 +14,11 @@ import jax
 
 from jaxdec import storage
 from jaxdec.distributed import signals
+from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.checkpointing.workdir import write_whole
+from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.state import TrainState
 
@@ -36,6 +38,7 @@ class RunContext:
       log: Records the metrics.
       trace: The profiler, which must be notified of every step.
       terminated: An event that is set when the run should stop early.
+      callbacks: Runs the user's callbacks, if there are any.
     """
 
     run: Run
@@ -46,6 +49,7 @@ class RunContext:
     log: RunLog
     trace: "Trace"
     terminated: threading.Event
+    callbacks: CallbackRunner | None = None
 
 
 def keep_compiled() -> None:
@@ -86,6 +90,37 @@ class Sigterm:
 
     def __exit__(self, *raised: object) -> None:
         self._handler.__exit__(None, None, None)
+
+
+@contextlib.contextmanager
+def deferred_interrupt(stop: threading.Event) -> Iterator[None]:
+    """Makes Ctrl-C set `stop`, and raises its `KeyboardInterrupt` once the run has been saved.
+
+    A second Ctrl-C raises at once. A program's own SIGINT handler is left in place.
+    """
+    if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield
+        return
+    pressed = False
+
+    def on_interrupt(*_: object) -> None:
+        nonlocal pressed
+        if pressed:
+            raise KeyboardInterrupt
+        pressed = True
+        stop.set()
+        with contextlib.suppress(OSError):
+            os.write(2, b"\nsaving a checkpoint; interrupt again to stop without it\n")
+
+    try:
+        with signals.handled(signal.SIGINT, on_interrupt):
+            yield
+    except TrainingInterruptedError as error:
+        if not pressed:
+            raise
+        raise KeyboardInterrupt(f"saved step {error.step}; run it again to resume") from None
+    if pressed:
+        raise KeyboardInterrupt
 
 
 class Trace:

@@ -277,7 +277,7 @@ def make_node_step(
         state: TrainState, batch: PyTree, frozen: PyTree, *, phase: int
     ) -> tuple[TrainState, dict[str, jax.Array]]:
         key, shared_key = _keys(seed, state.step, axes)
-        given = state.params, state.statistics, frozen, batch, key
+        given = state.params, state.statistics, objective.at_step(frozen, state.step), batch, key
         if overlapped is None:
             (metrics, grads), statistics, params = gradient(*given)
             update = tx.update

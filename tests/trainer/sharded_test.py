@@ -14,10 +14,9 @@ from flax import nnx
 from jax import P
 
 import jaxdec
-from jaxdec import trainer
 from jaxdec.errors import ConfigError
 from jaxdec.models.pure import arrays
-from jaxdec.training import eval_batches
+from jaxdec.training import arguments, eval_batches
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing.migration import named_leaves
 
@@ -56,7 +55,7 @@ def loss(model, x):
 
 
 def make_run(model, optimizer=None, loss=loss, trainable=None, **fields):
-    config, own = trainer._config(optimizer, FIELDS | fields)
+    config, own = arguments.make_config(optimizer, FIELDS | fields)
     return build(config, jaxdec.Task(model, loss, X, X, trainable=trainable), own)
 
 

@@ -141,6 +141,7 @@ FIELDS: dict[str, tuple[object, str]] = {
         str,
         "A .npy file of mixing matrices with shape [n, n] or [period, n, n] (from_matrices).",
     ),
+    "topology.graph": (str, "A graph that was passed to fit as an object, saved as JSON (custom)."),
     "algorithm": (
         ConfigDict,
         "The decentralized optimizer. Fields after learning_rate apply to the algorithms that "

@@ -20,7 +20,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.topology import Topology
+from jaxdec.topology import Topology, serialization
 
 MODES = ("train", "evaluate")
 ENGINES = launchers.ENGINES
@@ -34,6 +34,9 @@ SLOWMO_MEAN_EVERY = 12
 # The values of `config.algorithm.name` for a user's optax transform, and for a user's function from
 # a `Gossip` to a transform.
 DECENTRALIZED, OWN = "optax", "own"
+ALLREDUCED = "optax_allreduce"  # A user's optax transform, applied to the mean gradient.
+CUSTOM_ALGORITHMS = (DECENTRALIZED, OWN, ALLREDUCED)
+CUSTOM = "custom"  # The value of `config.topology.name` for the graph in `config.topology.graph`.
 # Up to this many microbatches are unrolled, so that gossip can overlap with all of them.
 MAX_UNROLLED_MICROBATCHES = 2
 # Algorithms that send exactly one uncompressed model per round.
@@ -57,20 +60,35 @@ def make_topology(config: ConfigDict) -> Topology:
     """Returns the config's topology, including any periodic global averages."""
     fields = config.topology.to_dict()
     name = fields.pop("name")
+    graph = _saved_topology(config) if name == CUSTOM else None
     row = algorithms.TABLE.get(config.algorithm.name)  # None for a custom optimizer.
     if fields["mean_every"] is None and row is not None and row.has_exact_means:
-        fields["mean_every"] = SLOWMO_MEAN_EVERY
+        fields["mean_every"] = None if graph and graph.mean_every else SLOWMO_MEAN_EVERY
     elif fields["mean_every"] is not None and fields["mean_every"] > config.steps:
         raise ConfigError(
             f"config.topology.mean_every={fields['mean_every']} is never reached in "
             f"config.steps={config.steps}; lower it, or set it to None to disable global averaging"
         )
     try:
+        if graph is not None:
+            graph, every = topologies.lazy(graph) if fields["lazy"] else graph, fields["mean_every"]
+            return graph if every is None else topologies.with_mean(graph, every)
         return topologies.by_name(name, config.nodes, **fields)
     except ValueError as error:
         if config.nodes == 1 and name in topologies.NAMES:  # there is only one graph on one node
             return topologies.by_name("complete", 1, mean_every=fields["mean_every"])
         raise ConfigError(f"config: {error}") from error
+
+
+def _saved_topology(config: ConfigDict) -> Topology:
+    with as_config_error():
+        graph = serialization.from_json(str(config.topology.graph))
+    if graph.n != config.nodes:
+        raise ConfigError(
+            f"config.topology has {graph.n} nodes, but config.nodes={config.nodes}; set "
+            f"config.nodes={graph.n}, or use a named topology"
+        )
+    return graph
 
 
 def make_schedule(config: ConfigDict, peak: float | None = None) -> optax.Schedule:
@@ -199,5 +217,5 @@ def differences(ours: dict[str, Any], theirs: dict[str, Any], prefix: str = "") 
         if isinstance(left, dict) and isinstance(right, dict):
             found += differences(left, right, f"{prefix}{key}.")
         elif left != right:
-            found.append(f"{prefix}{key}: {left} vs. {right}")
+            found.append(f"{prefix}{key}: {left!s:.100} vs. {right!s:.100}")
     return found

@@ -63,12 +63,12 @@ class AlgorithmSettings:
     @property
     def is_custom(self) -> bool:
         """Whether the user supplies the optimizer."""
-        return self.name in (factories.DECENTRALIZED, factories.OWN)
+        return self.name in factories.CUSTOM_ALGORITHMS
 
     @property
     def gossips(self) -> bool:
         """Whether nodes exchange models with neighbours, rather than all-reduce gradients."""
-        return self.name != "allreduce"
+        return self.name not in ("allreduce", factories.ALLREDUCED)
 
     @property
     def waits_for_gradient(self) -> bool:

@@ -143,7 +143,7 @@ def _check_fields(config: ConfigDict) -> None:
     is_builtin = config.task.file is None
     names = {
         **algorithms.NAMES,
-        **dict.fromkeys((factories.DECENTRALIZED, factories.OWN) * (not is_builtin)),
+        **dict.fromkeys(factories.CUSTOM_ALGORITHMS * (not is_builtin)),
     }
     if is_builtin:
         check_choice("data.name", config.data.name, data.NAMES)
@@ -191,7 +191,10 @@ def _check_fields(config: ConfigDict) -> None:
         )
     if not 0 <= config.label_smoothing < 1:
         raise ConfigError(f"config.label_smoothing={config.label_smoothing} must be in [0, 1)")
-    if config.wire_dtype is not None and config.algorithm.name == "allreduce":
+    if config.wire_dtype is not None and config.algorithm.name in (
+        "allreduce",
+        factories.ALLREDUCED,
+    ):
         raise ConfigError(
             f"config.wire_dtype={config.wire_dtype!r} only applies to gossip, which algorithm "
             "'allreduce' does not use; set it to None"

@@ -9,20 +9,13 @@ from typing import Any
 import jax
 import numpy as np
 from rich.console import Console
-from rich.progress import (
-    BarColumn,
-    MofNCompleteColumn,
-    Progress,
-    TextColumn,
-    TimeElapsedColumn,
-    TimeRemainingColumn,
-)
 from rich.table import Table
 
 from jaxdec import storage
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
 from jaxdec.training.placement import Placement
+from jaxdec.training.reporting.progress_bar import ProgressBar
 from jaxdec.training.tasks.objective import WEIGHT
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
@@ -189,8 +182,8 @@ def means_by_worker(
 def diverged(what: str, whose: str, when: str) -> TrainingDivergedError:
     """Returns the error for a loss or gradient norm that is not finite."""
     return TrainingDivergedError(
-        f"the {what.replace('_', ' ')} of {whose} is not finite at {when}; lower "
-        "config.algorithm.learning_rate, or warm up for longer; earlier checkpoints are kept"
+        f"the {what.replace('_', ' ')} of {whose} is not finite at {when}; lower the "
+        "learning rate, or warm up for longer; earlier checkpoints are kept"
     )
 
 
@@ -227,18 +220,9 @@ class RunLog:
         self._outputs = contextlib.ExitStack()
         self._open(start)
         self._latest: dict[str, float] = {}
-        self._progress = Progress(
-            TextColumn("training"),
-            BarColumn(bar_width=None),
-            MofNCompleteColumn(),
-            TextColumn("{task.fields[metrics]}"),
-            TimeElapsedColumn(),
-            TextColumn("ETA"),
-            TimeRemainingColumn(),
-            console=console,
-            disable=quiet or not console.is_terminal,
+        self._progress = ProgressBar(
+            Console(quiet=True) if quiet else console, "training", steps, start
         )
-        self._task = self._progress.add_task("training", total=steps, completed=start, metrics="")
 
     def _open(self, start: int) -> None:
         if self._folder is None:
@@ -270,11 +254,10 @@ class RunLog:
         self._open(start)
 
     def __enter__(self) -> "RunLog":
-        self._progress.start()
+        self._outputs.enter_context(self._progress)
         return self
 
     def __exit__(self, *raised: object) -> None:
-        self._progress.stop()
         self._outputs.close()
 
     @property
@@ -283,7 +266,7 @@ class RunLog:
 
     def advance(self) -> None:
         """Advances the progress bar by one step."""
-        self._progress.advance(self._task)
+        self._progress.advance()
 
     def training(
         self, step: int, window: Sequence[Mapping[str, Any]], examples_per_second: float
@@ -313,7 +296,7 @@ class RunLog:
     def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs the evaluation at `step`. Each metric is a scalar or has one value per node."""
         self.record(step, metrics)
-        if not (self.quiet or self._console.is_terminal):
+        if not (self.quiet or self._progress.is_shown):
             self._console.print(f"step {step}  {self._shown()}", soft_wrap=True, markup=False)
 
     def record(self, step: int, metrics: Mapping[str, Any]) -> None:
@@ -334,7 +317,7 @@ class RunLog:
             self._board(record)
         labels = SHOWN | dict(_scores(record)[:SHOWN_SCORES])
         self._latest |= {label: record[name] for name, label in labels.items() if name in record}
-        self._progress.update(self._task, metrics=self._shown())
+        self._progress.set_status(self._shown())
 
     def _write_events(self, record: Mapping[str, Any]) -> None:
         for name, value in record.items():
@@ -361,8 +344,7 @@ class RunLog:
 def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Returns (name, label) for the task's own test metrics, to show on the progress bar."""
     names = [name for name in record if name.startswith("eval/") and not name.endswith("_nodes")]
-    if len(names) > 1:
-        names.remove("eval/loss")  # The other metrics are more informative.
+    names = [name for name in names if not name.endswith("/loss")] or names
     return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
 
 

@@ -5,6 +5,7 @@ from typing import NamedTuple
 from ml_collections import ConfigDict
 
 from jaxdec.distributed import hosts
+from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.reporting.metrics import StepClock, Window, finite
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
@@ -41,7 +42,12 @@ def due(config: ConfigDict, step: int, since: int | None = None) -> Due:
 class Reporter:
     """Logs, evaluates and checkpoints a run.
 
+    Args:
+      session: The run and its outputs.
+      evaluation: The evaluator to use in place of the run's own.
+
     Attributes:
+      is_stopped: Whether a callback has ended the run. Its last state is already saved.
       step: The number of completed steps.
       due: The actions that are due after the latest step.
       saved: The step of the latest checkpoint.
@@ -49,9 +55,10 @@ class Reporter:
       window: The training metrics that have not been logged yet.
     """
 
-    def __init__(self, session: RunContext):
+    def __init__(self, session: RunContext, evaluation: Evaluation | None = None):
         run = session.run
-        self._session, self._run, self._evaluation = session, run, run.evaluation()
+        self._session, self._run, self._evaluation = session, run, evaluation or run.evaluation()
+        self.is_stopped = False
         self.step = self.saved = int(session.state.step)
         self.due = Due(False, False, False)
         self.clock = StepClock(skip=run.first_steps)
@@ -87,9 +94,13 @@ class Reporter:
             self.save(self.step, state, self.window.entries())
         if self.due.evaluates:
             self.evaluate(self.step, state, sent * self.step)
+            self._run_callbacks(state)
 
     def catch_up(self, sent: float) -> None:
-        """Evaluates the resumed state, if the run stopped between saving and evaluating it."""
+        """Evaluates the resumed state, if the run stopped between saving and evaluating it.
+
+        The callbacks of that step run again, because they may not have finished either.
+        """
         session = self._session
         if (
             session.checkpoints.latest_step() != self.step
@@ -98,10 +109,26 @@ class Reporter:
             return
         if hosts.any_process(not session.log.has_evaluation(self.step)):
             self.evaluate(self.step, session.state, sent)
+        self._run_callbacks(session.state)
+
+    def _run_callbacks(self, state: TrainState) -> None:
+        """Runs the callbacks, and saves `state` if they stop the run or raise."""
+        if (callbacks := self._session.callbacks) is None:
+            return
+        self.is_stopped = True
+        try:
+            self.is_stopped = callbacks(
+                self.step, lambda: self._evaluation.mean_model(state.params, state.statistics)
+            )
+        finally:
+            if self.is_stopped and self.saved != self.step:
+                self.save(self.step, state, self.window.entries())
+        if self.is_stopped:
+            self._session.log.note(f"a callback stopped the run at step {self.step}")
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
         """Evaluates `state` and logs the metrics. The last step adds the task's final scores."""
-        scores = self._evaluation(state.params, state.statistics)
+        scores = self._evaluation(state.params, state.statistics, step)
         if step == self._run.config.steps:
             scores |= self._run.final_scores(self._evaluation, state)
         self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})

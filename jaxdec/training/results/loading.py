@@ -17,7 +17,7 @@ from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing import frozen, migration, stored
+from jaxdec.training.checkpointing import best, frozen, migration, stored
 from jaxdec.training.checkpointing.frozen_files import has_frozen, read_frozen
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
@@ -25,7 +25,7 @@ from jaxdec.training.checkpointing.workdir import read_config, read_summary
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting.metrics import read_records
 from jaxdec.training.results.arrays import model_arrays
-from jaxdec.training.results.result import Result
+from jaxdec.training.results.result import Result, with_best
 from jaxdec.training.tasks.task import OBJECTS, announce_stored_code
 
 
@@ -78,7 +78,8 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
         statistics = run.evaluation().recalibrate(shard_locally(params, shards), statistics)
     summary = {"steps": saved.step} | (read_summary(folder) or {})
     read_node = functools.partial(saved.node, arrays)
-    return Result(pure, read_node, (params, statistics), read_records(folder), summary, shards)
+    result = Result(pure, read_node, (params, statistics), read_records(folder), summary, shards)
+    return with_best(result, best.read(folder))
 
 
 def stored_models(folder: storage.Path, saved: StoredState, pure: Pure) -> tuple[PyTree, PyTree]:

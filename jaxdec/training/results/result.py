@@ -1,5 +1,6 @@
 """The result of a run: its trained models and metrics."""
 
+import copy
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -10,9 +11,12 @@ from flax import nnx
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.errors import ConfigError
 from jaxdec.models.pure import Pure
 from jaxdec.models.pure import arrays as arrays_of
 from jaxdec.models.sharding import shard_locally
+from jaxdec.training.checkpointing import migration
+from jaxdec.training.checkpointing.best import Best
 from jaxdec.training.reporting.metrics import history_of, with_nan
 from jaxdec.training.results import model_files
 
@@ -34,6 +38,7 @@ class Result:
 
     Attributes:
       summary: The final metrics and the throughput, keyed by name.
+      best: The result at the step that `KeepBest` chose, or None. It has only the mean model.
 
     Examples:
       >>> import numpy as np, jaxdec
@@ -44,6 +49,7 @@ class Result:
       ({1: 2.0}, (2,))
     """
 
+    best: "Result | None" = None
     _shards = 1  # For results that version 0.1 pickled.
 
     def __init__(
@@ -140,3 +146,20 @@ class Result:
         }
         listed = ", ".join(f"{name} {value}" for name, value in scores.items())
         return f"Result(step {self.summary['steps']}{', ' if listed else ''}{listed})"
+
+
+def with_best(result: Result, kept: Best | None) -> Result:
+    """Sets `result.best` from the model that a callback kept, if any, and returns `result`."""
+    if kept is not None:
+        result.best = best = copy.copy(result)
+        best._mean = migration.map_named(kept.arrays.get, result._mean)
+        best._nodes = _no_node
+        best._records = [each for each in result._records if each["step"] <= kept.step]
+        best.history = history_of(best._records)
+        scores = {name: x[kept.step] for name, x in best.history.items() if kept.step in x}
+        best.summary = {"steps": kept.step} | scores
+    return result
+
+
+def _no_node(i: int) -> tuple[PyTree, PyTree]:
+    raise ConfigError(f"result.best does not hold node {i}; use result.best.model, the mean model")

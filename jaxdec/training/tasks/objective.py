@@ -5,7 +5,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import flax.linen as nn
 import jax
@@ -28,6 +28,13 @@ REPORTED = "loss"
 _STATE = "__state__"
 
 
+class _AtStep(NamedTuple):
+    """The frozen parameters and the step number, neither of which is differentiated."""
+
+    frozen: PyTree
+    step: jax.Array
+
+
 @dataclasses.dataclass(frozen=True)
 class Objective:
     """A model and its loss, callable as a pure function.
@@ -38,12 +45,18 @@ class Objective:
         and reports the scalar `metrics`, which include "loss".
       metrics: The shapes and dtypes of the training metrics.
       spans_nodes: Whether the model or loss uses the axis "node", as synchronized BatchNorm does.
+      takes_step: Whether `loss` takes the step number as a fifth argument. See `at_step`.
     """
 
     pure: Pure
     loss: Callable[..., tuple[jax.Array, Metrics]]
     metrics: Mapping[str, jax.ShapeDtypeStruct]
     spans_nodes: bool = False
+    takes_step: bool = False
+
+    def at_step(self, frozen: PyTree, step: Any) -> PyTree:
+        """Returns what to pass as `frozen` so that the loss receives `step`, rather than 0."""
+        return _AtStep(frozen, step) if self.takes_step else frozen
 
     def __call__(
         self,
@@ -56,9 +69,10 @@ class Objective:
         train: bool,
     ) -> tuple[jax.Array, Metrics, PyTree]:
         """Returns the loss, the metrics and the updated statistics for one node's batch."""
+        frozen, *step = frozen if isinstance(frozen, _AtStep) else (frozen,)
 
         def of_model(model: Any) -> tuple[jax.Array, Metrics]:
-            return self.loss(model, batch, key, train)
+            return self.loss(model, batch, key, train, *step)
 
         def compute() -> tuple[jax.Array, Metrics, PyTree]:
             (value, metrics), after = self.pure.call(
@@ -143,7 +157,7 @@ def objective(
     """
     trace = functools.partial(_traced, model, as_objective(loss), batch, seed, trainable, lazy=lazy)
     try:
-        return trace(spans_nodes=False)
+        return dataclasses.replace(trace(spans_nodes=False), takes_step=_takes_step(loss))
     except NameError as error:
         unbound = re.search(r"unbound axis name: ([^\s.]+)", str(error))
         if unbound is None:
@@ -154,7 +168,13 @@ def objective(
                 "axis_name='node' to average over all nodes, or None for each node's own batch "
                 f"(in Equinox, call the model under jax.vmap(..., axis_name={unbound[1]!r}))"
             ) from error
-    return trace(spans_nodes=True)
+    return dataclasses.replace(trace(spans_nodes=True), takes_step=_takes_step(loss))
+
+
+def _takes_step(loss: Callable[..., Any]) -> bool:
+    """Returns whether a loss requires `step`. With a default, it may be a step size."""
+    parameters = list(inspect.signature(loss).parameters.values())[2:]
+    return any(each.name == "step" and each.default is each.empty for each in parameters)
 
 
 def _traced(
@@ -223,10 +243,12 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
     name = getattr(loss, "__name__", type(loss).__name__)
 
     def called(
-        model: Any, batch: PyTree, key: jax.Array | None, train: bool
+        model: Any, batch: PyTree, key: jax.Array | None, train: bool, step: Any = 0
     ) -> tuple[jax.Array, Metrics]:
         offered = {"key": key, "train": train}
         keywords = {field: value for field, value in offered.items() if field in taken}
+        if _takes_step(loss):
+            keywords["step"] = jnp.asarray(step, jnp.int32)
         try:
             found = loss(model, batch, **keywords)
         except (LookupError, TypeError, ValueError) as error:

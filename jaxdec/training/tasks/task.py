@@ -49,7 +49,8 @@ class Task:
         metrics)`, or with explicit state `(scalar, metrics, new_state)`. If its signature names
         them, it also receives the flag `train` and a PRNG `key` for this node and step. A metric
         named "weight", such as a token count, replaces the number of examples as the batch's weight
-        in averages. A metric named "loss" is reported instead of the minimized value.
+        in averages. A metric named "loss" is reported instead of the minimized value. A parameter
+        `step` without a default receives the number of completed steps, as a traced integer.
       train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
       test: The evaluation data, in any format of `train` except `each_node`, or None.

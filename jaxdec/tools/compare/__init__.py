@@ -1,0 +1,1 @@
+"""`jaxdec.compare` and `jaxdec compare`: tables and figures for several runs."""

@@ -1,0 +1,191 @@
+"""The table and figure of a comparison."""
+
+import html
+import math
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter
+
+from jaxdec import errors
+from jaxdec.tools.compare import timing
+from jaxdec.tools.compare.outcome import BYTES, Outcome, mean_and_error, usable
+from jaxdec.training.reporting import plots
+from jaxdec.training.results.result import Result
+
+X_AXES = ("steps", "bytes", "seconds")
+
+
+class Comparison:
+    """The runs of `jaxdec.compare`. Print it for a table of their final metrics.
+
+    Attributes:
+      results: For each variant, one `Result` per seed at the chosen learning rate. A seed that
+        diverged has None.
+      outcomes: The configs and metrics of the same runs, including those that diverged.
+      tuning: For each variant with a grid, `{learning rate: loss}`, averaged over seeds. The loss
+        is infinite if a seed diverged.
+    """
+
+    def __init__(
+        self,
+        outcomes: Mapping[str, Sequence[Outcome]],
+        results: Mapping[str, list[Result | None]] | None = None,
+        tuning: Mapping[str, dict[float, float]] | None = None,
+    ):
+        self.outcomes = dict(outcomes)
+        self.results = dict(results or {})
+        self.tuning = dict(tuning or {})
+
+    @property
+    def table(self) -> list[dict[str, str | float | None]]:
+        """One row of numbers per variant, for `pandas.DataFrame` or JSON.
+
+        Each final metric has its mean under its own name and its standard error under "NAME_sem".
+        "seeds" counts the runs in those means, and "diverged" counts those that diverged.
+        """
+        rows = []
+        for name, outcomes in self.outcomes.items():
+            runs = usable(outcomes)
+            row: dict[str, str | float | None] = {
+                "variant": name,
+                "learning_rate": outcomes[0].learning_rate,
+                "seeds": len(runs),
+                "diverged": sum(each.diverged is not None for each in outcomes),
+            }
+            for metric in (*self._scores, BYTES):
+                mean, error = mean_and_error([each.final(metric) for each in runs] or [math.nan])
+                row |= {metric: float(mean), f"{metric}_sem": float(error)}
+            rows.append(row)
+        return rows
+
+    def plot(
+        self,
+        x: Literal["steps", "bytes", "seconds"] = "steps",
+        y: str | None = None,
+        *,
+        link: str | None = None,
+        compute_seconds: float | None = None,
+    ) -> Figure:
+        """Plots each variant's mean over seeds, with a band of one standard error.
+
+        A curve ends at the last step that all its seeds reached.
+
+        Args:
+          x: The horizontal axis: steps, bytes sent per node, or seconds as the runtime model
+            predicts them for one node per host.
+          y: The metric, such as "eval/accuracy". Defaults to the test loss, or to the training loss
+            if there is no test set.
+          link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`.
+          compute_seconds: The time of one node's step without communication, for `x="seconds"`.
+            Defaults to the fastest time that these runs measured.
+
+        Returns:
+          A Matplotlib figure.
+
+        Raises:
+          ConfigError: `x` or `y` is unknown, or `x="seconds"` lacks a valid `link`.
+        """
+        y = y or next(iter(self._scores), "train/loss")
+        for field, value, choices in (("x", x, X_AXES), ("y", y, self._metrics or [y])):
+            if value not in choices:
+                raise errors.ConfigError(
+                    f"{field}={value!r} cannot be plotted; {errors.suggestion(value, choices)}"
+                )
+        variants = {name: usable(outcomes) for name, outcomes in self.outcomes.items()}
+        first = {name: runs[0] for name, runs in variants.items() if runs}
+        if x == "seconds":
+            per_step, xlabel = timing.predict(first, link, compute_seconds)
+        elif x == "bytes":
+            per_step = {name: run.bytes_per_step for name, run in first.items()}
+            xlabel = "bytes sent per node"
+        else:
+            per_step, xlabel = dict.fromkeys(first, 1.0), "step"
+
+        figure = plots.NotebookFigure(figsize=(7.6, 4), layout="constrained")
+        axes = figure.add_subplot()
+        for i, (name, runs) in enumerate(variants.items()):
+            curves = [run.history.get(y, {}) for run in runs] or [{}]
+            steps = sorted(set(curves[0]).intersection(*curves))
+            mean, error = mean_and_error([[curve[step] for step in steps] for curve in curves])
+            positions = [step * per_step[name] for step in steps]
+            status = _status(self.outcomes[name])
+            axes.plot(
+                positions,
+                mean,
+                color=f"C{i}",
+                linestyle=("-", "--", ":")[i % 3],  # Curves often coincide.
+                marker="." if len(steps) < 12 else None,
+                label=f"{name} ({status})" if status else name,
+            )
+            axes.fill_between(positions, mean - error, mean + error, color=f"C{i}", alpha=0.2, lw=0)
+        plots.label_axes(axes, xlabel, y, log=y.endswith(("loss", "consensus_distance")))
+        if x == "bytes":
+            axes.xaxis.set_major_formatter(EngFormatter("B"))
+        plots.add_legend(figure, "outside right upper")
+        return figure
+
+    @property
+    def _metrics(self) -> list[str]:
+        """The names of all scalar metrics, with those of the main test set and losses first."""
+        names = {name for runs in self.outcomes.values() for run in runs for name in run.history}
+        scalars = (name for name in names if not name.endswith("_nodes"))
+        return sorted(scalars, key=lambda x: (x.rpartition("/")[0], not x.endswith("/loss"), x))
+
+    @property
+    def _scores(self) -> list[str]:
+        """The metrics in the table."""
+        tests = [name for name in self._metrics if name.startswith("eval/")]
+        return tests or [name for name in self._metrics if name == "train/loss"]
+
+    def _cells(self) -> list[list[str]]:
+        """Returns the table as text, with the header first and without empty columns."""
+        rows = [["variant", "learning rate", *self._scores, "sent per node", "seeds", "note"]]
+        for name, outcomes in self.outcomes.items():
+            runs, rate = usable(outcomes), outcomes[0].learning_rate
+            scores = [_format([run.final(metric) for run in runs]) for metric in self._scores]
+            sent = sum(run.final(BYTES) for run in runs) / len(runs) if runs else math.nan
+            size = "–" if math.isnan(sent) else EngFormatter("B", places=1)(sent)
+            shown = "" if rate is None else f"{rate:g}"
+            rows.append([str(name), shown, *scores, size, str(len(runs)), _status(outcomes)])
+        columns = [column for column in zip(*rows, strict=True) if any(column[1:])]
+        return [list(row) for row in zip(*columns, strict=True)]
+
+    def __repr__(self) -> str:
+        header, *rows = cells = self._cells()
+        widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+        lines = [header, ["-" * width for width in widths], *rows]
+        return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+
+    def _repr_html_(self) -> str:
+        def row(tag: str, cells: Sequence[str]) -> str:
+            return f"<tr>{''.join(f'<{tag}>{html.escape(x)}</{tag}>' for x in cells)}</tr>"
+
+        header, *rows = self._cells()
+        return f"<table>{row('th', header)}{''.join(row('td', each) for each in rows)}</table>"
+
+
+def _status(outcomes: Sequence[Outcome]) -> str:
+    """Describes the seeds that did not train to the end, such as "1 of 3 diverged"."""
+    counts = {
+        "diverged": sum(run.diverged is not None for run in outcomes),
+        "unfinished": sum(not (run.summary or run.diverged) for run in outcomes),
+        "stopped early": sum(run.steps < run.config.steps for run in outcomes if run.summary),
+    }
+    return ", ".join(f"{n} of {len(outcomes)} {what}" for what, n in counts.items() if n)
+
+
+def _format(values: Sequence[float]) -> str:
+    """Formats a mean and its standard error, to two significant digits of the error.
+
+    >>> _format([0.951, 0.962, 0.958]), _format([0.951])
+    ('0.9570 ± 0.0032', '0.951')
+    """
+    mean, error = map(float, mean_and_error(values or [math.nan]))
+    if not math.isfinite(error):
+        return "–" if math.isnan(mean) else f"{mean:.4g}"
+    if not 1e-5 <= error < 100:
+        return f"{mean:.4g} ± {error:.2g}"
+    digits = 1 - math.floor(math.log10(error))
+    return f"{mean:.{digits}f} ± {error:.{digits}f}"

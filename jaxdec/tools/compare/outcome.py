@@ -1,0 +1,59 @@
+"""The metrics of the runs in a comparison, and their statistics over seeds."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from ml_collections import ConfigDict
+
+BYTES = "bytes_sent_per_node"
+
+
+@dataclasses.dataclass(frozen=True)
+class Outcome:
+    """The config and metrics of one run, without its models.
+
+    Attributes:
+      config: The run's config.
+      history: Each metric as `{step: value}`.
+      summary: The run's summary, which is empty unless it finished.
+      learning_rate: The run's entry of `learning_rates`, if there is a grid.
+      diverged: The error message if the run diverged.
+    """
+
+    config: ConfigDict
+    history: dict[str, dict[int, Any]]
+    summary: dict[str, Any]
+    learning_rate: float | None = None
+    diverged: str | None = None
+
+    @property
+    def steps(self) -> int:
+        """The last step with recorded metrics."""
+        return max(map(max, self.history.values()), default=0)
+
+    @property
+    def bytes_per_step(self) -> float:
+        """The bytes that a node sent per step, or NaN before the first evaluation."""
+        return self.final(BYTES) / max(self.history.get(BYTES, [1]))
+
+    def final(self, metric: str) -> float:
+        """Returns the last value of a metric, or NaN if it was never recorded."""
+        values = self.history.get(metric)
+        return values[max(values)] if values else np.nan
+
+
+def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:
+    """Returns the runs to average: the finished ones, or else those that are still training."""
+    finished = [each for each in outcomes if each.summary]
+    return finished or [each for each in outcomes if each.history and not each.diverged]
+
+
+def mean_and_error(values: Sequence[Any]) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the mean over seeds (the first axis) and its standard error, or NaN for one seed."""
+    with np.errstate(invalid="ignore"):
+        mean = np.mean(values, axis=0)
+        if len(values) == 1:
+            return mean, np.full_like(mean, np.nan)
+        return mean, np.std(values, axis=0, ddof=1) / np.sqrt(len(values))

@@ -1,0 +1,74 @@
+"""Predicts the step times of compared runs with the runtime model."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from jaxdec import topology
+from jaxdec.errors import ConfigError
+from jaxdec.tools.audit.targets import rate
+from jaxdec.tools.compare.outcome import Outcome
+from jaxdec.tools.runtime import pairs
+from jaxdec.tools.runtime.compute import Compute
+from jaxdec.tools.runtime.model import Work, step_seconds
+from jaxdec.tools.runtime.network import Link, Network
+from jaxdec.tools.runtime.profile import ENGINES
+from jaxdec.training.configuration.settings import resolve
+
+BUCKETS = 16  # All-reduce overlaps with the backward pass in this many buckets.
+
+
+def predict(
+    runs: Mapping[str, Outcome], link: str | None, compute_seconds: float | None
+) -> tuple[dict[str, float], str]:
+    """Returns each run's seconds per step, and an axis label with the assumptions.
+
+    `compute_seconds` applies to the first run, and scales with the batch size of a node.
+    """
+    if link is None:
+        raise ConfigError(
+            "x='seconds' needs a network rate, but link=None; set it, as in '1Gbit/s'"
+        )
+    network = Network(Link(rate("link", str(link))))
+    sizes = {name: run.config.batch_size / run.config.nodes for name, run in runs.items()}
+    scales = {name: size / next(iter(sizes.values())) for name, size in sizes.items()}
+    if compute_seconds is None:
+        measured = (_measured(run) / scales[name] for name, run in runs.items() if run.summary)
+        compute_seconds = min(measured, default=None)
+    if compute_seconds is None or not 0 < compute_seconds < np.inf:
+        raise ConfigError(
+            f"x='seconds' needs the compute time of a step, and compute_seconds={compute_seconds}; "
+            "pass a positive number"
+        )
+    seconds = {
+        name: _step_seconds(run, network, Compute(compute_seconds * scales[name]))
+        for name, run in runs.items()
+    }
+    return (
+        seconds,
+        f"predicted seconds at {link}, {1e3 * compute_seconds:.3g} ms of compute per step",
+    )
+
+
+def _measured(run: Outcome) -> float:
+    """Returns one node's share of the measured step time."""
+    sharing = run.config.nodes if run.summary["lift"] == "simulate" else 1
+    speed = run.summary["steps_per_second"] * sharing
+    return 1 / speed if speed else np.inf
+
+
+def _step_seconds(run: Outcome, network: Network, compute: Compute) -> float:
+    if not run.bytes_per_step > 0:
+        return compute.mean
+    settings = resolve(run.config)
+    graph, n = settings.topology, settings.nodes
+    if settings.engine == "async":
+        return pairs.pace(Work(compute, run.bytes_per_step), network, graph).seconds
+    overlapped, after_gradient, all_reduce = ENGINES[settings.engine]
+    overlap = after_gradient if settings.algorithm.waits_for_gradient else overlapped
+    if not settings.algorithm.gossips:
+        graph, overlap = topology.complete(n), all_reduce
+    # The recorded traffic gives the message size, whatever the algorithm and wire format.
+    messages = [2 * (n - 1) if graph.is_mean(t) else graph.messages(t) for t in range(graph.period)]
+    work = Work(compute, n * run.bytes_per_step / float(np.mean(messages)), buckets=BUCKETS)
+    return float(step_seconds(work, network, graph, overlap, steps=10 * graph.period, draws=1)[0])

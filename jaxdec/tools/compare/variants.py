@@ -1,0 +1,127 @@
+"""Expands the variants of a comparison into the arguments of single runs."""
+
+import copy
+import dataclasses
+import functools
+import inspect
+import itertools
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import jax
+
+from jaxdec.data.sources import EachNode
+from jaxdec.errors import ConfigError
+from jaxdec.training import arguments, batched
+from jaxdec.training.build import Run
+
+VALIDATION = "validation"
+_Tee = type(itertools.tee([0])[0])
+
+
+class Variant:
+    """The arguments of `fit` that all seeds and learning rates of a variant share.
+
+    Attributes:
+      rates: The learning rates to try in ascending order, or [None] if there is no grid.
+    """
+
+    def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
+        if not isinstance(overrides, Mapping):
+            raise ConfigError(f"{overrides!r} must be a dict of arguments, as in dict(nodes=4)")
+        given = dict(shared)
+        if overrides.keys() & {"steps", "epochs"}:
+            given |= {"steps": None, "epochs": None}
+        given |= replayable(overrides)
+        for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
+            if name in given:
+                raise ConfigError(f"{name}={given[name]!r} is set per run; use compare's {instead}")
+        if (validation := given.pop(VALIDATION)) is not None:
+            test = {} if given["test"] is None else {"": given["test"]}
+            given["test"] = test | {VALIDATION: validation}
+        self.rates = _grid(given.pop("learning_rates"))
+        self._arguments = given
+
+    def request(self, seed: int, rate: Any) -> arguments.Request:
+        """Returns the parsed arguments of one run."""
+        given = self._arguments | {
+            name: _rewound(self._arguments[name]) for name in ("train", "test")
+        }
+        optimizer, options = given["optimizer"], given.get("algorithm") or {}
+        if rate is not None and isinstance(optimizer, str | None):
+            options = {"name": options} if isinstance(options, str) else options
+            given["algorithm"] = {**options, "learning_rate": rate}
+        elif rate is not None:
+            given["optimizer"] = _with_rate(optimizer, rate)
+        return arguments.parse(**given, seed=seed)
+
+    def traced_optimizer(self, run: Run) -> batched.AtRate | None:
+        """Returns the optimizer as a function of a traced rate, or None if it needs a constant."""
+        if len(self.rates) == 1:
+            return None
+        if isinstance(self._arguments["optimizer"], str | None):
+            return batched.builtin_at_rate(run)
+
+        def algorithm(rate: Any) -> Any:
+            return dataclasses.replace(run.algorithm, own=self.request(0, rate).own)
+
+        def try_update(rate: jax.Array) -> None:
+            algorithm(rate).trace(run.gossip, run.model.params, 0)
+
+        try:
+            jax.eval_shape(try_update, 1.0)
+        except (TypeError, ValueError):  # Some optax schedules branch on their peak rate.
+            return None
+        return lambda rate: algorithm(rate)(run.gossip)
+
+
+def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Makes one-shot iterators among the data keep their batches, so that every run gets them."""
+
+    def keep(data: Any) -> Any:
+        if isinstance(data, EachNode):
+            return EachNode(functools.cache(lambda node: keep(data.load(node))))
+        if type(data) is dict:
+            return {name: keep(each) for name, each in data.items()}
+        # The batches are copied because a loader may reuse its buffers.
+        return itertools.tee(map(copy.deepcopy, data), 1)[0] if isinstance(data, Iterator) else data
+
+    return {k: keep(v) if k in ("train", "test", VALIDATION) else v for k, v in given.items()}
+
+
+def _rewound(data: Any) -> Any:
+    """Returns data from `replayable`, with iterators that start at their first batch."""
+    if isinstance(data, EachNode):
+        return EachNode(lambda node: _rewound(data.load(node)))
+    if type(data) is dict:
+        return {name: _rewound(each) for name, each in data.items()}
+    return copy.copy(data) if isinstance(data, _Tee) else data
+
+
+def _grid(rates: Iterable[float] | None) -> list[float] | list[None]:
+    if rates is None:
+        return [None]
+    try:
+        grid = sorted(set(map(float, rates)))
+    except (TypeError, ValueError):
+        grid = []
+    if not grid or not all(0 <= rate < math.inf for rate in grid):
+        raise ConfigError(f"learning_rates={rates!r} must list rates, such as [1e-3, 3e-3, 1e-2]")
+    return grid
+
+
+def _with_rate(optimizer: Any, rate: Any) -> Any:
+    """Binds the rate to `optimizer(rate)` or `optimizer(gossip, rate)`."""
+    if not callable(optimizer):
+        raise ConfigError(
+            "learning_rates needs a function of the rate, but optimizer is already built; pass "
+            "optimizer=optax.adamw rather than optax.adamw(1e-3)"
+        )
+    parameters = inspect.signature(optimizer).parameters
+    required = [
+        x for x in parameters.values() if x.default is x.empty and x.kind < x.VAR_POSITIONAL
+    ]
+    if "gossip" in parameters or len(required) == 2:
+        return lambda gossip: optimizer(gossip, rate)
+    return optimizer(rate)

@@ -1,0 +1,101 @@
+"""Reads the outcomes of runs from their workdirs, without executing code or loading models."""
+
+import hashlib
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.errors import ConfigError
+from jaxdec.tools.compare.outcome import Outcome
+from jaxdec.training.checkpointing import fingerprint, workdir
+from jaxdec.training.reporting.metrics import history_of, read_records
+
+# Written by `jaxdec.compare`: {variant: [{"folder", "learning_rate", "diverged"} for each seed]}.
+INDEX = "comparison.json"
+
+
+def run_path(variant: str, seed: int, rate: float | None) -> str:
+    """Returns the folder of a run, relative to the workdir of its comparison.
+
+    >>> run_path("ring", 0, None), run_path("Ring / 8", 1, 0.01)
+    ('ring/seed_0', 'ring_8.../lr_0.01/seed_1')
+    """
+    name = re.sub(r"[^a-z0-9-]+", "_", variant.lower())[:60] or "_"
+    if name != variant:  # Keeps "a/b" apart from "A b".
+        name += f".{hashlib.sha256(variant.encode()).hexdigest()[:6]}"
+    return f"{name}/seed_{seed}" if rate is None else f"{name}/lr_{rate}/seed_{seed}"
+
+
+def index_entry(path: str, outcome: Outcome) -> dict[str, Any]:
+    """Returns a run's entry in `INDEX`."""
+    return {"folder": path, "learning_rate": outcome.learning_rate, "diverged": outcome.diverged}
+
+
+def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
+    """Returns the variants in workdirs of `compare`, workdirs of runs, or folders of such.
+
+    Runs that differ only in their seed become one variant.
+    """
+    found = list(dict.fromkeys(each for folder in folders for each in _find(folder)))
+    studies = [folder for folder in found if (folder / INDEX).exists()]
+    variants = {}
+    for folder in studies:
+        for name, runs in _read_json(folder / INDEX).items():
+            label = f"{folder}: {name}" if len(found) > 1 else name
+            variants[label] = [_outcome(folder / run.pop("folder"), **run) for run in runs]
+
+    groups: list[tuple[Any, dict[str, Outcome]]] = []
+    for folder in (each for each in found if each not in studies):
+        run = _outcome(folder)
+        identity = _identity(folder, run.config)
+        for other, members in groups:
+            if other == identity and all(
+                x.config.seed != run.config.seed for x in members.values()
+            ):
+                members[str(folder)] = run
+                break
+        else:
+            groups.append((identity, {str(folder): run}))
+    has_one_parent = len({folder.parent for folder in found}) == 1
+    for _, members in groups:
+        first, *others = members
+        name = first.rpartition("/")[2] if has_one_parent else first
+        variants[name + (", …" if others else "")] = list(members.values())
+    return variants
+
+
+def _find(folder: storage.Path) -> list[storage.Path]:
+    def search(path: storage.Path) -> list[storage.Path]:
+        if not path.is_dir():
+            return []
+        if (path / INDEX).exists() or (path / "config.json").exists():
+            return [path]
+        return [each for child in sorted(path.iterdir()) for each in search(child)]
+
+    if not (found := search(folder)):
+        raise ConfigError(f"{folder} holds no run; pass the workdir of a run or of jaxdec.compare")
+    return found
+
+
+def _outcome(folder: storage.Path, **fields: Any) -> Outcome:
+    config = ConfigDict(workdir.read_config(folder, str(folder)))
+    summary = _read_json(folder / "summary.json")
+    return Outcome(config, history_of(read_records(folder)), summary, **fields)
+
+
+def _identity(folder: storage.Path, config: ConfigDict) -> str:
+    """Describes a run apart from its seed. The config alone omits a user's loss and optimizer."""
+    recorded = _read_json(folder / fingerprint.FILE)
+    parts = [config.to_dict() | {"seed": None}, recorded.get("probes"), recorded.get("data")]
+    return json.dumps(parts, sort_keys=True)
+
+
+def _read_json(path: storage.Path) -> dict[str, Any]:
+    try:
+        return json.loads(workdir.read_if_exists(path) or "{}")
+    except ValueError as error:
+        raise ConfigError(f"{path} is damaged ({error}); remove it") from error

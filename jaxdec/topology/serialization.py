@@ -1,0 +1,42 @@
+"""Converts a topology to and from JSON, so that a config can hold any graph exactly."""
+
+import dataclasses
+import json
+from typing import Any
+
+from jaxdec.topology.core import Topology
+
+
+def to_json(topology: Topology) -> str:
+    """Returns the JSON text of a topology.
+
+    >>> from jaxdec.topology import alternating_exponential_ring
+    >>> graph = alternating_exponential_ring(8, local=2)
+    >>> from_json(to_json(graph)) == graph
+    True
+    """
+    return json.dumps(
+        dataclasses.asdict(topology),
+        separators=(",", ":"),
+        default=lambda x: sorted(x) if isinstance(x, frozenset | set) else x.tolist(),
+    )
+
+
+def from_json(text: str) -> Topology:
+    """Returns the topology that `to_json` wrote, or raises a `ValueError`."""
+
+    def create(fields: dict[str, Any]) -> Topology:
+        converted = {"rounds": _tuples(fields["rounds"]), "means": frozenset(fields["means"])}
+        return Topology(**(fields | converted))
+
+    try:
+        topology = json.loads(text, object_hook=create)
+    except (KeyError, TypeError, json.JSONDecodeError):
+        topology = None
+    if not isinstance(topology, Topology):
+        raise ValueError(f"topology.graph={text[:40]!r} is not a saved topology; set it to None")
+    return topology
+
+
+def _tuples(value: Any) -> Any:
+    return tuple(map(_tuples, value)) if isinstance(value, list) else value

@@ -1,0 +1,188 @@
+"""Converts the arguments of `fit` and `compare` to a config and a task."""
+
+import contextlib
+import dataclasses
+import functools
+import numbers
+import os
+import re
+import reprlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import jax
+import networkx as nx
+import numpy as np
+import scipy.sparse
+from ml_collections import ConfigDict
+from numpy.typing import ArrayLike
+
+from jaxdec import algorithms, errors, topology
+from jaxdec.data.sources import EachNode
+from jaxdec.distributed import script
+from jaxdec.distributed.world import World
+from jaxdec.errors import ConfigError
+from jaxdec.topology import Topology, serialization
+from jaxdec.training import consistency
+from jaxdec.training.algorithm import Factory, Optimizer, own_algorithm
+from jaxdec.training.build import Run, build
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.configuration import elastic, factories, validate
+from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.epochs import steps_for
+from jaxdec.training.tasks.task import OBJECTS, Data, Loss, Model, Task, Trainable
+
+Graph: TypeAlias = str | Mapping[str, object] | Topology | nx.Graph | ArrayLike
+
+# Config fields that the arguments of `fit` replace.
+REPLACED = ("label_smoothing", "mode", "model", "task")
+OF_DATA = ("partition", "alpha")
+
+
+@dataclasses.dataclass(frozen=True)
+class Request:
+    """The parsed arguments of one call of `fit`. `own` creates a custom optimizer."""
+
+    config: ConfigDict
+    task: Task
+    own: Factory | None
+    epochs: float | None
+    callbacks: Sequence[Callback]
+
+    def build(self, world: World | None) -> Run:
+        """Builds the run for the current job. All of its processes must call this."""
+        batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
+        config = elastic.fit_to_job(self.config, world)
+        if self.epochs is not None:
+            config.steps = steps_for(self.epochs, self.task.train, batch_size, config, world)
+        return consistency.built(config, lambda: build(config, self.task, self.own), world)
+
+
+def parse(
+    model: Model,
+    loss: Loss,
+    *,
+    train: Data | EachNode,
+    test: Data | None = None,
+    optimizer: Optimizer | str | None = None,
+    trainable: Trainable = None,
+    epochs: float | None = None,
+    callbacks: Iterable[Callback] | Callback | None = (),
+    **fields: Any,
+) -> Request:
+    """Checks the arguments of `fit`, apart from `workdir` and `verbose`."""
+    optional = ("nodes", "steps", "mesh", "algorithm")
+    fields = {k: v for k, v in fields.items() if v is not None or k not in optional}
+    if epochs is not None:
+        if "steps" in fields:
+            raise ConfigError(
+                f"epochs={epochs} and steps={fields['steps']} conflict; pass only one"
+            )
+        if not (isinstance(epochs, numbers.Real) and 0 < float(epochs) < np.inf):
+            raise ConfigError(f"epochs={epochs!r} must be a positive number")
+        if isinstance(train, EachNode):  # Counting and training should not both load the data.
+            train = EachNode(functools.cache(train.load))
+    listed = (callbacks,) if callable(callbacks) else tuple(callbacks or ())
+    if not all(callable(each) and not isinstance(each, type) for each in listed):
+        raise ConfigError(
+            f"callbacks={callbacks!r} must be a list of functions, or of objects such as "
+            "jaxdec.EarlyStopping()"
+        )
+    if not isinstance(fields.get("topology", ""), str | Mapping | ConfigDict):
+        graph = _as_topology(fields["topology"])
+        fields["topology"] = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
+        fields.setdefault("nodes", graph.n)
+    config, own = make_config(optimizer, {"engine": script.default_engine()} | fields)
+    return Request(config, Task(model, loss, train, test, trainable=trainable), own, epochs, listed)
+
+
+@contextlib.contextmanager
+def keyword_errors() -> Iterator[None]:
+    """Makes errors name keyword arguments such as `nodes`, rather than `--config.nodes`."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
+
+
+def _as_topology(graph: Any) -> Topology:
+    if isinstance(graph, Topology):
+        return graph
+    try:
+        if isinstance(graph, nx.Graph):
+            return topology.from_networkx(graph)
+        return topology.from_matrices(graph.toarray() if scipy.sparse.issparse(graph) else graph)
+    except (TypeError, ValueError) as error:
+        shown = " ".join(reprlib.repr(graph).split())
+        raise ConfigError(
+            f"topology={shown}: {error}; pass a name, a Topology, a NetworkX graph or a matrix"
+        ) from error
+
+
+def _plain(value: Any) -> Any:
+    """Converts NumPy and JAX numbers and paths, also in containers, to the types of a config."""
+    if isinstance(value, np.generic | np.ndarray | jax.Array) and value.ndim <= 1:
+        value = value.tolist()
+    if isinstance(value, Mapping):
+        return {name: _plain(each) for name, each in value.items()}
+    if isinstance(value, list | tuple):
+        return tuple(map(_plain, value))
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
+
+
+def make_config(
+    optimizer: Optimizer | str | None, fields: Mapping[str, Any]
+) -> tuple[ConfigDict, Factory | None]:
+    """Converts the arguments of `fit` to a config and, for a custom optimizer, its factory."""
+    config, own = default_config(), None
+    config.task.file = OBJECTS
+    for name, value in _plain(fields).items():
+        if name not in config or name in REPLACED:
+            raise ConfigError(
+                f"{name}={value!r} is not an option of fit; {_remedy(config, name, value)}"
+            )
+        if not isinstance(config[name], ConfigDict):
+            value = {name: value}
+        elif isinstance(value, str):
+            value = {name: {"name": value}}
+        else:
+            value = {name: dict(value)}
+        try:
+            config.lock().update(value)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            reason = " ".join(str(error).replace("\\n", " ").split())
+            raise ConfigError(f"{name}={fields[name]!r}: {reason}") from error
+    for name in fields.get("data", {}):
+        if name not in OF_DATA:
+            raise ConfigError(f"data.{name} does not apply when you pass train and test; remove it")
+    given = fields.get("algorithm", {})
+    options = {"name": given} if isinstance(given, str) else dict(given)
+    if isinstance(optimizer, str):
+        validate.check_choice("optimizer", optimizer, algorithms.NAMES)
+        if options.get("name", optimizer) != optimizer:
+            raise ConfigError(
+                f"optimizer={optimizer!r} and algorithm={given!r} name two algorithms; keep one, "
+                "or pass an optax transform as optimizer"
+            )
+        config.algorithm.name = optimizer
+    elif optimizer is not None:
+        allreduce = options == {"name": "allreduce"}
+        unused = {"algorithm": not allreduce and options.keys() - {"order"}, "schedule": True}
+        for name, is_unused in unused.items():
+            if is_unused and fields.get(name):
+                raise ConfigError(
+                    f"{name}={fields[name]!r} cannot be combined with a custom optimizer; remove "
+                    "it and configure the optimizer itself"
+                )
+        order = config.algorithm.order
+        config.algorithm.name, own = own_algorithm(optimizer, order, allreduce=allreduce)
+    return config, own
+
+
+def _remedy(config: ConfigDict, name: str, value: Any) -> str:
+    groups = [group for group, fields in config.items() if isinstance(fields, ConfigDict)]
+    for group in groups:
+        if group not in REPLACED and name in config[group]:
+            return f"use {group}={{{name!r}: {value!r}}}"
+    others = ("callbacks", "epochs", "optimizer", "test", "trainable", "verbose", "workdir")
+    return errors.suggestion(name, {*config, *others} - set(REPLACED))

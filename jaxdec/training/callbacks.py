@@ -1,0 +1,133 @@
+"""Callbacks, which run after each evaluation, and the built-in ones."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, Literal, TypeAlias
+
+from jaxdec import errors
+
+
+class Progress:
+    """The state of a run after an evaluation, as passed to each callback.
+
+    Attributes:
+      step: The number of completed steps.
+      metrics: The latest value of every training and test metric.
+      history: Every metric as `{step: value}`, including the steps before a resume.
+      stops: Whether a callback has called `stop`.
+      keeps_model: Whether a callback has called `keep_model`.
+    """
+
+    def __init__(self, step: int, history: dict[str, dict[int, Any]], model: Callable[[], Any]):
+        self.step, self.history, self._model = step, history, model
+        self.metrics = {name: values[max(values)] for name, values in history.items()}
+        self.stops = self.keeps_model = False
+
+    @functools.cached_property
+    def model(self) -> Any:
+        """The mean model in evaluation mode."""
+        return self._model()
+
+    def stop(self) -> None:
+        """Finishes the run at this step, on all hosts. Returning True has the same effect."""
+        self.stops = True
+
+    def keep_model(self) -> None:
+        """Keeps the current mean model as `Result.best`, and saves it in the workdir."""
+        self.keeps_model = True
+
+
+Callback: TypeAlias = Callable[[Progress], object]
+Mode: TypeAlias = Literal["min", "max"]
+
+
+@dataclasses.dataclass(frozen=True)
+class EarlyStopping:
+    """A callback that stops a run when a metric no longer improves.
+
+    It has no state of its own, so it works across a resume and can be shared by several runs.
+
+    Attributes:
+      metric: The metric to watch.
+      patience: The run stops after this many evaluations in a row without improvement.
+      min_delta: The smallest change that counts as an improvement.
+      mode: Whether lower ("min") or higher ("max") is better. It can be omitted for a metric whose
+        name ends in "loss" or "accuracy".
+
+    Examples:
+      >>> import numpy as np, optax, jaxdec
+      >>> x = np.ones(128, "f")
+      >>> result = jaxdec.fit(
+      ...     np.zeros((), "f"), lambda w, x: ((w - x) ** 2).mean(), train=x, test=-x,
+      ...     optimizer=optax.sgd(0.01), nodes=2, eval_every=10, verbose=False,
+      ...     callbacks=[jaxdec.EarlyStopping("eval/loss", patience=2), jaxdec.KeepBest()],
+      ... )
+      >>> result.summary["steps"], result.best.summary["steps"]
+      (30, 10)
+    """
+
+    metric: str = "eval/loss"
+    patience: int = 3
+    min_delta: float = 0.0
+    mode: Mode | None = None
+
+    def __post_init__(self) -> None:
+        _sign(self.metric, self.mode)
+        if self.patience < 1 or self.min_delta < 0:
+            raise errors.ConfigError(f"{self} needs patience >= 1 and min_delta >= 0")
+
+    def __call__(self, progress: Progress) -> None:
+        if _since_best(progress, self.metric, self.mode, self.min_delta) >= self.patience:
+            progress.stop()
+
+
+@dataclasses.dataclass(frozen=True)
+class KeepBest:
+    """A callback that keeps the mean model with the best metric as `Result.best`.
+
+    `EarlyStopping` has an example.
+
+    Attributes:
+      metric: The metric to watch.
+      mode: Whether lower ("min") or higher ("max") is better, as in `EarlyStopping`.
+    """
+
+    metric: str = "eval/loss"
+    mode: Mode | None = None
+
+    def __post_init__(self) -> None:
+        _sign(self.metric, self.mode)
+
+    def __call__(self, progress: Progress) -> None:
+        if _since_best(progress, self.metric, self.mode) == 0:
+            progress.keep_model()
+
+
+def _sign(metric: str, mode: Mode | None) -> int:
+    """Returns 1 if the metric should be minimized, and -1 if it should be maximized."""
+    if mode == "min" or (mode is None and metric.endswith("loss")):
+        return 1
+    if mode == "max" or (mode is None and metric.endswith("accuracy")):
+        return -1
+    raise errors.ConfigError(
+        f"mode={mode!r} does not say whether {metric!r} should fall or rise; use 'min' or 'max'"
+    )
+
+
+def _since_best(progress: Progress, metric: str, mode: Mode | None, min_delta: float = 0) -> int:
+    """Counts the evaluations since the metric last improved. NaN is never an improvement."""
+    scalars = [name for name in progress.history if not name.endswith("_nodes")]
+    if metric not in scalars:
+        raise errors.ConfigError(
+            f"a callback watches metric={metric!r}, which this run has not recorded; "
+            + errors.suggestion(metric, scalars)
+        )
+    values, evaluations = progress.history[metric], progress.history["consensus_distance"]
+    best, value, count = math.inf, math.nan, 0
+    for step in sorted({*values, *evaluations}):  # Training metrics have their own interval.
+        value = _sign(metric, mode) * values[step] if step in values else value
+        if step in evaluations:
+            best, count = (value, 0) if value < best - min_delta else (best, count + 1)
+    return count

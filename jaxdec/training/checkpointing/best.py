@@ -1,0 +1,35 @@
+"""Stores the mean model that a callback has chosen to keep."""
+
+from typing import NamedTuple
+
+import numpy as np
+from flax import serialization
+
+from jaxdec import storage
+from jaxdec.errors import CheckpointError
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
+from jaxdec.training.checkpointing.workdir import read_if_exists
+
+FILE = "best.msgpack"
+
+
+class Best(NamedTuple):
+    """The step of a kept model, and its parameters and statistics by name."""
+
+    step: int
+    arrays: dict[str, np.ndarray]
+
+
+def write(folder: storage.Path, best: Best) -> None:
+    """Replaces the workdir's kept model atomically."""
+    with as_checkpoint_error(f"writing {folder / FILE}"):
+        storage.write_atomically(folder / FILE, serialization.msgpack_serialize(best._asdict()))
+
+
+def read(folder: storage.Path) -> Best | None:
+    """Returns the workdir's kept model, or None if there is none."""
+    content = read_if_exists(folder / FILE)
+    try:
+        return None if content is None else Best(**serialization.msgpack_restore(content))
+    except (TypeError, ValueError) as error:
+        raise CheckpointError(f"{folder / FILE} is damaged ({error}); remove it") from error

@@ -1,0 +1,61 @@
+"""Converts a number of epochs to a number of steps."""
+
+import json
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+from ml_collections import ConfigDict
+
+from jaxdec import nodes
+from jaxdec.data.indexed import examples, known_length
+from jaxdec.data.normalize import Normalizer
+from jaxdec.data.sources import EachNode
+from jaxdec.distributed import hosts
+from jaxdec.distributed.world import World
+from jaxdec.errors import ConfigError
+from jaxdec.training.configuration import factories
+from jaxdec.training.placement import Placement
+
+
+def steps_for(
+    epochs: float, train: Any, batch_size: int, config: ConfigDict, world: World | None
+) -> int:
+    """Returns `epochs` × the number of training examples / `batch_size`, rounded up.
+
+    All processes must call it, because each knows only its own part of `each_node` data.
+    """
+
+    def count(source: Any, rows: float) -> float:
+        """Counts examples. An iterable of batches has `rows` of them per batch."""
+        if (indexed := examples(source, "train", Normalizer(lambda _: None))) is not None:
+            return len(indexed)
+        if (batches := known_length(source)) is None:
+            raise ConfigError(
+                f"epochs={epochs} needs the length of train, which has none; use steps"
+            )
+        return batches * rows
+
+    if isinstance(train, EachNode):
+        own = {
+            i: count(train.load(i), batch_size / config.nodes) for i in _own_nodes(config, world)
+        }
+        processes = world or hosts
+        reports = processes.gather(json.dumps(own))
+        sizes = {i: size for report in reports for i, size in json.loads(report).items()}
+        total = processes.on_process_0(lambda: sum(sizes.values()), ConfigError)
+    else:
+        total = count(train, batch_size)
+    return math.ceil(round(epochs * total / max(batch_size, 1), 9))
+
+
+def _own_nodes(config: ConfigDict, world: World | None) -> Sequence[int]:
+    if world is not None:
+        return [world.rank]
+    if jax.process_count() == 1:
+        return range(config.nodes)
+    with factories.as_config_error():
+        return Placement(
+            config.nodes, nodes.make_mesh(**factories.mesh_sizes(config), devices=None)
+        ).own
