@@ -66,6 +66,7 @@ nav:
   - Many machines:
       - Many devices and hosts: hosts.md
       - Launching: launch.md
+      - Local steps for slow links: slow-links.md
       - Asynchronous workers and slow links: asynchronous.md
       - Checking overlap: overlap.md
       - Predicting the speed-up: pays.md

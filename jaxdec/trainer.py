@@ -53,6 +53,10 @@ def fit(
     nodes: int | None = None,
     topology: arguments.Graph = "one_peer_exponential",
     algorithm: str | Mapping[str, object] | None = None,
+    local_steps: int | None = None,
+    outer: Optimizer | str | Mapping[str, object] | None = None,
+    delay: int = 0,
+    fragments: int = 1,
     steps: int | None = None,
     epochs: float | None = None,
     batch_size: int = 128,
@@ -94,6 +98,12 @@ def fit(
         NetworkX graph, or a mixing matrix.
       algorithm: "allreduce" to apply an optax `optimizer` to the mean gradient without gossip,
         or a dict with the hyperparameters of a named algorithm.
+      local_steps: The number of steps between exchanges, for slow links. If set, `optimizer` runs
+        without communication, and `outer` combines the nodes.
+      outer: The outer optimizer of `local_steps`, in any form that `optimizer` accepts, or as a
+        dict with "name" and hyperparameters. Defaults to "nesterov". See `algorithms.outer`.
+      delay: The number of steps until an exchange of `local_steps` takes effect.
+      fragments: The number of groups of parameters that `local_steps` exchanges in turn.
       steps: The number of training steps. Defaults to 1000.
       epochs: The number of passes over the training data, as an alternative to `steps`.
       batch_size: The global batch size, which is split evenly across nodes.
@@ -144,6 +154,10 @@ def fit(
             nodes=nodes,
             topology=topology,
             algorithm=algorithm,
+            local_steps=local_steps,
+            outer=outer,
+            delay=delay,
+            fragments=fragments,
             steps=steps,
             epochs=epochs,
             batch_size=batch_size,
@@ -326,6 +340,11 @@ def _started(
         f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
         + ("" if folder is None else f" → {folder}")
     )
+    if sync := run.settings.sync:
+        note(
+            f"{sync.every} local steps per exchange: outer optimizer {config.outer.name}, "
+            f"delay={sync.delay}, fragments={sync.fragments}"
+        )
     if hint := run.hint:
         note(hint)
     window: list[dict[str, list[float]]] = []

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -61,6 +62,20 @@ class SyncSchedule:
         """Returns the exchange that a step applies, if any. A negative round has no effect."""
         return self.started(step - self.delay)
 
+    def assign(self, params: PyTree) -> dict[int, int]:
+        """Maps leaf indices to fragments. The largest leaf left goes to the smallest fragment."""
+        sizes = [math.prod(np.shape(x)) for x in jax.tree.leaves(params)]
+        if self.fragments > len(sizes):
+            raise ValueError(
+                f"fragments={self.fragments} exceeds the number of parameter arrays; use at most "
+                f"{len(sizes)}"
+            )
+        totals, owners = [0] * self.fragments, {}
+        for i in sorted(range(len(sizes)), key=lambda i: -sizes[i]):
+            owners[i] = totals.index(min(totals))
+            totals[owners[i]] += sizes[i]
+        return owners
+
     def phases(self, rounds: tuple[int, ...]) -> tuple[int, ...]:
         """Maps each step of a full cycle to the first step that can share its executable.
 
@@ -116,7 +131,7 @@ class LocalSteps:
     def select(self, tree: PyTree, fragment: int) -> PyTree:
         """Returns a tree like the parameters, with None for the leaves of other fragments."""
         leaves, structure = jax.tree.flatten(tree)
-        owners = _assign([jnp.size(x) for x in leaves], self.schedule.fragments)
+        owners = self.schedule.assign(tree)
         kept = [x if owners[i] == fragment else None for i, x in enumerate(leaves)]
         return jax.tree.unflatten(structure, kept)
 
@@ -259,19 +274,6 @@ def local_steps(
         return local.update(*args, **kwargs)
 
     return optax.GradientTransformationExtraArgs(local.init, update)
-
-
-def _assign(sizes: list[int], fragments: int) -> dict[int, int]:
-    """Maps leaf indices to fragments, putting the largest leaf left into the smallest fragment."""
-    if fragments > len(sizes):
-        raise ValueError(
-            f"fragments={fragments} exceeds the parameter array count; use at most {len(sizes)}"
-        )
-    totals, owners = [0] * fragments, {}
-    for i in sorted(range(len(sizes)), key=lambda i: -sizes[i]):
-        owners[i] = totals.index(min(totals))
-        totals[owners[i]] += sizes[i]
-    return owners
 
 
 def _add_fragment(tree: PyTree, fragment: PyTree) -> PyTree:

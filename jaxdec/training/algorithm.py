@@ -18,8 +18,10 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.data_parallel import data_parallel
+from jaxdec.algorithms.local_updates import LocalSteps, LocalStepsState, SyncSchedule
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
+from jaxdec.topology import isolated
 from jaxdec.training.configuration import factories
 from jaxdec.training.optimizer_layout import Layout, layouts
 from jaxdec.training.tasks.objective import WEIGHT, Objective
@@ -46,18 +48,25 @@ class Algorithm:
       own: A function from a `Gossip` to the user's transform, or None for a built-in algorithm.
       layout: The structure in which `own` sees the parameters, or None for the stored one.
       extra_args: The keywords that `update` receives in addition to `phase` and `key`.
+      sync: The schedule of exchanges, if the algorithm is the inner optimizer of local steps.
+      own_outer: Like `own`, for the outer optimizer of local steps.
     """
 
     config: ConfigDict
     own: Factory | None = None
     layout: Layout | None = None
     extra_args: tuple[str, ...] = ()
+    sync: SyncSchedule | None = None
+    own_outer: Factory | None = None
 
     def __call__(
         self, gossip: Gossip, schedule: optax.Schedule | None = None
     ) -> optax.GradientTransformationExtraArgs:
         """Returns the transform. `schedule` overrides the learning rate of a built-in algorithm."""
         gossip = dataclasses.replace(gossip, explicit_phase=True)
+        if self.sync is not None:
+            local = self.local_steps(gossip, schedule)
+            return optax.GradientTransformationExtraArgs(local.init, local.update)
         if self.own is None:
             return factories.make_algorithm(self.config, gossip, schedule)
         if self.layout is None:
@@ -65,6 +74,27 @@ class Algorithm:
         if gossip.specs is not None:
             gossip = dataclasses.replace(gossip, specs=self.layout.show(gossip.specs))
         return self.layout.wrap(_as_transform(self.own(gossip)))
+
+    def local_steps(self, gossip: Gossip, schedule: optax.Schedule | None = None) -> LocalSteps:
+        """Returns the optimizer of a run with local steps. Only its outer part uses `gossip`."""
+        assert self.sync is not None
+        inner = self.inner(Gossip(isolated(1)), schedule)
+        custom = self.custom_outer
+        outer = factories.make_outer(self.config, gossip) if custom is None else custom(gossip)
+        return LocalSteps(inner, outer, self.sync)
+
+    @property
+    def inner(self) -> "Algorithm":
+        """This algorithm without local steps."""
+        return dataclasses.replace(self, sync=None, own_outer=None)
+
+    @property
+    def custom_outer(self) -> "Algorithm | None":
+        """The user's outer optimizer, if any. A fragment does not have the model's layout."""
+        if self.sync is None or self.own_outer is None:
+            return None
+        layout = self.layout if self.sync.fragments == 1 else None
+        return Algorithm(self.config, self.own_outer, layout)
 
     def example_args(self, params: PyTree) -> dict[str, Any]:
         """Returns values for `extra_args`, with which an update can be tried without a batch."""
@@ -93,7 +123,9 @@ class Algorithm:
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
         """Returns the bytes that a node sends in one step of a phase, averaged over nodes."""
-        if self.own is not None:
+        if self.sync is not None and self.sync.finished(phase) is None:
+            return 0.0
+        if self.own is not None or self.sync is not None:
             sent = _collectives(self.trace(gossip, params, phase).eqns)
             between_hosts = (each for each in sent if gossip.axis_name in axis_names(each))
             return float(sum(_bytes(each, gossip.between.n) for each in between_hosts))
@@ -104,7 +136,12 @@ class Algorithm:
 
 
 def algorithm_for(
-    config: ConfigDict, own: Factory | None, objective: Objective, gossip: Gossip
+    config: ConfigDict,
+    own: Factory | None,
+    objective: Objective,
+    gossip: Gossip,
+    sync: SyncSchedule | None = None,
+    own_outer: Factory | None = None,
 ) -> Algorithm:
     """Returns the algorithm of a run, with the layout and keywords that its optimizer needs.
 
@@ -119,14 +156,18 @@ def algorithm_for(
         factories.OWN,
     )
     weighted = [(WEIGHT,), ()] if may_average_gradients and WEIGHT in objective.metrics else [()]
-    if own is None:
-        return Algorithm(config, extra_args=weighted[0])
+    params = objective.pure.params
+    if sync is not None:
+        with factories.as_config_error():
+            sync.assign(params)
+    if own is None and own_outer is None:
+        return Algorithm(config, extra_args=weighted[0], sync=sync)
     errors = []
     for layout in layouts(objective.pure):
         for weight_args, loss_args in itertools.product(weighted, _LOSS_ARGS):
-            algorithm = Algorithm(config, own, layout, (*weight_args, *loss_args))
+            algorithm = Algorithm(config, own, layout, (*weight_args, *loss_args), sync, own_outer)
             try:
-                algorithm.trace(gossip, objective.pure.params, 0)
+                algorithm.trace(gossip, params, 0 if sync is None else sync.every - 1 + sync.delay)
             except ConfigError:
                 raise
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
@@ -137,12 +178,27 @@ def algorithm_for(
                     f"optimizer needs value_fn, as a line search does, and config.engine="
                     f"{config.engine!r} applies gradients without their batch; use engine='spmd'"
                 )
+            if own is not None and config.algorithm.name == factories.OWN:
+                _reject_local_steps(jax.eval_shape(own(gossip).init, layout.show(params)))
             return algorithm
     cause = errors[len(_LOSS_ARGS) - 1]  # with the usual layout and every keyword
     raise ConfigError(
         f"optimizer cannot update this model: {textwrap.shorten(str(cause), 250)} (masks and "
         "labels need the structure of the parameters; update can take value, grad and value_fn)"
     ) from cause
+
+
+def _reject_local_steps(state: optax.OptState) -> None:
+    """Rejects `local_steps` inside a user's optimizer, whose exchanges the run would not know."""
+
+    def is_local_steps(x: Any) -> bool:
+        return isinstance(x, LocalStepsState)
+
+    if any(map(is_local_steps, jax.tree.leaves(state, is_leaf=is_local_steps))):
+        raise ConfigError(
+            "optimizer contains algorithms.local_steps, which is for custom training loops; pass "
+            "its parts to fit as optimizer=inner, outer=outer and local_steps=every"
+        )
 
 
 def _as_transform(optimizer: Any) -> optax.GradientTransformationExtraArgs:

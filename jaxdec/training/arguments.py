@@ -41,13 +41,14 @@ OF_DATA = ("partition", "alpha")
 
 @dataclasses.dataclass(frozen=True)
 class Request:
-    """The parsed arguments of one call of `fit`. `own` creates a custom optimizer."""
+    """The parsed arguments of one call of `fit`. `own` and `outer` create custom optimizers."""
 
     config: ConfigDict
     task: Task
     own: Factory | None
     epochs: float | None
     callbacks: Sequence[Callback]
+    outer: Factory | None = None
 
     def build(self, world: World | None) -> Run:
         """Builds the run for the current job. All of its processes must call this."""
@@ -55,7 +56,9 @@ class Request:
         config = elastic.fit_to_job(self.config, world)
         if self.epochs is not None:
             config.steps = steps_for(self.epochs, self.task.train, batch_size, config, world)
-        return consistency.built(config, lambda: build(config, self.task, self.own), world)
+        return consistency.built(
+            config, lambda: build(config, self.task, self.own, outer=self.outer), world
+        )
 
 
 def parse(
@@ -68,6 +71,9 @@ def parse(
     trainable: Trainable = None,
     epochs: float | None = None,
     callbacks: Iterable[Callback] | Callback | None = (),
+    outer: Optimizer | str | Mapping[str, object] | None = None,
+    delay: int = 0,
+    fragments: int = 1,
     **fields: Any,
 ) -> Request:
     """Checks the arguments of `fit`, apart from `workdir` and `verbose`."""
@@ -92,8 +98,11 @@ def parse(
         graph = _as_topology(fields["topology"])
         fields["topology"] = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
         fields.setdefault("nodes", graph.n)
+    options, own_outer = _parse_outer(outer)
+    fields["outer"] = {"delay": delay, "fragments": fragments} | options
     config, own = make_config(optimizer, {"engine": script.default_engine()} | fields)
-    return Request(config, Task(model, loss, train, test, trainable=trainable), own, epochs, listed)
+    task = Task(model, loss, train, test, trainable=trainable)
+    return Request(config, task, own, epochs, listed, own_outer)
 
 
 @contextlib.contextmanager
@@ -103,6 +112,19 @@ def keyword_errors() -> Iterator[None]:
         yield
     except ConfigError as error:
         raise ConfigError(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
+
+
+def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:
+    """Returns the fields of `config.outer` and, for a custom outer optimizer, its factory."""
+    if isinstance(outer, str):
+        return {"name": outer}, None
+    if isinstance(outer, Mapping | ConfigDict | None):
+        return dict(outer or {}), None
+    try:
+        name, factory = own_algorithm(outer, "atc")
+    except ConfigError as error:
+        raise ConfigError(str(error).replace("optimizer", "outer")) from error
+    return {"name": name}, factory
 
 
 def _as_topology(graph: Any) -> Topology:

@@ -22,7 +22,7 @@ from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology, isolated
 from jaxdec.training import communication, eval_batches
-from jaxdec.training.algorithm import Algorithm, algorithm_for
+from jaxdec.training.algorithm import Algorithm, Factory, algorithm_for
 from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation
@@ -354,6 +354,7 @@ def build(
     abstract: bool = False,
     devices: Sequence[jax.Device] | None = None,
     lazy: bool = False,
+    outer: Factory | None = None,
 ) -> Run:
     """Validates a config and builds its run.
 
@@ -365,6 +366,7 @@ def build(
         lowered but not trained.
       devices: The devices for the mesh, which may be compile-only. Defaults to `jax.devices()`.
       lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
+      outer: The factory of a custom outer optimizer for local steps.
 
     Raises:
       ConfigError: The config or task is invalid.
@@ -397,7 +399,7 @@ def build(
         parts=parts,
         topology=settings.topology,
         gossip=gossip,
-        algorithm=algorithm_for(config, optimizer, made, gossip),
+        algorithm=algorithm_for(config, optimizer, made, gossip, settings.sync, outer),
         phases=settings.phases,
         placement=placement,
         frozen_specs=frozen_specs if sharded else REPLICATED,

@@ -60,6 +60,7 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (
         settings.lift == "mesh"
+        and settings.sync is None
         and platform in compiler.PARTS
         and settings.algorithm.name in OVERLAPPING
         and not settings.algorithm.waits_for_gradient

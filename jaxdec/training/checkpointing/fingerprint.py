@@ -164,9 +164,11 @@ def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
     found = {
         "loss or model": _attempt(probes.probe_loss, run.objective, sample, batch, run.model_shards)
     }
-    if run.algorithm.own is not None:
-        arguments = run.algorithm, run.model.params, config.steps, run.model_shards
-        found["optimizer"] = _attempt(probes.probe_optimizer, *arguments)
+    optimizers = {"optimizer": run.algorithm.inner, "outer optimizer": run.algorithm.custom_outer}
+    for name, algorithm in optimizers.items():
+        if algorithm is not None and algorithm.own is not None:
+            arguments = algorithm, run.model.params, config.steps, run.model_shards
+            found[name] = _attempt(probes.probe_optimizer, *arguments)
     hardware = _hardware() + (["sharded"] if run.model_shards > 1 else [])
     return {"batch": batch, "probes": found, "software": _software(), "hardware": hardware}
 

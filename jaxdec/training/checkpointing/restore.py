@@ -46,7 +46,7 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
     """
     folder = storage.path(config.restore, "config.restore")
     theirs = workdir.num_nodes_of(folder, config)
-    if config.algorithm.name == "choco":
+    if "choco" in (config.algorithm.name, config.outer.name):
         _check_choco(config, folder, theirs)
     saved = open_compatible(folder, f"config.restore={folder}", config, like)
     if saved.step >= config.steps:
@@ -57,7 +57,7 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
 
 
 def _check_rule(config: ConfigDict) -> None:
-    if config.algorithm.name == "choco" and config.restore_rule != "mean":
+    if "choco" in (config.algorithm.name, config.outer.name) and config.restore_rule != "mean":
         raise ConfigError(
             f"config.restore_rule={config.restore_rule!r} is not supported by choco, whose state "
             "depends on each node's neighbours; set config.restore_rule='mean'"
@@ -97,7 +97,7 @@ def open_compatible(
     saved = stored.latest(folder, named)
     if saved.difference(like):
         source, own = workdir.read_config(folder, named), serialization.fields_of(config)
-        fields = ("algorithm", "data")
+        fields = ("algorithm", "data", "local_steps", "outer")
         found = differences({f: source[f] for f in fields}, {f: own[f] for f in fields})
         raise ConfigError(
             f"{named} holds arrays that do not match this run's state; use the saved run's model "

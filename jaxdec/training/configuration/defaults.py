@@ -172,7 +172,7 @@ FIELDS: dict[str, tuple[object, str]] = {
         "'awc' gossips while the gradient is computed, and 'atc' gossips after the update (dsgd, "
         "decentlam, choco, Adam variants).",
     ),
-    "algorithm.momentum": (float, "Momentum β (SGD variants)."),
+    "algorithm.momentum": (float, "Momentum β (SGD variants, muon)."),
     "algorithm.mu": (float, "Decay μ of the momentum estimate (qg_dmsgd)."),
     "algorithm.nesterov": (bool, "Use Nesterov momentum (decentlam)."),
     "algorithm.lars": (bool, "Use layer-wise adaptive learning rates, LARS (decentlam)."),
@@ -193,6 +193,26 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "algorithm.keep": (float, "Fraction of the entries that top_k and random_k send."),
     "algorithm.optimizer": (str, "'momentum', 'lars', 'lamb' or 'adamw' (allreduce)."),
+    "local_steps": (
+        int,
+        "Steps between exchanges. If set, the algorithm runs without communication, and the outer "
+        "optimizer combines the nodes. None gossips in every step.",
+    ),
+    "outer": (
+        ConfigDict,
+        "The outer optimizer and exchanges of local_steps. None selects the optimizer's default.",
+    ),
+    "outer.name": (
+        "nesterov",
+        "'nesterov', 'diloco', 'local_sgd', 'noloco', 'gasloc', or the name of any algorithm.",
+    ),
+    "outer.delay": (0, "Steps until an exchange takes effect, at most local_steps."),
+    "outer.fragments": (1, "Number of groups of parameters that are exchanged in turn."),
+    "outer.learning_rate": (float, "Outer learning rate η. It does not follow the schedule."),
+    "outer.momentum": (float, "Outer momentum μ."),
+    "outer.consensus_rate": (float, "Gossip step size α in (0, 1] (choco, deep_squeeze)."),
+    "outer.compressor": (str, "'top_k', 'random_k' or 'int8' (choco, deep_squeeze)."),
+    "outer.keep": (float, "Fraction of the entries that top_k and random_k send."),
     "schedule": (ConfigDict, "The learning rate schedule."),
     "schedule.name": (
         "constant",

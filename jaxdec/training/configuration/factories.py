@@ -134,6 +134,16 @@ def make_algorithm(
         return algorithms.by_name(name, gossip, learning_rate=schedule, **fields)
 
 
+def make_outer(config: ConfigDict, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+    """Returns the built-in outer optimizer that the config names."""
+    fields = {field: value for field, value in config.outer.items() if value is not None}
+    name = fields.pop("name")
+    del fields["delay"], fields["fragments"]
+    with as_config_error():
+        factory = errors.lookup("outer", algorithms.outer.NAMES | algorithms.NAMES, name, fields, 1)
+        return factory(gossip, **fields)
+
+
 # The runs of a sweep share their dataset.
 _load = functools.lru_cache(maxsize=2)(data.load)
 

@@ -11,6 +11,7 @@ import optax
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data
+from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.data.sources import UserData
 from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories
@@ -108,13 +109,17 @@ class Settings:
     algorithm: AlgorithmSettings
     schedule: optax.Schedule
     asynchronous: AsyncSettings
+    sync: SyncSchedule | None  # When the exchanges happen, if the run has local steps.
 
     @property
     def phases(self) -> tuple[int, ...]:
         """The static gossip phase of each step in a period. Each distinct one is compiled."""
+        rounds = tuple(map(self.topology.phase, range(self.topology.period)))
+        if self.sync is not None:
+            return self.sync.phases(rounds)
         if not self.algorithm.gossips or self.engine != "spmd":
             return (0,)
-        return tuple(map(self.topology.phase, range(self.topology.period)))
+        return rounds
 
     def batches(
         self,
@@ -148,6 +153,8 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
     mesh, algorithm, workers = resolve_mesh(config), config.algorithm, config.asynchronous
     with factories.as_config_error():
         schedule = factories.make_schedule(config)
+        every, outer = config.local_steps, config.outer
+        sync = None if every is None else SyncSchedule(every, outer.delay, outer.fragments)
     return Settings(
         engine=config.engine,
         lift=_execution_mode(config, mesh),
@@ -166,6 +173,7 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
         algorithm=AlgorithmSettings(algorithm.name, algorithm.order, algorithm.clip_norm),
         schedule=schedule,
         asynchronous=AsyncSettings(workers.mode, workers.schedule, workers.slow_factor),
+        sync=sync,
     )
 
 

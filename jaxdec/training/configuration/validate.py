@@ -20,6 +20,7 @@ from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
 from jaxdec.training import communication
 from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import (
     BuiltinData,
     MeshSettings,
@@ -105,6 +106,7 @@ def validate(
     _check_fields(config)
     settings = resolve(config)
     _check_mesh(config, settings, devices, abstract)
+    _check_local_steps(config, settings)
     _check_options(config, settings)
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
@@ -254,8 +256,37 @@ def _check_options(config: ConfigDict, settings: Settings) -> None:
     communication.compiler_options(settings)
 
 
+def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
+    outer = config.outer
+    if settings.sync is None:
+        for field, default in default_config().outer.items():
+            if outer[field] != default:
+                raise ConfigError(
+                    f"config.outer.{field}={outer[field]!r} only applies to local steps; set "
+                    "config.local_steps to the number of steps between exchanges"
+                )
+        return
+    named = f"config.local_steps={config.local_steps}"
+    if settings.engine != "spmd":
+        raise ConfigError(
+            f"{named} is not supported by config.engine={config.engine!r}; use 'spmd'"
+        )
+    if settings.algorithm.name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
+        raise ConfigError(
+            f"{named} needs an inner optimizer that works without communication, but "
+            f"config.algorithm.name={settings.algorithm.name!r}; use a plain optax transform, or "
+            f"one of {', '.join(algorithms.LOCAL)}"
+        )
+    if not 0 <= (outer.learning_rate or 0) < float("inf"):
+        raise ConfigError(
+            f"config.outer.learning_rate={outer.learning_rate} must be 0 or more, and finite"
+        )
+    if config.task.file is None or outer.name not in factories.CUSTOM_ALGORITHMS:
+        factories.make_outer(config, communication.make_gossip(settings))
+
+
 def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
-    rounds = len(set(settings.phases))
+    rounds = len(settings.topology.distinct_phases if settings.sync else set(settings.phases))
     if rounds * shapes > limit:
         batches = f", times {shapes} batch shapes" if shapes > 1 else ""
         raise ConfigError(
@@ -377,10 +408,21 @@ def _check_processes(settings: Settings) -> None:
 
 
 def _check_stability(config: ConfigDict, settings: Settings) -> None:
-    if config.allow_unstable or settings.algorithm.is_custom:
+    fields = config.algorithm if settings.sync is None else config.outer
+    if config.allow_unstable or fields.name in factories.CUSTOM_ALGORITHMS:
         return
-    if problem := instability(config.algorithm, settings.topology):
+    explain = instability if settings.sync is None else outer_instability
+    if problem := explain(fields, settings.topology):
         raise ConfigError(f"config: {problem}; or set config.allow_unstable=True to run it anyway")
+
+
+def outer_instability(outer: ConfigDict, topology: Topology) -> str | None:
+    """Explains why an outer optimizer is unstable on a topology, or returns None if it is not."""
+    try:
+        analysis.check_outer(outer.name, topology, outer.learning_rate, outer.momentum)
+    except ValueError as error:
+        return str(error)
+    return None
 
 
 def instability(algorithm: ConfigDict, topology: Topology) -> str | None:
