@@ -2,6 +2,7 @@
 
 import os
 import pathlib
+import signal
 import subprocess
 import sys
 
@@ -57,3 +58,11 @@ def undrawn():
 def quick_retries(monkeypatch):
     """Retries failed reads without pausing."""
     monkeypatch.setattr("jaxdec.training.checkpointing.retries.RETRY_SECONDS", (0, 0, 0))
+
+
+@pytest.fixture
+def interruptible():
+    """Gives SIGINT its usual handler, which a process started in the background lacks."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
