@@ -55,6 +55,8 @@ nav:
   - Start: start.md
   - Train:
       - Your own model: your-model.md
+      - Comparing methods: compare.md
+      - Callbacks and early stopping: callbacks.md
       - Frameworks and optimizers: frameworks.md
       - Fine-tuning a pretrained model: fine-tuning.md
       - Algorithms: algorithms.md

@@ -41,7 +41,6 @@ if importlib.util.find_spec("jaxdec") is None:
 # with your own arrays, a Flax, Equinox or Haiku model, and a loss function.
 
 # %%
-import jax
 import matplotlib.pyplot as plt
 import numpy as np
 import optax
@@ -87,29 +86,21 @@ def loss(model, batch):
 #
 # `topology` selects which nodes average with each other. On `one_peer_exponential`, a node
 # receives one model per step, from the nodes at distance 1, 2 and 4 in turn. On `isolated`, it
-# receives nothing. Isolated nodes never agree, so `fit` requires `allow_unstable=True` for this
-# baseline.
+# receives nothing.
 
 
 # %%
-def train(topology, **fields):
-    return jaxdec.fit(
-        model,
-        loss,
-        train=jaxdec.each_node(load),  # or a dict of arrays, which fit splits over nodes
-        test=test,
-        optimizer=optax.adam(optax.cosine_decay_schedule(1e-2, 300)),  # any optax optimizer
-        topology=topology,
-        nodes=NODES,
-        batch_size=128,  # the global batch size
-        steps=300,
-        eval_every=50,
-        **fields,
-    )
-
-
-gossip = train("one_peer_exponential")
-alone = train("isolated", allow_unstable=True)
+options = dict(
+    train=jaxdec.each_node(load),  # or a dict of arrays, which fit splits over nodes
+    test=test,
+    optimizer=optax.adam(optax.cosine_decay_schedule(1e-2, 300)),  # any optax optimizer
+    nodes=NODES,
+    batch_size=128,  # the global batch size
+    steps=300,
+    eval_every=30,
+)
+gossip = jaxdec.fit(model, loss, topology="one_peer_exponential", **options)
+alone = jaxdec.fit(model, loss, topology="isolated", **options)
 
 # %% [markdown]
 # The left panel shows that with gossip every node learns the whole plane, while an isolated node
@@ -124,7 +115,7 @@ for name, result in {"gossip": gossip, "alone": alone}.items():
     right.semilogy(*zip(*result.history["consensus_distance"].items(), strict=True), marker="o")
 left.set(title="Test accuracy of the nodes' own models", xlabel="step", ylabel="mean over nodes")
 right.set(title="How far apart the models are", xlabel="step", ylabel="distance from their mean")
-left.legend()
+figure.legend(loc="outside lower center", ncols=2)
 plt.show()
 
 # %% [markdown]
@@ -154,25 +145,23 @@ for row, (name, result) in zip(rows, {"alone": alone, "gossip": gossip}.items(),
 plt.show()
 
 # %% [markdown]
-# ## Another graph
+# ## Compare with all-reduce
 #
-# A graph is one word. On the ring a node hears from both neighbours at each step, but news from
-# the other side takes four steps: the models stay further apart, and with data as unequal as these
-# that costs accuracy. The complete graph averages all models at each step, which is an all-reduce
-# again.
+# `jaxdec.compare` takes the arguments of `fit`, and trains each variant with several seeds. The
+# table gives the mean model's test metrics as mean ± standard error, and the bytes that a node
+# sent. Add a variant such as `dict(topology="ring")`, or plot against `x="bytes"`.
 #
-# From here: with `workdir="runs/mine"` the same call goes on after a stop. The notebook
-# `any_optimizer` has a loop of your own, and `will_it_pay` asks whether gossip is faster on your
-# machines.
+# From here, the notebook `any_optimizer` builds a custom training loop, and `will_it_pay` predicts
+# whether gossip is faster on your hardware.
 
 # %%
-graphs = {"one_peer_exponential": gossip} | {name: train(name) for name in ("ring", "complete")}
-size = 4 * sum(x.size for x in jax.tree.leaves(gossip.params))  # bytes of a model
-figure, axes = plt.subplots(figsize=(7, 3.8), layout="constrained")
-for name, result in graphs.items():
-    sent = result.summary["bytes_sent_per_node_per_step"] / size
-    label = f"{name}: accuracy {result.summary['eval/accuracy']:.0%}, models sent a step {sent:.3g}"
-    axes.semilogy(*zip(*result.history["consensus_distance"].items(), strict=True), label=label)
-axes.set(title="How far apart the models are", xlabel="step", ylabel="distance from their mean")
-axes.legend()
-plt.show()
+variants = {
+    "all-reduce": dict(algorithm="allreduce"),
+    "gossip, one neighbour": dict(topology="one_peer_exponential"),
+    "no communication": dict(topology="isolated"),
+}
+study = jaxdec.compare(model, loss, variants=variants, seeds=4, **options)
+print(study)
+
+# %%
+study.plot(y="eval/accuracy")

@@ -1,7 +1,8 @@
 """Digit classification on eight nodes, with accumulated Adam on the one-peer exponential graph.
 
 Run: jaxdec train --config=quickstart --workdir=runs/quickstart
-Expect: see the table in README.md, written by experiments/quickstart/.
+Expect: 98.56 ± 0.13 % test accuracy (standard error over seeds 0 to 5), in under a minute on two
+CPU cores. The hyperparameters were chosen on the same test images.
 
 Select another algorithm with --config.algorithm.name=NAME. SGD-based algorithms need about
 --config.algorithm.learning_rate=0.1.

@@ -97,7 +97,9 @@ def _write_files(page, folder):
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=[pytest.mark.slow] if page == "frameworks" else [])
+        pytest.param(
+            page, marks=[pytest.mark.slow] if page in ("README", "compare", "frameworks") else []
+        )
         for page in PAGES
         if _blocks(page, "python") and page != "fine-tuning"
     ],
@@ -233,8 +235,6 @@ def test_readme_shows_what_studies_found():
     for study, *cells in rows:
         for cell in cells:
             assert cell.strip().removesuffix(" %") in (ROOT / study).read_text(), (study, cell)
-    assert "3.3 points" in PAGES["README"]
-    assert "gains 3.3 points" in (ROOT / "experiments/quickstart/README.md").read_text()
 
 
 def test_make_targets_are_there():

@@ -1,88 +1,83 @@
-"""Test accuracy of the quickstart with gossip, without it, and with allreduce, over seeds.
+"""Runs the README's comparison, and times it against separate calls of `fit`.
 
-Run: python -m experiments.quickstart.run   (about four minutes on two cores)
+Run: python -m experiments.quickstart.run
 
-Writes results.jsonl and accuracy.png beside this file, and prints the table.
+Writes results.jsonl, speed.jsonl and accuracy.png next to this file, and updates its README.
 """
 
+import contextlib
 import pathlib
-import tempfile
+import re
+import time
+from typing import Any
+from unittest import mock
 
 import jax
 import numpy as np
-from matplotlib.figure import Figure
+from jax.flatten_util import ravel_pytree
 
-from configs import default, quickstart
-from experiments.study import markdown, mean_and_error, read_lines, report, write_lines
-from jaxdec.trainer import train_and_evaluate
+import jaxdec
+from experiments.study import markdown, read_lines, report, write_lines
 
 HERE = pathlib.Path(__file__).parent
-SEEDS = range(6)
-# Name in the table → what differs from configs/quickstart.py.
-RUNS = {
-    "accumulated Adam, one-peer exponential": {},
-    "the same without gossip": {"topology.name": "isolated", "allow_unstable": True},
-    "accumulated Adam, ring": {"topology.name": "ring"},
-    "decentralized Adam, one-peer exponential": default.DECENTRALIZED_ADAM,
-    "allreduce Adam": default.ALLREDUCE_ADAM,
-}
+REPEATS = 2
 
 
-def run(name: str, seed: int, steps: int | None = None) -> dict:
-    config = quickstart.get_config()
-    config.seed = seed
-    config.lift = "simulate"
-    config.update_from_flattened_dict(RUNS[name])
-    if steps is not None:
-        config.steps = steps
-    config.eval_every = config.steps
-    with tempfile.TemporaryDirectory() as folder:
-        summary = train_and_evaluate(config, folder)
+def time_both(*args: Any, variants: dict[str, Any], seeds: int, **kwargs: Any) -> dict[str, Any]:
+    """Times one comparison and the equivalent calls of `fit`, each including compilation."""
+    kwargs["verbose"] = False
+    start = time.perf_counter()
+    study = jaxdec.compare(*args, variants=variants, seeds=seeds, **kwargs)
+    middle = time.perf_counter()
+    pairs = [
+        (study.results[name][seed], jaxdec.fit(*args, seed=seed, **kwargs | overrides))
+        for name, overrides in variants.items()
+        for seed in range(seeds)
+    ]
+    end = time.perf_counter()
+    gaps = [ravel_pytree(a.params)[0] - ravel_pytree(b.params)[0] for a, b in pairs]
     return {
-        "run": name,
-        "seed": seed,
-        "accuracy": summary["eval/accuracy"],
-        "accuracy_nodes": float(np.mean(summary["eval/accuracy_nodes"])),
-        "consensus_distance": summary["consensus_distance"],
-        "bytes_sent": summary["bytes_sent_per_node_per_step"],
+        "compare": middle - start,
+        "fit": end - middle,
+        "difference": float(np.abs(gaps).max()),
         "jax": jax.__version__,
     }
 
 
 def tables() -> dict[str, str]:
-    """The README's table, from results.jsonl."""
-    rows = []
-    for name in RUNS:
-        own = [line for line in read_lines(HERE) if line["run"] == name]
-        cells = [
-            mean_and_error([100 * line[key] for line in own])
-            for key in ("accuracy", "accuracy_nodes")
+    """Returns the README's tables, from the stored results."""
+    accuracy = [
+        [
+            row["variant"],
+            f"{100 * row['eval/accuracy']:.2f} ± {100 * row['eval/accuracy_sem']:.2f}",
+            f"{row['bytes_sent_per_node'] / 1e6:.1f}",
         ]
-        rows.append([name, *cells, f"{own[0]['bytes_sent'] / 1e6:.2f}"])
-    header = ["run", "mean model", "a node's own", "MB sent a node a step"]
-    return {"accuracy": markdown(header, rows)}
-
-
-def plot() -> Figure:
-    """Every seed's accuracy and their mean, a row a run."""
-    results = read_lines(HERE)
-    figure = Figure(figsize=(7.2, 2.9), layout="constrained")
-    axes = figure.add_subplot()
-    for row, name in enumerate(RUNS):
-        values = [100 * r["accuracy"] for r in results if r["run"] == name]
-        axes.plot(values, [row] * len(values), "o", color="#7f8c9a", markersize=5, alpha=0.7)
-        axes.plot(np.mean(values), row, "|", color="#c0392b", markersize=18, markeredgewidth=2)
-    axes.set_yticks(range(len(RUNS)), RUNS)
-    axes.set_ylim(len(RUNS) - 0.5, -0.5)
-    axes.set_xlabel("test accuracy, % (dots: seeds; bar: mean)")
-    axes.grid(axis="x", alpha=0.3)
-    return figure
+        for row in read_lines(HERE)
+    ]
+    speed = [
+        [
+            f"{x['compare']:.1f}",
+            f"{x['fit']:.1f}",
+            f"{x['compare'] / x['fit']:.2f}",
+            f"{x['difference']:.1g}",
+        ]
+        for x in read_lines(HERE, "speed.jsonl")
+    ]
+    header = ["`compare`, s", "12 × `fit`, s", "ratio", "largest difference in a parameter"]
+    return {
+        "accuracy": markdown(["variant", "test accuracy, %", "MB sent per node"], accuracy),
+        "speed": markdown(header, speed),
+    }
 
 
 def main() -> None:
-    results = [run(name, seed) for name in RUNS for seed in SEEDS]
-    write_lines(HERE, results)
-    plot().savefig(HERE / "accuracy.png", dpi=130)
+    blocks = re.findall(r"```python\n(.*?)```", (HERE / "../../README.md").read_text(), re.DOTALL)
+    names: dict[str, Any] = {}
+    with contextlib.chdir(HERE), mock.patch("jaxdec.compare", wraps=jaxdec.compare) as recorded:
+        exec("\n".join(blocks), names)
+    write_lines(HERE, names["study"].table)
+    args, kwargs = recorded.call_args
+    write_lines(HERE, [time_both(*args, **kwargs) for _ in range(REPEATS)], "speed.jsonl")
     report(HERE, tables())
 
 

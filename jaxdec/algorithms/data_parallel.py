@@ -48,6 +48,10 @@ def data_parallel(
             value, grad = mean(jax.value_and_grad(extra["value_fn"])(*primals))
             return value, optax.tree.vdot(grad, *tangents)
 
+        if "value_fn" in extra:
+            # A line search communicates inside a loop. The maximum changes no value, but proves
+            # that all nodes take the same number of iterations.
+            state, params = jax.lax.pmax((state, params), gossip.axes)
         updates, value = mean((updates, extra.get("value")))
         pooled = {"value": value, "grad": updates, "value_fn": value_fn}
         keywords = {k: pooled.get(k, x) for k, x in extra.items() if k not in ("phase", "key")}

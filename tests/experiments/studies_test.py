@@ -99,9 +99,17 @@ def test_asynchronous_workers_shrink_the_gradient():
 
 
 @pytest.mark.slow
-def test_a_small_cell_of_the_quickstart_study_runs():
-    result = MODULES["quickstart"].run("allreduce Adam", seed=0, steps=150)
-    assert result["accuracy"] > 0.5
+def test_the_quickstart_study_times_equal_runs():
+    timed = MODULES["quickstart"].time_both(
+        np.zeros(1, "f"),
+        lambda w, x: ((w - x) ** 2).mean(),
+        train=np.arange(256, dtype="f"),
+        variants={"ring": dict(topology="ring")},
+        seeds=1,
+        steps=2,
+        lift="simulate",
+    )
+    assert timed["difference"] < 1e-6
 
 
 def test_the_best_rate_is_chosen_by_the_first_seed_alone(tmp_path):

@@ -85,7 +85,7 @@ def test_a_callback_that_raises_loses_no_training(step, tmp_path):
     ],
 )
 def test_patience_counts_evaluations_without_improvement(values, options, stops):
-    history = dict.fromkeys(["eval/loss", "consensus_distance"], dict(enumerate(values)))
+    history = {name: dict(enumerate(values)) for name in ("eval/loss", "consensus_distance")}
     progress = Progress(len(values), history, None)
     jaxdec.EarlyStopping(patience=2, **options)(progress)
     assert progress.stops == stops
