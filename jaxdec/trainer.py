@@ -19,6 +19,7 @@ from jaxdec.data.sources import EachNode
 from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.models.gpt import Gpt
 from jaxdec.training import arguments, consistency
 from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.build import Run
@@ -345,6 +346,8 @@ def _started(
             f"{sync.every} local steps per exchange: outer optimizer {config.outer.name}, "
             f"delay={sync.delay}, fragments={sync.fragments}"
         )
+    if isinstance(run.task.model, Gpt):
+        note(run.task.model.describe_attention())
     if hint := run.hint:
         note(hint)
     window: list[dict[str, list[float]]] = []

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.typing import DTypeLike
 
+from jaxdec.models.node_mesh import attend_per_device
 from jaxdec.models.remat import remat
 
 # A layer with more attention scores than this recomputes them in the backward pass.
@@ -33,6 +34,13 @@ def _cuda_capability() -> float:
     return float(device.compute_capability) if "cuda" in device.client.platform_version else 0.0
 
 
+def _with_cudnn(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
+    # The backward pass needs an even length. The causal mask hides the padding.
+    length = q.shape[1]
+    q, k, v = (jnp.pad(x, ((0, 0), (0, length % 2), (0, 0), (0, 0))) for x in (q, k, v))
+    return jax.nn.dot_product_attention(q, k, v, is_causal=True, implementation="cudnn")[:, :length]
+
+
 class CausalAttention(nnx.Module):
     """Causal grouped-query attention, without projections.
 
@@ -51,10 +59,7 @@ class CausalAttention(nnx.Module):
         """Attends with queries [B, T, heads, D] to keys and values [B, T, kv_heads, D]."""
         batch, length, heads, head_size = q.shape
         if self.flash and cudnn_obstacle(q.dtype, head_size, self.drop.rate) is None:
-            # The backward pass needs an even length. The causal mask hides the padding.
-            q, k, v = (jnp.pad(x, ((0, 0), (0, length % 2), (0, 0), (0, 0))) for x in (q, k, v))
-            output = jax.nn.dot_product_attention(q, k, v, is_causal=True, implementation="cudnn")
-            return output[:, :length]
+            return attend_per_device(_with_cudnn, q, k, v)
         if batch * heads * length**2 > MAX_STORED_SCORES:
             return remat(CausalAttention._with_xla)(self, q, k, v, key)
         return self._with_xla(q, k, v, key)

@@ -1,5 +1,6 @@
 """Gradient checkpointing that forces the backward pass to finish one block at a time."""
 
+import contextvars
 from collections.abc import Callable
 from typing import Any
 
@@ -24,9 +25,10 @@ def remat(call: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
 
     def apply(module: nnx.Module, x: jax.Array, *others: Any) -> jax.Array:
         graph, params = nnx.split(module)
+        context = contextvars.copy_context()  # the backward pass is traced later; see `node_mesh`
 
         def block(params: Any, x: jax.Array, others: Any) -> jax.Array:
-            return call(nnx.merge(graph, params), x, *others)
+            return context.copy().run(call, nnx.merge(graph, params), x, *others)
 
         def forward(*inputs: Any) -> tuple[jax.Array, Any]:
             return block(*inputs), inputs

@@ -1,22 +1,12 @@
 """Runs identical layers in one `lax.scan`, so that compile time does not grow with depth."""
 
-import contextlib
-import contextvars
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
 import jax
 from flax import nnx
-from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdec._typing import PyTree
-
-# Models are traced without a mesh, so the sharding of a gathered layer is passed separately.
-_GATHERED = contextvars.ContextVar[NamedSharding | None]("gathered", default=None)
-
-
-class StackedParam(nnx.Param):
-    """One parameter of all layers of a `LayerStack`."""
+from jaxdec.models.node_mesh import StackedParam, gather
 
 
 class LayerStack(nnx.Module):
@@ -46,34 +36,10 @@ class LayerStack(nnx.Module):
         """Applies the layers in order. `keys` has one dropout key per layer."""
         graph, stacked = nnx.split(self.layers)
         stacked = jax.tree.map(lambda p: p.reshape(self.count, -1) if p.ndim == 1 else p, stacked)
-        gathered = _GATHERED.get()
 
         def layer(x: jax.Array, inputs: tuple[PyTree, jax.Array | None]) -> tuple[jax.Array, None]:
             params, key = inputs
-            if gathered is not None:
-                params = jax.lax.with_sharding_constraint(params, gathered)
-            return nnx.merge(graph, params)(x, key), None
+            return nnx.merge(graph, gather(params))(x, key), None
 
         body = jax.checkpoint(layer, prevent_cse=False) if self.remat else layer
         return jax.lax.scan(body, x, (stacked, keys))[0]
-
-
-@contextlib.contextmanager
-def gathered_for_fsdp(params: PyTree) -> Iterator[PyTree]:
-    """Yields sharded parameters gathered on every device, except those of a `LayerStack`.
-
-    A stack that is called in this context gathers one layer at a time, inside its loop.
-    """
-    replicated = NamedSharding(jax.sharding.get_abstract_mesh(), PartitionSpec())
-
-    def is_stacked(x: Any) -> bool:
-        return isinstance(x, StackedParam)
-
-    def gather(x: Any) -> Any:
-        return x if is_stacked(x) else jax.lax.with_sharding_constraint(x, replicated)
-
-    token = _GATHERED.set(replicated)
-    try:
-        yield jax.tree.map(gather, params, is_leaf=is_stacked)
-    finally:
-        _GATHERED.reset(token)

@@ -18,6 +18,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models import builders, sharding
 from jaxdec.models.annotations import Annotation
+from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology, isolated
@@ -389,7 +390,9 @@ def build(
         parameter_specs(settings, task.model, tree, pure.annotations)
         for tree in (pure.params, pure.frozen)
     )
-    gossip = communication.make_gossip(settings, placement.platform, specs, made.pure.bytes)
+    gossip = communication.make_gossip(
+        settings, placement.platform, specs, pure.bytes, scans_layers=has_stacked(pure.params)
+    )
     run = Run(
         config=config,
         settings=settings,

@@ -15,7 +15,12 @@ from jaxdec.xla import compiler
 
 
 def make_gossip(
-    settings: Settings, platform: str = "cpu", specs: PyTree = None, size: float = 0
+    settings: Settings,
+    platform: str = "cpu",
+    specs: PyTree = None,
+    size: float = 0,
+    *,
+    scans_layers: bool = False,
 ) -> Gossip:
     """Returns a run's gossip, which is hierarchical if the mesh has several nodes per host.
 
@@ -24,6 +29,8 @@ def make_gossip(
       platform: The platform of the devices, which determines how messages are chunked.
       specs: The parameters' PartitionSpecs over "model", or None if they are not sharded.
       size: The size of the parameters in bytes.
+      scans_layers: Whether the layers run in a loop. No transfer can start inside it, so the
+        model is sent in one chunk.
     """
     is_mesh = settings.lift == "mesh"
     hierarchical = is_mesh and settings.mesh.local > 1
@@ -32,7 +39,7 @@ def make_gossip(
     if by_permutes:
         exchanges = max(exchanges, settings.topology.local - 1)
     parts = 1
-    if overlaps_gradient(settings, platform) and not hierarchical:
+    if overlaps_gradient(settings, platform) and not hierarchical and not scans_layers:
         shard_size = size / settings.mesh.model
         parts = compiler.parts(platform, exchanges, shard_size)
         if settings.accumulate > MAX_UNROLLED_MICROBATCHES:

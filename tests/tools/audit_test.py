@@ -12,12 +12,13 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
-from configs import quickstart, stdlib_gpt
+from configs import llama, quickstart, stdlib_gpt
 from jaxdec import nodes
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
-from jaxdec.tools.audit import audit, hlo, report, targets
+from jaxdec.tools.audit import audit, hlo, memory, report, targets
 from jaxdec.tools.audit.schedule import Operation, Schedule, Transfer, predict, read
+from jaxdec.training.build import build
 from jaxdec.training.configuration import factories
 from jaxdec.xla import compiler
 
@@ -581,3 +582,63 @@ def test_a_sharded_batch_keeps_its_rows():
     placed = jax.device_put(x, NamedSharding(mesh, PartitionSpec("node", "data")))
     total = nodes.on_mesh(lambda x: x.sum(), mesh, donate_argnums=())(placed)
     assert total.tolist() == [28.0, 92.0]
+
+
+def _with_memory(size, platform="tpu"):
+    target = targets.find("cpu:8")
+    chip = dataclasses.replace(target.chip, memory=size)
+    return dataclasses.replace(target, chip=chip, platform=platform)
+
+
+@pytest.mark.slow
+def test_every_stage_counts_the_state_and_its_own_buffers():
+    config = quickstart.get_config()
+    config.algorithm.name, config.model.hidden = "decentralized_adamw", (512,)
+    config.eval_batch = 360
+    found = audit(config, _with_memory(10**6), [0], compares=False, all_stages=True)
+    model = 4 * (64 * 512 + 512 + 512 * 10 + 10)
+    state, peaks = found.memory.state, report.to_json(found)["memory"]["peaks"]
+    assert state == pytest.approx(3 * model, rel=0.02)  # parameters and two moments
+    assert peaks["initialization"] >= state
+    assert peaks["step"] == found.phases[0].peak_memory
+    assert peaks["evaluation"] >= state + model + 4 * 360 * 512  # the mean model and activations
+    assert "config.eval_batch below 360" in found.memory.advice[-1]
+    assert [column.header for column in report.tables(found)[-1].columns][1:4] == list(peaks)
+
+
+@pytest.mark.parametrize(
+    ("state", "temporary", "advice"),
+    [
+        (10, 65, None),
+        (10, 70, "Try XLA_PYTHON_CLIENT_MEM_FRACTION=0.9, or"),
+        (10, 90, "Try config.model.remat=True, or config.model.dtype=bfloat16, or config.accum"),
+        (95, 5, "needs 100 GB per device, and 75 GB are available. Try a config.mesh.model above"),
+    ],
+)
+def test_a_step_that_does_not_fit_names_the_options_that_help(state, temporary, advice):
+    config = stdlib_gpt.get_config()
+    config.model.layers = 1
+    step = dict.fromkeys(("argument", "output", "alias"), state * 1e9)
+    step["temporary"] = temporary * 1e9
+    run, target = build(config, abstract=True), _with_memory(10**11, "cuda")
+    found = memory.summarize(run, target, [dict.fromkeys(step, 0)], [step], []).advice
+    assert found == [] if advice is None else advice in found[-1]
+
+
+@pytest.mark.slow
+def test_fsdp_gathers_scanned_layers_one_at_a_time():
+    config = llama.get_config("1b")
+    config.mesh.model, config.batch_size, config.data.context = 2, 8, 16
+    config.data.vocabulary = 16
+    config.model.update(layers=6, width=32, heads=4, mlp=128, dtype="float32")
+    step = audit(config, targets.find("cpu:8"), [0], compares=False).phases[0]
+    gathered = [each.bytes for each in step.schedule.transfers if each.kind == "all-gather"]
+    assert max(gathered) == 4 * 32 * 128 // 2  # one device's shard of one MLP kernel
+
+
+@pytest.mark.parametrize(("scan", "chunks"), [(False, 3), (True, 1)])
+def test_a_scanned_model_is_sent_in_one_chunk(scan, chunks, monkeypatch):
+    monkeypatch.setitem(compiler.PARTS, "cpu", compiler.PARTS["gpu"])
+    config = llama.get_config("1b")
+    config.mesh.model, config.model.layers, config.model.scan_layers = 2, 1, scan
+    assert build(config, abstract=True).gossip.parts == chunks

@@ -19,6 +19,7 @@ from ml_collections import ConfigDict
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import all_reduce_bytes
 from jaxdec.tools.audit import hlo
+from jaxdec.tools.audit.memory import Memory, buffers, peak, summarize
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology
@@ -51,8 +52,7 @@ class Compiled:
     @property
     def peak_memory(self) -> int:
         """Peak bytes per device: arguments, temporaries, and outputs that alias no argument."""
-        memory = self.memory
-        return memory["argument"] + memory["output"] - memory["alias"] + memory["temporary"]
+        return peak(self.memory)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,6 +66,7 @@ class Audit:
       least_host_bytes: for each round, a lower bound on the bytes that the busiest host sends.
       allreduce: the same step with all-reduce instead of gossip. None if the comparison was
         skipped, or if the config already uses all-reduce.
+      memory: the peak memory of each stage, or None if only the step was compiled.
     """
 
     target: Target
@@ -73,6 +74,7 @@ class Audit:
     phases: dict[int, Compiled]
     least_host_bytes: dict[int, float]
     allreduce: Compiled | None
+    memory: Memory | None = None
 
 
 def audit(
@@ -81,6 +83,7 @@ def audit(
     phases: Sequence[int] | None = None,
     *,
     compares: bool = True,
+    all_stages: bool = False,
 ) -> Audit:
     """Compiles and analyzes the training step for each distinct gossip round.
 
@@ -91,6 +94,7 @@ def audit(
       target: the platform, from `targets.find`.
       phases: the rounds to compile; None means all.
       compares: whether to also compile an all-reduce baseline.
+      all_stages: whether to also compile initialization and evaluation, and report their memory.
 
     Raises:
       ConfigError: the config is invalid, or does not match the target's number of devices.
@@ -107,7 +111,17 @@ def audit(
         phases=dict(zip(phases, compiled, strict=not compares)),
         least_host_bytes={phase: _least_host_bytes(run, phase, target) for phase in phases},
         allreduce=compiled[-1] if compares else None,
+        memory=_memory(run, target, compiled[: len(phases)]) if all_stages else None,
     )
+
+
+def _memory(run: Run, target: Target, steps: Sequence[Compiled]) -> Memory:
+    options = AHEAD_OF_TIME.get(target.platform)
+    initialization, evaluation = (
+        [buffers(lowered.compile(compiler_options=options)) for lowered in stage.values()]
+        for stage in (run.lower_initialization(), run.lower_evaluation())
+    )
+    return summarize(run, target, initialization, [step.memory for step in steps], evaluation)
 
 
 def _build(config: ConfigDict, target: Target) -> Run:
@@ -171,21 +185,7 @@ def _compile(lowered: jax.stages.Lowered, run: Run, target: Target) -> Compiled:
     compiled = lowered.compile(compiler_options=AHEAD_OF_TIME.get(target.platform))
     seconds = time.perf_counter() - start
     schedule = read(hlo.Module(str(compiled.as_text())), mesh, _hosts(run, target))
-    memory = compiled.memory_analysis()
-    return Compiled(
-        schedule,
-        predict(schedule, target.chip),
-        {
-            kind: getattr(memory, f"{name}_size_in_bytes")
-            for kind, name in (
-                ("argument", "argument"),
-                ("output", "output"),
-                ("alias", "alias"),
-                ("temporary", "temp"),
-            )
-        },
-        seconds,
-    )
+    return Compiled(schedule, predict(schedule, target.chip), buffers(compiled), seconds)
 
 
 def _hosts(run: Run, target: Target) -> tuple[int, ...]:

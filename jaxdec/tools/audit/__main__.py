@@ -31,9 +31,11 @@ def main(_: Sequence[str]) -> None:
         if LINK.value is not None:
             linked = target.chip.leaving_at(targets.rate("--link", LINK.value))
             target = dataclasses.replace(target, chip=linked)
-        found = audit(command.CONFIG.value, target)
+        found = audit(command.CONFIG.value, target, all_stages=True)
         for table in report.tables(found):
             screen().print(table, "")
+        for sentence in found.memory.advice if found.memory else ():
+            screen().print(sentence, soft_wrap=True)
         if json_file is not None:
             json_file.write_text(json.dumps(report.to_json(found), indent=1))
         if timeline_file is not None:

@@ -7,6 +7,7 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from jaxdec.tools.audit import Audit, Compiled
+from jaxdec.tools.audit.memory import Memory
 from jaxdec.tools.audit.schedule import Transfer
 from jaxdec.tools.tables import titled
 from jaxdec.xla.compiler import IF_IN_GROUPS
@@ -27,6 +28,7 @@ def to_json(audit: Audit) -> dict[str, Any]:
             for phase, compiled in audit.phases.items()
         ],
         "allreduce": None if audit.allreduce is None else _phase(audit.allreduce, link_rate),
+        "memory": None if audit.memory is None else audit.memory._asdict(),
     }
 
 
@@ -109,7 +111,16 @@ def tables(audit: Audit) -> list[Table]:
             f"{compiled.peak_memory / 1e9:.2f}",
             f"{compiled.seconds:.0f} s",
         )
-    return [sent, timing]
+    return [sent, timing] if audit.memory is None else [sent, timing, _memory_table(audit.memory)]
+
+
+def _memory_table(memory: Memory) -> Table:
+    table = titled("Peak memory per device in GB", "Each stage includes the training state.")
+    sizes = {"state": memory.state, **memory.peaks, "available": memory.available}
+    for name in sizes:
+        table.add_column(name, justify="right")
+    table.add_row(*("–" if size is None else f"{size / 1e9:.3g}" for size in sizes.values()))
+    return table
 
 
 def _groups(audit: Audit) -> str:

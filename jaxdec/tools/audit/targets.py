@@ -60,6 +60,7 @@ class Chip:
         between hosts.
       latency: the latency of a message in seconds.
       gpu: the remaining fields of `GPU_DESCRIPTION`.
+      memory: the device memory in bytes, or None if it is unknown.
     """
 
     flops: float
@@ -68,6 +69,7 @@ class Chip:
     network_rate: float | None
     latency: float = 10e-6
     gpu: dict[str, Any] | None = None
+    memory: int | None = None
 
     @property
     def leaving_rate(self) -> float:
@@ -92,13 +94,13 @@ CHIPS = {
             memory_rate=3.352e12,
             link_rate=450e9,
             network_rate=8 * 50e9,
+            memory=84942979072,
             gpu=dict(
                 shared_memory=233472,
                 cores=132,
                 units=128,
                 cache=52428800,
                 clock=1.98,
-                memory=84942979072,
                 block_memory=232448,
                 capability=9,
                 name="NVIDIA H100 80GB HBM3",
@@ -109,13 +111,13 @@ CHIPS = {
             memory_rate=2.039e12,
             link_rate=300e9,
             network_rate=8 * 25e9,
+            memory=85100068864,
             gpu=dict(
                 shared_memory=167936,
                 cores=108,
                 units=64,
                 cache=41943040,
                 clock=1.41,
-                memory=85100068864,
                 block_memory=166912,
                 capability=8,
                 name="NVIDIA A100-SXM4-80GB",
@@ -123,9 +125,19 @@ CHIPS = {
         ),
     },
     "tpu": {
-        "v5e": Chip(flops=197e12, memory_rate=819e9, link_rate=50e9, network_rate=None),
-        "v5p": Chip(flops=459e12, memory_rate=2.765e12, link_rate=100e9, network_rate=None),
-        "v6e": Chip(flops=918e12, memory_rate=1.64e12, link_rate=100e9, network_rate=None),
+        "v5e": Chip(
+            flops=197e12, memory=16 * 10**9, memory_rate=819e9, link_rate=50e9, network_rate=None
+        ),
+        "v5p": Chip(
+            flops=459e12,
+            memory=95 * 10**9,
+            memory_rate=2.765e12,
+            link_rate=100e9,
+            network_rate=None,
+        ),
+        "v6e": Chip(
+            flops=918e12, memory=32 * 10**9, memory_rate=1.64e12, link_rate=100e9, network_rate=None
+        ),
     },
 }
 # Nominal values, not measured ones. Only fractions and ratios are meaningful for a CPU target.
@@ -222,7 +234,9 @@ def _cuda(name: str, chip: Chip, kind: str, sizes: list[int]) -> Target:
     found = _abstract_devices(
         name,
         platform="cuda",
-        target_config=GPU_DESCRIPTION.format(memory_rate=chip.memory_rate, **chip.gpu),
+        target_config=GPU_DESCRIPTION.format(
+            memory=chip.memory, memory_rate=chip.memory_rate, **chip.gpu
+        ),
         topology=f"{hosts}x1x{each}",  # XLA treats each GPU host as a slice
     )
     return Target(name, "cuda", chip, found, tuple(i // each for i in range(len(found))))

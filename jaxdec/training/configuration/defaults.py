@@ -276,7 +276,21 @@ FIELDS: dict[str, tuple[object, str]] = {
         "Number of blocks (gpt), or of encoder and of decoder blocks (transformer).",
     ),
     "model.heads": (int, "Number of attention heads (gpt, transformer)."),
-    "model.mlp": (int, "Hidden width of the feed-forward layers (transformer)."),
+    "model.mlp": (int, "Hidden width of the feed-forward layers (gpt, transformer)."),
+    "model.kv_heads": (int, "Number of key-value heads, for grouped-query attention (gpt)."),
+    "model.rope_base": (float, "Base of the rotary embeddings. Defaults to 10000 (gpt, 'llama')."),
+    "model.tie_embeddings": (
+        bool,
+        "Share the input and output embeddings. Defaults to True (gpt).",
+    ),
+    "model.scan_layers": (
+        bool,
+        "Run the blocks in a loop, so that compile time does not grow with depth (gpt).",
+    ),
+    "model.flash_attention": (
+        bool,
+        "Use cuDNN's flash attention where it is supported. Defaults to True (gpt).",
+    ),
     "model.style": (str, "Architecture: 'gpt2' or 'llama' (gpt)."),
     "model.vocabulary_multiple": (
         int,

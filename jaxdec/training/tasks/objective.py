@@ -13,7 +13,7 @@ import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
-from jaxdec.models import builders
+from jaxdec.models import builders, node_mesh
 from jaxdec.models.adapters.base import is_key
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.training.placement import to_host
@@ -107,10 +107,10 @@ class MeshObjective(Objective):
         *,
         train: bool,
     ) -> tuple[jax.Array, Metrics, PyTree]:
-        if self.gathers and not jax.sharding.get_abstract_mesh().empty:
-            params, frozen = jax.lax.with_sharding_constraint((params, frozen), jax.P())
         single_device = functools.partial(super().__call__, train=train)
-        return meshless.call(single_device, params, statistics, frozen, batch, key)
+        with node_mesh.recorded(fsdp=self.gathers):
+            params, frozen = node_mesh.gather_unstacked((params, frozen))
+            return meshless.call(single_device, params, statistics, frozen, batch, key)
 
 
 def _with_node_axis(f: Callable[[], Any]) -> Any:

@@ -21,6 +21,7 @@ SWEPT = sorted(set(FILES) - {"default", "quickstart"})
 ARGUMENTS = {
     "cifar10": ("resnet20", "vgg16"),
     "imagenet_decentlam": ("2k", "8k", "16k", "32k"),
+    "llama": ("1b", "7b"),
     "transformer_wmt14": ("base", "big"),
 }
 CASES = [
@@ -51,6 +52,8 @@ PARAMETERS = {
     ("gpt2_small",): 124_475_904,
     ("imagenet_accumulated_adam",): 25_557_032,
     ("imagenet_decentlam", "2k"): 25_557_032,
+    ("llama", "1b"): 1_100_048_384,
+    ("llama", "7b"): 7_241_732_096,
     ("stdlib_gpt",): 1_057_152,
     ("transformer_wmt14", "base"): 63_045_632,
     ("transformer_wmt14", "big"): 214_171_648,
@@ -59,6 +62,7 @@ PARAMETERS = {
 
 def _config(name, *arguments, **fields):
     config = importlib.import_module(f"configs.{name}").get_config(*arguments)
+    config.mesh.model = min(config.mesh.model, 2)  # the tests have only eight devices
     config.update_from_flattened_dict(fields)
     return config
 

@@ -1,0 +1,90 @@
+"""Tells layers how their node's devices are arranged, since models are traced without a mesh."""
+
+import contextlib
+import contextvars
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import jax
+from flax import nnx
+from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
+
+from jaxdec._typing import PyTree
+
+
+class StackedParam(nnx.Param):
+    """One parameter of all layers of a `LayerStack`, which gathers it one layer at a time."""
+
+
+class _Layout(NamedTuple):
+    mesh: AbstractMesh
+    fsdp: bool
+
+
+_LAYOUT = contextvars.ContextVar[_Layout]("layout")
+
+
+def _layout() -> _Layout:
+    return _LAYOUT.get(_Layout(jax.sharding.get_abstract_mesh(), fsdp=False))
+
+
+@contextlib.contextmanager
+def recorded(*, fsdp: bool) -> Iterator[None]:
+    """Records the current mesh, and whether its axis "model" is used for FSDP."""
+    mesh = jax.sharding.get_abstract_mesh()
+    token = _LAYOUT.set(_Layout(mesh, fsdp and not mesh.empty))
+    try:
+        yield
+    finally:
+        _LAYOUT.reset(token)
+
+
+def gather(params: PyTree) -> PyTree:
+    """Returns parameters replicated across the node's devices under FSDP, or else unchanged."""
+    mesh, fsdp = _layout()
+    if not fsdp:
+        return params
+    return jax.lax.with_sharding_constraint(params, NamedSharding(mesh, PartitionSpec()))
+
+
+def gather_unstacked(params: PyTree) -> PyTree:
+    """Applies `gather` to every parameter that is not a `StackedParam`."""
+    return jax.tree.map(lambda x: x if _is_stacked(x) else gather(x), params, is_leaf=_is_stacked)
+
+
+def has_stacked(params: PyTree) -> bool:
+    """Returns whether a tree contains a `StackedParam`."""
+    return any(map(_is_stacked, jax.tree.leaves(params, is_leaf=_is_stacked)))
+
+
+def _is_stacked(x: Any) -> bool:
+    return isinstance(x, StackedParam)
+
+
+def attend_per_device(
+    attend: Callable[..., jax.Array], q: jax.Array, k: jax.Array, v: jax.Array
+) -> jax.Array:
+    """Calls an attention kernel on each device's share of the examples and heads.
+
+    JAX cannot partition cuDNN's kernel automatically inside the `shard_map` over nodes.
+    """
+    mesh, fsdp = _layout()
+    if not mesh.manual_axes or not mesh.auto_axes:
+        return attend(q, k, v)
+
+    def dividing(size: int, *names: str) -> tuple[str, ...]:
+        axes = []
+        for name in names:
+            if name in mesh.auto_axes and size % mesh.shape[name] == 0:
+                axes.append(name)
+                size //= mesh.shape[name]
+        return tuple(axes)
+
+    if fsdp:
+        spec = PartitionSpec(dividing(len(k), "data", "model"))
+    else:
+        spec = PartitionSpec(dividing(len(k), "data"), None, dividing(k.shape[2], "model"))
+    with jax.sharding.use_abstract_mesh(mesh):
+        return jax.shard_map(
+            attend, in_specs=spec, out_specs=spec, axis_names=set(mesh.auto_axes), check_vma=False
+        )(q, k, v)

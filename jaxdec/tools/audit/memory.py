@@ -1,0 +1,102 @@
+"""Peak device memory in each stage of a run, and advice for a run that does not fit."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import jax
+
+from jaxdec.tools.audit.targets import Target
+from jaxdec.training.build import Run
+
+# JAX's default for XLA_PYTHON_CLIENT_MEM_FRACTION, and a value that still leaves room for NCCL.
+DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
+
+Buffers = Mapping[str, int]
+
+
+class Memory(NamedTuple):
+    """The memory that a run needs on each device.
+
+    Attributes:
+      peaks: the peak bytes of "initialization", "step" and, if there is test data, "evaluation".
+      state: the bytes of the parameters, the optimizer state and one batch.
+      available: the bytes that JAX can use by default, or None for a CPU target.
+      advice: one sentence for each stage that does not fit.
+    """
+
+    peaks: dict[str, int]
+    state: int
+    available: int | None
+    advice: list[str]
+
+
+def buffers(compiled: jax.stages.Compiled) -> dict[str, int]:
+    """Returns the compiler's memory analysis, in bytes per device by kind of buffer."""
+    analysis = compiled.memory_analysis()
+    names = {"argument": "argument", "output": "output", "alias": "alias", "temporary": "temp"}
+    return {kind: getattr(analysis, f"{name}_size_in_bytes") for kind, name in names.items()}
+
+
+def peak(sizes: Buffers) -> int:
+    """Returns the bytes of one executable's arguments, temporaries and unaliased outputs."""
+    return sizes["argument"] + sizes["output"] - sizes["alias"] + sizes["temporary"]
+
+
+def summarize(
+    run: Run,
+    target: Target,
+    initialization: Sequence[Buffers],
+    steps: Sequence[Buffers],
+    evaluation: Sequence[Buffers],
+) -> Memory:
+    """Combines the `buffers` of each stage's executables, which run one after another.
+
+    The whole training state is counted in every stage. During evaluation, so are the outputs of all
+    its executables, such as the mean model.
+    """
+    state = max(step["argument"] for step in steps)
+
+    def beside(resident: int, executables: Sequence[Buffers]) -> int:
+        return max(max(resident + each["temporary"], peak(each)) for each in executables)
+
+    peaks = {"initialization": beside(state, initialization), "step": max(map(peak, steps))}
+    if evaluation:
+        peaks["evaluation"] = beside(state + sum(each["output"] for each in evaluation), evaluation)
+    capacity = target.chip.memory
+    if capacity is None:
+        return Memory(peaks, state, None, [])
+    is_gpu = target.platform == "cuda"
+    available = int(capacity * DEFAULT_GPU_FRACTION) if is_gpu else capacity
+    advice = []
+    for stage, needed in peaks.items():
+        if needed <= available:
+            continue
+        remedies = list(_activation_remedies(run, stage)) if state < available else []
+        if is_gpu and needed <= MAX_GPU_FRACTION * capacity:
+            remedies.insert(0, f"XLA_PYTHON_CLIENT_MEM_FRACTION={MAX_GPU_FRACTION}")
+        remedies.append(f"a config.mesh.model above {run.config.mesh.model}, to shard the model")
+        advice.append(
+            f"The {stage} will not fit: it needs {needed / 1e9:.3g} GB per device, and "
+            f"{available / 1e9:.3g} GB are available. Try {', or '.join(remedies)}."
+        )
+    return Memory(peaks, state, available, advice)
+
+
+def _activation_remedies(run: Run, stage: str) -> Iterator[str]:
+    """Yields the options, not yet in use, that reduce the temporary memory of a stage."""
+    config, shards = run.config, run.settings.mesh.batch_shards
+    if stage == "evaluation" and run.eval_rows > shards:
+        yield f"a config.eval_batch below {run.eval_rows}"
+    if stage != "step":
+        return
+    name = config.model.name if config.task.file is None else None
+    if name in ("gpt", "transformer") and not config.model.remat:
+        yield "config.model.remat=True"
+    is_fsdp = config.mesh.model > 1 and config.model_parallel == "fsdp"
+    if name == "gpt" and is_fsdp and not config.model.scan_layers:
+        yield "config.model.scan_layers=True"
+    if name not in (None, "mlp") and config.model.dtype != "bfloat16":
+        yield "config.model.dtype=bfloat16"
+    rows = config.batch_size // config.nodes // shards
+    if more := [n for n in range(config.accumulate + 1, rows + 1) if rows % n == 0]:
+        yield f"config.accumulate={more[0]}"
