@@ -67,6 +67,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Many machines:
       - Many devices and hosts: hosts.md
+      - Large models: large-models.md
       - Launching: launch.md
       - Local steps for slow links: slow-links.md
       - Asynchronous workers and slow links: asynchronous.md

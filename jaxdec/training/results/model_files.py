@@ -1,6 +1,8 @@
 """Writes a model's arrays to an Orbax checkpoint or a safetensors file."""
 
 import importlib.util
+import pathlib
+import tempfile
 
 import jax
 import numpy as np
@@ -52,4 +54,14 @@ def _write_safetensors(arrays: PyTree, out: storage.Path) -> None:
     import safetensors.numpy
 
     tensors = {name: _as_numpy(x) for name, x in named_leaves(arrays).items()}
-    storage.write_atomically(out, safetensors.numpy.save(tensors))
+    # Serializing in memory would need two more copies of the model.
+    with tempfile.TemporaryDirectory(dir=None if storage.is_remote(out) else out.parent) as folder:
+        partial = pathlib.Path(folder, out.name)
+        try:
+            safetensors.numpy.save_file(tensors, partial)
+        except safetensors.SafetensorError as error:
+            raise OSError(str(error)) from error
+        if storage.is_remote(out):
+            storage.write_atomically(out, partial.read_bytes())
+        else:
+            partial.replace(out)
