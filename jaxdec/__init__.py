@@ -28,6 +28,7 @@ __all__ = [
     "load",
     "load_arrays",
     "nodes",
+    "testing",
     "topology",
     "wire",
 ]
@@ -53,7 +54,7 @@ _MODULES = {
 }
 
 if TYPE_CHECKING:
-    from jaxdec import algorithms, analysis, nodes, topology
+    from jaxdec import algorithms, analysis, nodes, testing, topology
     from jaxdec.data.sources import each_node
     from jaxdec.distributed.script import initialize
     from jaxdec.gossip import Gossip, exchange, wire

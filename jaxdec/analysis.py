@@ -9,7 +9,7 @@ import numpy as np
 from jaxdec import algorithms
 from jaxdec.algorithms import linear
 from jaxdec.algorithms.linear import Step
-from jaxdec.topology import Topology, by_name, is_connected, iteration, lazy, spectrum
+from jaxdec.topology import Topology, by_name, is_connected, iteration, lazy, spectrum, trees
 from jaxdec.topology.blocks import edges
 from jaxdec.topology.core import GIVEN_TOLERANCE, TOLERANCE
 
@@ -21,7 +21,8 @@ def consensus_factor(topology: Topology) -> float:
       topology: The communication graph, with mixing matrices W_0, …, W_{p−1}.
 
     Returns:
-      ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, which is zero if one period computes the global average.
+      ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, which is zero if one period computes the global average. For a
+      column-stochastic topology, it is the second largest |eigenvalue| of that product.
 
     Examples:
       >>> import jaxdec
@@ -29,6 +30,8 @@ def consensus_factor(topology: Topology) -> float:
       >>> round(consensus_factor(jaxdec.topology.one_peer_ring(8)), 3)
       0.707
     """
+    if topology.column_stochastic:
+        return float(np.sort(np.abs(np.linalg.eigvals(topology.period_matrix())))[-2])
     return spectrum.norm(topology)
 
 
@@ -89,6 +92,8 @@ def spectral_radius(
     """
     if momentum is None:
         momentum = _default_momentum(algorithm)
+    if topology.column_stochastic and algorithm in algorithms.having(push_sum=True):
+        return max(momentum, 1 - spectral_gap(topology))
     return _radii(_step(algorithm, nesterov), topology, mu)(momentum)
 
 
@@ -202,6 +207,11 @@ def check(
       decentlam with momentum=0.9 is unstable on one_peer_exponential(8): ...
     """
     row = algorithms.TABLE[algorithm]
+    if row.needs_tree and not trees.is_tree(topology):
+        raise ValueError(f"{algorithm} needs a tree, but got {topology.name}; use binary_tree")
+    if row.push_sum and topology.column_stochastic:
+        _check_connected(topology)
+        return
     if row.zero_gradient is None or topology.n == 1:
         return
     _check_mixing(algorithm, topology)
@@ -273,8 +283,7 @@ def check_outer(
         )
 
 
-def _check_mixing(algorithm: str, topology: Topology) -> None:
-    """Raises ValueError unless the graph is connected and doubly stochastic."""
+def _check_connected(topology: Topology) -> None:
     rounds = [edges(topology, phase) for phase in topology.distinct_phases]
     adjacency = np.zeros((topology.n, topology.n), bool)
     for each in rounds:
@@ -284,7 +293,17 @@ def _check_mixing(algorithm: str, topology: Topology) -> None:
             f"{topology.name} is not connected over its period: some nodes cannot reach "
             "others; add edges, or use ring or one_peer_exponential"
         )
-    for each in rounds:
+
+
+def _check_mixing(algorithm: str, topology: Topology) -> None:
+    """Raises ValueError unless the graph is connected and doubly stochastic."""
+    _check_connected(topology)
+    if topology.column_stochastic:
+        raise ValueError(
+            f"{topology.name} is only column-stochastic, so {algorithm} would not preserve the "
+            "mean model; use the algorithm sgp, or a doubly stochastic graph"
+        )
+    for each in (edges(topology, phase) for phase in topology.distinct_phases):
         off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
         if off > GIVEN_TOLERANCE:
             raise ValueError(

@@ -267,7 +267,51 @@ def _accumulated_adamw(s, t, X, G, W, lr, *, window, b1, b2, eps, weight_decay, 
     return _adapt_and_mix(W, (1 - lr * weight_decay) * X, lr * direction, order)
 
 
+def _exact_diffusion(s, t, X, G, W, lr, *, momentum):
+    s["m"] = momentum * s["m"] + G
+    before, s["psi"] = X if t == 0 else s["psi"], X - lr * s["m"]
+    return (np.eye(len(W)) + W) / 2 @ (s["psi"] + X - before)
+
+
+def _momentum_tracking(s, t, X, G, W, lr, *, momentum):
+    s["u"] = momentum * s["u"] + G
+    X_next = W @ X - lr * (s["u"] - s["c"])
+    s["c"] = W @ (s["c"] - s["u"]) + s["u"]
+    return X_next
+
+
+def _dsgd_ac(s, t, X, G, W, lr, *, momentum, consensus_power, consensus_start, consensus_floor):
+    """Assumes that the learning rate does not rise after `consensus_start`."""
+    if t == consensus_start:
+        s["lr"] = lr
+    share = 1 if t < consensus_start else max((lr / s["lr"]) ** consensus_power, consensus_floor)
+    s["m"] = momentum * s["m"] + G
+    return (1 - share) * X + share * W @ X - lr * s["m"]
+
+
+def _sgp(s, t, Z, G, W, lr, *, momentum):
+    if t == 0:
+        s["x"], s["w"] = Z, np.ones((len(Z), 1))
+    s["m"] = momentum * s["m"] + G
+    s["x"], s["w"] = W @ (s["x"] - lr * s["m"]), W @ s["w"]
+    return s["x"] / s["w"]
+
+
+def _relay_sgd(s, t, X, G, W, lr, *, momentum):
+    """The closed form: a model from d hops away arrives d − 1 steps late, with weight 1/n."""
+    n = len(W)
+    hops = sum(np.linalg.matrix_power(W, k) == 0 for k in range(n))
+    s["m"] = momentum * s["m"] + G
+    s["past"] = [X - lr * s["m"], *([X] * n if t == 0 else s["past"][:n])]
+    return np.stack(s["past"])[np.maximum(hops - 1, 0), np.arange(n)].mean(axis=1)
+
+
 COUPLED = {
+    "exact_diffusion": _exact_diffusion,
+    "momentum_tracking": _momentum_tracking,
+    "dsgd_ac": _dsgd_ac,
+    "sgp": _sgp,
+    "relay_sgd": _relay_sgd,
     "dsgd": _dsgd,
     "dmsgd": _dmsgd,
     "awc_dmsgd": _awc_dmsgd,

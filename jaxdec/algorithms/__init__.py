@@ -24,6 +24,7 @@ from jaxdec.algorithms.table import (
     bytes_sent,
     default_of,
     having,
+    register,
     waits_for_gradient,
 )
 
@@ -42,6 +43,7 @@ __all__ = [
     "having",
     "local_steps",
     "outer",
+    "register",
     "scale_by_accumulated_adam",
     "waits_for_gradient",
 ]

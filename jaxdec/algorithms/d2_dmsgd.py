@@ -53,6 +53,52 @@ def d2_dmsgd(
       >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
       [1. 1.]
     """
+    core = _d2("d2_dmsgd", gossip, learning_rate, momentum, lazy=False)
+    return blocks.prepared(core, weight_decay, clip_norm)
+
+
+def exact_diffusion(
+    gossip: Gossip,
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float = 0.0,
+    weight_decay: float = 0.0,
+    clip_norm: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Creates exact diffusion, which is `d2_dmsgd` with the lazy mixing matrix (I + W)/2.
+
+    It has no condition on the eigenvalues of W. With the default momentum of zero, it is the
+    algorithm of Yuan et al. (arXiv 1702.05122).
+
+    Args:
+      gossip: The gossip operator. Its matrix W must be static, symmetric and doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.chain(2)
+      >>> tx = jaxdec.algorithms.exact_diffusion(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [0.75 1.25]
+    """
+    core = _d2("exact_diffusion", gossip, learning_rate, momentum, lazy=True)
+    return blocks.prepared(core, weight_decay, clip_norm)
+
+
+def _d2(
+    name: str, gossip: Gossip, learning_rate: optax.ScalarOrSchedule, momentum: float, *, lazy: bool
+) -> optax.GradientTransformationExtraArgs:
     blocks.check_momentum(momentum=momentum)
 
     def init_fn(params: optax.Params) -> D2DmsgdState:
@@ -70,8 +116,8 @@ def d2_dmsgd(
         new_momentum = blocks.add(blocks.scale(momentum, state.momentum), updates)
         descent = blocks.scale(rate, new_momentum)
         step = blocks.subtract(state.correction, descent)
-        step = blocks.add(step, gossip(optax.apply_updates(params, step), phase, key))
+        delta = gossip(optax.apply_updates(params, step), phase, key)
+        step = blocks.add(step, blocks.scale(0.5, delta) if lazy else delta)
         return step, D2DmsgdState(new_momentum, blocks.add(step, descent))
 
-    core = blocks.stepped("d2_dmsgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
-    return blocks.prepared(core, weight_decay, clip_norm)
+    return blocks.stepped(name, init_fn, step_fn, learning_rate, gossip.explicit_phase)

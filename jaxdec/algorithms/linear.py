@@ -57,6 +57,18 @@ def d2(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     return np.block([[2 * W, -W], [eye, 0 * W]])
 
 
+def exact_diffusion(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
+    """Returns the transition matrix of D² on the lazy graph."""
+    return d2((_eye(W) + W) / 2, beta, mu)
+
+
+def momentum_tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
+    """Returns the transition matrix of m ← β m; X⁺ = W X − m + c; c ← W (c − m) + m."""
+    del mu
+    eye, zero = _eye(W), 0 * W
+    return np.block([[W, -beta * eye, eye], [zero, beta * eye, zero], [zero, beta * (eye - W), W]])
+
+
 def tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of gradient tracking: y ← W y; X⁺ = W (X − y)."""
     return averaged_momentum(W, 1.0, mu)

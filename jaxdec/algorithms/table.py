@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import jax
 import optax
 
 from jaxdec import errors
@@ -11,14 +12,18 @@ from jaxdec.algorithms import linear
 from jaxdec.algorithms.adam import accumulated_adamw, decentralized_adamw
 from jaxdec.algorithms.allreduce import allreduce
 from jaxdec.algorithms.choco import choco
-from jaxdec.algorithms.d2_dmsgd import d2_dmsgd
+from jaxdec.algorithms.d2_dmsgd import d2_dmsgd, exact_diffusion
 from jaxdec.algorithms.da_dmsgd import da_dmsgd
 from jaxdec.algorithms.decentlam import decentlam
 from jaxdec.algorithms.decentralize import awc_dmsgd, dmsgd, dsgd
 from jaxdec.algorithms.deep_squeeze import deep_squeeze
+from jaxdec.algorithms.dsgd_ac import dsgd_ac
 from jaxdec.algorithms.gradient_tracking import gradient_tracking
+from jaxdec.algorithms.momentum_tracking import momentum_tracking
 from jaxdec.algorithms.muon import muon
 from jaxdec.algorithms.qg_dmsgd import qg_dmsgd
+from jaxdec.algorithms.relay_sgd import relay_sgd
+from jaxdec.algorithms.sgp import sgp
 from jaxdec.algorithms.slowmo import slowmo
 from jaxdec.gossip import Gossip, all_reduce_bytes, wire
 
@@ -28,7 +33,7 @@ class Row(NamedTuple):
 
     Attributes:
       factory: Creates the transform from (gossip, learning_rate, **hyperparameters).
-      zero_gradient: Its transition matrix (see `linear`), or None if it does not gossip.
+      zero_gradient: Its transition matrix (see `linear`), or None if it uses no mixing matrix.
       models_sent: The number of model-sized messages per neighbour and step, or 0 for all-reduce.
       overlaps: Whether gossip can overlap with the gradient computation, in "awc" order.
       is_local: Whether it is a local optimizer plus parameter averaging, so that a single worker
@@ -39,6 +44,8 @@ class Row(NamedTuple):
       needs_static_symmetric: Whether the mixing matrix must be static and symmetric.
       has_exact_means: Whether the topology must include periodic global averages.
       nesterov: Its transition matrix with `nesterov=True`, if it has that option.
+      push_sum: Whether it accepts mixing matrices that are only column-stochastic.
+      needs_tree: Whether the graph must be a static undirected tree.
     """
 
     factory: Callable[..., optax.GradientTransformationExtraArgs]
@@ -51,6 +58,8 @@ class Row(NamedTuple):
     needs_static_symmetric: bool = False
     has_exact_means: bool = False
     nesterov: linear.Step | None = None
+    push_sum: bool = False
+    needs_tree: bool = False
 
 
 TABLE: dict[str, Row] = {
@@ -71,13 +80,55 @@ TABLE: dict[str, Row] = {
     "deep_squeeze": Row(deep_squeeze, linear.gossip_only, compresses=True),
     "dmsgd": Row(dmsgd, linear.local_momentum, is_local=True),
     "dsgd": Row(dsgd, linear.gossip_only, overlaps=True, is_local=True),
+    "dsgd_ac": Row(dsgd_ac, linear.awc_momentum, overlaps=True),
+    "exact_diffusion": Row(exact_diffusion, linear.exact_diffusion, needs_static_symmetric=True),
     "gradient_tracking": Row(gradient_tracking, linear.tracking, models_sent=2),
+    "momentum_tracking": Row(momentum_tracking, linear.momentum_tracking, models_sent=2),
     "muon": Row(muon, linear.gossip_only, is_local=True),
     "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global),
+    "relay_sgd": Row(relay_sgd, None, needs_tree=True),
+    "sgp": Row(sgp, linear.local_momentum, push_sum=True),
     "slowmo": Row(slowmo, linear.local_momentum, has_exact_means=True),
 }
 
 NAMES = {name: row.factory for name, row in TABLE.items()}
+BUILTIN = frozenset(TABLE)
+
+
+def register(
+    name: str,
+    factory: Callable[..., optax.GradientTransformationExtraArgs],
+    *,
+    models_sent: int = 1,
+    needs_static_symmetric: bool = False,
+) -> None:
+    """Makes your own algorithm available by name, to `fit`, `compare` and all commands.
+
+    Args:
+      name: The name. Registering it again replaces the earlier definition.
+      factory: A function `(gossip, learning_rate, **hyperparameters)` that returns an optax
+        transform. The trainer passes the learning rate as a schedule.
+      models_sent: How many model-sized trees it gossips per step, for the reported bytes.
+      needs_static_symmetric: Whether to reject graphs that are directed or vary over time.
+
+    Raises:
+      ValueError: If the name belongs to a built-in algorithm.
+
+    Examples:
+      >>> import optax
+      >>> from jaxdec import algorithms
+      >>> def lion(gossip, learning_rate, b1=0.9):
+      ...     return algorithms.decentralize(optax.lion(learning_rate, b1), gossip)
+      >>> algorithms.register("lion", lion)
+      >>> algorithms.default_of("lion", "b1")
+      0.9
+    """
+    if name in BUILTIN:
+        raise ValueError(f"algorithm {name!r} is built in; register yours under another name")
+    TABLE[name] = Row(
+        factory, linear.gossip_only, models_sent, needs_static_symmetric=needs_static_symmetric
+    )
+    NAMES[name] = factory
 
 
 def having(**facts: bool | int) -> tuple[str, ...]:
@@ -165,7 +216,7 @@ def waits_for_gradient(name: str, order: str | None = None) -> bool:
       >>> waits_for_gradient("decentlam"), waits_for_gradient("decentlam", order="awc")
       (True, False)
     """
-    return name != "awc_dmsgd" and (order or default_of(name, "order")) != "awc"
+    return name not in ("awc_dmsgd", "dsgd_ac") and (order or default_of(name, "order")) != "awc"
 
 
 def bytes_sent(
@@ -202,4 +253,6 @@ def bytes_sent(
         return all_reduce_bytes(params, gossip.topology.n)
     if row.compresses:
         return gossip.bytes_sent(params, phase, wire.compressor(compressor, keep))
+    if row.push_sum and gossip.topology.column_stochastic:
+        params = params, jax.ShapeDtypeStruct((), jax.numpy.result_type(float))  # The weight.
     return row.models_sent * gossip.bytes_sent(params, phase)

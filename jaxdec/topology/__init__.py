@@ -11,6 +11,8 @@ from jaxdec import errors
 from jaxdec.topology import schedules
 from jaxdec.topology.base_k import base_k
 from jaxdec.topology.core import Exchange, Round, Topology, is_connected
+from jaxdec.topology.directed import column_stochastic, drop_links, random_directed
+from jaxdec.topology.equitopo import equi_dynamic, equi_static
 from jaxdec.topology.schedules import (
     alternating_exponential_ring,
     from_matrices,
@@ -36,6 +38,7 @@ from jaxdec.topology.static import (
     symmetric_exponential,
     torus,
 )
+from jaxdec.topology.trees import binary_tree, chain
 
 
 def _hierarchical_by_name(n: int, outer: str = "ring", local: int = 1) -> Topology:
@@ -56,8 +59,12 @@ def _from_matrices_by_name(n: int, matrices: Any) -> Topology:
 NAMES: dict[str, Callable[..., Topology]] = {
     "alternating_exponential_ring": alternating_exponential_ring,
     "base_k": base_k,
+    "binary_tree": binary_tree,
+    "chain": chain,
     "complete": complete,
     "complete_bipartite": complete_bipartite,
+    "equi_dynamic": equi_dynamic,
+    "equi_static": equi_static,
     "erdos_renyi": erdos_renyi,
     "exponential": exponential,
     "from_matrices": _from_matrices_by_name,
@@ -68,16 +75,46 @@ NAMES: dict[str, Callable[..., Topology]] = {
     "odd_hops": odd_hops,
     "one_peer_exponential": one_peer_exponential,
     "one_peer_ring": one_peer_ring,
+    "random_directed": random_directed,
     "random_matching": random_matching,
     "ring": ring,
     "star": star,
     "symmetric_exponential": symmetric_exponential,
     "torus": torus,
 }
+BUILTIN = frozenset(NAMES)
+
+
+def register(name: str, factory: Callable[..., Topology]) -> None:
+    """Makes your own topology available by name, to `fit`, `compare` and all commands.
+
+    Args:
+      name: The name. Registering it again replaces the earlier definition.
+      factory: A function `(n, **options)` that returns a `Topology` of n nodes.
+
+    Raises:
+      ValueError: If the name belongs to a built-in topology.
+
+    Examples:
+      >>> import networkx
+      >>> from jaxdec import topology
+      >>> topology.register("wheel", lambda n: topology.from_networkx(networkx.wheel_graph(n)))
+      >>> topology.by_name("wheel", 5).messages(0)
+      16
+    """
+    if name in BUILTIN:
+        raise ValueError(f"topology {name!r} is built in; register yours under another name")
+    NAMES[name] = factory
 
 
 def by_name(
-    name: str, n: int, *, lazy: bool = False, mean_every: int | None = None, **fields: Any
+    name: str,
+    n: int,
+    *,
+    lazy: bool = False,
+    mean_every: int | None = None,
+    drop_probability: float | None = None,
+    **fields: Any,
 ) -> Topology:
     """Creates a topology from its name.
 
@@ -86,6 +123,7 @@ def by_name(
       n: The number of nodes.
       lazy: Whether to replace each mixing matrix W by (I + W)/2.
       mean_every: If set, the number of steps between global averages. It is applied after `lazy`.
+      drop_probability: If set, links fail at random with this probability. See `drop_links`.
       **fields: Further arguments of the constructor. Values of None are ignored.
 
     Returns:
@@ -102,6 +140,12 @@ def by_name(
     given = {field: value for field, value in fields.items() if value is not None}
     factory = errors.lookup("topology", NAMES, name, given, given=1)
     topology = factory(n, **given)
+    if not isinstance(topology, Topology) or topology.n != n:
+        raise ValueError(
+            f"topology {name!r} must return a Topology of {n} nodes; see from_matrices"
+        )
+    if drop_probability:
+        topology = drop_links(topology, drop_probability)
     if lazy:
         topology = schedules.lazy(topology)
     return topology if mean_every is None else with_mean(topology, mean_every)
@@ -114,9 +158,15 @@ __all__ = [
     "Topology",
     "alternating_exponential_ring",
     "base_k",
+    "binary_tree",
     "by_name",
+    "chain",
+    "column_stochastic",
     "complete",
     "complete_bipartite",
+    "drop_links",
+    "equi_dynamic",
+    "equi_static",
     "erdos_renyi",
     "exponential",
     "from_matrices",
@@ -130,7 +180,9 @@ __all__ = [
     "odd_hops",
     "one_peer_exponential",
     "one_peer_ring",
+    "random_directed",
     "random_matching",
+    "register",
     "ring",
     "star",
     "symmetric_exponential",

@@ -50,6 +50,8 @@ class Topology:
       local: The number of replicas per host, so that n = outer.n · local.
       means: The phases whose round is a global average, which runs as one `psum`.
       mean_every: The number of steps between the global averages added by `with_mean`, if any.
+      column_stochastic: Whether each self-weight makes its column sum to one, instead of its row.
+        Only push-sum (`sgp`) can use such a topology.
 
     Raises:
       ValueError: If there are no nodes or rounds, an exchange is invalid, a node's weights sum to
@@ -74,6 +76,7 @@ class Topology:
     local: int = 1
     means: frozenset[int] = frozenset()
     mean_every: int | None = None
+    column_stochastic: bool = False
 
     def __post_init__(self) -> None:
         # Drop exchanges in which no node receives anything.
@@ -88,7 +91,12 @@ class Topology:
         if not self.rounds:
             raise ValueError(f"topology {self.name}: it has no rounds; period must be at least 1")
         for phase, exchanges in enumerate(self.rounds):
-            _check_round(exchanges, self.n, where=f"topology {self.name}, phase {phase}")
+            _check_round(
+                exchanges,
+                self.n,
+                self.column_stochastic,
+                where=f"topology {self.name}, phase {phase}",
+            )
         for phase in self.means:
             if np.abs(self.matrix(phase) - 1 / self.n).max() > TOLERANCE:
                 raise ValueError(
@@ -109,7 +117,7 @@ class Topology:
             source = np.asarray(exchange.source)
             weight = np.broadcast_to(np.asarray(exchange.weight, np.float64), self.n)
             matrix[receiver, source] += np.where(source == receiver, 0.0, weight)
-        matrix[receiver, receiver] += 1.0 - matrix.sum(axis=1)
+        matrix[receiver, receiver] += 1.0 - matrix.sum(axis=0 if self.column_stochastic else 1)
         return matrix
 
     def period_matrix(self) -> np.ndarray:
@@ -163,7 +171,7 @@ class Topology:
         )
 
 
-def _check_round(exchanges: Round, n: int, where: str) -> None:
+def _check_round(exchanges: Round, n: int, by_sender: bool, where: str) -> None:
     receiver = np.arange(n)
     total = np.zeros(n)
     for source_, weight_ in exchanges:
@@ -175,7 +183,8 @@ def _check_round(exchanges: Round, n: int, where: str) -> None:
         senders = source[source != receiver]
         if len(np.unique(senders)) != len(senders):
             raise ValueError(f"{where}: source={source_} makes a node send twice in one exchange")
-        total += np.where(source == receiver, 0.0, weight)
+        sent = np.where(source == receiver, 0.0, weight)
+        total += np.bincount(source, sent, n) if by_sender else sent
     if np.any(total > 1 + TOLERANCE):
         raise ValueError(
             f"{where}: the neighbour weights of node {total.argmax()} sum to {total.max()}; "
@@ -254,7 +263,7 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
             raise ValueError(
                 f"matrix {phase} is not stochastic: row {row} sums to {sums[row]}, not 1"
             )
-        rounds.append(_color(_repaired(matrix)))
+        rounds.append(exchanges_of(_repaired(matrix)))
     return tuple(rounds)
 
 
@@ -275,7 +284,7 @@ def _repaired(matrix: np.ndarray) -> np.ndarray:
     return np.where(off, matrix / excess[:, None], matrix)
 
 
-def _color(matrix: np.ndarray) -> Round:
+def exchanges_of(matrix: np.ndarray) -> Round:
     """Decomposes a matrix into exchanges by edge colouring (König's alternating paths)."""
     n = len(matrix)
     support = (np.abs(matrix) > 1e-15) & ~np.eye(n, dtype=bool)

@@ -183,6 +183,8 @@ def _hosts(name: str, n: int, local: int) -> int:
 
 
 def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
+    if outer.column_stochastic:
+        raise ValueError(f"topology {name} needs a doubly stochastic outer graph, such as ring")
     n = outer.n * local
     rounds = tuple(_flatten(outer, phase, local) for phase in range(outer.period))
     return Topology(name, n, rounds, outer, local, outer.means, outer.mean_every)
@@ -243,7 +245,9 @@ def lazy(topology: Topology) -> Topology:
         tuple(Exchange(source, halve(weight)) for source, weight in exchanges)
         for exchanges in topology.rounds
     )
-    return Topology(f"lazy({topology.name})", topology.n, rounds)
+    return Topology(
+        f"lazy({topology.name})", topology.n, rounds, column_stochastic=topology.column_stochastic
+    )
 
 
 def with_mean(topology: Topology, every: int) -> Topology:
@@ -282,7 +286,14 @@ def with_mean(topology: Topology, every: int) -> Topology:
         mean if step in taken else topology.rounds[step % topology.period] for step in range(period)
     )
     means = taken | {step for step in range(period) if topology.is_mean(step)}
-    return Topology(name, topology.n, rounds, means=frozenset(means), mean_every=every)
+    return Topology(
+        name,
+        topology.n,
+        rounds,
+        means=frozenset(means),
+        mean_every=every,
+        column_stochastic=topology.column_stochastic,
+    )
 
 
 def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Path) -> Topology:

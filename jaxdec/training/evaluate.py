@@ -11,6 +11,7 @@ import numpy as np
 
 from jaxdec import nodes
 from jaxdec._typing import PyTree
+from jaxdec.algorithms import blocks
 from jaxdec.training.eval_batches import row_count
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.metrics import weighted_mean
@@ -75,16 +76,21 @@ class Evaluation:
         )
         self._scores = jax.jit(scores)
         self._recalibrate = jax.jit(recalibrated, out_shardings=replicated)
-        self._mean = jax.jit(nodes.mean, out_shardings=placement.shared((specs, REPLICATED)))
+        self._mean = jax.jit(_mean, out_shardings=placement.shared((specs, REPLICATED)))
         self._distance = jax.jit(consensus_distance, out_shardings=replicated)
 
     @functools.cached_property
     def _frozen(self) -> PyTree:
         return self._placement.replicate(self._model.frozen, self._frozen_specs)
 
-    def mean_model(self, params: PyTree, statistics: PyTree) -> tuple[PyTree, PyTree]:
-        """Returns the mean model's parameters and statistics, given those of all nodes."""
-        mean, statistics = self._mean((params, statistics))
+    def mean_model(
+        self, params: PyTree, statistics: PyTree, weights: jax.Array | None = None
+    ) -> tuple[PyTree, PyTree]:
+        """Returns the mean model's parameters and statistics, given those of all nodes.
+
+        `weights` are the `TrainState.node_weights`.
+        """
+        mean, statistics = self._mean(params, statistics, weights)
         return mean, self.recalibrate(mean, statistics)
 
     def recalibrate(self, params: PyTree, statistics: PyTree) -> PyTree:
@@ -106,20 +112,22 @@ class Evaluation:
         same_batch = shared((batch, number), (rows, REPLICATED))
         own_batch = placement.abstract((batch, number), (rows, REPLICATED))
         return {
-            "mean model": self._mean.lower((params, statistics)),
+            "mean model": self._mean.lower(params, statistics, None),
             "mean scores": self._mean_scores.lower(*mean, frozen, *own_batch),
             "node scores": self._node_scores.lower(params, statistics, frozen, *same_batch),
             "consensus distance": self._distance.lower(params),
         }
 
-    def __call__(self, params: PyTree, statistics: PyTree, step: int = 0) -> dict[str, np.ndarray]:
+    def __call__(
+        self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None
+    ) -> dict[str, np.ndarray]:
         """Evaluates parameters and batch statistics that are stacked over nodes, at `step`.
 
         Returns:
           "eval/NAME" for each metric of the mean model, "eval/NAME_nodes" with one value per node,
             and "consensus_distance". Metrics of a named test set begin with "eval/SET/".
         """
-        mean, found = functools.cache(lambda: self.mean_model(params, statistics)), {}
+        mean, found = functools.cache(lambda: self.mean_model(params, statistics, weights)), {}
         frozen = self._at_step(self._frozen, self._placement.replicate(np.int32(step)))
         for name, batches in self.test_sets.items():
             for metric, value in self._evaluate(batches, mean, params, statistics, frozen).items():
@@ -142,8 +150,10 @@ class Evaluation:
             for batch, number in group:
                 weights.append(row_count(batch))
                 placed = placement.replicate((batch, number), specs)
+                # Two batches in flight would need twice the temporary memory.
+                jax.block_until_ready(of_nodes[-1:])
                 of_nodes.append(self._node_scores(params, statistics, frozen, *placed))
-                jax.block_until_ready(of_nodes[-2:-1])  # At most two batches are in flight.
+            jax.block_until_ready(of_nodes[-1])
             of_mean += self._score_mean(mean(), frozen, group, specs)
         found = {}
         for suffix, scores in (("", of_mean), ("_nodes", of_nodes)):
@@ -179,6 +189,12 @@ class Evaluation:
             name: weighted_mean([each[name] for each in every], weights, axis=0)
             for name in (every[0] if every else {})
         }
+
+
+def _mean(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
+    if weights is not None:
+        params = jax.vmap(blocks.scale)(weights / weights.mean(), params)
+    return nodes.mean((params, statistics))
 
 
 def _groups(batches: Iterable[PyTree], size: int) -> Iterator[list[_Numbered]]:

@@ -5,6 +5,9 @@ from typing import Any
 import flax.struct
 import jax
 
+from jaxdec._typing import PyTree
+from jaxdec.models.adapters.base import by_name
+
 
 @flax.struct.dataclass
 class TrainState:
@@ -17,6 +20,18 @@ class TrainState:
     params: Any  # The trained parameters.
     statistics: Any  # Each node's model state, such as running batch statistics.
     opt_state: Any  # The optimizer state.
+
+    @property
+    def node_weights(self) -> jax.Array | None:
+        """Each node's weight in the mean model, or None if they are equal."""
+        return push_weights(self.opt_state)
+
+
+def push_weights(opt_state: PyTree) -> Any:
+    """Returns the push-sum weights in a live or saved optimizer state, or None if it has none."""
+    return next(
+        (x for name, x in by_name(opt_state).items() if name.endswith("inner.push_weight")), None
+    )
 
 
 AXES: Any = TrainState(step=None, params=0, statistics=0, opt_state=0)  # type: ignore[arg-type]

@@ -119,6 +119,8 @@ def _two_steps(make, x):
 def test_injected_hyperparameters_are_those_of_the_algorithm(name):
     make, fields = jaxdec.algorithms.NAMES[name], HYPERPARAMETERS.get(name, {})
     gossip = jaxdec.Gossip(jaxdec.topology.with_mean(jaxdec.topology.ring(4), every=1))
+    if jaxdec.algorithms.TABLE[name].needs_tree:
+        gossip = jaxdec.Gossip(jaxdec.topology.chain(4))
 
     def both(x):
         injected = optax.inject_hyperparams(make)

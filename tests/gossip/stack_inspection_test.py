@@ -32,6 +32,8 @@ def _trace_on_mesh(f):
 def test_an_explicit_phase_never_reads_the_stack(name):
     topology = jaxdec.topology.with_mean(TOPOLOGY, 3)
     fields = {}
+    if jaxdec.algorithms.TABLE[name].needs_tree:
+        topology = jaxdec.topology.chain(4)
     if jaxdec.algorithms.TABLE[name].compresses:
         topology, fields = jaxdec.topology.ring(4), {"consensus_rate": 0.5}
     gossip = jaxdec.Gossip(topology, explicit_phase=True)

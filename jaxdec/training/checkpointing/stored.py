@@ -1,5 +1,6 @@
 """Reads single nodes or their mean from a checkpoint, in memory independent of the node count."""
 
+import dataclasses
 import functools
 import json
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ from jaxdec.training.checkpointing.stored_arrays import (
     place,
     row_of,
 )
+from jaxdec.training.state import push_weights
 
 
 def steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
@@ -49,6 +51,7 @@ class StoredState:
       step: The step of the checkpoint.
       tree: The saved `TrainState`, as nested dicts of `StoredArray`s.
       nodes: The number of saved nodes.
+      weights: The saved `TrainState.node_weights`.
     """
 
     def __init__(self, workdir: storage.Path, step: int, folders: Sequence[storage.Path] = ()):
@@ -59,6 +62,13 @@ class StoredState:
         self.tree = open_tree([path / "state" for path in self._paths])
         self.nodes: int = jax.tree.leaves(self.tree["params"])[0].shape[0]
         self._version = self._manifest()
+        self.weights = push_weights(self.tree.get("opt_state"))
+        if self.weights is not None:
+            self.weights = np.stack(list(self.weights.rows()))
+            weighted = functools.partial(
+                dataclasses.replace, weights=self.weights / self.weights.mean()
+            )
+            self.tree["params"] = jax.tree.map(weighted, self.tree["params"])
 
     def log(self) -> dict[str, Any]:
         """Returns the metrics "window" and, except for version 0.1.0, the parameters' "dtypes"."""

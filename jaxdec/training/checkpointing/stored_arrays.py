@@ -37,12 +37,14 @@ class StoredArray:
       name: The array's name in the checkpoint.
       shape: The shape of the whole array.
       dtype: The stored dtype.
+      weights: The factor of each row in `mean`, or None if all are one.
     """
 
     folders: Sequence[storage.Path]
     name: str
     shape: tuple[int, ...]
     dtype: np.dtype
+    weights: np.ndarray | None = None
 
     def read(self, index: Index = ()) -> np.ndarray:
         """Returns a slice of an array that is stored in a single checkpoint."""
@@ -70,6 +72,8 @@ class StoredArray:
         rows = self.rows(index)
         if not jnp.issubdtype(self.dtype, jnp.inexact):
             return np.asarray(nodes.mean(np.stack(list(rows))))
+        if self.weights is not None:
+            rows = map(np.multiply, self.weights, rows)
         total = np.array(next(rows), np.promote_types(self.dtype, np.float32))
         for row in rows:
             total += row

@@ -124,19 +124,26 @@ FIELDS: dict[str, tuple[object, str]] = {
         "Name of the graph, such as 'ring'. An unknown name lists the choices.",
     ),
     "topology.lazy": (False, "Use the mixing matrix (I + W)/2 instead of W."),
+    "topology.drop_probability": (float, "Probability that a link fails in a round."),
     "topology.mean_every": (
         int,
         "Steps between global averages. None means never, or 12 for slowmo, which needs them.",
     ),
-    "topology.symmetric": (bool, "Pair nodes by XOR of their indices (one_peer_exponential)."),
+    "topology.symmetric": (
+        bool,
+        "Pair nodes by XOR (one_peer_exponential), or link both ways (equi_static).",
+    ),
     "topology.local": (int, "Nodes per host (alternating_exponential_ring, hierarchical)."),
     "topology.outer": (str, "Name of the graph between hosts (hierarchical)."),
     "topology.rows": (int, "Number of rows (grid, torus)."),
-    "topology.k": (int, "Maximum number of neighbours per round (base_k)."),
-    "topology.period": (int, "Number of matchings before they repeat (random_matching)."),
+    "topology.k": (int, "Maximum number of neighbours per round (base_k, equi_static)."),
+    "topology.period": (
+        int,
+        "Number of rounds before they repeat (random_matching, equi_dynamic).",
+    ),
     "topology.bipartite": (bool, "Match even nodes only with odd nodes (random_matching)."),
-    "topology.probability": (float, "Probability of each edge (erdos_renyi)."),
-    "topology.seed": (int, "Seed for the random graph (random_matching, erdos_renyi)."),
+    "topology.probability": (float, "Probability of each edge (erdos_renyi, random_directed)."),
+    "topology.seed": (int, "Seed for the choice of links (all random graphs)."),
     "topology.matrices": (
         str,
         "A .npy file of mixing matrices with shape [n, n] or [period, n, n] (from_matrices).",
@@ -187,6 +194,12 @@ FIELDS: dict[str, tuple[object, str]] = {
         "Gossip step size α in (0, 1], required by choco and deep_squeeze. Use 0.3 for choco with "
         "top_k and keep=0.1.",
     ),
+    "algorithm.consensus_power": (
+        float,
+        "Gossip is scaled by this power of the learning rate's decay (dsgd_ac).",
+    ),
+    "algorithm.consensus_start": (int, "Step from which gossip is scaled (dsgd_ac)."),
+    "algorithm.consensus_floor": (float, "Lower limit of that scale (dsgd_ac)."),
     "algorithm.compressor": (
         str,
         "'top_k', 'random_k', 'int8', or None for no compression (choco, deep_squeeze).",

@@ -42,7 +42,7 @@ def collect_result(
     if isinstance(checkpoints, InMemory):
         state, _ = checkpoints.restore(run.settings.steps, run.abstract_state())
         stacked = state.params, state.statistics
-        nodes, mean = _to_host((stacked, run.evaluation().mean_model(*stacked)))
+        nodes, mean = _to_host((stacked, run.evaluation().mean_model(*stacked, state.node_weights)))
     else:
         saved = stored.latest(checkpoints.workdir)
         saved.verify(models_only=True)
@@ -64,7 +64,7 @@ def _mean_model(run: Run, saved: stored.StoredState, arrays: PyTree) -> tuple[Py
         return params, run.evaluation().recalibrate(params, statistics)
     like, sources = run.abstract_state(), range(saved.nodes)
     stacked = saved.restore({"params": like.params, "statistics": like.statistics}, sources)
-    return run.evaluation().mean_model(**stacked)
+    return run.evaluation().mean_model(**stacked, weights=saved.weights)
 
 
 def _to_host(tree: PyTree) -> PyTree:

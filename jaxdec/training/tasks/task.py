@@ -15,13 +15,16 @@ import jax
 from flax import nnx
 from ml_collections import ConfigDict
 
+from jaxdec import topology
 from jaxdec._typing import PyTree
+from jaxdec.algorithms import table
 from jaxdec.data import Dataset, Examples
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 
 # The value of `config.task.file` for a run of `fit`, whose task is not defined by a file.
 OBJECTS = "jaxdec.fit"
+_UNNAMED = "config.py"  # The name of a stored config file that defines no task.
 
 
 class Indexable(Protocol):
@@ -79,6 +82,8 @@ class Task:
 def record_file(config: ConfigDict, path: str) -> None:
     """Stores a config file's path and source in `config.task` if the file defines `task`.
 
+    If it only registers algorithms or topologies, only the source is stored.
+
     Args:
       config: The config that the file's `get_config` returned.
       path: The path of the file.
@@ -86,6 +91,18 @@ def record_file(config: ConfigDict, path: str) -> None:
     source = _read(path)
     if config.task.file is None and hasattr(_module(path, source), "task"):
         config.task.file, config.task.source = path, source
+    elif config.task.file is None and (
+        table.NAMES.keys() - table.BUILTIN or topology.NAMES.keys() - topology.BUILTIN
+    ):
+        config.task.source = source
+
+
+def repeat_registrations(config: ConfigDict) -> None:
+    """Executes a config's stored source if this process lacks its algorithm or topology."""
+    graphs = {config.topology.name, config.topology.outer} - {None}
+    is_known = config.algorithm.name in table.NAMES and graphs <= topology.NAMES.keys()
+    if config.task.source is not None and not is_known:
+        _module(config.task.file or _UNNAMED, config.task.source)
 
 
 def load(config: ConfigDict) -> Task:
@@ -129,10 +146,10 @@ def load(config: ConfigDict) -> Task:
 
 def announce_stored_code(config: ConfigDict, origin: object) -> None:
     """Tells the user if building a config that was read from `origin` executes Python code."""
-    if config.task.file not in (None, OBJECTS):
+    if config.task.file not in (None, OBJECTS) or config.task.source:
         print(
-            f"note: executing the Python code of {config.task.file} stored in {origin}; "
-            "jaxdec.load_arrays reads a workdir without executing anything",
+            f"note: executing the Python code of {config.task.file or _UNNAMED} stored in "
+            f"{origin}; jaxdec.load_arrays reads a workdir without executing anything",
             file=sys.stderr,
         )
 
@@ -154,7 +171,7 @@ def label(fields: dict[str, Any]) -> str | None:
     if ast.get_docstring(tree) is not None:
         del tree.body[0]
     digest = hashlib.sha256(ast.unparse(tree).encode()).hexdigest()[:8]
-    return f"{pathlib.Path(fields['file']).name} ({digest})"
+    return f"{pathlib.Path(fields['file'] or _UNNAMED).name} ({digest})"
 
 
 def _read(path: str) -> str:

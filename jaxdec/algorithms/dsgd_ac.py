@@ -1,0 +1,91 @@
+"""Decentralized SGD with adaptive consensus, which gossips less as the learning rate decays."""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdec.algorithms import blocks
+from jaxdec.gossip import Gossip
+
+
+class AdaptiveConsensusState(NamedTuple):
+    """State of `dsgd_ac`."""
+
+    momentum: optax.Updates  # The momentum buffer m.
+    steps: jax.Array  # The number of completed steps.
+    peak_rate: jax.Array  # The largest learning rate since `consensus_start`.
+
+
+def dsgd_ac(
+    gossip: Gossip,
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float = 0.9,
+    consensus_power: float = 3.0,
+    consensus_start: int = 0,
+    consensus_floor: float = 0.0,
+    weight_decay: float = 0.0,
+    clip_norm: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Creates DSGD-AC, which keeps the nodes apart late in training as a form of regularization.
+
+    The update is m ← β m + G; X⁺ = X + α (W X − X) − γ m, with α = max((γ/γ₀)^p, α_min) from step
+    `consensus_start` on, and α = 1 before (arXiv 2602.02899). γ₀ is the largest learning rate since
+    that step, so α stays 1 during a warm-up. With a constant rate this equals `awc_dmsgd`. The
+    nodes do not reach consensus, so use the mean model and recalibrate any batch statistics.
+
+    Args:
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      consensus_power: The exponent p.
+      consensus_start: The first step at which α may be below 1.
+      consensus_floor: The lower limit α_min, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.chain(2)
+      >>> tx = jaxdec.algorithms.dsgd_ac(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1.5 0.5]
+    """
+    blocks.check_momentum(momentum=momentum)
+    blocks.check_momentum(consensus_floor=consensus_floor)
+    blocks.check_not_negative(consensus_power=consensus_power, consensus_start=consensus_start)
+
+    def init_fn(params: optax.Params) -> AdaptiveConsensusState:
+        return AdaptiveConsensusState(
+            blocks.zeros_like(params), jnp.zeros([], jnp.int32), jnp.zeros([])
+        )
+
+    def step_fn(
+        updates: optax.Updates,
+        state: AdaptiveConsensusState,
+        params: optax.Params,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
+    ) -> tuple[optax.Updates, AdaptiveConsensusState]:
+        buffer = blocks.add(blocks.scale(momentum, state.momentum), updates)
+        now = jnp.asarray(rate, state.peak_rate.dtype)
+        peak = jnp.where(state.steps > consensus_start, jnp.maximum(state.peak_rate, now), now)
+        is_positive, divisor = blocks.divisor(peak, peak.dtype)
+        decay = jnp.where(is_positive, now / divisor, 1.0) ** consensus_power
+        delta = blocks.scale(jnp.maximum(decay, consensus_floor), gossip(params, phase, key))
+        step = blocks.subtract(delta, blocks.scale(rate, blocks.gradient_barrier(buffer)))
+        return step, AdaptiveConsensusState(buffer, optax.safe_increment(state.steps), peak)
+
+    core = blocks.stepped("dsgd_ac", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    return blocks.prepared(core, weight_decay, clip_norm)

@@ -1,0 +1,79 @@
+"""Momentum tracking, a momentum method without bias from non-IID data."""
+
+from typing import NamedTuple
+
+import jax
+import optax
+
+from jaxdec.algorithms import blocks
+from jaxdec.gossip import Gossip
+
+
+class MomentumTrackingState(NamedTuple):
+    """State of `momentum_tracking`."""
+
+    momentum: optax.Updates  # The momentum buffer m.
+    correction: optax.Updates  # The estimate c of how m differs from its mean over nodes.
+
+
+def momentum_tracking(
+    gossip: Gossip,
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float = 0.9,
+    weight_decay: float = 0.0,
+    clip_norm: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Creates momentum tracking, in which each node follows an estimate of the mean momentum.
+
+    The update is m ← β m + G; X⁺ = W X − γ (m − c); c ← W (c − m) + m. It sends twice as many bytes
+    as `dsgd`, and with full-batch gradients it converges to the optimum even with non-IID data.
+    This is the method of Takezawa et al. (arXiv 2209.15505), except that m and c start at zero,
+    which avoids an initial all-reduce.
+
+    Args:
+      gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.chain(2)
+      >>> tx = jaxdec.algorithms.momentum_tracking(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1.5 0.5]
+    """
+    blocks.check_momentum(momentum=momentum)
+
+    def init_fn(params: optax.Params) -> MomentumTrackingState:
+        return MomentumTrackingState(blocks.zeros_like(params), blocks.zeros_like(params))
+
+    def step_fn(
+        updates: optax.Updates,
+        state: MomentumTrackingState,
+        params: optax.Params,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
+    ) -> tuple[optax.Updates, MomentumTrackingState]:
+        buffer = blocks.add(blocks.scale(momentum, state.momentum), updates)
+        first, second = (None, None) if key is None else jax.random.split(key)
+        direction = blocks.subtract(state.correction, buffer)
+        step = blocks.add(gossip(params, phase, first), blocks.scale(rate, direction))
+        correction = blocks.add(state.correction, gossip(direction, phase, second))
+        return step, MomentumTrackingState(buffer, correction)
+
+    core = blocks.stepped(
+        "momentum_tracking", init_fn, step_fn, learning_rate, gossip.explicit_phase
+    )
+    return blocks.prepared(core, weight_decay, clip_norm)

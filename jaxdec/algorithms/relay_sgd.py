@@ -1,0 +1,125 @@
+"""RelaySGD, which relays every node's model to all others along a tree."""
+
+from typing import NamedTuple
+
+import jax
+import numpy as np
+import optax
+
+from jaxdec._typing import PyTree
+from jaxdec.algorithms import blocks
+from jaxdec.gossip import Gossip, exchange, stack_inspection
+from jaxdec.gossip.permute import select_for_node
+from jaxdec.topology import Topology, trees
+
+
+class RelayState(NamedTuple):
+    """State of `relay_sgd`."""
+
+    momentum: optax.Updates  # The momentum buffer m.
+    received: tuple[optax.Params, ...]  # For each exchange, the mean model of the sender's branch.
+
+
+def relay_sgd(
+    gossip: Gossip,
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float = 0.9,
+    weight_decay: float = 0.0,
+    clip_norm: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Creates RelaySGD, in which nodes average all n models with equal weights, some delayed.
+
+    With m ← β m + G and y = x − γ m, node i sends to its neighbour j the sum of y_i and the
+    previous messages of its other neighbours. Its new model is the sum of y_i and the new messages,
+    divided by n. The initial model stands in for those that have not arrived yet (Vogels et al.,
+    arXiv 2110.04175). With full-batch gradients it converges to the optimum even with non-IID data.
+
+    Messages are sent as means rather than sums, so no counts are needed. The state holds as many
+    models as the tree's largest degree. Delays slow the progress per step, so use a larger learning
+    rate than for `dmsgd`.
+
+    Args:
+      gossip: The gossip operator. Its topology must be a static undirected tree, whose weights are
+        ignored. It must have no `wire_dtype` or `local_axis`.
+      learning_rate: The learning rate γ, a number or an optax schedule.
+      momentum: The momentum coefficient β, in [0, 1).
+      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      clip_norm: If set, each node's gradient is clipped to this global norm.
+
+    Returns:
+      An optax transform, whose `update` must be called inside a per-node function.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range, or `gossip` is unsuitable.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> topology = jaxdec.topology.chain(2)
+      >>> tx = jaxdec.algorithms.relay_sgd(jaxdec.Gossip(topology), learning_rate=0.5)
+      >>> def step(x):  # One step on the loss x²/2, whose gradient is x.
+      ...     updates, _ = tx.update(x, tx.init(x), x, phase=0)
+      ...     return x + updates
+      >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
+      [1. 1.]
+    """
+    blocks.check_momentum(momentum=momentum)
+    for field in ("wire_dtype", "local_axis"):
+        if (value := getattr(gossip, field)) is not None:
+            raise ValueError(f"{field}={value!r} is not supported by relay_sgd; set it to None")
+    sources = [each.source for each in gossip.topology.rounds[0]]
+    send_weights, mean_weights = _weights(gossip.topology)
+
+    def pull(own: PyTree, received: tuple[PyTree, ...], weights: np.ndarray) -> list[PyTree]:
+        """Returns the terms that turn `own` into its weighted mean with the received models."""
+        return [
+            blocks.scale(select_for_node(weight, gossip.axis_name), blocks.subtract(model, own))
+            for model, weight in zip(received, weights, strict=True)
+        ]
+
+    def init_fn(params: optax.Params) -> RelayState:
+        return RelayState(blocks.zeros_like(params), (params,) * len(sources))
+
+    def step_fn(
+        updates: optax.Updates,
+        state: RelayState,
+        params: optax.Params,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
+    ) -> tuple[optax.Updates, RelayState]:
+        buffer = blocks.add(blocks.scale(momentum, state.momentum), updates)
+        if not gossip.explicit_phase:
+            stack_inspection.check_none_skips(gossip.axes)
+        step = blocks.scale(-rate, buffer)
+        own = optax.apply_updates(params, step)
+
+        def relay(source: tuple[int, ...], weights: np.ndarray) -> PyTree:
+            message = blocks.add(own, *pull(own, state.received, weights))
+            return jax.tree.map(lambda x: exchange(x, source, gossip.axis_name), message)
+
+        received = tuple(map(relay, sources, send_weights))
+        return blocks.add(step, *pull(own, received, mean_weights)), RelayState(buffer, received)
+
+    core = blocks.stepped("relay_sgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    return blocks.prepared(core, weight_decay, clip_norm)
+
+
+def _weights(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the weights of the received models in each node's messages and in its new model.
+
+    Their shapes are [sending exchange, receiving exchange, node] and [receiving exchange, node].
+    """
+    if not trees.is_tree(topology):
+        raise ValueError(
+            f"relay_sgd needs a static undirected tree, but got {topology.name}; use binary_tree, "
+            "chain or star"
+        )
+    n, sizes = topology.n, trees.branch_sizes(topology)
+    sources = np.array([each.source for each in topology.rounds[0]], int).reshape(-1, n)
+    counts = sizes[np.arange(n), sources]
+    send = np.zeros((len(sources), *counts.shape))
+    for (index, receiver), sender in np.ndenumerate(sources):
+        if sender != receiver:
+            others = counts[:, sender] * (sources[:, sender] != receiver)
+            send[index, :, sender] = others / sizes[receiver, sender]
+    return send, counts / n

@@ -1,0 +1,127 @@
+"""Column-stochastic graphs for push-sum, and unreliable links."""
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from jaxdec.topology.core import (
+    GIVEN_TOLERANCE,
+    Topology,
+    exchanges_of,
+)
+from jaxdec.topology.static import at_least
+
+
+def column_stochastic(matrices: Sequence[np.ndarray] | np.ndarray) -> Topology:
+    """Creates a topology for `sgp` from matrices whose columns sum to one.
+
+    Args:
+      matrices: An array [n, n] or [period, n, n]. Entry [i, j] is the share that j sends to i.
+
+    Returns:
+      The topology.
+
+    Raises:
+      ValueError: If a matrix is not square and column-stochastic with a positive diagonal.
+
+    Examples:
+      >>> from jaxdec import topology
+      >>> topology.column_stochastic([[0.5, 0.25], [0.5, 0.75]]).matrix(0).sum(axis=1).tolist()
+      [0.75, 1.25]
+    """
+    stack = np.array(matrices, np.float64, ndmin=3)
+    if stack.ndim != 3 or stack.shape[1] != stack.shape[2]:
+        raise ValueError(f"matrices of shape {np.shape(matrices)} must be [n, n] or [period, n, n]")
+    for phase, matrix in enumerate(stack):
+        is_valid = (abs(matrix.sum(axis=0) - 1) <= GIVEN_TOLERANCE) & (matrix.min(axis=0) >= 0)
+        is_valid &= matrix.diagonal() > 0
+        if not is_valid.all():
+            raise ValueError(
+                f"column {is_valid.argmin()} of matrix {phase} is invalid; use weights ≥ 0 that "
+                "sum to one, with a positive diagonal entry"
+            )
+    return _by_columns(f"column_stochastic({stack.shape[1]}, period={len(stack)})", list(stack))
+
+
+def random_directed(n: int, probability: float | None = None, seed: int = 0) -> Topology:
+    """Creates a directed ring with additional random links, for `sgp`.
+
+    Each node splits its mass equally among itself and the nodes that it sends to.
+
+    Args:
+      n: The number of nodes, at least 2.
+      probability: The probability of each additional link. Defaults to 1/n.
+      seed: The seed of the random choices.
+
+    Returns:
+      The topology.
+
+    Raises:
+      ValueError: If an argument is out of range.
+
+    Examples:
+      >>> from jaxdec import topology
+      >>> topology.random_directed(8).column_stochastic
+      True
+    """
+    at_least("random_directed", n, 2)
+    at_least("random_directed", seed, 0, "seed")
+    probability = 1 / n if probability is None else probability
+    if not 0 <= probability <= 1:
+        raise ValueError(f"topology random_directed: {probability=} must be in [0, 1]")
+    eye = np.eye(n, dtype=bool)
+    links = (
+        eye | np.roll(eye, 1, axis=0) | (np.random.default_rng(seed).random((n, n)) < probability)
+    )
+    return _by_columns(
+        f"random_directed({n}, {probability:.3g}, {seed=})", [links / links.sum(axis=0)]
+    )
+
+
+def drop_links(topology: Topology, probability: float, period: int = 8, seed: int = 0) -> Topology:
+    """Removes links at random from each round, to model an unreliable network.
+
+    The sender keeps the share that a failed link would have carried. In a symmetric round, a link
+    fails in both directions, so the matrix stays doubly stochastic. A directed round becomes only
+    column-stochastic, and then needs `sgp`.
+
+    Args:
+      topology: The graph without failures.
+      probability: The probability that a link fails in a round, in [0, 1).
+      period: The steps after which failures repeat, rounded up to a multiple of the graph's period.
+      seed: The seed of the random choices.
+
+    Returns:
+      The topology.
+
+    Raises:
+      ValueError: If an argument is out of range, or the topology comes from `with_mean`.
+
+    Examples:
+      >>> from jaxdec import topology
+      >>> topology.drop_links(topology.one_peer_exponential(8), 0.2).period
+      9
+    """
+    at_least("drop_links", period, 1, "period")
+    at_least("drop_links", seed, 0, "seed")
+    if not 0 <= probability < 1:
+        raise ValueError(f"topology drop_links: {probability=} must be in [0, 1)")
+    if topology.mean_every is not None:
+        raise ValueError(f"{topology.name} has global averages; use with_mean(drop_links(...))")
+    rng, matrices = np.random.default_rng(seed), []
+    for step in range(math.ceil(period / topology.period) * topology.period):
+        matrix = topology.matrix(step)
+        fails = rng.random(matrix.shape) < probability
+        if np.allclose(matrix, matrix.T):
+            fails = np.triu(fails) | np.triu(fails).T
+        lost = matrix * fails
+        matrices.append(matrix - lost + np.diag(lost.sum(axis=0)))
+    return _by_columns(f"drop_links({topology.name}, {probability:g}, {seed=})", matrices)
+
+
+def _by_columns(name: str, matrices: Sequence[np.ndarray]) -> Topology:
+    """Returns the topology of column-stochastic matrices: an ordinary one if rows sum to 1 too."""
+    is_balanced = np.allclose(np.sum(matrices, axis=2), 1, rtol=0, atol=1e-12)
+    rounds = tuple(map(exchanges_of, matrices))
+    return Topology(name, len(matrices[0]), rounds, column_stochastic=not is_balanced)
