@@ -123,6 +123,7 @@ class Comparison:
         plots.label_axes(axes, xlabel, y, log=y.endswith(("loss", "consensus_distance")))
         if x == "bytes":
             axes.xaxis.set_major_formatter(EngFormatter("B"))
+            axes.locator_params("x", nbins=5)
         plots.add_legend(figure, "outside right upper")
         return figure
 
