@@ -14,7 +14,6 @@ from ml_collections import ConfigDict
 from rich.console import Console
 
 from jaxdec import engines, storage
-from jaxdec._compat.checkpoints import as_saved
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import hosts, script
 from jaxdec.distributed.world import World
@@ -24,8 +23,14 @@ from jaxdec.training import arguments, consistency
 from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
-from jaxdec.training.checkpointing import best, fingerprint, frozen, restore, workdir
-from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, check_locks, is_saved
+from jaxdec.training.checkpointing import best, fingerprint, frozen, restore, stored, workdir
+from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window, check_locks
+from jaxdec.training.configuration import elastic
+from jaxdec.training.mpi import recovery
+from jaxdec.training.mpi import result as mpi_result
+from jaxdec.training.mpi.checkpoints import NodeCheckpoints, SavedNodes, find_latest
+from jaxdec.training.mpi.disks import Disks
+from jaxdec.training.mpi.start import share_records, starting_state
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.console import screen, silenced
 from jaxdec.training.reporting.metrics import RunLog, read_records, summary_table, with_null
@@ -39,6 +44,7 @@ from jaxdec.training.run_context import (
     no_gc_of_existing_objects,
     wandb_board,
 )
+from jaxdec.training.state import TrainState
 from jaxdec.training.tasks.task import Data, Loss, Model, Trainable
 
 
@@ -229,7 +235,7 @@ def train_and_evaluate(
       world: The MPI processes, if the engine runs one node per process.
 
     Returns:
-      The run's summary. With MPI it is empty on all processes except the one that writes it.
+      The run's summary. With asynchronous MPI workers it is empty except on the leader.
 
     Raises:
       ConfigError: The config is invalid, or the folder holds a different run.
@@ -243,9 +249,7 @@ def train_and_evaluate(
         _console(world).print(summary_table(scores))
         return scores
     summary = train_run(consistency.build_alike(config, world), folder, world).summary
-    # With MPI, the process that has the summary prints it, because process 0 may have failed.
-    console = _console(None) if world is None else screen(quiet=not summary)
-    console.print(summary_table(summary))
+    _console(world).print(summary_table(summary))
     return summary
 
 
@@ -258,6 +262,7 @@ class OpenRun:
       summary: The summary, which is empty until the run has finished.
       records: The logged metrics.
       checkpoints: The run's checkpoints.
+      folder: The workdir, if there is one.
       context: The inputs for an engine, or None if the run had already finished.
       measured: What the engine returned. Setting it marks the run as finished.
     """
@@ -266,12 +271,13 @@ class OpenRun:
     summary: dict[str, Any]
     records: list[dict[str, Any]]
     checkpoints: Checkpoints | InMemory
+    folder: storage.Path | None
     context: RunContext | None = None
     measured: dict[str, Any] | None = None
 
 
 def _console(world: World | None) -> Console:
-    is_first = jax.process_index() == 0 if world is None else world.rank == 0
+    is_first = jax.process_index() == 0 if world is None else world.rank == world.members[0]
     return screen(quiet=not is_first)
 
 
@@ -279,59 +285,87 @@ def train_run(
     run: Run, folder: storage.Path | None, world: World | None, callbacks: Sequence[Callback] = ()
 ) -> OpenRun:
     """Trains a run to its last step, unless it has already finished."""
-    with open_run(run, folder, world, callbacks) as opened:
-        if opened.context is not None:
-            opened.measured = engines.find(run.config, world)(opened.context, world)
-    return opened
+
+    def train(snapshots: recovery.Snapshots | None) -> OpenRun:
+        current = run
+        if snapshots is not None and snapshots.lost:
+            current = run.rebuild(elastic.fit_to_job(run.config, world))
+        with open_run(current, folder, world, callbacks, snapshots) as opened:
+            if opened.context is not None:
+                opened.measured = engines.find(run.config, world)(opened.context, world)
+        return opened
+
+    if world is None or not (run.config.elastic and run.settings.engine == "host"):
+        return train(None)
+    if obstacle := recovery.obstacle(run, world):
+        _console(world).print(f"the run stops if a worker dies, because {obstacle}", soft_wrap=True)
+        return train(None)
+    return recovery.train_with_survivors(world, train)
 
 
 @contextlib.contextmanager
 def open_run(
-    run: Run, folder: storage.Path | None, world: World | None, callbacks: Sequence[Callback] = ()
+    run: Run,
+    folder: storage.Path | None,
+    world: World | None,
+    callbacks: Sequence[Callback] = (),
+    snapshots: recovery.Snapshots | None = None,
 ) -> Iterator[OpenRun]:
     """Checks and locks a run's workdir, and yields the run in its initial or resumed state."""
     config, console = run.config, _console(world)
     _check(config, world, folder)
-    like, source = run.abstract_state(), None
+    saved = source = None
+    if world is not None and folder is not None:
+        saved = find_latest(world, folder, strict=not (snapshots and snapshots.states))
     # Once a run has its own checkpoint, the source of `config.restore` may have been deleted.
-    if config.restore is not None and not (folder is not None and is_saved(folder)):
-        source = restore.locate_source(config, like)
+    if config.restore is not None and not (saved if world else folder and stored.steps(folder)):
+        source = restore.locate_source(config, run.abstract_state())
         run = frozen.restored(run, source.folder)
     if folder is None:
-        yield from _started(run, None, InMemory(), source, console, world, callbacks)
+        start = _start(run, None, None, saved, source, snapshots)
+        yield from _running(run, None, start, not console.quiet, callbacks, snapshots)
         return
-    on_process_0 = (world or hosts).on_process_0
-    finished = on_process_0(lambda: workdir.create_or_resume(folder, config), ConfigError)
+    disks = None if world is None else Disks(world, folder)
+    on_each_disk = hosts.on_process_0 if disks is None else disks.on_each
+    finished = on_each_disk(lambda: workdir.create_or_resume(folder, config), ConfigError)
     workdir.check_shared(folder)
     if finished is not None:
         fingerprint.check_or_record(run, folder, world, finished=True)
         console.print(f"the run in {folder} has already finished; nothing to do", soft_wrap=True)
-        checkpoints = Checkpoints(folder, read_only=True)
-        yield OpenRun(frozen.restored(run, folder), finished, read_records(folder), checkpoints)
+        run, checkpoints = frozen.restored(run, folder), Checkpoints(folder, read_only=True)
+        yield OpenRun(run, finished, read_records(folder), checkpoints, folder)
         return
-    on_process_0(lambda: check_locks(folder), ConfigError)
-    with contextlib.nullcontext() if console.quiet else workdir.locked(folder):
-        fingerprint.check_or_record(run, folder, world, finished=False)
-        on_process_0(lambda: workdir.record_size(folder, config), CheckpointError)
-        if world is None:
+    on_each_disk(lambda: check_locks(folder), ConfigError)
+    is_owner = not console.quiet if disks is None else disks.is_owner
+    with workdir.locked(folder) if is_owner else contextlib.nullcontext():
+        if not (snapshots and snapshots.states):
+            fingerprint.check_or_record(run, folder, world, finished=False)
+        on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
+        if disks is None:
             frozen.save(run, folder)
         else:
-            world.on_process_0(lambda: frozen.save(run, folder), CheckpointError)
+            disks.on_each(lambda: frozen.save(run, folder), CheckpointError)
+            share_records(disks, folder)
         run = frozen.restored(run, folder)
-        checkpoints = Checkpoints(folder, clean=world is None or world.rank == 0)
-        yield from _started(run, folder, checkpoints, source, console, world, callbacks)
+        start = _start(run, folder, disks, saved, source, snapshots)
+        # Of asynchronous workers, only the leader knows all metrics.
+        writes = not console.quiet if run.settings.engine == "async" else is_owner
+        yield from _running(run, folder, start, writes, callbacks, snapshots)
 
 
-def _started(
+_Start = tuple[TrainState, Window, Checkpoints | InMemory]
+
+
+def _start(
     run: Run,
     folder: storage.Path | None,
-    checkpoints: Checkpoints | InMemory,
+    disks: Disks | None,
+    saved: SavedNodes | None,
     source: restore.Source | None,
-    console: Console,
-    world: World | None,
-    callbacks: Sequence[Callback],
-) -> Iterator[OpenRun]:
-    """Restores or initializes the state, yields for training, and writes the summary and plots."""
+    snapshots: recovery.Snapshots | None,
+) -> _Start:
+    """Returns the restored or initial state, its unlogged metrics, and where to save later ones."""
+    world, console = run.world, _console(run.world)
     config = run.config
     note = functools.partial(console.print, soft_wrap=True)
     graph = f" on {run.topology.name}" if run.settings.algorithm.gossips else ""
@@ -350,21 +384,41 @@ def _started(
         note(run.task.model.describe_attention())
     if hint := run.hint:
         note(hint)
-    window: list[dict[str, list[float]]] = []
+    if world is not None:
+        other = None if source is None else find_latest(world, source.folder)
+        state, window = starting_state(run, snapshots, saved, other, note)
+        if disks is None or folder is None:
+            return state, window, InMemory()
+        step = int(state.step)
+        is_saved = saved is not None and saved.step == step
+        return state, window, NodeCheckpoints(world, disks, folder, step, is_saved)
+    checkpoints, like = InMemory() if folder is None else Checkpoints(folder), run.abstract_state()
     # A bucket has no lock that would keep other processes out.
-    is_alone = world is None and jax.process_count() == 1 and not storage.is_remote(folder or "")
-    resumed = restore.resume(checkpoints, run.abstract_state(), note, is_alone=is_alone, run=run)
-    if resumed is not None:
-        state, window = resumed
-        if run.draws_in_order:
-            note(f"skipping the first {int(state.step)} batches of train, which were already used")
-    elif source is not None:
-        like = run.abstract_state()
-        state, how = restore.load_resized(source, like, run.placement, config.restore_rule)
-        note(f"starting at step {source.step} from {source.folder}: {how}")
-    else:
-        state = run.initial_state()
+    is_alone = jax.process_count() == 1 and not storage.is_remote(folder or "")
+    if resumed := restore.resume(checkpoints, like, note, is_alone=is_alone, run=run):
+        return *resumed, checkpoints
+    if source is None:
+        return run.initial_state(), [], checkpoints
+    state, how = restore.load_resized(source, like, run.placement, config.restore_rule)
+    note(f"starting at step {source.step} from {source.folder}: {how}")
+    return state, [], checkpoints
+
+
+def _running(
+    run: Run,
+    folder: storage.Path | None,
+    started: _Start,
+    writes: bool,
+    callbacks: Sequence[Callback],
+    snapshots: recovery.Snapshots | None,
+) -> Iterator[OpenRun]:
+    """Opens the logs, yields for training, and writes the summary and plots if `writes` is set."""
+    config, world, console = run.config, run.world, _console(run.world)
+    state, window, checkpoints = started
     start = int(state.step)
+    if start and run.draws_in_order:
+        skipped = f"skipping the first {start} batches of train, which were already used"
+        console.print(skipped, soft_wrap=True)
     board = None
     if config.wandb is not None and folder is not None and not console.quiet:
         board = wandb_board(config.wandb, folder, config.to_dict())
@@ -373,14 +427,16 @@ def _started(
         contextlib.nullcontext() if folder is None else deferred_interrupt(terminated),
         checkpoints,
         Trace(folder, start + run.first_steps, config.profile_steps) as trace,
-        RunLog(folder, config.steps, console, start, board, quiet=console.quiet) as log,
+        RunLog(folder, config.steps, console, start, board, quiet=not writes) as log,
         no_gc_of_existing_objects(),
     ):
         runner = CallbackRunner(callbacks, run, folder, log) if callbacks else None
+        if snapshots is not None and folder is None:
+            snapshots.carry_over(start, log, runner)
         context = RunContext(
-            run, folder, state, window, checkpoints, log, trace, terminated, runner
+            run, folder, state, window, checkpoints, log, trace, terminated, runner, snapshots
         )
-        opened = OpenRun(run, {}, [], checkpoints, context)
+        opened = OpenRun(run, {}, [], checkpoints, folder, context)
         yield opened
     opened.records = log.history
     if opened.measured is None:
@@ -429,31 +485,16 @@ def result_of(trained: OpenRun, world: World | None) -> Result:
     if world is None:
         result = collect_result(trained.run, trained.checkpoints, trained.records, trained.summary)
         return with_best(result, _kept_model(trained))
-
-    def collect() -> tuple[Any, ...]:
-        return jax.tree.leaves(_final_models(trained)), trained.records, trained.summary
-
-    # With MPI, only the leader has the models and metrics of all nodes.
-    leaves, records, summary = world.broadcast(collect)
-    pure = trained.run.model
-    structure = jax.tree.structure(((pure.params, pure.statistics),) * 2)
-    stacked, mean = jax.tree.unflatten(structure, leaves)
-    return Result(pure, stacked, mean, records, summary)
+    source = trained.checkpoints if trained.folder is None else trained.folder
+    assert not isinstance(source, Checkpoints)
+    result = mpi_result.collect_result(trained.run, world, source, trained.records, trained.summary)
+    kept = world.broadcast(lambda: _kept_model(trained))
+    return with_best(result, None if kept is None else best.Best(*kept))
 
 
 def _kept_model(trained: OpenRun) -> best.Best | None:
     """Returns the mean model that a callback kept, from the workdir or else from memory."""
-    if isinstance(trained.checkpoints, Checkpoints):
-        return best.read(trained.checkpoints.workdir)
+    if trained.folder is not None:
+        return best.read(trained.folder)
     assert trained.context is not None
     return None if trained.context.callbacks is None else trained.context.callbacks.best
-
-
-def _final_models(trained: OpenRun) -> tuple[Any, Any]:
-    """Returns the stacked models of all nodes and the mean model, in host memory."""
-    run, checkpoints = trained.run, trained.checkpoints
-    latest = checkpoints.latest_step()
-    assert latest is not None
-    state = as_saved(checkpoints, latest, run.abstract_state())
-    stacked = state.params, state.statistics
-    return jax.tree.map(run.placement.fetch, (stacked, run.evaluation().mean_model(*stacked)))

@@ -44,6 +44,7 @@ class Row(NamedTuple):
       needs_static_symmetric: Whether the mixing matrix must be static and symmetric.
       has_exact_means: Whether the topology must include periodic global averages.
       nesterov: Its transition matrix with `nesterov=True`, if it has that option.
+      depends_on_members: Whether its state holds sums over nodes, which a lost node invalidates.
       push_sum: Whether it accepts mixing matrices that are only column-stochastic.
       needs_tree: Whether the graph must be a static undirected tree.
     """
@@ -58,6 +59,7 @@ class Row(NamedTuple):
     needs_static_symmetric: bool = False
     has_exact_means: bool = False
     nesterov: linear.Step | None = None
+    depends_on_members: bool = False
     push_sum: bool = False
     needs_tree: bool = False
 
@@ -68,8 +70,14 @@ TABLE: dict[str, Row] = {
     ),
     "allreduce": Row(allreduce, None, models_sent=0),
     "awc_dmsgd": Row(awc_dmsgd, linear.awc_momentum, overlaps=True),
-    "choco": Row(choco, linear.gossip_only, compresses=True, needs_static_symmetric=True),
-    "d2_dmsgd": Row(d2_dmsgd, linear.d2, needs_static_symmetric=True),
+    "choco": Row(
+        choco,
+        linear.gossip_only,
+        compresses=True,
+        needs_static_symmetric=True,
+        depends_on_members=True,
+    ),
+    "d2_dmsgd": Row(d2_dmsgd, linear.d2, needs_static_symmetric=True, depends_on_members=True),
     "da_dmsgd": Row(da_dmsgd, linear.averaged_momentum, models_sent=2),
     "decentlam": Row(
         decentlam, linear.decentlam, overlaps=True, nesterov=linear.decentlam_nesterov
@@ -81,12 +89,21 @@ TABLE: dict[str, Row] = {
     "dmsgd": Row(dmsgd, linear.local_momentum, is_local=True),
     "dsgd": Row(dsgd, linear.gossip_only, overlaps=True, is_local=True),
     "dsgd_ac": Row(dsgd_ac, linear.awc_momentum, overlaps=True),
-    "exact_diffusion": Row(exact_diffusion, linear.exact_diffusion, needs_static_symmetric=True),
-    "gradient_tracking": Row(gradient_tracking, linear.tracking, models_sent=2),
-    "momentum_tracking": Row(momentum_tracking, linear.momentum_tracking, models_sent=2),
+    "exact_diffusion": Row(
+        exact_diffusion,
+        linear.exact_diffusion,
+        needs_static_symmetric=True,
+        depends_on_members=True,
+    ),
+    "gradient_tracking": Row(
+        gradient_tracking, linear.tracking, models_sent=2, depends_on_members=True
+    ),
+    "momentum_tracking": Row(
+        momentum_tracking, linear.momentum_tracking, models_sent=2, depends_on_members=True
+    ),
     "muon": Row(muon, linear.gossip_only, is_local=True),
     "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global),
-    "relay_sgd": Row(relay_sgd, None, needs_tree=True),
+    "relay_sgd": Row(relay_sgd, None, needs_tree=True, depends_on_members=True),
     "sgp": Row(sgp, linear.local_momentum, push_sum=True),
     "slowmo": Row(slowmo, linear.local_momentum, has_exact_means=True),
 }

@@ -209,6 +209,33 @@ class Transport:
                     self.post_to_peers("lost", (peer, reason))  # The peer too, in case it wakes up.
                     self.drop([peer], reason)
 
+    @contextlib.contextmanager
+    def keep_alive(self) -> Iterator[None]:
+        """Sends heartbeats from an extra thread, during work that may block the usual one."""
+        ended = threading.Event()
+
+        def run() -> None:
+            with contextlib.suppress(LeftBehindError):  # The other threads raise it too.
+                while not ended.wait(HEARTBEAT_SECONDS / 2):
+                    self.poll()
+                    self.beat()
+
+        thread = threading.Thread(target=run)
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            thread.join()
+
+    def shrink(self) -> "MPI.Comm":
+        """Returns a communicator without the dead processes. Blocks until all others call it."""
+        return self._control.Shrink()
+
+    def are_lost_dead(self) -> bool:
+        """Returns whether processes are lost and MPI knows them all to be dead, not just silent."""
+        return 0 < len(self.lost) <= self._control.Ack_failed()
+
     def drop(self, ranks: Iterable[int], reason: str) -> None:
         """Marks processes as lost, and kills those that run on this host.
 

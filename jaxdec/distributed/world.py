@@ -1,7 +1,6 @@
 """Starts MPI, and provides collectives between the processes of mpirun."""
 
 import contextlib
-import copy
 import ctypes
 import math
 import os
@@ -13,9 +12,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import numpy as np
+
 from jaxdec.distributed import gpus, signals
 from jaxdec.distributed.launchers import COORDINATOR, SIZE, free_port, number
-from jaxdec.distributed.transport import Transport
+from jaxdec.distributed.transport import TIMEOUT_SECONDS, Transport
 from jaxdec.errors import (
     RETRY,
     ConfigError,
@@ -42,6 +43,19 @@ WARNING_SECONDS = 60.0  # After this wait, rank 0 prints which process it is wai
 GRACE = 1.0  # Seconds before a peer's error is raised. This process may be about to raise its own.
 
 
+def ring_hops(
+    array: np.ndarray, position: int, size: int
+) -> Iterator[tuple[np.ndarray, np.ndarray, bool]]:
+    """Yields the hops of a ring all-reduce of a flat array, for one position in the ring.
+
+    A hop consists of the shard to send onward, the shard that arrives, and whether the arriving
+    values are reduced into it or replace it. All positions end with bitwise equal results.
+    """
+    shards = np.array_split(array, size)
+    for hop in range(2 * (size - 1)):
+        yield shards[(position - hop) % size], shards[(position - hop - 1) % size], hop < size - 1
+
+
 class World:
     """The processes that mpirun started, one per node, and the collectives between them.
 
@@ -59,21 +73,51 @@ class World:
     """
 
     def __init__(self, comm: "MPI.Comm", survives_failures: bool):
-        self.transport = Transport(comm, survives_failures)
-        self.rank, self.size, self.survives_failures = comm.rank, comm.size, survives_failures
+        self.survives_failures = survives_failures
+        self._former: list[Transport] = []  # MPI may still write to their buffers.
+        self._join(comm)
+
+    def _join(self, comm: "MPI.Comm") -> None:
+        self.transport = Transport(comm, self.survives_failures)
+        self.rank, self.size = comm.rank, comm.size
         self.members: Sequence[int] = range(self.size)
         self._channel, self._failed = "world", self.transport.failed
         self.hosts = self.all_gather((socket.gethostname(), os.getpid()))
         self.transport.hosts = dict(enumerate(self.hosts))
 
-    def subgroup(self, members: Sequence[int], name: str) -> "World":
-        """Returns collectives among `members`, whose messages are kept apart by a unique name.
+    def shrink(self) -> bool:
+        """Agrees through ULFM on which processes have died, and renumbers the others from 0.
 
-        A subgroup ignores the errors that members report, and waits until they are lost.
+        Returns:
+          Whether any process was removed. All survivors get the same answer.
         """
-        group = copy.copy(self)
-        group.members, group._channel, group._failed = members, name, {}
-        return group
+        size = self.size
+        while (comm := self.transport.shrink()).size < self.size:
+            self._former.append(self.transport)
+            with contextlib.suppress(PeerLostError):  # The next pass removes that one too.
+                self._join(comm)
+        comm.Free()
+        return self.size < size
+
+    def can_shrink(self) -> bool:
+        """Waits briefly for lost processes to die. `shrink` would wait forever for a silent one."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        self.transport.wait(lambda: self.transport.are_lost_dead() or time.monotonic() > deadline)
+        return self.transport.are_lost_dead()
+
+    @contextlib.contextmanager
+    def among(self, members: Sequence[int], name: str) -> Iterator[None]:
+        """Restricts collectives to `members` inside the block, under a unique name.
+
+        Messages of an abandoned block never reach a later one. Errors that members report are
+        ignored until those members are lost.
+        """
+        before = self.members, self._channel, self._failed
+        self.members, self._channel, self._failed = members, name, {}
+        try:
+            yield
+        finally:
+            self.members, self._channel, self._failed = before
 
     def start_run(self) -> None:
         """Waits for all processes, and keeps late messages of earlier runs from the next one."""
@@ -123,6 +167,19 @@ class World:
         """Returns the values of all members."""
         return self.reduce(value, list)
 
+    def sum_in_place(self, arrays: Sequence[np.ndarray]) -> None:
+        """Replaces contiguous arrays by their sums over all members, with a ring all-reduce."""
+        n, position = len(self.members), self.members.index(self.rank)
+        for hop in zip(*(ring_hops(x.reshape(-1), position, n) for x in arrays), strict=True):
+            self.send([self.members[(position + 1) % n]], [sent for sent, _, _ in hop])
+            received = self.receive(self.members[position - 1])
+            for (_, shard, is_reduced), x in zip(hop, received, strict=True):
+                shard[:] = shard + x if is_reduced else x
+
+    def any_process(self, flag: bool) -> bool:
+        """Returns whether the flag is set on any member."""
+        return self.reduce(flag, any)
+
     def meet(self) -> None:
         """Waits until all members have called this method."""
         self.reduce(None, len)
@@ -159,7 +216,7 @@ class World:
 
     def leave(self) -> None:
         """Finalizes MPI, unless a process was lost: MPI could wait for it forever."""
-        if not self.transport.lost:
+        if not (self.transport.lost or self._former):
             from mpi4py import MPI
 
             MPI.Finalize()

@@ -6,11 +6,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdec import data, nodes
 from jaxdec._typing import PyTree
+from jaxdec.models.adapters.base import is_key
 from jaxdec.training.build import Run
 from jaxdec.training.state import TrainState
 from jaxdec.training.step import VALUE, make_gradient
@@ -33,6 +35,30 @@ def stacked(models: Sequence[Model], step: int) -> TrainState:
     models = jax.device_put(list(models), jax.local_devices()[0])
     every = jax.tree.map(lambda *leaves: jnp.stack(leaves), *models)
     return TrainState(jnp.int32(step), every.params, every.statistics, every.opt_state)
+
+
+def host_state(model: Model, step: int, *, copy: bool = False) -> TrainState:
+    """Returns one node's state in host memory, with a node axis of length 1.
+
+    Without `copy`, the arrays may share the memory of a CPU device.
+    """
+
+    def leaf(x: jax.Array) -> Any:
+        return x[None] if is_key(x) else np.array(x, copy=copy or None)[None]
+
+    params, opt_state, statistics = jax.tree.map(leaf, model)
+    counter: Any = np.asarray(step, np.int32)
+    return TrainState(counter, params, statistics, opt_state)
+
+
+def take_model(state: TrainState) -> Model:
+    """Moves the only node of a state to host memory, and deletes the state's device arrays."""
+    arrays = Model(state.params, state.opt_state, state.statistics)
+    model = jax.tree.map(lambda x: x[0] if is_key(x) else np.array(x)[0, ...], arrays)
+    for x in jax.tree.leaves(arrays):
+        if isinstance(x, jax.Array) and not is_key(x):
+            x.delete()
+    return model
 
 
 def needs_value(run: Run) -> bool:
@@ -60,6 +86,7 @@ def make_gradient_fn(run: Run) -> GradientFn:
     ) -> tuple[PyTree, PyTree, PyTree]:
         key = jax.random.fold_in(jax.random.key(settings.seed), number)
         key = jax.random.fold_in(key, worker)
+        frozen = run.objective.at_step(frozen, number)
         (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
         metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
         if needs_value(run):

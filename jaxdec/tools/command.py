@@ -126,7 +126,7 @@ def connected(engine: str) -> Iterator[World | None]:
     """Connects the processes of the job that the flags describe, and reports `failures` inside."""
     config = CONFIG.value
     connection = startup.connect(
-        engine, job(), TIMEOUT.value, config.watchdog_seconds, config.mesh.data
+        engine, job(), TIMEOUT.value, config.watchdog_seconds, config.mesh.data * config.mesh.model
     )
     # Leaving MPI can block, so an MPI process reports its failure first.
     with failures(), connection as world, nullcontext() if world is None else failures():

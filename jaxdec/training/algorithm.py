@@ -173,7 +173,7 @@ def algorithm_for(
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
                 errors.append(error)
                 continue
-            if "value_fn" in loss_args and config.engine != "spmd":
+            if "value_fn" in loss_args and config.engine == "async":
                 raise ConfigError(
                     f"optimizer needs value_fn, as a line search does, and config.engine="
                     f"{config.engine!r} applies gradients without their batch; use engine='spmd'"

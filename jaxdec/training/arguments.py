@@ -57,7 +57,7 @@ class Request:
         if self.epochs is not None:
             config.steps = steps_for(self.epochs, self.task.train, batch_size, config, world)
         return consistency.built(
-            config, lambda: build(config, self.task, self.own, outer=self.outer), world
+            config, lambda: build(config, self.task, self.own, outer=self.outer, world=world), world
         )
 
 

@@ -14,6 +14,7 @@ from jaxdec import algorithms, data, nodes
 from jaxdec._typing import PyTree
 from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
+from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models import builders, sharding
@@ -28,6 +29,7 @@ from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.initialization import frozen_initializer, params_initializer
+from jaxdec.training.mpi.evaluation import MpiEvaluation
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.state import AXES, TrainState
@@ -60,6 +62,19 @@ class Run:
     phases: tuple[int, ...]  # The static gossip phase of each step in a period.
     placement: Placement
     frozen_specs: PyTree = REPLICATED  # How the frozen parameters are sharded within a node.
+    world: World | None = None  # With MPI, the placement and the state have only this rank's node.
+    # Builds the same task and optimizer for another config.
+    rebuild: Callable[[ConfigDict], "Run"] = lambda config: build(config)
+
+    @property
+    def own_nodes(self) -> tuple[int, ...]:
+        """The nodes that this process trains."""
+        return self.placement.own if self.world is None else (self.world.rank,)
+
+    @property
+    def mesh_objective(self) -> MeshObjective:
+        """The objective for arrays that may be sharded over a node's devices."""
+        return MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
 
     @property
     def model(self) -> Pure:
@@ -79,9 +94,9 @@ class Run:
     def initial_state(self) -> TrainState:
         """Returns the state at step 0 on the run's devices. All nodes start with the same model."""
         if self.model.initialize is None:
-            params = self.placement.spread(self.model.params, self._specs.params)
+            params = self.placement.spread(self.model.params, self.state_specs.params)
         else:
-            params = params_initializer(self.model, self.placement, self._specs.params)()
+            params = params_initializer(self.model, self.placement, self.state_specs.params)()
         statistics = self.placement.spread(self.model.statistics)
         opt_state = self._lifted_init(params)
         step = self.placement.replicate(np.zeros([], np.int32))
@@ -92,7 +107,7 @@ class Run:
         platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
-        objective = MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
+        objective = self.mesh_objective
         overlapped, unrolled_ends = None, False
         if communication.overlaps_gradient(self.settings, platform):
             replaces_params = self.settings.algorithm.name in algorithms.ON_MIXED
@@ -115,7 +130,7 @@ class Run:
             step = interleave(step)
         # The output keeps the input's sharding, so the next step does not recompile.
         state = dataclasses.replace(
-            self.placement.shardings(self._specs), step=self.placement.replicated
+            self.placement.shardings(self.state_specs), step=self.placement.replicated
         )
         lifted = self.placement.lift(
             step, in_axes=(AXES, 0, None), out_axes=(AXES, 0), out_shardings=(state, None)
@@ -124,10 +139,10 @@ class Run:
 
     def abstract_state(self) -> TrainState:
         """Returns the shapes, dtypes and shardings of `initial_state` without allocating it."""
-        params = self.placement.abstract(self.model.params, self._specs.params)
+        params = self.placement.abstract(self.model.params, self.state_specs.params)
         statistics = self.placement.abstract(self.model.statistics)
         shapes = self._lifted_init.eval_shape(params)
-        opt_state = self.placement.abstract_stacked(shapes, self._specs.opt_state)
+        opt_state = self.placement.abstract_stacked(shapes, self.state_specs.opt_state)
         step: Any = jax.ShapeDtypeStruct((), np.int32, sharding=self.placement.replicated)
         return TrainState(step, params, statistics, opt_state)
 
@@ -174,7 +189,9 @@ class Run:
         """Lowers each executable that creates the state. Existing weights are only copied."""
         model, placement, lowered = self.model, self.placement, {}
         if model.initialize is not None:
-            lowered["parameters"] = params_initializer(model, placement, self._specs.params).lower()
+            lowered["parameters"] = params_initializer(
+                model, placement, self.state_specs.params
+            ).lower()
             if jax.tree.leaves(model.frozen):
                 lowered["frozen"] = frozen_initializer(model, placement, self.frozen_specs).lower()
         return lowered | {"optimizer": self._lifted_init.lower(self.abstract_state().params)}
@@ -230,7 +247,7 @@ class Run:
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
         """Returns the batches of this process's nodes, beginning at step `start`."""
-        return sources.drawn(self.node_batches(self.placement.own), start)
+        return sources.drawn(self.node_batches(self.own_nodes), start)
 
     def evaluation(self) -> Evaluation:
         """Returns the evaluator for the run's test data."""
@@ -257,12 +274,13 @@ class Run:
     def _evaluation(
         self, batches: dict[str, Iterable[data.Batch]], recalibration: Iterable[data.Batch] = ()
     ) -> Evaluation:
-        return Evaluation(
-            MeshObjective(**vars(self.objective), gathers=self._is_fsdp),
+        make = Evaluation if self.world is None else functools.partial(MpiEvaluation, self.world)
+        return make(
+            self.mesh_objective,
             self.placement,
             batches,
             recalibration,
-            specs=self._specs.params,
+            specs=self.state_specs.params,
             frozen_specs=self.frozen_specs,
         )
 
@@ -289,7 +307,7 @@ class Run:
         return self.gossip.specs is not None and self.settings.mesh.model_parallel == "fsdp"
 
     @functools.cached_property
-    def _specs(self) -> TrainState:
+    def state_specs(self) -> TrainState:
         """The PartitionSpecs of one node's state over the "model" axis, as a prefix tree."""
         replicated: Any = REPLICATED
         if self.gossip.specs is None:
@@ -302,13 +320,13 @@ class Run:
 
     @functools.cached_property
     def _lifted_init(self) -> Lifted:
-        shardings = self.placement.shardings(self._specs.opt_state)
+        shardings = self.placement.shardings(self.state_specs.opt_state)
         return self.placement.lift(self.tx.init, donate_argnums=(), out_shardings=shardings)
 
     @functools.cached_property
     def _sample_batches(self) -> Any:
         """The batches of a single node, used to look up shapes."""
-        return self.node_batches(self.placement.own[:1])
+        return self.node_batches(self.own_nodes[:1])
 
     def node_batches(self, of_nodes: Sequence[int] | None, steps: int | None = None) -> Any:
         """Returns the training batches for the given nodes and steps. None means all of them."""
@@ -356,6 +374,7 @@ def build(
     devices: Sequence[jax.Device] | None = None,
     lazy: bool = False,
     outer: Factory | None = None,
+    world: World | None = None,
 ) -> Run:
     """Validates a config and builds its run.
 
@@ -368,19 +387,23 @@ def build(
       devices: The devices for the mesh, which may be compile-only. Defaults to `jax.devices()`.
       lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
       outer: The factory of a custom outer optimizer for local steps.
+      world: The MPI processes, of which this one builds only its own node.
 
     Raises:
       ConfigError: The config or task is invalid.
     """
     serialization.complete(config)
     settings, builtin = validate.validate(config, abstract=abstract, devices=devices)
+    settings = dataclasses.replace(settings, is_one_node=world is not None)
+    rebuild = functools.partial(build, task=task, optimizer=optimizer, outer=outer, world=world)
     sharded = _is_sharded(settings)
     task, dataset, parts = _task_and_data(
         config, task, builtin, abstract=abstract, lazy=lazy or sharded
     )
     placement = _place(settings, devices)
+    first_node = placement.own[:1] if world is None else (world.rank,)
     task, made = _objective(
-        settings, task, dataset, parts, placement.own[:1], lazy=lazy or sharded or abstract
+        settings, task, dataset, parts, first_node, lazy=lazy or sharded or abstract
     )
     if isinstance(dataset, sources.UserData):
         rows = config.batch_size // config.nodes
@@ -406,6 +429,8 @@ def build(
         phases=settings.phases,
         placement=placement,
         frozen_specs=frozen_specs if sharded else REPLICATED,
+        world=world,
+        rebuild=rebuild,
     )
     if abstract or not sharded or not jax.tree.leaves(pure.frozen):
         return run
@@ -425,7 +450,7 @@ def model_of(config: ConfigDict) -> tuple[str, Pure]:
 
 
 def _is_sharded(settings: Settings) -> bool:
-    return settings.mesh.model > 1 and settings.lift == "mesh"
+    return settings.mesh.model > 1 and (settings.lift == "mesh" or settings.is_one_node)
 
 
 def parameter_specs(
@@ -488,8 +513,19 @@ def _objective(
 
 
 def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
+    if settings.is_one_node and settings.engine == "host" and settings.mesh.devices_per_node > 1:
+        sizes = settings.mesh
+        if sizes.devices_per_node > jax.local_device_count():
+            raise ConfigError(
+                f"config.mesh.data={sizes.data} × config.mesh.model={sizes.model} devices are "
+                f"needed per process, but found {jax.local_device_count()}; lower them, or on CPU "
+                f"set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
+            )
+        return Placement(1, nodes.make_mesh(1, 1, sizes.data, sizes.model), sizes.batch_axes)
     if settings.lift == "simulate":
-        placement = Placement(settings.nodes, vmapped=settings.vmapped)
+        placement = Placement(
+            1 if settings.is_one_node else settings.nodes, vmapped=settings.vmapped
+        )
         options = compiler.options(placement.platform)
         return dataclasses.replace(placement, compiler_options=options)
     mesh = nodes.make_mesh(**settings.mesh.sizes, devices=devices)

@@ -9,7 +9,6 @@ from typing import Any
 
 import jax
 import numpy as np
-import orbax.checkpoint as ocp
 from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
@@ -21,7 +20,7 @@ from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run, build
-from jaxdec.training.checkpointing import checkpoint
+from jaxdec.training.checkpointing import stored
 from jaxdec.training.configuration import elastic, file_digests, serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task
@@ -77,7 +76,7 @@ def build_alike(config: ConfigDict, world: World | None = None) -> Run:
       ConfigError: The config is invalid on some process, or differs between processes.
     """
     config = elastic.fit_to_job(config, world)
-    return built(config, lambda: build(config), world)
+    return built(config, lambda: build(config, world=world), world)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:
@@ -145,9 +144,9 @@ def _describe_source(folder: str | None) -> str | None:
     if folder is None:
         return None
     path = storage.path(folder, "config.restore")
-    if not checkpoint.is_saved(path):
+    if not stored.steps(path):
         return "missing"
-    step = max(ocp.utils.checkpoint_steps(path / "checkpoints"))
+    step = max(stored.steps(path))
     digest = hashlib.sha256((path / "config.json").read_bytes()).hexdigest()
     return f"{digest[:8]} at step {step}"
 

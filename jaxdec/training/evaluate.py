@@ -132,7 +132,10 @@ class Evaluation:
         for name, batches in self.test_sets.items():
             for metric, value in self._evaluate(batches, mean, params, statistics, frozen).items():
                 found[f"eval/{name}/{metric}" if name else f"eval/{metric}"] = value
-        return found | {"consensus_distance": self._placement.fetch(self._distance(params))}
+        return found | {"consensus_distance": self._consensus_distance(params, statistics)}
+
+    def _consensus_distance(self, params: PyTree, statistics: PyTree) -> np.ndarray:
+        return self._placement.fetch(self._distance(params))
 
     def _evaluate(
         self,
@@ -144,7 +147,7 @@ class Evaluation:
     ) -> dict[str, np.ndarray]:
         """Returns the metrics of the mean model and of each node on one test set."""
         placement, weights = self._placement, []
-        of_mean, of_nodes = [], []
+        of_mean, of_nodes = [], list[dict[str, jax.Array]]()
         for group in _groups(batches, 1 if placement.mesh is None else placement.n):
             specs = placement.row_specs(group[0][0]), REPLICATED
             for batch, number in group:

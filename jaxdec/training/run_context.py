@@ -18,6 +18,7 @@ from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.checkpointing.workdir import write_whole
+from jaxdec.training.mpi.recovery import Snapshots
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.state import TrainState
@@ -39,6 +40,7 @@ class RunContext:
       trace: The profiler, which must be notified of every step.
       terminated: An event that is set when the run should stop early.
       callbacks: Runs the user's callbacks, if there are any.
+      snapshots: Where the host engine keeps its state if the run has to survive dead workers.
     """
 
     run: Run
@@ -50,6 +52,7 @@ class RunContext:
     trace: "Trace"
     terminated: threading.Event
     callbacks: CallbackRunner | None = None
+    snapshots: Snapshots | None = None
 
 
 def keep_compiled() -> None:

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 import jaxdec
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.checkpointing import stored
 from jaxdec.training.reporting.metrics import read_records
 from tests import runs
 from tests.cluster import NETWORK, ROOT, Cluster, until
@@ -51,7 +51,7 @@ def _interrupt(process, workdir, stop):
     until(lambda: len(read_records(workdir)) > before, process)
     stop()
     output = process.finish(75)
-    step = Checkpoints(workdir, read_only=True).latest_step()
+    step = stored.latest(workdir).step
     assert f"SIGTERM at step {step}; the state is saved" in output
     return output
 

@@ -19,7 +19,7 @@ from jaxdec.engines.host.steps import GossipStepper
 from jaxdec.errors import ConfigError
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training import build as run
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.checkpointing.stored import StoredState
 from tests import runs
 from tests.engines.mpi_test import MPIRUN, OPTIONS, TOLERANT, process_of, wait_for_records
 from tests.programs import host_exchanges, host_runs, host_weights
@@ -32,12 +32,12 @@ def start():
     """Returns a function that starts mpirun, and stops its processes after the test."""
     started = []
 
-    def starting(processes, *command):
+    def starting(processes, *command, devices=1):
         mpirun = [MPIRUN, *OPTIONS, *TOLERANT, "-n", str(processes)]
         started.append(
             subprocess.Popen(
                 [*mpirun, sys.executable, "-m", *command],
-                env=os.environ | {"JAX_NUM_CPU_DEVICES": "1"},
+                env=os.environ | {"JAX_NUM_CPU_DEVICES": str(devices)},
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 text=True,
@@ -70,9 +70,9 @@ def test_host_matches_spmd(name, tmp_path, start):
     config = host_runs.config_of(name, "spmd")
     config.lift = "simulate"
     train_and_evaluate(config, alone)
-    like = run.build(config).initial_state()
+    like = run.build(config).abstract_state()
     ours, theirs = (
-        Checkpoints(folder, read_only=True).restore(host_runs.STEPS, like)[0]
+        StoredState(folder, host_runs.STEPS).restore(like, range(host_runs.NODES))
         for folder in (together, alone)
     )
     for (path, x), y in zip(
@@ -316,12 +316,11 @@ def test_parts_of_a_round_make_its_matrix(graph):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
+        ({"algorithm.order": "atc"}, "config.wire_compression=True needs one device per node"),
         (
-            {"algorithm.name": "dmsgd"},
-            "config.algorithm.name='dmsgd' with order=None is not supported",
+            {"algorithm.name": "gradient_tracking", "elastic": True},
+            "config.elastic=True cannot continue config.algorithm.name='gradient_tracking'",
         ),
-        ({"algorithm.order": "atc"}, "with order='atc' is not supported by config.engine='host'"),
-        ({"mesh.data": 2}, "config.mesh.data=2 is not supported by config.engine='host'"),
         (
             {"engine": "spmd", "wire_compression": True},
             "config.wire_compression=True is not supported by config.engine='spmd'",

@@ -11,14 +11,14 @@ from jaxdec.training import consistency
 build = consistency.build
 
 
-def dying(config):
+def dying(config, **options):
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
         if os.environ["HOW"] == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         if os.environ["HOW"] == "raise":
             raise OSError("no disk")
         time.sleep(8)
-    return build(config)
+    return build(config, **options)
 
 
 if __name__ == "__main__":

@@ -70,7 +70,13 @@ def check_death(world):
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(PeerLostError, match="worker 0 is lost"):
         world.meet()
-    assert world.subgroup([1, 2], "survivors").all_gather(world.rank) == [1, 2]
+    with world.among([1, 2], "survivors"):
+        arrays = [np.arange(5.0) * world.rank, np.array(world.rank)]
+        world.sum_in_place(arrays)
+        np.testing.assert_equal(arrays, [np.arange(5.0) * 3, 3])
+    assert world.can_shrink()
+    assert [world.shrink(), world.shrink()] == [True, False]
+    assert world.all_gather(world.rank) == [0, 1]
 
 
 if __name__ == "__main__":

@@ -48,13 +48,16 @@ def pairwise_average(settings: Settings) -> PairwiseAverage:
     return PairwiseAverage(settings.wire_dtype, settings.seed)
 
 
-def make_update_fn(run: Run) -> Update:
-    """Returns a worker's local update: the run's algorithm on a graph without edges."""
+def make_update_fn(run: Run, *, donate: bool = False) -> Update:
+    """Returns a worker's local update: the run's algorithm on a graph without edges.
+
+    With `donate`, it reuses the memory of the gradient and the optimizer state.
+    """
     alone = Gossip(topology.isolated(run.settings.nodes))
     shared = run.settings.schedule
     is_shared = run.settings.asynchronous.schedule == "global"
 
-    @jax.jit
+    @functools.partial(jax.jit, donate_argnums=(0, 1) if donate else ())
     def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int) -> Any:
         schedule = (lambda _: shared(step)) if is_shared else shared
         tx = run.algorithm(alone, schedule)
@@ -73,7 +76,7 @@ def batches(run: Run, worker: int, first: int) -> Iterator[data.Batch]:
 
 def first_batch(run: Run) -> data.Batch:
     """Returns an example batch for compilation."""
-    [batch] = sources.drawn(run.node_batches([0], 1))
+    [batch] = sources.drawn(run.node_batches(run.own_nodes[:1], 1))
     return jax.tree.map(lambda x: x[0], batch)
 
 

@@ -1,6 +1,6 @@
 """Pairwise model exchanges between workers that are MPI processes.
 
-A model is copied from its device to pinned host memory and sent from there. The received model is
+A model is copied from its device to host memory and sent from there. The received model is
 copied back to the device. GPU-aware MPI cannot avoid these copies, because JAX has no buffer that
 MPI may write to. This code has been tested on CPU devices only.
 """
@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import jax
 import numpy as np
-from jax.flatten_util import ravel_pytree
 
 from jaxdec._typing import PyTree
 from jaxdec.distributed.transport import FIRST_TAG, MAX_SLEEP
@@ -119,12 +118,9 @@ class MpiEndpoint:
             warn(f"worker {worker} is lost: {reason}; {len(group.living)} workers continue")
 
         self._transport.on_lost = on_lost
-        self._unpack = jax.jit(ravel_pytree(params)[1])
+        self._like = jax.eval_shape(lambda tree: tree, params)
         self._sharding = jax.tree.leaves(params)[0].sharding
-        host = self._sharding.with_memory_kind("pinned_host")
-        self._pack = jax.jit(lambda tree: ravel_pytree(tree)[0], out_shardings=host)
         self._seconds: deque[float] = deque(maxlen=20)  # Durations of the latest exchanges.
-        jax.block_until_ready(self._unpack(self._pack(params)))
 
     def tend(self) -> float:
         """Polls the transport, and returns the seconds until the next call is due."""
@@ -184,11 +180,18 @@ class MpiEndpoint:
     def _swap(self, peer: int, params: PyTree) -> PyTree:
         """Sends a model to a peer, and returns the peer's model once all of it has arrived."""
         began, transport = time.monotonic(), self._transport
-        ours = np.asarray(self._pack(params))
+        ours = np.concatenate(
+            [np.ravel(x).view(np.uint8) for x in jax.device_get(jax.tree.leaves(params))]
+        )
         theirs = np.empty_like(ours)
         both = transport.receive(theirs, peer, FIRST_TAG), transport.send(ours, peer, FIRST_TAG)
         self._wait(lambda: all(map(transport.is_done, both)), peer)
-        other = jax.block_until_ready(self._unpack(jax.device_put(theirs, self._sharding)))
+        likes, structure = jax.tree.flatten(self._like)
+        parts = np.split(theirs, np.cumsum([x.size * x.dtype.itemsize for x in likes])[:-1])
+        leaves = jax.tree.map(lambda x, like: x.view(like.dtype).reshape(like.shape), parts, likes)
+        other = jax.block_until_ready(
+            jax.device_put(jax.tree.unflatten(structure, leaves), self._sharding)
+        )
         self._seconds.append(time.monotonic() - began)
         transport.timeout = heartbeat_timeout(statistics.median(self._seconds))
         return other

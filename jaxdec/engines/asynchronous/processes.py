@@ -9,23 +9,32 @@ import contextlib
 import itertools
 import queue
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.distributed.world import World
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, runner, shardings
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.mpi_endpoint import Counts, MpiEndpoint
-from jaxdec.engines.asynchronous.replica import Cut, Events
+from jaxdec.engines.asynchronous.replica import Cut, Events, Replica
 from jaxdec.engines.asynchronous.reporter import AsyncReporter
+from jaxdec.engines.asynchronous.trace import digest
 from jaxdec.engines.asynchronous.worker import LAST_CUT, POLL, Cuts, GradientRecord
-from jaxdec.errors import LeaderFailedError, PeerLostError, TrainingInterruptedError
+from jaxdec.errors import (
+    LeaderFailedError,
+    PeerLostError,
+    TrainingDivergedError,
+    TrainingInterruptedError,
+)
 from jaxdec.topology import pairs as graph
+from jaxdec.training.checkpointing.checkpoint import Window
 from jaxdec.training.run_context import RunContext
+from jaxdec.training.state import TrainState
 
 _CHANNEL = "async"
 
@@ -33,6 +42,58 @@ _CHANNEL = "async"
 def train(session: RunContext, world: World) -> dict[str, Any] | None:
     """Trains this process's worker. Returns the summary's measurements on the leader, else None."""
     return _Process(session, world).train()
+
+
+class _DonatingReplica(Replica):
+    """A replica whose update donates the optimizer state, so snapshots copy it to host memory."""
+
+    def compile(self, grads: PyTree) -> None:
+        kept = self._on_host()
+        super().compile(grads)
+        sharding = jax.tree.leaves(self._model.params)[0].sharding
+        self._model = self._model._replace(opt_state=jax.device_put(kept.opt_state, sharding))
+
+    def cut(self, number: int) -> Cut:
+        with self._changed:
+            return super().cut(number)._replace(model=self._on_host())
+
+    def _on_host(self) -> node.Model:
+        return jax.tree.map(np.array, self._model)
+
+
+class _Reporter(AsyncReporter):
+    """A reporter that leaves each model of a snapshot on its own process.
+
+    Attributes:
+      model: This process's model in the latest snapshot.
+    """
+
+    model: node.Model
+
+    def __init__(self, session: RunContext, group: Group, command: Callable[..., Any]):
+        super().__init__(session, group, Cuts(group))
+        self._command = command
+
+    def _hashes(self, parts: Mapping[int, Cut]) -> dict[int, str]:
+        return dict(self._command("hash"))
+
+    def _save_models(self, parts: Mapping[int, Cut], step: int) -> None:
+        self._command("save", step, self.progress.saved())
+
+    def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> Callable[[], PyTree]:
+        state = self._command("evaluate", step, self._sent())
+        # The evaluation has kept the mean, so this involves no other process.
+        return lambda: self._evaluation.mean_model(state.params, state.statistics)
+
+    def save_own(self, step: int, window: Window) -> None:
+        """Starts saving this process's model. All processes must call this."""
+        self._reporter.save(step, node.host_state(self.model, step), window)
+
+    def evaluate_own(self, step: int, sent: float) -> TrainState:
+        """Evaluates this process's model and returns its state. All processes must call this."""
+        state = node.host_state(self.model, step)
+        self._reporter.evaluate(step, state, sent)
+        return state
 
 
 class _Process:
@@ -43,13 +104,28 @@ class _Process:
         self._session, self._world, self._transport = session, world, world.transport
         self._group = Group(graph.pairs(run.topology))
         self._cuts = Cuts(self._group)
-        self._reporter = AsyncReporter(session, self._group, Cuts(self._group))
+        self._reporter = _Reporter(session, self._group, self._command)
+        self._commands: dict[str, Callable[..., Any]] = {
+            "snapshot": self._snapshot,
+            "hash": lambda: world.gather((rank, digest(self._reporter.model))),
+            "save": self._reporter.save_own,
+            "evaluate": self._reporter.evaluate_own,
+            "settle": self._settle,
+            "wait": session.checkpoints.wait,
+            "end": self._end,
+        }
         self._warnings: queue.SimpleQueue[str] = queue.SimpleQueue()  # Printed by the leader.
         first = self._reporter.progress.gradients
         self._counts = Counts(rank, settings.steps * settings.nodes, first)
-        update, gradient_fn = build.make_update_fn(run), node.make_gradient_fn(run)
+        update, gradient_fn = build.make_update_fn(run, donate=True), node.make_gradient_fn(run)
         sharding = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)[0]
-        replica = build.replica(run, update, session.state, rank, first[rank], sharding)
+        replica = _DonatingReplica(
+            jax.device_put(node.take_model(session.state), sharding),
+            update,
+            settings.asynchronous.mode,
+            first[rank],
+            build.pairwise_average(settings),
+        )
         build.compile_ahead(session, replica, gradient_fn)
         self._worker = build.make_worker(
             session,
@@ -66,6 +142,7 @@ class _Process:
         self._numbers = itertools.count((rank << 32) + 1)
         self._is_leader = rank == 0
         self._last_step: int | None = None
+        self._divergence: str | None = None
         self._measured: dict[str, Any] | None = None
 
     def train(self) -> dict[str, Any] | None:
@@ -79,6 +156,9 @@ class _Process:
             runner.run([self._worker], self._counts, self._watch, self._finish)
         finally:
             self._transport.flush()
+        self._world.members = self._survivors
+        if self._divergence is not None:
+            raise TrainingDivergedError(self._divergence)
         if self._last_step is not None and self._last_step < self._session.run.settings.steps:
             raise TrainingInterruptedError(self._last_step)
         return self._measured
@@ -86,12 +166,12 @@ class _Process:
     def _watch(self) -> None:
         """Handles messages, and on the leader does the reporting that is due."""
         self._handle_messages()
-        if self._session.terminated.is_set():
+        if self._session.terminated.is_set() or self._reporter.stopped_at is not None:
             self._counts.close()
-        if self._is_leader:
+        if self._is_leader and self._divergence is None:
             with self._sharing_errors():
                 if self._reporter.needs_snapshot():
-                    self._reporter.report(self._command(self._snapshot, next(self._numbers)))
+                    self._reporter.report(self._command("snapshot", next(self._numbers)))
 
     def _finish(self) -> None:
         """Stops all workers, and waits for the leader to save and evaluate the final models."""
@@ -102,44 +182,48 @@ class _Process:
         if self._last_step is None:
             step = self._session.run.settings.steps
             with self._sharing_errors():
-                self._command(self._settle)
-                parts = self._command(self._snapshot, LAST_CUT)
+                self._command("settle")
+                parts = self._command("snapshot", LAST_CUT)
                 self._handle_messages()
                 try:
-                    self._measured = self._reporter.end(parts, self._counts)
+                    if self._divergence is None:
+                        self._measured = self._reporter.end(parts, self._counts)
                 except TrainingInterruptedError as error:
                     step = error.step
-            self._command(self._end, step)
+                self._command("wait")
+            self._command("end", step, self._divergence)
 
-    def _command(self, method: Callable[..., Any], *args: Any) -> Any:
-        """Runs a method on all processes, and repeats it with the survivors if one is lost."""
+    def _command(self, name: str, *args: Any) -> Any:
+        """Runs a command on all processes, and repeats it with the survivors if one is lost."""
         while True:
-            team = self._group.living, f"command {next(self._numbers)}"
-            self._transport.post_to_peers(_CHANNEL, ["command", team, method.__name__, args])
+            command = self._group.living, next(self._numbers), name, args
+            self._transport.post_to_peers(_CHANNEL, ["command", command])
             with contextlib.suppress(PeerLostError):
-                return method(self._world.subgroup(*team), *args)
+                return self._execute(*command)
 
-    def _snapshot(self, team: World, number: int) -> dict[int, Cut]:
-        """Takes a global snapshot, and returns its parts on the leader."""
-        self._cuts.newest, parts, rank = number, self._cuts.rest(), team.rank
+    def _execute(self, members: Sequence[int], number: int, name: str, args: Sequence[Any]) -> Any:
+        # Copying or evaluating a large model can hold up the communication thread.
+        with self._transport.keep_alive(), self._world.among(members, f"command {number}"):
+            return self._commands[name](*args)
+
+    def _snapshot(self, number: int) -> dict[int, Cut]:
+        """Takes a global snapshot. On the leader, returns its parts without their models."""
+        parts, rank, empty = self._cuts.rest(), self._world.rank, node.Model(None, None, None)
+        self._cuts.newest = number
         self._wait_for_worker(lambda: rank in parts and parts[rank].events[-1].number >= number)
-        model, gradients, events = parts[rank]
-        leaves, structure = jax.tree.flatten(model)
-        gathered = team.gather((rank, leaves, gradients, list(map(np.array, events.columns))))
-        return {
-            worker: Cut(jax.tree.unflatten(structure, leaves), gradients, Events(*columns))
-            for worker, leaves, gradients, columns in gathered
-        }
+        self._reporter.model, gradients, events = parts[rank]
+        gathered = self._world.gather((rank, gradients, list(map(np.array, events.columns))))
+        return {i: Cut(empty, count, Events(*columns)) for i, count, columns in gathered}
 
-    def _settle(self, team: World) -> None:
+    def _settle(self) -> None:
         """Waits for the last gradients and exchanges, and sends the final counts to the leader."""
         self._wait_for_worker(self._worker.settled.is_set)
-        for known in team.gather(self._counts.known):
+        for known in self._world.gather(self._counts.known):
             self._counts.merge(known)
 
-    def _end(self, team: World, step: int) -> None:
-        """Ends the run at `step`. Later collectives involve only the survivors."""
-        self._last_step, self._world.members = step, team.members
+    def _end(self, step: int, divergence: str | None) -> None:
+        """Ends the run at `step`."""
+        self._last_step, self._divergence, self._survivors = step, divergence, self._world.members
 
     def _wait_for_worker(self, condition: Callable[[], bool]) -> None:
         """Waits for the communication thread. If that fails, its own error is the one reported."""
@@ -152,6 +236,9 @@ class _Process:
         """Makes an error of the leader inside the block end all processes."""
         try:
             yield
+        except TrainingDivergedError as error:  # The run winds down, so that another can follow.
+            self._divergence = str(error)
+            self._counts.close()
         except Exception as error:
             self._transport.post_to_peers(_CHANNEL, ["error", str(error)])
             raise
@@ -172,9 +259,9 @@ class _Process:
                     self._warnings.put(text)
                 case ["stop"]:
                     self._counts.close()
-                case ["command", team, name, args]:
+                case ["command", command]:
                     with contextlib.suppress(PeerLostError):  # The leader repeats the command.
-                        getattr(self, name)(self._world.subgroup(*team), *args)
+                        self._execute(*command)
                 case ["error", text]:
                     raise LeaderFailedError(text)
         if not self._is_leader and self._world.rank == self._group.leader:

@@ -2,11 +2,12 @@
 
 import queue
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build
 from jaxdec.engines.asynchronous.group import Group
@@ -33,6 +34,7 @@ class AsyncReporter:
     Attributes:
       records: The queue into which workers put a record of each gradient.
       progress: The counts of gradients and exchanges so far.
+      stopped_at: The step at which a callback has ended the run, or None.
     """
 
     def __init__(self, session: RunContext, group: Group, cuts: Cuts):
@@ -44,7 +46,9 @@ class AsyncReporter:
         start = int(session.state.step)
         self.progress = Progress(self._n, start, session.window)
         self._start, self._first = start, list(self.progress.gradients)
-        self._reporter, self._cut_at = reporter.Reporter(session), start
+        self._evaluation = run.evaluation()
+        self._reporter, self._cut_at = reporter.Reporter(session, self._evaluation), start
+        self.stopped_at: int | None = None
         self._window: list[GradientRecord] = []
         self._lap = time.monotonic()
         self._events = [Events() for _ in range(self._n)]
@@ -70,6 +74,8 @@ class AsyncReporter:
 
     def needs_snapshot(self) -> bool:
         """Logs the new gradients, and returns whether an evaluation or a checkpoint is due."""
+        if self.stopped_at is not None:
+            return False
         while not self.records.empty():
             self._count(self.records.get())
         step = self._reporter.step
@@ -82,9 +88,22 @@ class AsyncReporter:
         Raises:
           TrainingInterruptedError: The workers were stopped before the last step.
         """
+        if self.stopped_at is None:
+            self._report_final(parts, min(tickets.applied // self._n, self._config.steps))
+        rates = self.progress.rates()
+        return {
+            "steps_per_second": sum(rates) / self._n,
+            "bytes_sent_per_node_per_step": self._sent() / (self.stopped_at or self._config.steps),
+            "workers": self._n,
+            "workers_lost": len(self._group.lost),
+            "steps_per_second_workers": rates,
+            **self.progress.staleness(),
+            "exchanges": self.progress.exchanges,
+        }
+
+    def _report_final(self, parts: Mapping[int, Cut], step: int) -> None:
         while not self.records.empty():
             self._count(self.records.get())
-        step = min(tickets.applied // self._n, self._config.steps)
         ends = step == self._config.steps
         if not ends and step == self._reporter.saved:
             raise TrainingInterruptedError(step)
@@ -96,16 +115,6 @@ class AsyncReporter:
         if not ends:
             raise TrainingInterruptedError(step)
         self._evaluate(parts, step)
-        rates = self.progress.rates()
-        return {
-            "steps_per_second": sum(rates) / self._n,
-            "bytes_sent_per_node_per_step": self._sent() / self._config.steps,
-            "workers": self._n,
-            "workers_lost": len(self._group.lost),
-            "steps_per_second_workers": rates,
-            **self.progress.staleness(),
-            "exchanges": self.progress.exchanges,
-        }
 
     def keep_trace(self, parts: Mapping[int, Cut], tickets: Counter) -> None:
         """Writes the trace of a failed run, up to the failure."""
@@ -153,13 +162,31 @@ class AsyncReporter:
             self.progress.at_cut[worker] = part.gradients
 
     def _evaluate(self, parts: Mapping[int, Cut], step: int) -> None:
+        """Evaluates a snapshot and runs the callbacks. It is saved if they stop or raise."""
+        mean_model = self._evaluate_models(parts, step)
+        if self._session.callbacks is not None:
+            stops = True
+            try:
+                stops = self._session.callbacks(step, mean_model, any_process=bool)
+            finally:
+                if stops and self._reporter.saved != step:
+                    self._save(parts, step)
+            if stops:
+                self.stopped_at = step
+                self._session.log.note(f"a callback stopped the run at step {step}")
+
+    def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> Callable[[], PyTree]:
+        """Evaluates the models of a snapshot, and returns a function that computes their mean."""
         state = node.stacked([part.model for part in parts.values()], step)
         self._reporter.evaluate(step, state, self._sent())
+        return lambda: self._evaluation.mean_model(state.params, state.statistics)
+
+    def _hashes(self, parts: Mapping[int, Cut]) -> dict[int, str]:
+        return {worker: digest(part.model) for worker, part in parts.items()}
 
     def _write_trace(self, parts: Mapping[int, Cut], step: int) -> None:
-        hashes = [
-            digest(parts[worker].model) if worker in parts else "" for worker in range(self._n)
-        ]
+        known = self._hashes(parts)
+        hashes = [known.get(worker, "") for worker in range(self._n)]
         cut = next(iter(parts.values())).events[-1].number
         self._marks.append(Mark(step, cut, hashes))
         config = serialization.to_json(self._config)
@@ -171,6 +198,9 @@ class AsyncReporter:
     def _save(self, parts: Mapping[int, Cut], step: int) -> None:
         """Writes the trace and a checkpoint. Lost workers get the first survivor's model."""
         self._write_trace(parts, step)
+        self._save_models(parts, step)
+
+    def _save_models(self, parts: Mapping[int, Cut], step: int) -> None:
         first = next(iter(parts.values()))
         models = [parts.get(worker, first).model for worker in range(self._n)]
         self._reporter.save(step, node.stacked(models, step), self.progress.saved())

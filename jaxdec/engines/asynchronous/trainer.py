@@ -58,7 +58,7 @@ def train(session: RunContext, world: World | None = None) -> dict[str, Any] | N
 
     def watch() -> None:
         reporter.watch()
-        if session.terminated.is_set():
+        if session.terminated.is_set() or reporter.stopped_at is not None:
             tickets.close()
 
     try:

@@ -231,6 +231,7 @@ class Worker:
             staleness = tickets.count_applied() - before - 1
             self.record(GradientRecord(self.number, ticket, staleness, metrics, time.monotonic()))
             self._gradients.release()
+            del outcome, grads  # Frees their memory before the next gradient.
 
     def _compute_gradient(
         self, batches: Iterator[PyTree], number: int, tickets: Counter

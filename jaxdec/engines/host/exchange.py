@@ -1,25 +1,26 @@
 """The communication thread of a node, which exchanges buckets while the node computes.
 
-Synchronous training cannot continue without a neighbour, so a process that dies or stops sending
-heartbeats ends the run. The same command then resumes it from a checkpoint.
+A synchronous step cannot finish without its neighbours, so every wait raises `PeerLostError` once a
+process has died or stopped sending heartbeats.
 """
 
 import collections
 import concurrent.futures
 import itertools
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
 import numpy as np
 
 from jaxdec.distributed.transport import FIRST_TAG, MAX_SLEEP, MIN_SLEEP, Transfer
-from jaxdec.distributed.world import World
+from jaxdec.distributed.world import World, ring_hops
 from jaxdec.engines.host.rounds import Rounds
 
 T = TypeVar("T")
 IN_FLIGHT = 2  # Concurrent sends. With more, the first bucket would arrive as late as the last.
+TAGS_PER_LANE = 1 << 15
 Arrived = Future[list[np.ndarray]]
 # A coroutine that exchanges one bucket. It yields the transfers that it has to wait for.
 BucketProtocol = Iterator[list[Transfer]]
@@ -46,6 +47,8 @@ class Exchange:
         self._buffers: dict[tuple[int, int, int], np.ndarray] = {}
         self._wake, self._ended = threading.Event(), threading.Event()
         self._executor = concurrent.futures.ThreadPoolExecutor(1)
+        self._counts = collections.Counter[int]()  # The collectives of each lane so far.
+        self._error: BaseException | None = None
 
     def __enter__(self) -> "Exchange":
         self.world.meet()  # Heartbeats are expected from here on.
@@ -71,10 +74,45 @@ class Exchange:
           global average. The arrays are overwritten two steps later.
         """
         arrived: Arrived = Future()
-        protocol = self._sum if self._rounds.is_mean(step) else self._gossip
-        self._active.append((protocol(step, number, message, arrived), []))
-        self._wake.set()
+        if self._rounds.is_mean(step):
+            self._add(self._reduce(message, np.add, self._tag(number), arrived))
+        else:
+            self._add(self._gossip(step, number, message, arrived))
         return arrived
+
+    def permute(
+        self, message: np.ndarray, pairs: Sequence[tuple[int, int]], lane: int
+    ) -> Callable[[], np.ndarray]:
+        """Starts the equivalent of `lax.ppermute`, and returns a function that waits for it.
+
+        Within each lane, all processes must call this method and `all_reduce` in the same order.
+        """
+        arrived: Arrived = Future()
+        rank, tag, buffer = self.world.rank, self._next_tag(lane), np.zeros_like(message)
+        self._outgoing.extend((message, j, tag, 0) for i, j in pairs if i == rank)
+
+        def protocol() -> BucketProtocol:
+            yield [self._transport.receive(buffer, i, tag) for i, j in pairs if j == rank]
+            arrived.set_result([buffer])
+
+        self._add(protocol())
+        return lambda: self.get(arrived)[0]
+
+    def all_reduce(
+        self, message: np.ndarray, combine: np.ufunc, lane: int
+    ) -> Callable[[], np.ndarray]:
+        """Starts reducing an array over all nodes, and returns a function that waits for it."""
+        arrived: Arrived = Future()
+        self._add(self._reduce(message, combine, self._next_tag(lane), arrived))
+        return lambda: self.get(arrived)[0]
+
+    def abort(self, error: BaseException) -> None:
+        """Makes all current and future waits raise `error`. Any thread may call this."""
+        self._error = error
+
+    def _add(self, protocol: BucketProtocol) -> None:
+        self._active.append((protocol, []))
+        self._wake.set()
 
     def get(self, arrived: "Future[T]") -> T:
         """Waits for a future that `start` returned, and returns its result.
@@ -91,6 +129,8 @@ class Exchange:
             self._transport.poll()
             self._transport.beat()
             self.world.check()
+            if self._error is not None:
+                raise self._error
             sleep = MIN_SLEEP if self._advance() else min(2 * sleep, MAX_SLEEP)
             self._wake.wait(sleep)
             self._wake.clear()
@@ -128,21 +168,17 @@ class Exchange:
         yield transfers
         arrived.set_result(buffers)
 
-    def _sum(self, step: int, number: int, message: np.ndarray, arrived: Arrived) -> BucketProtocol:
-        """Sums a bucket over all nodes by a ring all-reduce.
-
-        Each shard is summed once and then copied, so all nodes get bitwise equal sums.
-        """
-        del step
-        n, rank, tag = self.world.size, self.world.rank, self._tag(number)
-        shards = np.array_split(message, n)
-        for hop in range(2 * (n - 1)):
-            self._outgoing.append((shards[(rank - hop) % n], (rank + 1) % n, tag, 0))
-            shard, is_sum = shards[(rank - hop - 1) % n], hop < n - 1
-            received = np.empty_like(shard) if is_sum else shard
+    def _reduce(
+        self, message: np.ndarray, combine: np.ufunc, tag: int, arrived: Arrived
+    ) -> BucketProtocol:
+        """Reduces a bucket over all nodes in place, by a ring all-reduce."""
+        n, rank = self.world.size, self.world.rank
+        for sent, shard, is_reduced in ring_hops(message, rank, n):
+            self._outgoing.append((sent, (rank + 1) % n, tag, 0))
+            received = np.empty_like(shard) if is_reduced else shard
             yield [self._transport.receive(received, (rank - 1) % n, tag)]
-            if is_sum:
-                shard += received
+            if is_reduced:
+                combine(shard, received, out=shard)
         arrived.set_result([message])
 
     def _receive(self, step: int, number: int) -> tuple[list[np.ndarray], list[Transfer]]:
@@ -157,6 +193,10 @@ class Exchange:
                 buffers.append(self._buffers[key])
                 transfers.append(self._transport.receive(buffers[-1], route.source, tag))
         return buffers, transfers
+
+    def _next_tag(self, lane: int) -> int:
+        self._counts[lane] += 1
+        return (lane + 1) * TAGS_PER_LANE + self._counts[lane] % TAGS_PER_LANE
 
     def _tag(self, number: int, exchange: int = 0) -> int:
         return FIRST_TAG + exchange * len(self._like) + number

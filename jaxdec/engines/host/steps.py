@@ -147,7 +147,7 @@ class GossipStepper:
             self._leaves[number], message = self._step(
                 gradient,
                 self._leaves[number],
-                own[number],
+                own.pop(0),
                 theirs,
                 step,
                 number=number,
@@ -218,8 +218,8 @@ class AllReduceStepper:
 
     def __init__(self, run: Run, params: PyTree, opt_state: PyTree):
         self._run, self._buckets = run, Buckets(params)
-        self.params, self.opt_state = params, opt_state
-        self._update = jax.jit(self._step)
+        self.params, self.opt_state = jax.tree.map(jnp.copy, (params, opt_state))
+        self._update = jax.jit(self._step, donate_argnums=(1, 2))
 
     def begin(self, exchange: Exchange, step: int) -> None:
         del step

@@ -17,7 +17,7 @@ from absl import logging
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
-from jaxdec.training.checkpointing import checksums, migration, stored
+from jaxdec.training.checkpointing import checksums, migration, per_node, stored
 from jaxdec.training.checkpointing.frozen_files import stacked_frozen
 from jaxdec.training.checkpointing.retries import (
     T,
@@ -32,8 +32,9 @@ Window = list[dict[str, list[float]]]
 
 
 def is_saved(folder: storage.Path) -> bool:
-    """Returns whether a workdir holds a complete checkpoint, without writing to it."""
-    return bool(stored.steps(folder))
+    """Returns whether a workdir holds a checkpoint, or one node's part of it. Writes nothing."""
+    parts = retried(f"listing {folder}", lambda: per_node.list_parts(folder))
+    return any(part.is_finished for part in parts) or bool(stored.stacked_steps(folder))
 
 
 def check_locks(folder: storage.Path) -> None:
@@ -149,6 +150,11 @@ class Checkpoints:
             self._manager.save(step, args=items)
             self._has_saved = True
             self._start_checksums(unfinished=step)
+
+    def wait(self) -> None:
+        """Waits until the latest save has finished."""
+        with as_checkpoint_error(f"writing a checkpoint to {self._folder}"):
+            self._manager.wait_until_finished()
 
     def shapes(self, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
         """Returns the per-node shape of every array in a checkpoint, keyed by path."""
@@ -305,6 +311,9 @@ class InMemory:
         del step, like
         assert self._state is not None
         return self._state, []
+
+    def wait(self) -> None:
+        """Does nothing, because nothing is written."""
 
     def close(self) -> None:
         """Does nothing, because there are no pending writes."""

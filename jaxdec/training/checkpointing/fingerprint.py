@@ -50,7 +50,7 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
     before = processes.on_process_0(lambda: _read(run, folder), CheckpointError)
     if finished and before is None:
         return
-    own = run.placement.own if world is None else [world.rank]
+    own = run.own_nodes
     local = dataset.named_sources(own, run.config.batch_size // run.config.nodes)
     reports = processes.gather(json.dumps(_describe_data(run, local, before)))
 

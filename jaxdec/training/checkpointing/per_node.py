@@ -6,12 +6,13 @@ when every participant has finished its save. No process needs to see the disk o
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import orbax.checkpoint as ocp
 
 from jaxdec import storage
+from jaxdec.errors import CheckpointError
 
 FOLDER = "nodes"
 
@@ -70,7 +71,28 @@ def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
     return steps
 
 
-def complete_steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
-    """Returns, for each step that is complete in a workdir, the folder of each node's state."""
-    steps = complete(list_parts(workdir))
+def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -> None:
+    """Raises `CheckpointError` if a checkpoint after step `latest` has parts on an absent disk.
+
+    An interrupted save leaves the manifests of all participants, so it is not an error.
+    """
+    present = {(part.step, part.node) for part in parts}
+    for part in sorted(parts, reverse=True):
+        missing = [i for i in part.manifest.members if (part.step, i) not in present]
+        if part.is_finished and part.step > latest and missing:
+            raise CheckpointError(
+                f"node {missing[0]} saved its checkpoint of step {part.step} on another disk; copy "
+                f"{workdir / FOLDER} from all hosts of that run into one workdir"
+            )
+
+
+def complete_steps(workdir: storage.Path, latest: int = -1) -> dict[int, list[storage.Path]]:
+    """Returns, for each step that is complete in a workdir, the folder of each node's state.
+
+    Raises:
+      CheckpointError: Parts of a checkpoint newer than these and `latest` are on another disk.
+    """
+    visible = list_parts(workdir)
+    steps = complete(visible)
+    check_reachable(workdir, visible, max([latest, *steps]))
     return {step: [folder_of(workdir, x.node) for x in parts] for step, parts in steps.items()}

@@ -153,16 +153,26 @@ def _resume_by_node(
 ) -> tuple[TrainState, Window]:
     """Resumes a checkpoint that has another number of nodes, or that MPI processes wrote."""
     config = run.config
-    state, how = _restore_resized(saved, like, config.nodes, config.restore_rule)
-    if saved.nodes == config.nodes:
-        note(f"continuing from the checkpoint of step {saved.step}")
-        return state, saved.log()["window"]
+    state, _ = _restore_resized(saved, like, config.nodes, config.restore_rule)
+    note(describe_resume(config, saved.step, saved.nodes))
+    # After a resize, the metrics that were not logged yet belong to the former nodes.
+    return state, saved.log()["window"] if saved.nodes == config.nodes else []
+
+
+def describe_resume(config: ConfigDict, step: int, nodes: int) -> str:
+    """Returns the log line for resuming a checkpoint that has `nodes` nodes.
+
+    Raises:
+      ConfigError: The algorithm cannot be resized by `config.restore_rule`.
+    """
+    if nodes == config.nodes:
+        return f"continuing from the checkpoint of step {step}"
     _check_rule(config)
-    note(
-        f"elastic: resuming from step {saved.step} with {config.nodes} nodes instead of "
-        f"{saved.nodes}, and batch_size={config.batch_size}: {how}"
+    _, how = source_nodes(nodes, config.nodes, config.restore_rule)
+    return (
+        f"elastic: resuming from step {step} with {config.nodes} nodes instead of {nodes}, and "
+        f"batch_size={config.batch_size}: {how}"
     )
-    return state, []  # The metrics that were not logged yet belong to the former nodes.
 
 
 def load_resized(

@@ -30,12 +30,18 @@ from jaxdec.training.state import push_weights
 
 def steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
     """Returns {step: the folders that hold its nodes} for each complete checkpoint."""
+    stacked = stacked_steps(workdir)
+    latest = max(stacked, default=-1)
+    by_node = retried(f"listing {workdir}", lambda: per_node.complete_steps(workdir, latest))
+    return by_node | {step: [workdir] for step in stacked}
+
+
+def stacked_steps(workdir: storage.Path) -> list[int]:
+    """Returns the steps of the checkpoints that hold all nodes together."""
     folder = workdir / "checkpoints"
-    found = retried(
+    return retried(
         f"listing {folder}", lambda: ocp.utils.checkpoint_steps(folder) if folder.is_dir() else []
     )
-    by_node = retried(f"listing {workdir}", lambda: per_node.complete_steps(workdir))
-    return by_node | {step: [workdir] for step in found}
 
 
 class StoredState:
@@ -93,6 +99,14 @@ class StoredState:
         """Describes an array whose per-node shape differs from that in `like`, if there is one."""
         return migration.difference(self.arrays(like), migration.named_leaves(like))
 
+    def check_matches(self, like: PyTree) -> None:
+        """Raises `CheckpointError` if there is a `difference`."""
+        if difference := self.difference(like):
+            raise CheckpointError(
+                f"{self._paths[0]} was saved with a different model or optimizer: {difference}; "
+                "use the original ones, or another workdir"
+            )
+
     def node(self, arrays: PyTree, i: int) -> PyTree:
         """Reads node `i` of a tree of this checkpoint's arrays into host memory.
 
@@ -120,11 +134,7 @@ class StoredState:
         Raises:
           CheckpointError: The checkpoint cannot be read, or does not match `like`.
         """
-        if difference := self.difference(like):
-            raise CheckpointError(
-                f"{self._paths[0]} was saved with a different model or optimizer: {difference}; "
-                "use the original ones, or another workdir"
-            )
+        self.check_matches(like)
         arrays = self.arrays(like)
 
         def leaf(name: str, target: Any) -> Any:

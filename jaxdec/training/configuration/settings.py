@@ -110,6 +110,15 @@ class Settings:
     schedule: optax.Schedule
     asynchronous: AsyncSettings
     sync: SyncSchedule | None  # When the exchanges happen, if the run has local steps.
+    is_one_node: bool = False  # Whether this is an MPI process, which holds only its own node.
+
+    @property
+    def is_bucketed(self) -> bool:
+        """Whether this is a run of the host engine that can be updated bucket by bucket."""
+        name = self.algorithm.name
+        overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
+        is_plain = self.engine == "host" and self.sync is None and self.mesh.devices_per_node == 1
+        return is_plain and (overlaps or name == "allreduce")
 
     @property
     def phases(self) -> tuple[int, ...]:
@@ -117,7 +126,7 @@ class Settings:
         rounds = tuple(map(self.topology.phase, range(self.topology.period)))
         if self.sync is not None:
             return self.sync.phases(rounds)
-        if not self.algorithm.gossips or self.engine != "spmd":
+        if not self.algorithm.gossips or self.engine == "async" or self.is_bucketed:
             return (0,)
         return rounds
 

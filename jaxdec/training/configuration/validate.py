@@ -111,7 +111,7 @@ def validate(
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
     if settings.engine == "host":
-        _check_host(settings)
+        _check_host(config, settings)
     if settings.engine == "async":
         _check_asynchronous(config, settings)
     else:
@@ -267,9 +267,9 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
                 )
         return
     named = f"config.local_steps={config.local_steps}"
-    if settings.engine != "spmd":
+    if settings.engine == "async":
         raise ConfigError(
-            f"{named} is not supported by config.engine={config.engine!r}; use 'spmd'"
+            f"{named} is not supported by config.engine='async'; use 'host' or 'spmd'"
         )
     if settings.algorithm.name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
         raise ConfigError(
@@ -335,32 +335,31 @@ def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
         )
 
 
-def _check_host(settings: Settings) -> None:
-    name, order = settings.algorithm.name, settings.algorithm.order
-    _check_mpi_engine(settings)
-    if settings.algorithm.is_custom:
+def _check_host(config: ConfigDict, settings: Settings) -> None:
+    _check_mpi_engine(settings, shared=("data", "model"))
+    field = "algorithm" if settings.sync is None else "outer"
+    if config.elastic and config[field].name in algorithms.having(depends_on_members=True):
         raise ConfigError(
-            "config.engine='host' does not support custom optimizers, because it updates the "
-            f"model in chunks; use one of {', '.join(factories.OVERLAPPING)}"
+            f"config.elastic=True cannot continue config.{field}.name={config[field].name!r} "
+            "without a dead worker, because its state holds sums over the other nodes; use "
+            "another algorithm, or set config.elastic=False"
         )
-    if name == "allreduce":
-        if settings.wire_compression:
-            raise ConfigError(
-                "config.wire_compression=True only applies to gossip, which algorithm "
-                "'allreduce' does not use; set it to False"
-            )
+    if not settings.wire_compression:
         return
-    if settings.wire_compression and importlib.util.find_spec("blosc2") is None:
+    if not settings.algorithm.gossips:
+        raise ConfigError(
+            "config.wire_compression=True only applies to gossip, which algorithm "
+            "'allreduce' does not use; set it to False"
+        )
+    if not settings.is_bucketed:
+        raise ConfigError(
+            "config.wire_compression=True needs one device per node, no local steps, and one of "
+            f"{', '.join(factories.OVERLAPPING)} in 'awc' order; use config.wire_dtype instead"
+        )
+    if importlib.util.find_spec("blosc2") is None:
         raise ConfigError(
             "config.wire_compression=True needs blosc2: pip install 'jaxdec[async]', or set it "
             "to False"
-        )
-    if name not in factories.OVERLAPPING or settings.algorithm.waits_for_gradient:
-        raise ConfigError(
-            f"config.algorithm.name={name!r} with order={order!r} is not supported by "
-            "config.engine='host', which sends the model before the gradient is ready; use "
-            f"allreduce, or one of {', '.join(factories.OVERLAPPING)}, with "
-            "config.algorithm.order='awc' if it has that option"
         )
 
 

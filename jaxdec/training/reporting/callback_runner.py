@@ -46,7 +46,7 @@ class CallbackRunner:
         """
         run = self._run
         mean = functools.cache(lambda: jax.tree.map(to_host, mean_model()))
-        if jax.process_count() > 1:
+        if jax.process_count() > 1 or run.world is not None:
             mean()  # It takes collectives, and a callback may ask for it on only one process.
 
         def model() -> Any:

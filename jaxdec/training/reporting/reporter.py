@@ -59,6 +59,7 @@ class Reporter:
         run = session.run
         self._session, self._run, self._evaluation = session, run, evaluation or run.evaluation()
         self.is_stopped = False
+        self._any_process = (run.world or hosts).any_process
         self.step = self.saved = int(session.state.step)
         self.due = Due(False, False, False)
         self.clock = StepClock(skip=run.first_steps)
@@ -107,7 +108,7 @@ class Reporter:
             or not due(self._run.config, self.step).evaluates
         ):
             return
-        if hosts.any_process(not session.log.has_evaluation(self.step)):
+        if self._any_process(not session.log.has_evaluation(self.step)):
             self.evaluate(self.step, session.state, sent)
         self._run_callbacks(session.state)
 
@@ -118,7 +119,9 @@ class Reporter:
         self.is_stopped = True
         try:
             self.is_stopped = callbacks(
-                self.step, lambda: self._evaluation.mean_model(state.params, state.statistics)
+                self.step,
+                lambda: self._evaluation.mean_model(state.params, state.statistics),
+                self._any_process,
             )
         finally:
             if self.is_stopped and self.saved != self.step:

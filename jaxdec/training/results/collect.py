@@ -50,6 +50,13 @@ def collect_result(
         mean = _to_host(_mean_model(run, saved, arrays))
         read = functools.partial(saved.node, arrays)
         nodes = NodeModels({i: read(i) for i in run.placement.own if i < saved.nodes}, read)
+    return make_result(run, nodes, mean, records, summary)
+
+
+def make_result(
+    run: Run, nodes: Any, mean: PyTree, records: list[dict[str, Any]], summary: dict[str, Any]
+) -> Result:
+    """Returns the `Result` of a run, given its models in host memory."""
     pure = (
         run.model._replace(frozen=_to_host(run.model.frozen)) if run.model_shards > 1 else run.model
     )

@@ -1,0 +1,177 @@
+"""The two ways in which the host engine computes a node's training step."""
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Callable, Hashable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh
+
+from jaxdec import data
+from jaxdec._typing import PyTree
+from jaxdec.engines.host import steps
+from jaxdec.engines.host.exchange import Exchange
+from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.stages import AXIS, Program
+from jaxdec.engines.node import Model, make_gradient_fn
+from jaxdec.training.build import Run
+from jaxdec.training.placement import REPLICATED
+from jaxdec.training.state import TrainState
+from jaxdec.training.step import make_node_step
+from jaxdec.training.tasks.objective import WEIGHT
+
+
+class BucketedNode:
+    """Updates and sends the model bucket by bucket, which keeps the link busy between steps.
+
+    This needs a built-in algorithm that treats each array separately, and a single device.
+
+    Attributes:
+      rounds: The node's senders and receivers, for its `Exchange`.
+      like: The shapes of its messages, for its `Exchange`.
+    """
+
+    def __init__(self, run: Run, rank: int, model: Model):
+        self._stepper, self.rounds = steps.stepper(run, rank, model.params, model.opt_state)
+        self._gradient = functools.partial(make_gradient_fn(run), rank)
+        self._statistics, self.like = model.statistics, self._stepper.like
+
+    @property
+    def wire_share(self) -> float:
+        """The bytes sent, as a fraction of the bytes before compression."""
+        return self._stepper.wire_share
+
+    def model(self) -> Model:
+        """Returns the current model. The next step may reuse the memory of its arrays."""
+        return Model(self._stepper.params, self._stepper.opt_state, self._statistics)
+
+    def begin(self, exchange: Exchange, step: int) -> None:
+        """Starts the communication for the first step."""
+        self._stepper.begin(exchange, step)
+
+    def step(self, step: int, batch: data.Batch) -> dict[str, jax.Array]:
+        """Trains on one batch, and returns the metrics."""
+        model = Model(self._stepper.params, None, self._statistics)
+        metrics, grads, self._statistics = self._gradient(model, batch, step)
+        del model
+        self._stepper.take(step, grads, metrics.get(WEIGHT, 1.0))
+        return {f"train/{name}_nodes": x for name, x in metrics.items()}
+
+
+class StagedNode:
+    """Runs the step of the spmd engine as a `stages.Program`. It has the methods of `BucketedNode`.
+
+    This works for any optimizer and any number of devices. With local steps, each delayed exchange
+    runs in a background thread from the step that starts it to the one that applies it.
+    """
+
+    like: tuple[np.ndarray, ...] = ()
+    wire_share = 1.0
+
+    def __init__(self, run: Run, rank: int, model: Model):
+        self._run, self.rounds = run, Rounds(run.topology, rank)
+        # Whole arrays are sent, so gossip does not have to know how they are sharded.
+        self._gossip = dataclasses.replace(run.gossip, specs=None)
+        mesh = run.placement.mesh
+        self._mesh = None if mesh is None else Mesh(mesh.devices[0], mesh.axis_names[1:])
+        self._placement = dataclasses.replace(run.placement, mesh=self._mesh)
+        state = TrainState(jnp.int32(0), model.params, model.statistics, model.opt_state)
+        self._specs = jax.tree.broadcast(run.state_specs, state)
+        self._state = self._placement.replicate(state, self._specs)
+        self._frozen = self._placement.replicate(run.model.frozen, run.frozen_specs)
+        self._programs: dict[Hashable, tuple[Program, Any]] = {}
+        sync = run.settings.sync
+        self._delayed = sync if sync is not None and sync.delay else None
+        self._threads = ThreadPoolExecutor(1 if sync is None else sync.fragments)
+        self._pending: dict[int, Future[PyTree]] = {}  # By the step that applies the result.
+
+    def model(self) -> Model:
+        if self._mesh is not None:  # An evaluation must not use the devices at the same time.
+            wait(self._pending.values())
+        return Model(self._state.params, self._state.opt_state, self._state.statistics)
+
+    def begin(self, exchange: Exchange, step: int) -> None:
+        self._exchange = exchange
+        counter = self._placement.replicate(np.int32(step), REPLICATED)
+        self._state = dataclasses.replace(self._state, step=counter)
+        if self._delayed is not None:  # The state has the inputs of the exchanges in progress.
+            for earlier in range(step - self._delayed.delay, step):
+                self._start_exchange(earlier)
+
+    def step(self, step: int, batch: data.Batch) -> dict[str, jax.Array]:
+        phase = self._run.phases[step % len(self._run.phases)]
+        batch = self._placement.replicate(batch, self._placement.row_specs(batch))
+        exchanged = self._pending.pop(step).result() if step in self._pending else None
+        key = phase, *(x.shape for x in jax.tree.leaves(batch))
+        node_step = functools.partial(self._node_step, phase)
+        self._state, metrics = self._call(
+            key, 0, node_step, self._state, batch, self._frozen, exchanged
+        )
+        self._start_exchange(step)
+        return metrics
+
+    def _node_step(
+        self, phase: int, state: TrainState, batch: data.Batch, frozen: PyTree, exchanged: PyTree
+    ) -> tuple[TrainState, dict[str, jax.Array]]:
+        run, tx = self._run, self._run.algorithm(self._gossip)
+        if exchanged is not None:
+            tx = tx._replace(update=functools.partial(tx.update, exchanged=exchanged))
+        node_step = make_node_step(
+            run.mesh_objective,
+            tx,
+            accumulate=run.settings.accumulate,
+            seed=run.settings.seed,
+            extra_args=run.algorithm.extra_args,
+        )
+        new, metrics = node_step(state, batch, frozen, phase=phase)
+
+        def constrain(old: jax.Array, x: jax.Array, spec: jax.P) -> jax.Array:
+            # Unchanged arrays must not be donated, because a background exchange may read them.
+            return x if x is old else jax.lax.with_sharding_constraint(x, spec)
+
+        if self._mesh is not None:
+            new = jax.tree.map(constrain, state, new, self._specs)
+        return new, metrics
+
+    def _start_exchange(self, step: int) -> None:
+        """Starts the delayed exchange that begins at the end of a step, if there is one."""
+        settings = self._run.settings
+        if self._delayed is None or (sync := self._delayed.started(step)) is None:
+            return
+        if (applied := step + self._delayed.delay) >= settings.steps:
+            return
+        fragment = self._state.opt_state.fragments[sync.fragment]
+        if sync.round < 0:  # The first period ignores this value.
+            self._pending[applied] = self._threads.submit(
+                jax.tree.map, jnp.copy, (fragment.anchor, fragment)
+            )
+            return
+        round_ = self._run.topology.phase(sync.round)
+
+        def exchange(_: None, fragment: Any, step: jax.Array) -> PyTree:
+            key = jax.random.fold_in(jax.random.key(settings.seed), step)
+            local = self._run.algorithm.local_steps(self._gossip)
+            return local.exchange(fragment, round_, jax.random.fold_in(key, settings.nodes))
+
+        self._pending[applied] = self._threads.submit(
+            self._call, round_, sync.fragment + 1, exchange, None, fragment, np.int32(applied)
+        )
+
+    def _call(self, key: Hashable, lane: int, f: Callable[..., Any], *args: PyTree) -> Any:
+        """Calls a per-node function, which is traced once per key. It may donate `args[0]`."""
+        with contextlib.nullcontext() if self._mesh is None else jax.set_mesh(self._mesh):
+            if (key, lane) not in self._programs:
+                axes = [(AXIS, self._run.settings.nodes)]
+                jaxpr, shapes = jax.make_jaxpr(f, axis_env=axes, return_shape=True)(*args)
+                program = Program(jaxpr, self._exchange, len(jax.tree.leaves(args[0])), lane)
+                self._programs[key, lane] = program, jax.tree.structure(shapes)
+            program, structure = self._programs[key, lane]
+            return structure.unflatten(program(*jax.tree.leaves(args)))
+
+
+Node = BucketedNode | StagedNode

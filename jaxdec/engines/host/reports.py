@@ -1,0 +1,147 @@
+"""Logs, evaluates and saves a run of the host engine, in the background if it has local steps."""
+
+import collections
+import copy
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import jax
+
+from jaxdec.engines.host.exchange import Exchange
+from jaxdec.engines.host.nodes import Node
+from jaxdec.engines.node import host_state
+from jaxdec.errors import TrainingInterruptedError
+from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.run_context import RunContext
+from jaxdec.training.state import TrainState
+
+MAX_COPIES = 2  # Training waits if this many copies of the state have not been reported yet.
+
+
+class _StoppedError(Exception):
+    """A callback has ended the run."""
+
+
+class Reports:
+    """A context manager around the training loop, which ends it if a callback stops the run.
+
+    A report needs all processes, and an evaluation sends two models per process. With local steps
+    that would outweigh training's own communication, so a thread reports on copies of the state
+    while training continues. A node with several devices always waits for its reports, because two
+    threads cannot safely launch collectives on them.
+    """
+
+    def __init__(self, session: RunContext, reporter: Reporter, exchange: Exchange):
+        self._session, self._reporter, self._exchange = session, reporter, exchange
+        sync = session.run.settings.sync
+        self._in_background = sync is not None and session.run.placement.mesh is None
+        self._snapshot_every, self._snapshot_at = 1 if sync is None else sync.every, reporter.step
+        self._thread = ThreadPoolExecutor(1)
+        self._copies: collections.deque[Future[None]] = collections.deque()
+        self._metrics: list[dict[str, jax.Array]] = []
+        self._error: BaseException | None = None
+        self._step_lock = threading.Lock()
+        self._stop_at: int | None = None
+
+    def __enter__(self) -> "Reports":
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        self._thread.shutdown(cancel_futures=error is not None)
+        error = self._error or error
+        if error is not None and not isinstance(error, _StoppedError):
+            raise error
+        return True
+
+    def after_step(self, node: Node, metrics: dict[str, jax.Array], sent: float) -> None:
+        """Counts a step that sent `sent` bytes on average, and reports it if anything is due."""
+        reporter = self._reporter
+        jax.block_until_ready(self._metrics[-1:])  # At most two steps are in flight.
+        self._metrics.append(metrics)
+        with self._step_lock:
+            reporter.advance()
+            stops = reporter.step == self._stop_at
+        if any(reporter.due) or stops:
+            jax.block_until_ready(metrics)
+            reporter.clock.pause()
+            metrics_since, self._metrics = self._metrics, []
+            state = self._copy_state(node, stops)
+            if self._in_background:
+                self._submit(metrics_since, state, sent, stops)
+            else:
+                stops = self._record(reporter, metrics_since)
+                if state is None and (stops or reporter.due.saves or reporter.due.evaluates):
+                    unsaved = not (stops or reporter.due.saves or self._session.callbacks)
+                    model = node.model()._replace(opt_state=None) if unsaved else node.model()
+                    state = host_state(model, reporter.step)
+                self._keep(reporter, state, sent, stops)
+        if self._error is not None:
+            raise self._error
+
+    def _copy_state(self, node: Node, stops: bool) -> TrainState | None:
+        """Returns a copy of the state if a background report or an elastic run needs one."""
+        step, due, snapshots = self._reporter.step, self._reporter.due, self._session.snapshots
+        is_kept = stops or due.saves or due.evaluates
+        is_stale = step - self._snapshot_at >= self._snapshot_every
+        if not ((is_kept and self._in_background) or (snapshots and (is_kept or is_stale))):
+            return None
+        while len(self._copies) >= MAX_COPIES:
+            self._copies.popleft().result()
+        state = host_state(node.model(), step, copy=True)
+        if snapshots is not None:
+            snapshots.states[step], self._snapshot_at = state, step
+        return state
+
+    def _submit(
+        self,
+        metrics: list[dict[str, jax.Array]],
+        state: TrainState | None,
+        sent: float,
+        stops: bool,
+    ) -> None:
+        """Queues a report, with a view of the reporter that stays at the current step."""
+        view = copy.copy(self._reporter)
+        view.clock = copy.copy(view.clock)
+        if view.due.logs:
+            self._reporter.clock.lap()
+        self._reporter.clock.resume()
+
+        def report() -> None:
+            if self._error is not None:
+                return
+            try:
+                if self._record(view, metrics) and self._stop_at is None:
+                    with self._step_lock:  # All processes stop at a step that none has passed.
+                        self._stop_at = self._exchange.world.reduce(self._reporter.step + 1, max)
+                self._keep(view, state, sent, stops)
+            except BaseException as error:
+                self._error = error
+                self._exchange.abort(error)
+
+        done = self._thread.submit(report)
+        if state is not None:
+            self._copies.append(done)
+        if stops:
+            done.result()
+
+    def _record(self, reporter: Reporter, metrics: list[dict[str, jax.Array]]) -> bool:
+        """Logs the metrics of all nodes if due, and returns whether any process asks to stop."""
+        own = jax.tree.map(float, metrics), self._session.terminated.is_set()
+        by_node, asked = zip(*self._exchange.world.all_gather(own), strict=True)
+        if self._session.snapshots is not None:
+            self._session.snapshots.confirm(reporter.step)
+        reporter.window.extend(jax.tree.map(lambda *values: list(values), *by_node))
+        reporter.record()
+        return any(asked)
+
+    def _keep(self, reporter: Reporter, state: TrainState | None, sent: float, stops: bool) -> None:
+        """Saves and evaluates the state, and raises if the run ends early."""
+        if state is not None:
+            reporter.keep(state, sent, stops)
+        if stops or reporter.is_stopped or reporter.step == self._session.run.settings.steps:
+            self._session.checkpoints.wait()
+            self._exchange.world.meet()  # Heartbeats continue until every process is done.
+        if reporter.is_stopped:
+            raise _StoppedError
+        if stops:
+            raise TrainingInterruptedError(reporter.step)

@@ -1,0 +1,218 @@
+"""Runs a per-node jaxpr in one process, with its collectives carried over MPI.
+
+The jaxpr is split into compiled stages between its collectives. Each collective starts as soon as
+its inputs are computed, and everything that does not depend on it runs while it is in flight.
+"""
+
+import collections
+import functools
+import threading
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend import core
+
+from jaxdec._typing import PyTree
+from jaxdec.engines.host import buckets
+from jaxdec.engines.host.exchange import Exchange
+from jaxdec.errors import ConfigError
+from jaxdec.xla import internals
+from jaxdec.xla.jaxprs import axis_names, inner_of, inputs_of
+
+AXIS = "node"
+_REDUCTIONS: dict[str, np.ufunc] = {"psum": np.add, "pmax": np.maximum, "pmin": np.minimum}
+
+
+# Threads must launch multi-device executables in the same order on all devices.
+_LAUNCH = threading.Lock()
+
+
+class _InFlight(NamedTuple):
+    """The result of a collective that has started."""
+
+    bucket: Callable[[], list[jax.Array]]  # Waits for the message, and returns its arrays.
+    position: int
+
+
+class _Stage(NamedTuple):
+    """A part of a jaxpr, as a function from the values of some variables to those of others."""
+
+    function: Callable[..., Sequence[Any]]
+    inputs: list[Any]
+    outputs: list[Any]
+    last_uses: set[Any]  # The inputs that nothing needs afterwards.
+
+
+class Program:
+    """A callable that evaluates a per-node jaxpr. All processes must call it in the same order.
+
+    Args:
+      closed: A jaxpr whose collectives use the axis "node".
+      exchange: Carries the collectives.
+      donated: The number of leading arguments whose memory may be reused.
+      lane: Programs that run at the same time in different threads need different lanes.
+
+    Raises:
+      ConfigError: The jaxpr has a collective that is not supported, or one inside a loop.
+    """
+
+    def __init__(
+        self, closed: core.ClosedJaxpr, exchange: Exchange, donated: int = 0, lane: int = 0
+    ):
+        jaxpr, _ = internals.dce_jaxpr(closed.jaxpr, instantiate=True)
+        self._jaxpr, self._consts, self._exchange = jaxpr, closed.consts, exchange
+        self._lane = lane
+        borrowed = {*jaxpr.constvars, *jaxpr.invars[donated:]}
+        borrowed.update(v for x in jaxpr.eqns if _communicates(x) for v in x.outvars)
+        needed = {v for v in jaxpr.outvars if not isinstance(v, core.Literal)}
+        self._stages: list[_Stage] = []
+        for group in reversed(_schedule(jaxpr.eqns)):
+            outputs = [v for each in group for v in each.outvars]
+            if _communicates(group[0]):
+                inputs = [v for each in group for v in each.invars]
+                function = self._collective(group)
+            else:
+                made, outputs = set(outputs), [v for v in outputs if v in needed]
+                inputs = list({v: 0 for each in group for v in inputs_of(each) if v not in made})
+                reused = _reusable(inputs, outputs, needed | borrowed)
+                part = internals.replace_jaxpr(
+                    jaxpr,
+                    constvars=[],
+                    invars=inputs,
+                    outvars=outputs,
+                    eqns=group,
+                    effects=set().union(*(each.effects for each in group)),
+                )
+                jitted = jax.jit(
+                    core.jaxpr_as_fun(core.ClosedJaxpr(part, ())),
+                    donate_argnums=[i for i, v in enumerate(inputs) if v in reused],
+                )
+                function = functools.partial(_launch, jitted)
+            last_uses = {v for v in inputs if not isinstance(v, core.Literal)} - needed
+            self._stages.insert(0, _Stage(function, inputs, outputs, last_uses))
+            needed |= last_uses
+
+    def __call__(self, *args: Any) -> list[Any]:
+        jaxpr = self._jaxpr
+        values = dict(zip((*jaxpr.constvars, *jaxpr.invars), (*self._consts, *args), strict=True))
+
+        def read(v: Any) -> Any:
+            dtype = v.aval.dtype
+            x = jnp.asarray(v.val, dtype) if isinstance(v, core.Literal) else values[v]
+            return x.bucket()[x.position] if isinstance(x, _InFlight) else x
+
+        for function, inputs, outputs, last_uses in self._stages:
+            values.update(zip(outputs, function(*map(read, inputs)), strict=True))
+            for v in last_uses:
+                del values[v]
+        return _distinct(list(map(read, jaxpr.outvars)))
+
+    def _collective(self, group: list[core.JaxprEqn]) -> Callable[..., Sequence[Any]]:
+        """Returns a function that starts equal collectives, given all their operands."""
+        name, params, exchange = group[0].primitive.name, group[0].params, self._exchange
+        if name == "axis_index":
+            return lambda: [np.int32(exchange.world.rank)] * len(group)
+        if name == "ppermute":
+            return functools.partial(
+                _start, lambda x: exchange.permute(x, params["perm"], self._lane)
+            )
+        if name in _REDUCTIONS:
+            return functools.partial(
+                _start, lambda x: exchange.all_reduce(x, _REDUCTIONS[name], self._lane)
+            )
+        if name == "jit":
+            inner = Program(params["jaxpr"], exchange, lane=self._lane)
+            return lambda *args: _copies(inner(*args))
+        if name == "cond":
+            branches = [Program(branch, exchange, lane=self._lane) for branch in params["branches"]]
+            return lambda index, *args: _copies(branches[int(index)](*args))
+        raise ConfigError(
+            f"config.engine='host' cannot communicate through {name}; use gossip, ppermute, psum, "
+            "pmean, pmax or pmin outside of loops, or set config.engine='spmd'"
+        )
+
+
+def _launch(function: Callable[..., Any], *args: Any) -> Any:
+    with _LAUNCH:
+        return function(*args)
+
+
+def _copies(tree: PyTree) -> PyTree:
+    """Copies the results of a nested program, which may be arguments that get donated later."""
+    return jax.tree.map(jnp.copy, tree)
+
+
+def _distinct(results: list[Any]) -> list[Any]:
+    """Copies repeated results, because the next step can donate an array only once."""
+    first: dict[int, int] = {}
+    return [x if first.setdefault(id(x), i) == i else jnp.copy(x) for i, x in enumerate(results)]
+
+
+def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: Any) -> list[Any]:
+    """Starts sending operands in buckets. The results will have the operands' shardings."""
+
+    def unpack(wait: Callable[[], np.ndarray], likes: list[Any]) -> list[jax.Array]:
+        parts = np.split(wait(), np.cumsum([like.size for like in likes])[:-1])
+        return jax.tree.map(
+            lambda x, y: jax.device_put(x.reshape(y.shape), y.sharding), parts, likes
+        )
+
+    results: list[Any] = []
+    for members in buckets.members(operands):
+        arrays = [jnp.asarray(operands[i]) for i in members]
+        likes = [
+            jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding if x.committed else None)
+            for x in arrays
+        ]
+        bucket = functools.cache(functools.partial(unpack, send(buckets.ravel(arrays)), likes))
+        results += [_InFlight(bucket, i) for i in range(len(members))]
+    return results
+
+
+def _communicates(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation uses the node axis, and so cannot be compiled."""
+    return AXIS in axis_names(equation) or any(map(_communicates, inner_of(equation)))
+
+
+def _sends(equation: core.JaxprEqn) -> bool:
+    return _communicates(equation) and equation.primitive.name != "axis_index"
+
+
+def _schedule(equations: Sequence[core.JaxprEqn]) -> list[list[core.JaxprEqn]]:
+    """Groups equations into stages, each of local equations or of equal collectives."""
+    depths: dict[Any, int] = {}  # The number of consecutive collectives that a value depends on.
+    levels = collections.defaultdict(list)
+    for each in equations:
+        depth = max((depths.get(v, 0) for v in inputs_of(each)), default=0)
+        depths |= dict.fromkeys(each.outvars, depth + _sends(each))
+        levels[depth].append(each)
+    groups = [[each for each in equations if _communicates(each) and not _sends(each)]]
+    for _, level in sorted(levels.items()):
+        sends = collections.defaultdict(list)
+        for each in filter(_sends, level):
+            kind = id(each) if inner_of(each) else (each.primitive, each.params.get("perm"))
+            sends[kind].append(each)
+        sent = {v for each in filter(_sends, level) for v in inputs_of(each)}
+        before, meanwhile = [], []
+        for each in reversed([each for each in level if not _communicates(each)]):
+            if sent.isdisjoint(each.outvars):
+                meanwhile.append(each)
+            else:
+                before.append(each)
+                sent.update(inputs_of(each))
+        groups += [before[::-1], *sends.values(), meanwhile[::-1]]
+    return [group for group in groups if group]
+
+
+def _reusable(inputs: list[Any], outputs: list[Any], kept: Collection[Any]) -> set[Any]:
+    """Returns inputs that are not `kept`, at most one for each output of the same type."""
+    free = collections.Counter((v.aval.shape, v.aval.dtype) for v in outputs)
+    reused = set()
+    for v in inputs:
+        if v not in kept and v.aval.ndim and free[v.aval.shape, v.aval.dtype]:
+            free[v.aval.shape, v.aval.dtype] -= 1
+            reused.add(v)
+    return reused

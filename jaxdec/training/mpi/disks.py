@@ -1,0 +1,63 @@
+"""Finds out which MPI processes see the same folder under the workdir's path."""
+
+import contextlib
+import secrets
+from collections.abc import Callable
+from typing import TypeVar
+
+from jaxdec import storage
+from jaxdec.distributed.world import World
+from jaxdec.errors import ConfigError
+
+T = TypeVar("T")
+
+
+class Disks:
+    """The copies of a workdir: one on a shared file system, or one for each separate disk.
+
+    Attributes:
+      world: The MPI processes.
+      token: A random name for this start of the job, equal on all processes.
+      is_owner: Whether this process is the lowest rank on its disk. Owners write the files that
+        belong to no node, such as config.json.
+
+    Raises:
+      ConfigError: The workdir cannot be written.
+    """
+
+    def __init__(self, world: World, folder: storage.Path):
+        self.world, self.token = world, world.broadcast(lambda: secrets.token_hex(8))
+        self.is_owner = world.rank == 0
+        if storage.is_remote(folder):
+            return
+        markers = [folder / f".{self.token}.{rank}" for rank in range(world.rank + 1)]
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            markers[-1].touch()
+            world.meet()
+            self.is_owner = not any(marker.exists() for marker in markers[:-1])
+            world.meet()
+        except OSError as error:
+            raise ConfigError(f"--workdir={folder} cannot be used: {error}; use another") from error
+        finally:
+            with contextlib.suppress(OSError):
+                markers[-1].unlink()
+
+    def on_each(self, f: Callable[[], T], error: type[Exception]) -> T | None:
+        """Calls `f` once per disk, and returns the first result that is not None on all processes.
+
+        If any call raises `error`, all processes do.
+        """
+        value, message = None, None
+        try:
+            value = f() if self.is_owner else None
+        except error as raised:
+            message = str(raised)
+        outcomes = self.world.gather((value, message))
+
+        def combine() -> T | None:
+            if failures := [message for _, message in outcomes if message is not None]:
+                raise error(failures[0])
+            return next((value for value, _ in outcomes if value is not None), None)
+
+        return self.world.on_process_0(combine, error)

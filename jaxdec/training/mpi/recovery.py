@@ -1,0 +1,93 @@
+"""Continues an elastic run of the host engine with the survivors when processes die.
+
+A death interrupts the survivors at different points of different steps. Each therefore keeps recent
+snapshots of its node in host memory, and all return to the newest one that they have in common.
+"""
+
+import dataclasses
+import sys
+from collections.abc import Callable
+from typing import TypeVar
+
+from jaxdec.distributed.world import World
+from jaxdec.errors import ConfigError, PeerLostError
+from jaxdec.training.build import Run
+from jaxdec.training.configuration import elastic
+from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.reporting.callback_runner import CallbackRunner
+from jaxdec.training.reporting.metrics import RunLog
+from jaxdec.training.state import TrainState
+
+T = TypeVar("T")
+
+
+@dataclasses.dataclass
+class Snapshots:
+    """The states that this process can return to.
+
+    Attributes:
+      states: This process's node in host memory, by step.
+      lost: The number of processes that have died.
+    """
+
+    states: dict[int, TrainState] = dataclasses.field(default_factory=dict)
+    lost: int = 0
+    _log: RunLog | None = None
+    _callbacks: CallbackRunner | None = None
+
+    def carry_over(self, step: int, log: RunLog, callbacks: CallbackRunner | None) -> None:
+        """Passes on the metrics up to `step` and the best model, for a run without a workdir."""
+        if self._log is not None:
+            log.history = [record for record in self._log.history if record["step"] <= step]
+        if self._callbacks is not None and callbacks is not None:
+            callbacks.best = self._callbacks.best
+        self._log, self._callbacks = log, callbacks
+
+    def confirm(self, step: int) -> None:
+        """Drops the snapshots that are obsolete once all processes have reached `step`."""
+        for earlier in [at for at in sorted(self.states) if at <= step][:-1]:
+            del self.states[earlier]
+
+
+def obstacle(run: Run, world: World) -> str | None:
+    """Returns the reason why a run could not continue without a dead worker, if there is one."""
+    if not world.survives_failures:
+        return "mpirun was started without --with-ft ulfm"
+    if run.draws_in_order:
+        return "train is an iterator, which cannot return to an earlier batch"
+    nodes = world.size - 1
+    try:
+        resolve(elastic.with_nodes(run.config, nodes))
+    except ConfigError as error:
+        return f"the topology does not exist for {nodes} nodes ({error})"
+    return None
+
+
+def train_with_survivors(world: World, train: Callable[[Snapshots], T]) -> T:
+    """Calls `train` until it completes without a process dying, and returns its result.
+
+    Between two calls, `world` shrinks to the survivors. `train` must start from the snapshot that
+    it is given, if there is one.
+
+    Raises:
+      PeerLostError: A process is unreachable but not known to be dead.
+    """
+    snapshots, size = Snapshots(), world.size
+    while True:
+        try:
+            step = world.reduce(max(snapshots.states, default=-1), min)
+            snapshots.states = {at: x for at, x in snapshots.states.items() if at == step}
+            result = train(snapshots)
+        except PeerLostError:
+            if not world.can_shrink():
+                raise
+        # Also after a success, because another process may have noticed a death at the very end.
+        if not world.shrink():
+            return result
+        snapshots.lost = size - world.size
+        if world.rank == 0:
+            print(
+                f"warning: {snapshots.lost} of {size} workers died; continuing with {world.size}",
+                file=sys.stderr,
+                flush=True,
+            )

@@ -1,0 +1,78 @@
+"""Collects the `Result` of a run whose nodes are MPI processes."""
+
+import functools
+from typing import Any, NoReturn
+
+import jax
+import numpy as np
+
+from jaxdec import storage
+from jaxdec._typing import PyTree
+from jaxdec.distributed.world import World
+from jaxdec.errors import CheckpointError
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import migration, stored
+from jaxdec.training.checkpointing.checkpoint import InMemory
+from jaxdec.training.mpi.checkpoints import find_latest
+from jaxdec.training.results.collect import NodeModels, make_result
+from jaxdec.training.results.loading import stored_models
+from jaxdec.training.results.result import Result
+
+
+def collect_result(
+    run: Run,
+    world: World,
+    source: storage.Path | InMemory,
+    records: list[dict[str, Any]],
+    summary: dict[str, Any],
+) -> Result:
+    """Returns the result in host memory, with the leader's metrics. All processes must call this.
+
+    With a workdir, it holds the mean model and this process's node. Otherwise it holds all nodes.
+    """
+    records, summary = world.broadcast(lambda: (records, summary))
+    if isinstance(source, InMemory):
+        nodes, mean = _from_memory(run, world, source)
+    else:
+        nodes, mean = _from_workdir(run, world, source)
+    return make_result(run, nodes, jax.device_get(mean), records, summary)
+
+
+def _from_memory(run: Run, world: World, memory: InMemory) -> tuple[PyTree, PyTree]:
+    state, _ = memory.restore(run.settings.steps, run.abstract_state())
+    leaves, structure = jax.tree.flatten((state.params, state.statistics))
+    gathered = dict(world.all_gather((world.rank, leaves)))
+    rows = [gathered.get(i, gathered[world.members[0]]) for i in range(world.size)]
+    stacked = jax.tree.unflatten(structure, jax.tree.map(lambda *xs: np.concatenate(xs), *rows))
+    return stacked, run.evaluation().mean_model(state.params, state.statistics)
+
+
+def _from_workdir(run: Run, world: World, folder: storage.Path) -> tuple[PyTree, PyTree]:
+    saved = find_latest(world, folder)
+    if saved is None:
+        raise CheckpointError(f"the checkpoints of {folder} were deleted; use another workdir")
+    like = run.placement.abstract({"params": run.model.params, "statistics": run.model.statistics})
+
+    def model(arrays: dict[str, np.ndarray]) -> tuple[PyTree, PyTree]:
+        tree = migration.map_named(lambda name, x: np.asarray(arrays[name], x.dtype), like)
+        return tree["params"], tree["statistics"]
+
+    # A finished elastic run may be opened by a job of another size.
+    sources = [rank % saved.nodes for rank in range(world.size)]
+    held = {sources[world.rank]: model(saved.read(like, sources))}
+    params, statistics = model(saved.read(like, None))
+    read: Any = functools.partial(_on_another_disk, folder)
+    if all(world.rank in readers for _, readers in saved.locations):
+        whole = stored.StoredState(folder, saved.step)
+        read = functools.partial(whole.node, stored_models(folder, whole, run.model))
+    if run.config.recalibrate_batches:
+        placed = run.placement.replicate(params, run.state_specs.params)
+        statistics = run.evaluation().recalibrate(placed, statistics)
+    return NodeModels(held, read), (params, statistics)
+
+
+def _on_another_disk(folder: storage.Path, node: int) -> NoReturn:
+    raise CheckpointError(
+        f"node {node} was trained by another process, and the hosts do not share {folder}; copy "
+        "its nodes/ folders from all hosts into one workdir, and call jaxdec.load"
+    )

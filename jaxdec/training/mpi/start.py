@@ -1,0 +1,68 @@
+"""Chooses the state from which an MPI process starts, without building any other node."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from jaxdec import storage
+from jaxdec.errors import CheckpointError
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import migration, restore, workdir
+from jaxdec.training.checkpointing.checkpoint import Window
+from jaxdec.training.checkpointing.stored_arrays import place
+from jaxdec.training.mpi.checkpoints import SavedNodes
+from jaxdec.training.mpi.disks import Disks
+from jaxdec.training.mpi.recovery import Snapshots
+from jaxdec.training.state import TrainState
+
+
+def starting_state(
+    run: Run,
+    snapshots: Snapshots | None,
+    own: SavedNodes | None,
+    source: SavedNodes | None,
+    note: Callable[[str], None],
+) -> tuple[TrainState, Window]:
+    """Returns this process's node, with a node axis of length 1, and the unlogged metrics.
+
+    The first of `snapshots`, `own` and `source` that has a state is used, or else the initial one.
+
+    Args:
+      run: The run.
+      snapshots: The state from before other processes died.
+      own: The newest checkpoint of the run.
+      source: The checkpoint that `config.restore` names.
+      note: Logs a message.
+    """
+    config, like, saved = run.config, run.abstract_state(), own or source
+    if snapshots is not None and snapshots.states:
+        [(step, state)] = snapshots.states.items()
+        note(f"elastic: continuing from step {step} with batch_size={config.batch_size}")
+        return run.placement.put_like(state, like), []
+    if saved is None:
+        return run.initial_state(), []
+    sources, how = restore.source_nodes(saved.nodes, config.nodes, config.restore_rule)
+    arrays = saved.read(like, sources)
+
+    def leaf(name: str, target: Any) -> Any:
+        x = np.asarray(saved.step) if name == "step" else arrays.pop(name)[None]
+        return place(x.__getitem__, target)
+
+    state = migration.map_named(leaf, like)
+    if own is None:
+        note(f"starting at step {saved.step} from {saved.workdir}: {how}")
+        return state, []
+    note(restore.describe_resume(config, saved.step, saved.nodes))
+    return state, saved.window() if saved.nodes == config.nodes else []
+
+
+def share_records(disks: Disks, folder: storage.Path) -> None:
+    """Copies the longest metrics.jsonl to the disks that lack some of its records."""
+    path = folder / "metrics.jsonl"
+    own = (workdir.read_if_exists(path) or b"").decode(errors="replace") if disks.is_owner else ""
+    size = disks.world.reduce(len(own), max)
+    longest = disks.on_each(lambda: own if len(own) == size else None, CheckpointError)
+    if disks.is_owner and longest and len(own) < size:
+        workdir.write_whole(path, longest)
+    disks.world.meet()

@@ -1,0 +1,63 @@
+"""Optimizers, meshes, local steps and callbacks give the same results over MPI as with spmd."""
+
+import pickle
+
+import jax
+import numpy as np
+import pytest
+
+import jaxdec
+from tests import runs
+from tests.engines.host_test import start
+from tests.programs.mpi_features import CASES, MODEL, fit, outcome
+
+__all__ = ["start"]  # A fixture.
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("undrawn")]
+
+
+def train_over_mpi(start, folder, nodes, names):
+    job = start(nodes, "tests.programs.mpi_features", str(folder), *names, devices=2)
+    out, err = job.communicate(timeout=runs.HANGS)
+    assert job.returncode == 0, out + err
+    first, *others = (pickle.loads((folder / f"{i}.pickle").read_bytes()) for i in range(nodes))
+    np.testing.assert_equal(others, [first] * len(others))
+    return first
+
+
+def assert_close(found, expected, name):
+    def check(path, x, y):
+        np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-5, err_msg=f"{name} {path}")
+
+    jax.tree.map_with_path(check, found, expected)
+
+
+def test_four_nodes_with_two_devices_each_match_spmd(tmp_path, start):
+    for name, found in train_over_mpi(start, tmp_path, 4, ["FSDP", "data parallel"]).items():
+        assert_close(found, outcome(fit(nodes=4, **CASES[name])), name)
+
+
+def test_consecutive_runs_of_one_job(tmp_path, start):
+    compared = [name for name in CASES if name not in ("FSDP", "data parallel")]
+    names = ["host diverges", "async diverges", *compared, "resumed", "async"]
+    found = train_over_mpi(start, tmp_path, 2, names)
+    assert all("is not finite" in found[name] for name in names[:2])
+    for name in compared:
+        expected = outcome(fit(nodes=2, lift="simulate", **CASES[name]))
+        # Rounding differences grow over hundreds of steps, so only the first ones are compared.
+        count = 2 if name == "local steps" else None
+        assert_close(found[name][:count], expected[:count], name)
+    np.testing.assert_equal(found["resumed"], found["local steps"])
+    _, steps, model, _, best = found["async"]
+    assert 8 <= steps < 10**6
+    assert_close([best, model], [jaxdec.load(tmp_path / "async", MODEL).model] * 2, "async")
+
+
+def test_a_failed_callback_saves_asynchronous_threads_and_another_stops_them(tmp_path):
+    fields = dict(nodes=2, engine="async", steps=10**6, checkpoint_every=10**6, workdir=tmp_path)
+    with pytest.raises(ZeroDivisionError):
+        fit(**fields, callbacks=[lambda progress: 1 / 0])
+    saved = jaxdec.load(tmp_path, MODEL).summary["steps"]
+    result = fit(**fields, **CASES["callbacks"])
+    assert 4 <= saved < result.summary["steps"] < 10**6
+    assert max(result.history["train/at"].values()) > 0

@@ -1,0 +1,14 @@
+"""Per-node functions give the same results with their collectives carried over MPI."""
+
+import pytest
+
+from tests import runs
+from tests.engines.host_test import start
+
+__all__ = ["start"]  # A fixture.
+
+
+@pytest.mark.slow
+def test_every_algorithm_matches_vmap(start):
+    out, err = start(3, "tests.programs.host_stages").communicate(timeout=runs.HANGS)
+    assert out.count("passed") == 3, out + err

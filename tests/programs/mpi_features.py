@@ -1,0 +1,98 @@
+"""Trains the cases of mpi_features_test.py under mpirun: mpi_features.py FOLDER NAME..."""
+
+import os
+import pathlib
+import pickle
+import signal
+import sys
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import jaxdec
+from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
+from jaxdec.training.reporting import plots
+
+_RNG = np.random.default_rng(0)
+MODEL = {name: _RNG.normal(size=(8, 8)).astype(np.float32) / 3 for name in "ab"}
+X = _RNG.normal(size=(96, 8)).astype(np.float32)
+
+
+def loss(model, x, step):
+    error = (jnp.tanh(x @ model["a"]) @ model["b"] - x) ** 2
+    return error.mean(), {"at": step.astype(jnp.float32)}
+
+
+def _adam():
+    return optax.chain(optax.clip_by_global_norm(0.5), optax.adam(0.03))
+
+
+def _stop_at_8(progress):
+    return progress.step >= 8 and bool(jnp.isfinite(progress.model["a"]).all())
+
+
+LOCAL = dict(local_steps=4, delay=3, fragments=2)
+CASES = {
+    "FSDP": dict(optimizer=_adam(), mesh={"model": 2}),
+    "data parallel": dict(mesh={"data": 2}),
+    "FSDP with local steps": dict(optimizer=_adam(), mesh={"model": 2}, local_steps=3, delay=3),
+    "all-reduce": dict(optimizer=_adam(), algorithm="allreduce", workdir=None),
+    "callbacks": dict(callbacks=[jaxdec.KeepBest(), _stop_at_8]),
+    "local steps": dict(
+        optimizer=_adam(), **LOCAL, wire_dtype="bfloat16", steps=400, eval_every=10
+    ),
+    "local steps with callbacks": dict(optimizer=_adam(), local_steps=3, callbacks=[_stop_at_8]),
+}
+
+
+def fit(**fields):
+    defaults = dict(train=X, test={"": X[:40], "other": X[40:]}, eval_batch=8, verbose=False)
+    defaults |= dict(steps=12, batch_size=24, log_every=3, eval_every=4, checkpoint_every=5)
+    return jaxdec.fit(MODEL, loss, **defaults | fields)
+
+
+def outcome(result):
+    history = {
+        name: {step: x for step, x in values.items() if step <= 20}
+        for name, values in result.history.items()
+        if "per_second" not in name
+    }
+    best = result.best and result.best.model
+    return jax.device_get([history, result.summary["steps"], result.model, result.node(1), best])
+
+
+def _interrupted(**fields):
+    """Sends SIGTERM to rank 1 at the first evaluation, and then resumes the run."""
+
+    def terminate(progress):
+        if progress.step == fields["eval_every"] and os.environ["OMPI_COMM_WORLD_RANK"] == "1":
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    try:
+        fit(**fields, callbacks=[terminate])
+    except TrainingInterruptedError:
+        return fit(**fields)
+    raise AssertionError("the run ignored SIGTERM")
+
+
+def _train(name, **fields):
+    if name == "resumed":
+        return outcome(_interrupted(**fields | CASES["local steps"]))
+    if name.endswith("diverges"):
+        try:
+            fit(**fields, engine=name.split()[0], optimizer=optax.sgd(1e30))
+        except TrainingDivergedError as error:
+            return str(error)
+    if name == "async":
+        return outcome(fit(**fields | CASES["callbacks"], engine="async", steps=10**6))
+    return outcome(fit(**fields | CASES[name]))
+
+
+if __name__ == "__main__":
+    jaxdec.initialize(engine="host")
+    plots.save_run = lambda *_: None  # They would take most of the time.
+    folder, nodes = pathlib.Path(sys.argv[1]), int(os.environ["OMPI_COMM_WORLD_SIZE"])
+    outcomes = {name: _train(name, nodes=nodes, workdir=folder / name) for name in sys.argv[2:]}
+    (folder / f"{os.environ['OMPI_COMM_WORLD_RANK']}.pickle").write_bytes(pickle.dumps(outcomes))

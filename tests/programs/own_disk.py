@@ -1,0 +1,47 @@
+"""Trains with a workdir on each host's own disk: own_disk.py FIELDS. See disks_test.py."""
+
+import json
+import os
+import signal
+import sys
+import time
+
+import jax
+import numpy as np
+
+import jaxdec
+from jaxdec.distributed import transport
+from jaxdec.errors import CheckpointError
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.reporting import plots
+from tests.programs.mpi_features import fit
+
+if __name__ == "__main__":
+    fields, rank = json.loads(sys.argv[1]), int(os.environ["OMPI_COMM_WORLD_RANK"])
+    victim, slow = fields.pop("victim", None), fields.pop("slow", None)
+    transport.TIMEOUT_SECONDS, save, saves = 4.0, Checkpoints.save, []
+
+    def disturbed_save(self, step, *args):
+        """The victim dies in its second save, and the slow rank's first outlasts the timeout."""
+        saves.append(step)
+        if rank == slow and len(saves) == 1:
+            time.sleep(transport.TIMEOUT_SECONDS + 2)
+        if rank == victim and len(saves) == 2:
+            time.sleep(1)  # The others finish their parts.
+            os.kill(os.getpid(), signal.SIGKILL)
+        save(self, step, *args)
+
+    Checkpoints.save, plots.save_run = disturbed_save, lambda *_: None
+    jaxdec.initialize(engine=fields["engine"])
+    stop_at = fields.pop("stop_at", np.inf)
+    result = fit(**fields, verbose=True, callbacks=[lambda progress: len(saves) >= stop_at])
+    held = []
+    for node in range(result.summary["nodes"]):
+        try:
+            held.append(result.node(node) is not None)
+        except CheckpointError:
+            held.append(False)
+    with open("result.json", "w") as file:
+        model = jax.tree.map(lambda x: x.tolist(), result.model)
+        steps = list(result.history["train/loss"])
+        json.dump(result.summary | {"model": model, "held": held, "logged": steps}, file)
