@@ -26,6 +26,9 @@ cluster() {
   ip addr add "$network.254/24" dev bridge
   ip link set bridge up
   table=/run/netns/hosts.txt
+  # Host names come from that table only, so that no program tries to reach a DNS server.
+  printf 'passwd: files\ngroup: files\nhosts: files\n' >/run/netns/nsswitch.conf
+  mount --bind /run/netns/nsswitch.conf /etc/nsswitch.conf
   echo "127.0.0.1 localhost" >"$table"
   for ((i = 0; i < hosts; i++)); do echo "$network.$((i + 1)) node$i" >>"$table"; done
   for ((i = 0; i < hosts; i++)); do

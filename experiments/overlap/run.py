@@ -16,6 +16,7 @@ from typing import Any
 from ml_collections import ConfigDict
 from rich.progress import track
 
+import jaxdec
 from configs import gpt2_small, imagenet_accumulated_adam
 from experiments.study import markdown, read_lines, report
 from jaxdec.tools.audit import Compiled, audit, targets
@@ -112,9 +113,13 @@ class Case:
         for entry, compiled in zip(line["phases"], found.phases.values(), strict=True):
             del entry["collectives"]
             entry["slow_exposed_share"] = slow_exposed_share(compiled, target.chip)
-        del line["allreduce"]
+        del line["allreduce"], line["memory"]
         model = build(self.config(), abstract=True, devices=target.devices).model
-        return {"key": self.key, "parameter_bytes": model.bytes} | line
+        return {
+            "key": self.key,
+            "parameter_bytes": model.bytes,
+            "jaxdec": jaxdec.__version__,
+        } | line
 
 
 def slow_exposed_share(compiled: Compiled, chip: targets.Chip, load: float = 0.9) -> float:
@@ -237,6 +242,7 @@ def tables() -> dict[str, str]:
                     "on slow links",
                     "compile time, s",
                 ),
+                *("GB", "jaxdec"),
             ],
             rows(hidden_cases(), _hidden, compares=False),
         ),
@@ -246,7 +252,16 @@ def tables() -> dict[str, str]:
             rows(scale_cases(), _scale, compares=True),
         ),
         "options": markdown(
-            ["algorithm", "options", "transfers", "overlap", "exposed MB", "exposed, ms", "GB"],
+            [
+                "algorithm",
+                "options",
+                "transfers",
+                "overlap",
+                "exposed MB",
+                "exposed, ms",
+                "GB",
+                "jaxdec",
+            ],
             rows(option_cases(), _option, compares=False),
         ),
         "memory": markdown(
@@ -286,6 +301,8 @@ def _hidden(line: dict[str, Any]) -> list[str]:
         _exposed(phases),
         _on_slow_links(phases),
         f"{max(entry['compile_s'] for entry in phases):.0f}",
+        f"{max(entry['peak_memory_bytes'] for entry in phases) / 1e9:.1f}",
+        line["jaxdec"],
     ]
 
 
@@ -306,6 +323,7 @@ def _option(line: dict[str, Any]) -> list[str]:
         f"{entry['exposed_gossip_bytes'] / 1e6:.1f} of {entry['gossip_bytes'] / 1e6:.1f}",
         f"{_ms(entry, 'exposed_s')} of {_ms(entry, 'step_s', 1)}",
         f"{entry['peak_memory_bytes'] / 1e9:.2f}",
+        line["jaxdec"],
     ]
 
 

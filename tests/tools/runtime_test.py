@@ -326,7 +326,7 @@ def test_unstable_topologies_are_marked(tmp_path):
         ),
         (8, {"algorithm.name": "allreduce"}, {}, "'allreduce' does not gossip"),
         (8, {"engine": "host", "wire_compression": True}, {}, "True cannot be planned"),
-        (8, {"algorithm.name": "dmsgd"}, {}, "gossips after the gradient"),
+        (8, {"local_steps": 4, "outer.delay": 5}, {}, "delay=5 must be an integer from 0 to"),
         (6, {"topology.name": "hypercube"}, {}, "--nodes=6: config: topology hypercube: n=6 must"),
         (6, {}, {"devices": 4, "inside": {"bandwidth": 1e9}}, "--nodes=6 must be a multiple of"),
     ],

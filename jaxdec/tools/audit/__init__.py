@@ -8,6 +8,7 @@ import dataclasses
 import itertools
 import math
 import os
+import statistics
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +26,7 @@ from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology
 from jaxdec.training.build import Run, build
 from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.defaults import default_config
 from jaxdec.xla.compiler import Options
 
 # Autotuning needs a real device.
@@ -67,6 +69,8 @@ class Audit:
       allreduce: the same step with all-reduce instead of gossip. None if the comparison was
         skipped, or if the config already uses all-reduce.
       memory: the peak memory of each stage, or None if only the step was compiled.
+      cycle: the phase of each step in one period. With local steps, most are the same phase, which
+        has no gossip.
     """
 
     target: Target
@@ -75,6 +79,19 @@ class Audit:
     least_host_bytes: dict[int, float]
     allreduce: Compiled | None
     memory: Memory | None = None
+    cycle: tuple[int, ...] = ()
+
+    @property
+    def per_step(self) -> dict[str, float] | None:
+        """The mean time and traffic per step over a period, or None if a phase was not compiled."""
+        if set(self.cycle) != set(self.phases):
+            return None
+        steps = [self.phases[phase] for phase in self.cycle]
+        return {
+            "step_s": statistics.fmean(step.prediction.step_s for step in steps),
+            "exposed_s": statistics.fmean(step.prediction.exposed_s for step in steps),
+            "host_bytes": statistics.fmean(step.schedule.host_bytes for step in steps),
+        }
 
 
 def audit(
@@ -112,6 +129,7 @@ def audit(
         least_host_bytes={phase: _least_host_bytes(run, phase, target) for phase in phases},
         allreduce=compiled[-1] if compares else None,
         memory=_memory(run, target, compiled[: len(phases)]) if all_stages else None,
+        cycle=run.phases,
     )
 
 
@@ -162,6 +180,7 @@ def _allreduce(config: ConfigDict) -> ConfigDict:
     config.algorithm.update({field: None for field in own if field not in kept})
     config.algorithm.update({"name": "allreduce", "optimizer": optimizer})
     config.wire_dtype = None
+    config.local_steps, config.outer = None, default_config().outer
     return config
 
 
@@ -199,13 +218,20 @@ def _hosts(run: Run, target: Target) -> tuple[int, ...]:
 def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
     params, topology = run.model.params, run.topology
     hosts = len(set(target.hosts))
-    if run.config.algorithm.name == "allreduce" or topology.is_mean(phase):
+    sync, round_, name = run.settings.sync, phase, run.config.algorithm.name
+    if sync is not None:
+        if (exchange := sync.finished(phase)) is None:
+            return 0.0
+        round_, name = exchange.round % topology.period, run.config.outer.name
+        owners, leaves = sync.assign(params), jax.tree.leaves(params)
+        params = [x for i, x in enumerate(leaves) if owners[i] == exchange.fragment]
+    if name == "allreduce" or topology.is_mean(round_):
         return all_reduce_bytes(params, hosts)
     flat = dataclasses.replace(run.gossip, local_axis=None, specs=None)
     sent = dataclasses.replace(run, gossip=flat).bytes_sent(phase)
-    model = sent * topology.n / max(topology.messages(phase), 1)
+    model = sent * topology.n / max(topology.messages(round_), 1)
     of_devices = _hosts(run, target)
-    return model * least_messages(topology, phase, of_devices[:: len(of_devices) // topology.n])
+    return model * least_messages(topology, round_, of_devices[:: len(of_devices) // topology.n])
 
 
 def least_messages(topology: Topology, phase: int, hosts: tuple[int, ...]) -> int:

@@ -28,6 +28,7 @@ def to_json(audit: Audit) -> dict[str, Any]:
             for phase, compiled in audit.phases.items()
         ],
         "allreduce": None if audit.allreduce is None else _phase(audit.allreduce, link_rate),
+        "per_step": audit.per_step,
         "memory": None if audit.memory is None else audit.memory._asdict(),
     }
 
@@ -80,7 +81,9 @@ def tables(audit: Audit) -> list[Table]:
         "overlap: the fraction of matmul FLOPs scheduled while gossip is in flight; exposed: "
         "gossip that overlaps no matmul" + _groups(audit),
     )
-    timing = titled("Predicted time per step in ms (roofline model), and memory per device")
+    timing = titled(
+        "Predicted time per step in ms (roofline model), and memory per device", _mean(audit)
+    )
     sent.add_column("phase")
     sent.add_column("collectives", ratio=1, overflow="fold")
     for name in ("MB", "overlap", "exposed MB", "MB/host (minimum)"):
@@ -112,6 +115,18 @@ def tables(audit: Audit) -> list[Table]:
             f"{compiled.seconds:.0f} s",
         )
     return [sent, timing] if audit.memory is None else [sent, timing, _memory_table(audit.memory)]
+
+
+def _mean(audit: Audit) -> str:
+    """Returns a caption with the means over one period of the run."""
+    if (mean := audit.per_step) is None:
+        return ""
+    sending = sum(bool(audit.phases[phase].schedule.gossip) for phase in audit.cycle)
+    return (
+        f"{sending} of every {len(audit.cycle)} steps communicate. The mean step takes "
+        f"{1e3 * mean['step_s']:.3g} ms, waits {1e3 * mean['exposed_s']:.3g} ms for gossip, and "
+        f"sends {mean['host_bytes'] / 1e6:.3g} MB per host."
+    )
 
 
 def _memory_table(memory: Memory) -> Table:

@@ -30,6 +30,7 @@ from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Calibration, Model, Profile
 from jaxdec.training import consistency
 from jaxdec.training.build import Run, build
+from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.reporting.console import screen
 
 OUT = flags.DEFINE_string("out", None, "Writes the profile to this JSON file.")
@@ -191,6 +192,7 @@ def calibrate(
     config.steps = WARM + STEPS
     config.schedule.update(name="constant", warmup_steps=0, boundaries=())
     config.wire_compression = False  # compression would distort the measured bandwidth
+    config.local_steps, config.outer = None, default_config().outer  # `plan` models these
     if config.engine != "host":
         config.engine, config.lift = "spmd", "mesh" if jax.process_count() > 1 else "simulate"
         return of_devices(consistency.built(config, lambda: build(config)), bandwidth, trace)

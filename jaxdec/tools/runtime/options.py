@@ -1,6 +1,7 @@
 """Ranks topologies and training methods by their predicted step time."""
 
 import dataclasses
+import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -9,16 +10,17 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, analysis
 from jaxdec import topology as topologies
+from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.tools.runtime import pairs
+from jaxdec.tools.runtime import local_steps, pairs
 from jaxdec.tools.runtime.model import Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
 from jaxdec.training.build import model_of
 from jaxdec.training.configuration import factories
-from jaxdec.training.configuration.validate import instability
+from jaxdec.training.configuration.validate import instability, outer_instability
 
 ALL_REDUCE = "all-reduce"
 GRAPHS = (
@@ -32,6 +34,9 @@ GRAPHS = (
     "base_k",
 )
 LOCAL_STEPS = 8
+# The candidates for a config with local steps. Formats are in order of decreasing precision.
+INTERVALS = (1, 2, 5, 10, 20, 30, 50, 100, 200, 500, 1000)
+WIRE_FORMATS = (None, "bfloat16", "int8")
 TIE = 0.03  # step times within this fraction tie, and the faster-mixing option wins
 
 
@@ -45,10 +50,11 @@ class Option:
       speedup: the speed-up over all-reduce as (median, low, high). The range covers sampling noise
         and calibration error.
       nic_bytes: the bytes sent per NIC and step.
-      left: the factor by which one step shrinks the consensus distance, averaged over a period; 0
-        for a global average.
+      left: the factor by which one exchange shrinks the consensus distance, averaged over a period;
+        0 for a global average.
       problem: the reason why the config's algorithm cannot use it, or None.
       is_own: whether this is the config's topology.
+      local_steps: the number of steps between exchanges.
     """
 
     name: str
@@ -58,6 +64,7 @@ class Option:
     left: float
     problem: str | None = None
     is_own: bool = False
+    local_steps: int = 1
 
 
 class Load(NamedTuple):
@@ -66,14 +73,15 @@ class Load(NamedTuple):
     name: str
     waits: bool  # whether messages depend on the current gradient
     wire: float  # the message size relative to the model size
+    formats: tuple[tuple[str | None, float], ...] = ()  # `wire` for each of `WIRE_FORMATS`
+    sync: SyncSchedule | None = None  # the schedule of exchanges, with local steps
 
 
 def load_of(config: ConfigDict, profile: Profile) -> Load:
     """Checks that a config matches a profile, and returns its communication pattern.
 
     Raises:
-      ConfigError: the models differ, or the algorithm does not gossip, or the profile's engine does
-        not support it.
+      ConfigError: the models differ, or the algorithm does not gossip.
     """
     algorithm = config.algorithm
     if algorithm.name == "allreduce":
@@ -95,16 +103,21 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
             "model.name, model.bytes and compute.mean with --set"
         )
     waits = algorithms.waits_for_gradient(algorithm.name, algorithm.order)
-    if waits and profile.engine == "host":
-        raise ConfigError(
-            f"config.algorithm.name={algorithm.name!r} gossips after the gradient, which is not "
-            "modelled for the profile's engine='host'; use --set engine=serial, or an algorithm "
-            "of order 'awc'"
-        )
-    gossip = Gossip(topologies.ring(3), wire_dtype=config.wire_dtype)
+    sync = None
+    if config.local_steps is not None:
+        with factories.as_config_error():
+            sync = SyncSchedule(config.local_steps, config.outer.delay, config.outer.fragments)
+        factories.make_outer(config, Gossip(topologies.complete(2)))  # validates its fields
+        algorithm, waits = config.outer, False
+    sender = "dsgd" if algorithm.name in algorithms.outer.NAMES else algorithm.name
     fields = {"compressor": algorithm.compressor, "keep": algorithm.keep}
-    sent = algorithms.bytes_sent(algorithm.name, gossip, model.params, 0, **fields)
-    return Load(algorithm.name, waits, sent / 2 / model.bytes)
+
+    def relative_size(dtype: str | None) -> float:
+        gossip = Gossip(topologies.ring(3), wire_dtype=dtype)
+        return algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2 / model.bytes
+
+    formats = tuple((dtype, relative_size(dtype)) for dtype in WIRE_FORMATS)
+    return Load(algorithm.name, waits, relative_size(config.wire_dtype), formats, sync)
 
 
 def options(
@@ -118,6 +131,8 @@ def options(
 ) -> list[Option]:
     """Returns all-reduce, gossip topologies, local steps and AD-PSGD, ranked best first.
 
+    For a config with local steps, the candidates also vary their number and the wire format.
+
     Args:
       profile: the profile of the cluster and the model.
       config: supplies the algorithm, and the topology to include.
@@ -129,24 +144,32 @@ def options(
     Raises:
       ConfigError: the topology or the profile's hosts do not support this number of nodes.
     """
-    work = dataclasses.replace(profile.work, wire=load.wire)
     network = _network(profile, nodes)
     gossip, waiting, summing = ENGINES[profile.engine]
     complete = topologies.complete(nodes)
 
-    def spread(graph: Topology, overlap: str) -> np.ndarray:
+    def spread(graph: Topology, overlap: str, work: Work, sync: SyncSchedule | None) -> np.ndarray:
         """Returns step times for the calibrated, a slower and a faster network, [3, draws]."""
         return np.stack(
             [
                 step_seconds(work, each, graph, overlap, steps=steps, draws=draws)
+                if sync is None
+                else local_steps.step_seconds(work, each, graph, overlap, sync, draws=draws)
                 for each in _errors(profile, network)
             ]
         )
 
     def option(
-        name: str, graph: Topology, overlap: str, problem: str | None = None, is_own: bool = False
+        name: str,
+        graph: Topology,
+        overlap: str,
+        problem: str | None = None,
+        is_own: bool = False,
+        wire: float = load.wire,
+        sync: SyncSchedule | None = None,
     ) -> Option:
-        seconds = spread(graph, overlap)
+        work, every = dataclasses.replace(profile.work, wire=wire), sync.every if sync else 1
+        seconds = spread(graph, overlap, work, sync)
         # The low end pairs fast links for all-reduce with slow links for gossip; the high end does
         # the reverse.
         ratios = baseline[0] / seconds[0], baseline[2] / seconds[1], baseline[1] / seconds[2]
@@ -157,21 +180,33 @@ def options(
             name,
             float(np.median(seconds[0])),
             tuple(map(float, speedup)),
-            float(sent),
+            float(sent) / every,
             left,
             problem,
             is_own,
+            every,
         )
 
-    baseline = spread(complete, summing)
+    baseline = spread(complete, summing, profile.work, None)
     found = [
         dataclasses.replace(option(ALL_REDUCE, complete, summing), speedup=(1.0, 1.0, 1.0)),
     ]
     overlap = waiting if load.waits else gossip
     for number, graph in enumerate(_graphs(config, nodes, network.devices)):
-        name, problem = _name(graph, network.devices), instability(config.algorithm, graph)
-        found.append(option(name, graph, overlap, problem, is_own=number == 0))
-    if load.name in algorithms.LOCAL:
+        name, is_own = _name(graph, network.devices), number == 0
+        if load.sync is None:
+            found.append(option(name, graph, overlap, instability(config.algorithm, graph), is_own))
+        elif is_own or load.name not in ("diloco", "allreduce"):  # these have no choice of graph
+            graph = complete if load.name == "allreduce" else graph
+            problem = outer_instability(config.outer, graph)
+            own = [(config.wire_dtype, load.wire, load.sync)] if is_own else []
+            shortest = _shortest_intervals(profile.work, network, graph, overlap, load)
+            for choice in dict.fromkeys([*own, *shortest]):
+                dtype, wire, sync = choice
+                label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or 'float32'}"
+                found.append(option(label, graph, overlap, problem, choice in own, wire, sync))
+    if load.sync is None and load.name in algorithms.LOCAL:
+        work = dataclasses.replace(profile.work, wire=load.wire)
         rare = topologies.with_mean(topologies.isolated(nodes), LOCAL_STEPS)
         name = f"local steps, averaging every {LOCAL_STEPS}"
         found.append(option(name, rare, "none"))
@@ -179,8 +214,34 @@ def options(
     return ranked(found)
 
 
+def _shortest_intervals(
+    work: Work, network: Network, graph: Topology, overlap: str, load: Load
+) -> Iterator[tuple[str | None, float, SyncSchedule]]:
+    """Yields (wire format, relative size, schedule) with the fewest local steps that avoid waits.
+
+    A format is skipped if a more precise one needs no more steps. The delay keeps the config's
+    proportion of the interval.
+    """
+    own, shortest, smallest = load.sync, math.inf, math.inf
+    assert own is not None
+    intervals = sorted(every for every in {*INTERVALS, own.every} if every >= own.fragments)
+    is_global = len(graph.means) == graph.period  # a global average has no wire format
+    for dtype, wire in load.formats[:1] if is_global else load.formats:
+        sized = dataclasses.replace(work, wire=wire)
+        for every in intervals:
+            sync = SyncSchedule(every, -(-own.delay * every // own.every), own.fragments)
+            seconds = np.median(local_steps.step_seconds(sized, network, graph, overlap, sync))
+            if is_busy := seconds <= (1 + TIE) * (work.compute.mean + work.update):
+                break
+        if every < shortest and wire < smallest:
+            shortest, smallest = every if is_busy else math.inf, wire
+            yield dtype, wire, sync
+
+
 def ranked(found: list[Option]) -> list[Option]:
     """Sorts options by step time. Among those within `TIE` of the fastest, better mixing wins.
+
+    Fewer local steps count as better mixing.
 
     >>> def option(name, seconds, left, problem=None):
     ...     return Option(name, seconds, (1.0, 1.0, 1.0), 0.0, left, problem)
@@ -190,7 +251,7 @@ def ranked(found: list[Option]) -> list[Option]:
     """
     usable = sorted((x for x in found if x.problem is None), key=lambda x: x.seconds)
     near = [x for x in usable if x.seconds <= (1 + TIE) * usable[0].seconds]
-    near.sort(key=lambda x: (round(x.left, 6), x.name != ALL_REDUCE, x.seconds))
+    near.sort(key=lambda x: (x.local_steps, round(x.left, 6), x.name != ALL_REDUCE, x.seconds))
     refused = sorted((x for x in found if x.problem is not None), key=lambda x: x.seconds)
     return near + usable[len(near) :] + refused
 

@@ -4,6 +4,8 @@ Create the profile with `jaxdec calibrate`, or write it as jaxdec/tools/runtime/
 describes. --nodes=8,16,32 plans for several cluster sizes, with the same batch size per node. --set
 bandwidth=25Gbit/s compute_std=0.2 overrides fields of the profile. --audit=FILE takes the overlap
 of gossip and computation from `jaxdec audit --json`, instead of assuming full overlap.
+
+If config.local_steps is set, the plan also ranks the number of local steps and the wire format.
 """
 
 import json
@@ -115,7 +117,7 @@ def main(_: Sequence[str]) -> None:
             config = config.copy_and_resolve_references()
             config.nodes = nodes[-1]
             overlap = ENGINES[profile.engine][1 if sent.waits else 0]
-            drawn = report.picture(profile, factories.make_topology(config), overlap)
+            drawn = report.picture(profile, factories.make_topology(config), overlap, sent)
             drawn.savefig(picture, dpi=150)
 
 

@@ -9,8 +9,9 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from jaxdec import topology as topologies
+from jaxdec.tools.runtime import local_steps
 from jaxdec.tools.runtime.model import step_seconds
-from jaxdec.tools.runtime.options import ALL_REDUCE, TIE, Option
+from jaxdec.tools.runtime.options import ALL_REDUCE, TIE, Load, Option
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.tools.tables import titled
 from jaxdec.topology import Topology
@@ -26,7 +27,7 @@ def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
     shown = titled(
         f"{nodes} nodes{merged}",
         "speed-up: relative to all-reduce; mixing: the fraction of the consensus distance that "
-        "remains after one step",
+        "remains after one exchange",
     )
     shown.add_column("", justify="right")
     shown.add_column("method", overflow="fold")
@@ -125,9 +126,12 @@ def to_json(profile: Profile, plans: dict[int, list[Option]]) -> dict[str, Any]:
     }
 
 
-def picture(profile: Profile, graph: Topology, overlap: str) -> Figure:
+def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None = None) -> Figure:
     """Plots a topology's speed-up over all-reduce against bandwidth and compute variance."""
-    work, network = profile.work, profile.network
+    work, network = (
+        dataclasses.replace(profile.work, wire=load.wire if load else 1.0),
+        profile.network,
+    )
     here, std = profile.between.bandwidth, work.compute.std
     rates = here * np.geomspace(1 / 16, 16, 13)
     spreads = np.linspace(0.0, max(0.5, 1.25 * std), 6)
@@ -138,11 +142,12 @@ def picture(profile: Profile, graph: Topology, overlap: str) -> Figure:
         for column, rate in enumerate(rates):
             link = dataclasses.replace(network.between, bandwidth=rate)
             linked = dataclasses.replace(network, between=link)
-            slow, fast = (
-                step_seconds(drawn, linked, each, by, steps=60, draws=16).mean()
-                for each, by in ((complete, summing), (graph, overlap))
-            )
-            ratio[row, column] = slow / fast
+            slow = step_seconds(drawn, linked, complete, summing, steps=60, draws=16)
+            if load is None or load.sync is None:
+                fast = step_seconds(drawn, linked, graph, overlap, steps=60, draws=16)
+            else:
+                fast = local_steps.step_seconds(drawn, linked, graph, overlap, load.sync, draws=16)
+            ratio[row, column] = slow.mean() / fast.mean()
     figure = Figure(figsize=(6.8, 4.2), layout="constrained")
     axes = figure.add_subplot()
     gigabits = rates * 8 / 1e9

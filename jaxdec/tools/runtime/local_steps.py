@@ -1,0 +1,57 @@
+"""Predicts the step time of training with local steps."""
+
+import numpy as np
+
+from jaxdec.algorithms.local_updates import SyncSchedule
+from jaxdec.tools.runtime.model import Work
+from jaxdec.tools.runtime.network import Free, Network
+from jaxdec.topology import Topology
+
+CYCLES = 6  # passes through the topology's rounds, of which the first two are not counted
+
+
+def step_seconds(
+    work: Work,
+    network: Network,
+    topology: Topology,
+    overlap: str,
+    sync: SyncSchedule,
+    *,
+    draws: int = 40,
+) -> np.ndarray:
+    """Returns the mean step time of each Monte Carlo run.
+
+    Fragments are assumed to have equal sizes, and the outer optimizer to take no time. The compute
+    time between two events is a single sample, scaled to the mean and variance of that many steps.
+
+    Args:
+      work: one node's work per step.
+      network: the network between the nodes.
+      topology: the topology, which advances by one round per exchange.
+      overlap: the engine's overlap mode for gossip. An exchange overlaps its whole delay with
+        "previous", the last step of the delay with "step", and nothing otherwise.
+      sync: the schedule of the exchanges.
+      draws: the number of Monte Carlo runs.
+    """
+    overlapped = {"previous": sync.delay, "step": min(sync.delay, 1)}.get(overlap, 0)
+    rounds = work.rounds(topology, network, sync.fragments)
+    cycle = sync.every * topology.period
+    starts = {
+        i * sync.every + offset + 1: rounds[i % len(rounds)]
+        for i in range(CYCLES * topology.period)
+        for offset in sync.offsets
+    }
+    events = sorted({*starts, *(step + overlapped for step in starts)})
+    samples = work.compute.draw(len(events), topology.n, draws)
+    now, mean = np.zeros((topology.n, draws)), work.compute.mean
+    free: Free = {}
+    arrivals: dict[int, np.ndarray] = {}  # by the step that waits for them
+    times = {}
+    for step, count, x in zip(events, np.diff(events, prepend=0), samples, strict=True):
+        now = now + count * (mean + work.update) + count**0.5 * (x - mean)
+        now = np.maximum(now, arrivals.pop(step, now))
+        if step in starts:
+            arrivals[step + overlapped] = starts[step].transfer(now, free)
+            now = np.maximum(now, arrivals.pop(step, now))
+        times[step] = now.mean(axis=0)
+    return (times[CYCLES * cycle] - times[2 * cycle]) / ((CYCLES - 2) * cycle)

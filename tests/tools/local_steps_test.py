@@ -1,0 +1,84 @@
+"""Tests the planner and the audit on runs with local steps, against times worked out directly."""
+
+import types
+
+import numpy as np
+import pytest
+
+from configs import quickstart
+from jaxdec import topology
+from jaxdec.algorithms.local_updates import SyncSchedule
+from jaxdec.tools.audit import audit, targets
+from jaxdec.tools.audit.report import tables
+from jaxdec.tools.compare import timing
+from jaxdec.tools.runtime import local_steps, report
+from jaxdec.tools.runtime.compute import Compute
+from jaxdec.tools.runtime.model import Work
+from jaxdec.tools.runtime.network import Link, Network
+from tests.tools.runtime_test import planned
+
+PAIRS = topology.one_peer_exponential(4)
+
+
+@pytest.mark.parametrize(
+    ("graph", "size", "overlap", "delay", "fragments", "waits"),
+    [
+        (PAIRS, 6, "previous", 0, 1, 6),
+        (PAIRS, 6, "previous", 4, 1, 2),
+        (PAIRS, 6, "previous", 10, 1, 0),
+        (PAIRS, 6, "previous", 2, 2, 2),  # twice 3 s, of which 2 s overlap
+        (PAIRS, 25, "previous", 10, 2, 15),  # the link is never idle
+        (PAIRS, 6, "step", 4, 1, 5),
+        (PAIRS, 6, "none", 4, 1, 6),
+        (topology.complete(4), 6, "previous", 4, 1, 5),  # a ring all-reduce sends 1.5 models
+    ],
+)
+def test_the_wait_per_ten_steps_of_one_second(graph, size, overlap, delay, fragments, waits):
+    work, sync = Work(Compute(0.75), size, update=0.25), SyncSchedule(10, delay, fragments)
+    seconds = local_steps.step_seconds(work, Network(Link(1.0)), graph, overlap, sync, draws=1)
+    np.testing.assert_allclose(10 * seconds, 10 + waits)
+
+
+def test_a_global_average_waits_for_the_slowest_sum_of_steps():
+    work, graph = Work(Compute(1.0, 0.3, "normal"), 0.0), topology.complete(8)
+    seconds = local_steps.step_seconds(
+        work, Network(Link(1.0)), graph, "none", SyncSchedule(9), draws=500
+    )
+    steps = np.random.default_rng(0).normal(1.0, 0.3, (2000, 8, 9))
+    assert seconds.mean() == pytest.approx(steps.mean(2).max(1).mean(), rel=0.01)
+
+
+def test_the_plan_finds_the_shortest_interval_for_each_format(tmp_path):
+    """Sending the model takes 34 steps in float32, 17 in bfloat16 and 8.7 in int8."""
+    link = {"compute": {"mean": 0.01}, "between": {"bandwidth": "1MB/s"}}
+    profile, found = planned(tmp_path, 4, {"local_steps": 4, "outer.delay": 4}, **link)
+    assert [x.name.split(", ", 1)[1] for x in found if x.name.startswith("one_peer_exp")] == [
+        "H=10, delay=10, int8",
+        "H=20, delay=20, bfloat16",
+        "H=50, delay=50, float32",
+        "H=4, delay=4, float32",
+    ]
+    [own] = [x for x in found if x.is_own]
+    assert (own.seconds, own.nic_bytes) == pytest.approx((0.340008 / 4, 340008 / 4))
+    assert "H=10, delay=10, int8, 52.00 times as fast" in report.reasons(profile, 4, found)
+
+
+def test_a_comparison_waits_for_each_exchange():
+    config = quickstart.get_config()
+    config.local_steps = 10
+    run = types.SimpleNamespace(config=config, bytes_per_step=6e5)
+    assert timing.predict({"local": run}, "1MB/s", 1.0)[0] == pytest.approx({"local": 1.6})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("graph", "models"), [("ring", 2), ("complete", 1.5)])
+def test_the_audit_averages_over_local_steps_and_exchanges(graph, models):
+    config = quickstart.get_config()
+    config.nodes, config.topology.name, config.model.hidden = 4, graph, ()
+    config.local_steps, config.outer.fragments, config.outer.delay = 10, 2, 5
+    found = audit(config, targets.find("cpu:4"))
+    assert not found.phases[0].schedule.gossip
+    assert found.least_host_bytes == {i: x.schedule.host_bytes for i, x in found.phases.items()}
+    assert found.per_step["host_bytes"] == models * 4 * 650 / 10
+    assert found.allreduce.schedule.host_bytes == pytest.approx(1.5 * 4 * 650, rel=0.01)
+    assert "2 of every 10 steps communicate" in tables(found)[1].caption
