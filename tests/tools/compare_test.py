@@ -190,6 +190,15 @@ def test_the_axes_are_steps_bytes_or_predicted_seconds(study):
             study.plot(**options)
 
 
+def test_local_steps_are_tuned_and_timed():
+    study = compare(local_steps=3, optimizer=optax.sgd, learning_rates=[0, 0.1, 9], validation=DATA)
+    assert_same(
+        study.results["a"][1], fit(seed=1, local_steps=3, test={"": DATA, "validation": DATA})
+    )
+    (line,) = study.plot("seconds", link="8Mbit/s", compute_seconds=1e-5).axes[0].lines
+    assert line.get_xdata()[-1] == pytest.approx(12 * 1e-5 + 4 * 24e-6)
+
+
 def test_legends_are_outside_the_axes_and_show_names_as_typed(study):
     for figure in (study.results["all-reduce"][0].plot(), study.plot()):
         figure.draw_without_rendering()

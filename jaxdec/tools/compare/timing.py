@@ -8,7 +8,7 @@ from jaxdec import topology
 from jaxdec.errors import ConfigError
 from jaxdec.tools.audit.targets import rate
 from jaxdec.tools.compare.outcome import Outcome
-from jaxdec.tools.runtime import pairs
+from jaxdec.tools.runtime import local_steps, pairs
 from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.model import Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
@@ -70,5 +70,9 @@ def _step_seconds(run: Outcome, network: Network, compute: Compute) -> float:
         graph, overlap = topology.complete(n), all_reduce
     # The recorded traffic gives the message size, whatever the algorithm and wire format.
     messages = [2 * (n - 1) if graph.is_mean(t) else graph.messages(t) for t in range(graph.period)]
-    work = Work(compute, n * run.bytes_per_step / float(np.mean(messages)), buckets=BUCKETS)
+    size = n * run.bytes_per_step / float(np.mean(messages))
+    if (sync := settings.sync) is not None:
+        work = Work(compute, size * sync.every)
+        return float(local_steps.step_seconds(work, network, graph, overlapped, sync, draws=1)[0])
+    work = Work(compute, size, buckets=BUCKETS)
     return float(step_seconds(work, network, graph, overlap, steps=10 * graph.period, draws=1)[0])
