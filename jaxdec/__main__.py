@@ -1,4 +1,7 @@
-"""`python -m jaxdec COMMAND ...` is `jaxdec COMMAND ...`. Without a command, it trains."""
+"""Lets `python -m jaxdec COMMAND ...` run the same commands as `jaxdec COMMAND ...`.
+
+Without a command, it starts training.
+"""
 
 import sys
 from collections.abc import Sequence

@@ -18,7 +18,8 @@ def consensus_factor(topology: Topology) -> float:
     """Computes the worst-case factor by which one period shrinks deviations from the mean model.
 
     Args:
-      topology: The communication graph, with mixing matrices W_0, …, W_{p−1}.
+      topology: The communication graph, whose n nodes cycle through the mixing matrices W_0, …,
+        W_{p−1}. These p steps are one period.
 
     Returns:
       ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, which is zero if one period computes the global average. For a
@@ -42,8 +43,9 @@ def spectral_gap(topology: Topology) -> float:
       topology: The communication graph.
 
     Returns:
-      1 − consensus_factor^(1/period). For a static graph, this is one minus the second largest
-      singular value of the mixing matrix.
+      1 − c^(1/p), where p is the topology's period, and c is the worst-case factor by which p steps
+      shrink deviations from the mean (`consensus_factor`). For a static graph, this is one minus
+      the second largest singular value of the mixing matrix.
 
     Examples:
       >>> import jaxdec
@@ -71,8 +73,8 @@ def spectral_radius(
       algorithm: A key of `jaxdec.algorithms.NAMES`.
       topology: The communication graph.
       momentum: The momentum coefficient, or None for the algorithm's default.
-      mu: The `mu` argument of `qg_dmsgd`. It defaults to `momentum`.
-      nesterov: The `nesterov` argument of `decentlam`.
+      mu: The decay rate of the momentum buffer, for `qg_dmsgd`. It defaults to `momentum`.
+      nesterov: Whether Nesterov momentum is used, for `decentlam`.
 
     Returns:
       The largest |eigenvalue|^(1/period). The algorithm is stable for small enough learning rates
@@ -108,12 +110,19 @@ def _step(algorithm: str, nesterov: bool) -> Step:
 
 
 def _bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:
-    """Binds the momentum coefficients of `step`, leaving a function of the mixing matrix."""
+    """Binds the momentum coefficients of `step`, leaving a function of the mixing matrix.
+
+    `step(W, beta, mu)` returns an algorithm's transition matrix. `mu` defaults to `beta`.
+    """
     return lambda W: step(W, beta, beta if mu is None else mu)
 
 
 def _radii(step: Step, topology: Topology, mu: float | None) -> Callable[[float], float]:
-    """Returns a function from the momentum coefficient to the algorithm's spectral radius."""
+    """Returns a function from the momentum coefficient to the algorithm's spectral radius.
+
+    `step(W, beta, mu)` returns the algorithm's transition matrix for a mixing matrix W and momentum
+    `beta`. `mu` is the decay rate of quasi-global momentum, and defaults to `beta`.
+    """
     modes = functools.cache(lambda: spectrum.disagreement(topology))
     iterates = iteration.is_faster(topology)
 
@@ -126,7 +135,12 @@ def _radii(step: Step, topology: Topology, mu: float | None) -> Callable[[float]
 
 
 def _radius(step: iteration.Step, modes: Sequence[np.ndarray]) -> float:
-    """Returns the spectral radius per step, given the blocks from `spectrum.disagreement`."""
+    """Returns the factor by which an algorithm scales differences between nodes per step.
+
+    This is the spectral radius per step. `step` maps mixing matrices to the algorithm's transition
+    matrices. `modes` holds the diagonal blocks of the mixing matrices, restricted to vectors with
+    zero mean over nodes (see `spectrum.disagreement`).
+    """
     largest = 0.0
     for matrices in modes:
         product = spectrum.product(step(matrices))
@@ -148,8 +162,8 @@ def largest_stable_momentum(
     Args:
       algorithm: A key of `jaxdec.algorithms.NAMES`.
       topology: The communication graph.
-      mu: The `mu` argument of `qg_dmsgd`. It defaults to the momentum.
-      nesterov: The `nesterov` argument of `decentlam`.
+      mu: The decay rate of the momentum buffer, for `qg_dmsgd`. It defaults to the momentum.
+      nesterov: Whether Nesterov momentum is used, for `decentlam`.
 
     Returns:
       The largest momentum in [0, 1) whose `spectral_radius` is below one, to within 0.001.
@@ -188,8 +202,8 @@ def check(
       algorithm: A key of `jaxdec.algorithms.NAMES`.
       topology: The communication graph.
       momentum: The momentum coefficient, or None for the algorithm's default.
-      mu: The `mu` argument of `qg_dmsgd`. It defaults to `momentum`.
-      nesterov: The `nesterov` argument of `decentlam`.
+      mu: The decay rate of the momentum buffer, for `qg_dmsgd`. It defaults to `momentum`.
+      nesterov: Whether Nesterov momentum is used, for `decentlam`.
 
     Raises:
       ValueError: If the topology is not connected or not doubly stochastic, lacks a property that
@@ -307,7 +321,7 @@ def _check_mixing(algorithm: str, topology: Topology) -> None:
         off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
         if off > GIVEN_TOLERANCE:
             raise ValueError(
-                f"{topology.name} is not doubly stochastic (a column is off by {off:.2g}), so "
+                f"{topology.name} is not doubly stochastic (a column sum is off by {off:.2g}), so "
                 f"{algorithm} would not preserve the mean model; make every column sum to one"
             )
 

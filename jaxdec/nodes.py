@@ -34,19 +34,19 @@ def simulate(
     """Compiles a per-node function to run all nodes on one device.
 
     All replicas are on the axis "node". To simulate a hierarchical topology, create its `Gossip`
-    without `local_axis`. The mixing matrices are the same.
+    without `local_axis`. This does not change the mixing matrices.
 
     Args:
       f: The per-node function. It may use the axis name "node". Keyword arguments are shared by all
-        nodes, and the keyword `phase` is static.
+        nodes, and the keyword `phase` (the step number) is static.
       in_axes: The node axis of each positional argument, as in `jax.vmap`. None marks a shared
         argument. Gradients with respect to it are still computed per node.
       out_axes: The node axis of each result. None marks a result that is equal on all nodes.
       donate_argnums: The arguments to donate, by default the first. Donated arrays cannot be used
         again, so pass () for a function such as `tx.init`.
       vmapped: If True, the whole function runs under `jax.vmap`. If False, local computation runs
-        node by node, on one thread per core, and only the rest is vmapped. None chooses the mode
-        that is expected to be faster.
+        node by node, on one thread per core, and only the remainder, typically gossip and the
+        optimizer, is vmapped. None chooses the mode that is expected to be faster.
       compiler_options: XLA options, used if the whole function is vmapped.
 
     Returns:
@@ -79,8 +79,9 @@ def on_mesh(
 
     Args:
       f: The per-node function. It may use the axis names "node" and "local". Keyword arguments are
-        shared by all nodes, and the keyword `phase` is static.
-      mesh: A mesh with an axis "node". Stacked arrays have node × local rows.
+        shared by all nodes, and the keyword `phase` (the step number) is static.
+      mesh: A mesh with an axis "node". It may also have an axis "local" for the replicas within a
+        host. The node axis of the arrays has the product of the two sizes.
       in_axes: The node axis of each positional argument. None marks a shared argument.
       out_axes: The node axis of each result. None marks a result that is equal on all nodes, which
         is checked during tracing.

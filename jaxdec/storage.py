@@ -75,13 +75,16 @@ def is_remote(value: PathLike) -> bool:
 
 
 def absolute(value: Path) -> Path:
-    """Returns a path as Orbax needs it. epath's `resolve` would turn a URL into a local path."""
+    """Makes a local path absolute, as Orbax requires, and returns a URL unchanged.
+
+    `epath.Path.resolve` is not used, because it would turn a URL into a local path.
+    """
     return value if is_remote(value) else pathlib.Path(value).absolute()
 
 
 @contextlib.contextmanager
 def as_os_error() -> Iterator[None]:
-    """Re-raises the exceptions of the storage clients as `OSError`, which local files raise."""
+    """Re-raises Cloud Storage exceptions as `OSError`, the type that local file errors have."""
     try:
         yield
     except Exception as error:

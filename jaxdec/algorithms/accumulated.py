@@ -23,7 +23,8 @@ def scale_by_accumulated_adam(
 ) -> optax.GradientTransformation:
     """Rescales gradients like Adam, but updates the stored moments once per window of s steps.
 
-    Starting from M = V = b = 0, step t with gradient g and k = ⌊t/s⌋ + 1 computes
+    M and V are the stored first and second moments, and b accumulates the window's mean gradient.
+    All three start at zero. Step t with gradient g and k = ⌊t/s⌋ + 1 computes
 
         m = β₁ M + (1 − β₁) g;  v = β₂ V + (1 − β₂) g²;  b ← b + g/s
         u = (m / (1 − β₁ᵏ)) / (√(v / (1 − β₂ᵏ)) + ε)

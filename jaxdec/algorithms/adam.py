@@ -24,7 +24,8 @@ def decentralized_adamw(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized AdamW, in which each node keeps its own moments (arXiv 2410.11998).
 
-    With the gradient taken at the parameters X, and the Adam direction u = m̂ / (√v̂ + ε):
+    Let X be the parameters, X⁺ their next value, and u = m̂ / (√v̂ + ε) the Adam direction. Here m̂
+    and v̂ are the bias-corrected moments of the gradients, which are taken at X.
 
     - "awc" computes X⁺ = (1 − γ λ) W X − γ u. Gossip overlaps with the gradient computation.
     - "atc" computes X⁺ = W ((1 − γ λ) X − γ u).

@@ -16,7 +16,8 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
     """Returns a transform that averages gradients over all nodes with one `psum`.
 
     If `update` is given the keyword `weight`, such as this node's number of tokens, the result is
-    Σᵢ wᵢ Gᵢ / Σᵢ wᵢ, the gradient of the pooled batch. It is zero if all weights are.
+    the weighted mean of the nodes' gradients, which is the gradient of their combined batch. The
+    result is zero if all weights are zero.
 
     Examples:
       >>> import jax, jax.numpy as jnp, jaxdec

@@ -16,7 +16,10 @@ Order = Literal["awc", "atc"]
 
 
 def check_order(order: Order) -> None:
-    """Raises ValueError unless `order` is "awc" or "atc"."""
+    """Raises ValueError unless `order` is "awc" or "atc".
+
+    These stand for "adapt while communicating" and "adapt, then combine".
+    """
     if order not in ("awc", "atc"):
         raise ValueError(f'order={order!r} is unknown; use "awc" or "atc"')
 
@@ -86,7 +89,8 @@ def stepped(
       init_fn: Maps parameters to the algorithm's initial state.
       step_fn: Maps (gradients, state, parameters, learning rate, phase, key) to (updates, state).
       learning_rate: The learning rate γ, a number or an optax schedule.
-      explicit_phase: Whether to use a given phase without looking for an enclosing `MultiSteps`.
+      explicit_phase: Whether the `phase` (step number) passed to `update` always selects the gossip
+        round. If False, the transform uses its own step count inside `optax.MultiSteps`.
     """
 
     def init(params: optax.Params) -> SteppedState:
@@ -117,6 +121,9 @@ def compressor(
     algorithm: str, gossip: Gossip, consensus_rate: float, name: str | None, keep: float | None
 ) -> wire.Format:
     """Validates the arguments of a compressed algorithm and returns its compressor.
+
+    `name` selects the compressor, and `keep` is the fraction of entries to send. `consensus_rate`
+    is the gossip step size. `algorithm` names the caller in error messages.
 
     Raises:
       ValueError: If `consensus_rate` or the compressor is invalid, or `gossip` has a `wire_dtype`
@@ -163,7 +170,11 @@ def subtract(a: PyTree, b: PyTree) -> PyTree:
 
 
 def divisor(rate: float | jax.Array, dtype: jax.typing.DTypeLike) -> tuple[jax.Array, jax.Array]:
-    """Returns whether `rate` is positive in `dtype`, and a safe divisor: the rate if so, else 1."""
+    """Guards a division by the learning rate `rate`, which may be zero.
+
+    Returns a pair: whether `rate` is positive when cast to `dtype`, and the value to divide by.
+    That value is `rate` if it is positive, and 1 otherwise.
+    """
     gamma = jnp.asarray(rate, dtype)
     moves = gamma >= jnp.finfo(dtype).tiny
     return moves, jnp.where(moves, gamma, jnp.ones_like(gamma))
@@ -177,7 +188,7 @@ def zeros_like(tree: PyTree) -> PyTree:
 def need_params(name: str, params: PyTree | None) -> None:
     """Raises ValueError if `update` was called without parameters."""
     if params is None:
-        raise ValueError(f"{name}.update averages parameters; call update(grads, state, params)")
+        raise ValueError(f"{name}.update needs the parameters; call update(grads, state, params)")
 
 
 def is_traced(value: Any) -> bool:

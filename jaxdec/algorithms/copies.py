@@ -1,4 +1,7 @@
-"""Finds and averages copies of the parameters in optimizer states, as in Schedule-Free."""
+"""Finds and averages the copies of the parameters that some optimizers keep in their state.
+
+One such optimizer is `optax.contrib.schedule_free`.
+"""
 
 import dataclasses
 from typing import Any
@@ -24,6 +27,8 @@ def find(
 
     Such a leaf is initialized to a parameter and changed by updates. This excludes moments, which
     start at zero, and constant copies that only measure the distance from the initial parameters.
+
+    `inner` is the optimizer, and the other arguments are those of its `update`.
 
     Returns:
       A mapping from the index of each such state leaf to the index of its parameter leaf.
@@ -80,7 +85,11 @@ def mix(
     phase: int | jax.Array,
     key: jax.Array | None,
 ) -> optax.OptState:
-    """Returns the optimizer state after one gossip round on its copies of the parameters."""
+    """Gossips the copies of the parameters in an optimizer state, and returns the new state.
+
+    `copies` maps the leaf index of each copy in `state` to the index of its parameter leaf. `phase`
+    is the step number, which selects the gossip round.
+    """
     if not copies:
         return state
     leaves, structure = jax.tree.flatten(state)

@@ -1,4 +1,7 @@
-"""D² with momentum, which removes the bias from non-IID data on static symmetric graphs."""
+"""The D² algorithm (Tang et al., arXiv 1803.07068) with momentum.
+
+On static symmetric graphs, D² removes the bias that non-IID data causes in decentralized SGD.
+"""
 
 from typing import NamedTuple
 
@@ -25,9 +28,10 @@ def d2_dmsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates D² with momentum, which converges to the optimum even with non-IID data.
 
-    The update is m ← β m + G; X⁺ = W (2X − X₋ − (γ m − γ₋ m₋)), where ₋ marks the previous step. It
-    is computed as X⁺ = W (X − γ m + c); c ← X⁺ − X + γ m, with c starting at zero. This is the
-    algorithm of Tang et al. (arXiv 1803.07068), with the momentum m in place of the gradient G.
+    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W (2X − X₋ − (γ m − γ₋ m₋)),
+    where ₋ marks the previous step. It is computed as X⁺ = W (X − γ m + c); c ← X⁺ − X + γ m, with
+    c starting at zero. This is the algorithm of Tang et al. (arXiv 1803.07068), with the momentum m
+    in place of the gradient G.
 
     Args:
       gossip: The gossip operator. Its matrix W must be static, symmetric and doubly stochastic,

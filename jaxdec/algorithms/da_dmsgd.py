@@ -24,7 +24,8 @@ def da_dmsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates doubly averaged momentum SGD, which gossips both momentum and parameters.
 
-    The update is m ← W (β m + G); X⁺ = W (X − γ m). It sends twice as many bytes as `dmsgd`.
+    With parameters X and gradients G, the update is m ← W (β m + G); X⁺ = W (X − γ m). It sends
+    twice as many bytes as `dmsgd`.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.

@@ -13,10 +13,11 @@ from jaxdec.gossip import Gossip
 def data_parallel(
     inner: optax.GradientTransformation, gossip: Gossip
 ) -> optax.GradientTransformationExtraArgs:
-    """Applies an optimizer to the gradient of the pooled batch, so all nodes stay identical.
+    """Applies an optimizer to the gradient averaged over nodes, so all nodes stay identical.
 
-    The keywords `value`, `grad` and `value_fn` are averaged over nodes too, and `weight` weights
-    all averages, as in `mean_gradients`.
+    The keyword arguments `value`, `grad` and `value_fn` of `update`, which line searches use, are
+    averaged over nodes too. The keyword `weight`, such as a node's number of tokens, sets that
+    node's weight in all of these averages.
 
     Args:
       inner: Any optax optimizer.

@@ -27,14 +27,15 @@ def decentlam(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates DecentLaM, a momentum SGD whose bias on non-IID data does not grow with momentum.
 
-    The update is X⁺ = X − v, where v ← β v + d and
+    With parameters X and gradients G, the update is X⁺ = X − v, where v ← β v + d and
 
     - d = X − W (X − γ G) for "atc";
     - d = X − W X + γ G for "awc", in which gossip overlaps with the gradient computation.
 
     For any β, the limit is that of `dsgd` with the same order and learning rate. Not every graph is
-    stable with every β (see `analysis.check`). Near the stability limit "awc" needs a smaller γ: at
-    curvature h, an eigenvalue t of W acts as t − γ h instead of t (1 − γ h).
+    stable with every β (see `analysis.check`). Near the stability limit "awc" needs a smaller γ: if
+    the loss has curvature h, stability depends on t − γ h for each eigenvalue t of W, whereas for
+    "atc" it depends on t (1 − γ h).
 
     See Yuan et al., arXiv 2104.11981, algorithm 2. The paper has only "atc", and stores m = v/γ.
     Storing v allows a warm-up from γ = 0, and a decaying γ does not rescale earlier contributions.

@@ -87,7 +87,8 @@ def dsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized SGD, which combines a local gradient step with a gossip round.
 
-    The update is X⁺ = W (X − γ G) for "atc", and X⁺ = W X − γ G for "awc".
+    With parameters X and gradients G, the update is X⁺ = W (X − γ G) for "atc", and
+    X⁺ = W X − γ G for "awc".
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
@@ -125,8 +126,9 @@ def dmsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized momentum SGD, in which each node keeps its own momentum.
 
-    The update is m ← β m + G; X⁺ = W (X − γ m). Its limit is that of `dsgd` with the learning rate
-    γ/(1 − β), so momentum amplifies the bias from non-IID data (arXiv 2104.11981).
+    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W (X − γ m). Its limit is
+    that of `dsgd` with the learning rate γ/(1 − β), so momentum amplifies the bias from non-IID
+    data (arXiv 2104.11981).
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
@@ -163,7 +165,8 @@ def awc_dmsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized momentum SGD whose gossip overlaps with the gradient computation.
 
-    The update is m ← β m + G; X⁺ = W X − γ m ("adapt while communicating").
+    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W X − γ m ("adapt while
+    communicating").
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.

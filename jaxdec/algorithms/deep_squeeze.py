@@ -27,9 +27,9 @@ def deep_squeeze(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates DeepSqueeze, which sends compressed models and carries the error to the next step.
 
-    The update is v = X − γ G + e; c = Q(v); e ← v − c; X⁺ = X − γ G + α (W − I) c, with e starting
-    at zero (Tang et al., arXiv 1907.07346). Without compression, this is `dsgd` with the mixing
-    matrix I + α (W − I).
+    With parameters X and gradients G, the update is v = X − γ G + e; c = Q(v); e ← v − c;
+    X⁺ = X − γ G + α (W − I) c, with the compression error e starting at zero (Tang et al., arXiv
+    1907.07346). Without compression, this is `dsgd` with the mixing matrix I + α (W − I).
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.

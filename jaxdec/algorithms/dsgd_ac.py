@@ -28,12 +28,16 @@ def dsgd_ac(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Creates DSGD-AC, which keeps the nodes apart late in training as a form of regularization.
+    """Creates decentralized SGD with adaptive consensus (DSGD-AC).
 
-    The update is m ← β m + G; X⁺ = X + α (W X − X) − γ m, with α = max((γ/γ₀)^p, α_min) from step
-    `consensus_start` on, and α = 1 before (arXiv 2602.02899). γ₀ is the largest learning rate since
-    that step, so α stays 1 during a warm-up. With a constant rate this equals `awc_dmsgd`. The
-    nodes do not reach consensus, so use the mean model and recalibrate any batch statistics.
+    Gossip weakens as the learning rate decays. The nodes' models therefore stay different late in
+    training, which acts as regularization.
+
+    With parameters X and gradients G, the update is m ← β m + G; X⁺ = X + α (W X − X) − γ m, with
+    α = max((γ/γ₀)^p, α_min) from step `consensus_start` on, and α = 1 before (arXiv 2602.02899). γ₀
+    is the largest learning rate since that step, so α stays 1 during a warm-up. With a constant
+    rate this equals `awc_dmsgd`. The nodes do not reach consensus, so use the mean model and
+    recalibrate any batch statistics.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.

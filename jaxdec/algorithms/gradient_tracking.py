@@ -24,10 +24,10 @@ def gradient_tracking(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates gradient tracking, in which each node follows an estimate Y of the mean gradient.
 
-    The update is Y ← W Y + G − G₋; X⁺ = W (X − γ Y), where Y and the previous gradient G₋ start at
-    zero. It sends twice as many bytes as `dsgd`. With full-batch gradients it converges to the
-    optimum on any connected graph, even with non-IID data. This is the adapt-then-combine form of
-    the method of Nedić, Olshevsky and Shi (arXiv 1607.03218).
+    With parameters X and gradients G, the update is Y ← W Y + G − G₋; X⁺ = W (X − γ Y), where Y and
+    the previous gradient G₋ start at zero. It sends twice as many bytes as `dsgd`. With full-batch
+    gradients it converges to the optimum on any connected graph, even with non-IID data. This is
+    the adapt-then-combine form of the method of Nedić, Olshevsky and Shi (arXiv 1607.03218).
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.

@@ -16,34 +16,52 @@ Step = Callable[[np.ndarray, float, float], np.ndarray]
 def gossip_only(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of plain gossip: X⁺ = W X.
 
-    It also covers I + α (W − I) with α in (0, 1], which is stable whenever W is.
+    X holds the parameters and W is the mixing matrix. The momentum coefficients `beta` and `mu` are
+    unused. The result also serves to check algorithms that mix with I + α (W − I) for α in (0, 1],
+    because that matrix is stable whenever W is.
     """
     del beta, mu
     return W
 
 
 def local_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of `dmsgd`: m ← β m; X⁺ = W (X − m)."""
+    """Returns the transition matrix of `dmsgd`: m ← β m; X⁺ = W (X − m).
+
+    The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
+    mixing matrix.
+    """
     del mu
     eye = _eye(W)
     return np.block([[W, -beta * W], [0 * W, beta * eye]])
 
 
 def awc_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of `awc_dmsgd`: m ← β m; X⁺ = W X − m."""
+    """Returns the transition matrix of `awc_dmsgd`: m ← β m; X⁺ = W X − m.
+
+    The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
+    mixing matrix.
+    """
     del mu
     eye = _eye(W)
     return np.block([[W, -beta * eye], [0 * W, beta * eye]])
 
 
 def averaged_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of `da_dmsgd`: m ← W β m; X⁺ = W (X − m)."""
+    """Returns the transition matrix of `da_dmsgd`: m ← W β m; X⁺ = W (X − m).
+
+    The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
+    mixing matrix.
+    """
     del mu
     return np.block([[W, -beta * W @ W], [0 * W, beta * W]])
 
 
 def quasi_global(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of `qg_dmsgd`: X⁺ = W (X − β m); m ← μ m + (1 − μ)(X − X⁺)."""
+    """Returns the transition matrix of `qg_dmsgd`: X⁺ = W (X − β m); m ← μ m + (1 − μ)(X − X⁺).
+
+    The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
+    mixing matrix.
+    """
     eye = _eye(W)
     return np.block(
         [[W, -beta * W], [(1 - mu) * (eye - W), mu * eye + (1 - mu) * beta * W]],
@@ -51,38 +69,61 @@ def quasi_global(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
 
 
 def d2(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of D²: X⁺ = W (2X − X₋)."""
+    """Returns the matrix that advances the D² algorithm (`d2_dmsgd`) by a step with zero gradient.
+
+    The step is X⁺ = W (2X − X₋), where W is the mixing matrix, and X₋, X and X⁺ are the previous,
+    current and next parameters.
+    """
     del beta, mu
     eye = _eye(W)
     return np.block([[2 * W, -W], [eye, 0 * W]])
 
 
 def exact_diffusion(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of D² on the lazy graph."""
+    """Returns the matrix that advances exact diffusion by one step with zero gradient.
+
+    Exact diffusion is the D² algorithm (see `d2`) with the mixing matrix W replaced by (I + W)/2.
+    """
     return d2((_eye(W) + W) / 2, beta, mu)
 
 
 def momentum_tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of m ← β m; X⁺ = W X − m + c; c ← W (c − m) + m."""
+    """Returns the matrix that advances momentum tracking by one step with zero gradient.
+
+    The step is m ← β m; X⁺ = W X − m + c; c ← W (c − m) + m. W is the mixing matrix, X holds the
+    parameters, m is the momentum, and c corrects m towards the mean momentum of all nodes.
+    """
     del mu
     eye, zero = _eye(W), 0 * W
     return np.block([[W, -beta * eye, eye], [zero, beta * eye, zero], [zero, beta * (eye - W), W]])
 
 
 def tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of gradient tracking: y ← W y; X⁺ = W (X − y)."""
+    """Returns the transition matrix of gradient tracking: y ← W y; X⁺ = W (X − y).
+
+    The matrix advances the parameters X and the estimate y of the mean gradient by one step with
+    zero gradient. W is the mixing matrix.
+    """
     return averaged_momentum(W, 1.0, mu)
 
 
 def decentlam(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of DecentLaM: v ← β v + X − W X; X⁺ = X − v."""
+    """Returns the transition matrix of DecentLaM: v ← β v + X − W X; X⁺ = X − v.
+
+    The matrix advances the parameters X and the momentum v by one step with zero gradient. W is the
+    mixing matrix.
+    """
     del mu
     eye = _eye(W)
     return np.block([[W, -beta * eye], [eye - W, beta * eye]])
 
 
 def decentlam_nesterov(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of Nesterov DecentLaM: v ← β v + X − W X; X⁺ = W X − β v."""
+    """Returns the transition matrix of Nesterov DecentLaM: v ← β v + X − W X; X⁺ = W X − β v.
+
+    The matrix advances the parameters X and the momentum v by one step with zero gradient. W is the
+    mixing matrix.
+    """
     del mu
     eye = _eye(W)
     return np.block([[W - beta * (eye - W), -(beta**2) * eye], [eye - W, beta * eye]])

@@ -18,7 +18,10 @@ from jaxdec.xla import dispatch, replicated
 
 
 class Sync(NamedTuple):
-    """One exchange of one fragment."""
+    """Identifies one synchronization between nodes: which parameters are sent, in which round.
+
+    The parameters are divided into groups, called fragments, that are synchronized separately.
+    """
 
     fragment: int
     round: int  # The number of earlier exchanges of this fragment, which selects the gossip round.
@@ -26,12 +29,15 @@ class Sync(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class SyncSchedule:
-    """Tells in which steps the exchanges of `local_steps` start and finish. Steps count from 0.
+    """The steps at which nodes that take local steps start and finish exchanging parameters.
+
+    The parameters are divided into groups, called fragments, that are exchanged separately. Steps
+    count from 0.
 
     Attributes:
       every: The number of steps between two exchanges of a fragment.
       delay: The number of steps from the start of an exchange until its result is applied.
-      fragments: The number of groups of parameters, whose exchanges are evenly staggered.
+      fragments: The number of fragments. Their exchanges start at evenly spaced steps.
     """
 
     every: int
@@ -50,20 +56,28 @@ class SyncSchedule:
 
     @functools.cached_property
     def offsets(self) -> tuple[int, ...]:
-        """The step at whose end each fragment's first exchange starts."""
+        """For each group of parameters, the step after which nodes first start to exchange it."""
         return tuple((i + 1) * self.every // self.fragments - 1 for i in range(self.fragments))
 
     def started(self, step: int) -> Sync | None:
-        """Returns the exchange that starts at the end of a step, if any."""
+        """Returns the exchange of parameters that starts at the end of `step`, or None."""
         round_, offset = divmod(step, self.every)
         return Sync(self.offsets.index(offset), round_) if offset in self.offsets else None
 
     def finished(self, step: int) -> Sync | None:
-        """Returns the exchange that a step applies, if any. A negative round has no effect."""
+        """Returns the exchange of parameters whose result is applied in `step`, or None.
+
+        In the first `delay` steps, the result may have a negative `round`. Such an exchange would
+        have started before step 0, and has no effect.
+        """
         return self.started(step - self.delay)
 
     def assign(self, params: PyTree) -> dict[int, int]:
-        """Maps leaf indices to fragments. The largest leaf left goes to the smallest fragment."""
+        """Divides the parameter leaves into `fragments` groups of similar total size.
+
+        Leaves are assigned from largest to smallest, each to the group that is smallest so far.
+        Returns a mapping from leaf index to group index.
+        """
         sizes = [math.prod(np.shape(x)) for x in jax.tree.leaves(params)]
         if self.fragments > len(sizes):
             raise ValueError(
@@ -77,10 +91,13 @@ class SyncSchedule:
         return owners
 
     def phases(self, rounds: tuple[int, ...]) -> tuple[int, ...]:
-        """Maps each step of a full cycle to the first step that can share its executable.
+        """Returns, for each step, the first step that can use the same compiled program.
+
+        Two steps can share a program if they start and finish the same parameter exchanges. The
+        result covers `every * len(rounds)` steps, after which the pattern repeats.
 
         Args:
-          rounds: The `Topology.phase` of each round in the period of the graph.
+          rounds: For each gossip round in the graph's period, the index of the first equal round.
         """
         first: dict[object, int] = {}
         phases = []
@@ -92,7 +109,10 @@ class SyncSchedule:
 
 
 class FragmentState(NamedTuple):
-    """The state of one fragment. Its trees have None in place of other fragments' parameters."""
+    """The outer optimizer's state for one fragment, a group of parameters that are sent together.
+
+    Its trees have None in place of the parameters that are outside the group.
+    """
 
     anchor: optax.Params  # The parameters z of the outer optimizer.
     outer: optax.OptState
@@ -109,10 +129,13 @@ class LocalStepsState(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class LocalSteps:
-    """Implements `local_steps`, with the exchange as a method that can run in the background.
+    """An optimizer that takes local steps and periodically exchanges parameters between nodes.
+
+    It implements `local_steps`. Communication is in the separate method `exchange`, so that a
+    caller can run it in the background.
 
     The state keeps the inputs of a delayed exchange until its result is applied. A checkpoint
-    therefore never has to wait for an exchange, and a resumed run simply repeats it.
+    therefore never has to wait for an exchange, and a resumed run simply repeats the exchange.
     """
 
     inner: optax.GradientTransformationExtraArgs
@@ -120,7 +143,7 @@ class LocalSteps:
     schedule: SyncSchedule
 
     def init(self, params: optax.Params) -> LocalStepsState:
-        """Returns the initial state, whose anchors are copies of the parameters."""
+        """Returns the initial state, in which the outer optimizer has its own copy of `params`."""
         fragments = []
         for i in range(self.schedule.fragments):
             anchor = jax.tree.map(jnp.array, self.select(params, i))
@@ -129,7 +152,10 @@ class LocalSteps:
         return LocalStepsState(jnp.zeros([], jnp.int32), self.inner.init(params), tuple(fragments))
 
     def select(self, tree: PyTree, fragment: int) -> PyTree:
-        """Returns a tree like the parameters, with None for the leaves of other fragments."""
+        """Keeps the leaves in the parameter group numbered `fragment`, and sets the rest to None.
+
+        `tree` must have the structure and shapes of the parameters.
+        """
         leaves, structure = jax.tree.flatten(tree)
         owners = self.schedule.assign(tree)
         kept = [x if owners[i] == fragment else None for i, x in enumerate(leaves)]
@@ -138,10 +164,14 @@ class LocalSteps:
     def exchange(
         self, state: FragmentState, round_: int | jax.Array, key: jax.Array | None = None
     ) -> tuple[optax.Updates, FragmentState]:
-        """Runs the outer optimizer on a fragment's snapshot. No other method communicates.
+        """Synchronizes one group of parameters between nodes by a step of the outer optimizer.
+
+        The outer gradient is the group's value after the previous outer step (`state.anchor`) minus
+        its value after the local steps (`state.snapshot`). `round_` selects the gossip round. No
+        other method communicates.
 
         Returns:
-          The correction to add to the fragment's parameters, and its new state.
+          The correction to add to the group's parameters, and the group's new state.
         """
         gradient = blocks.subtract(state.anchor, state.snapshot)
         updates, outer = self.outer.update(
@@ -162,10 +192,10 @@ class LocalSteps:
         exchanged: tuple[optax.Updates, FragmentState] | None = None,
         **extra: Any,
     ) -> tuple[optax.Updates, LocalStepsState]:
-        """Runs an inner step, and starts or finishes the exchanges that are due.
+        """Runs one local optimizer step, and starts or finishes any parameter exchange now due.
 
-        `exchanged` is the result of `exchange` for the fragment that finishes in this step, if
-        the caller has already computed it.
+        `phase` is the step number. If the caller has already run the method `exchange` for the
+        parameters that are due in this step, it passes the result as `exchanged`.
         """
         blocks.need_params("local_steps", params)
         every, delay = self.schedule.every, self.schedule.delay
@@ -199,7 +229,11 @@ class LocalSteps:
         return updates, LocalStepsState(optax.safe_increment(state.steps), inner, tuple(fragments))
 
     def _share_executables(self, step: int, state: FragmentState, key: jax.Array | None) -> int:
-        """Tells `simulate` or `on_mesh` which steps are alike, and returns an equivalent step."""
+        """Returns the earliest step that runs the same code as `step`, to avoid recompilation.
+
+        It also tells the enclosing `simulate` or `on_mesh` which steps can share a compiled
+        program. If the outer optimizer is not periodic, `step` is returned unchanged.
+        """
         example = state._replace(snapshot=state.anchor)
         rounds = dispatch.period_of(lambda round_: self.exchange(example, round_, key))
         if rounds is None:
@@ -219,9 +253,10 @@ def local_steps(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates an optimizer that communicates only once per `every` steps.
 
-    Each node keeps an anchor z, which starts at its parameters x. After `every` steps of `inner`,
-    `outer` updates z with z − x as the gradient, and x is set to the new z. The graph advances by
-    one round per exchange. With Nesterov momentum on the complete graph, this is DiLoCo.
+    Each node keeps a second copy z of its parameters x, called the anchor. After `every` steps of
+    `inner`, `outer` updates z with z − x as the gradient, and x is set to the new z. The graph
+    advances by one round per exchange. With Nesterov momentum on the complete graph, this is
+    DiLoCo.
 
     Pass the step number to `update` as `phase`. With a Python int, the steps between exchanges
     contain no collective, and `simulate` and `on_mesh` compile them only once. Without `phase`, the
@@ -234,8 +269,9 @@ def local_steps(
       every: The number of local steps between exchanges.
       delay: The number of steps, at most `every`, after which an exchange takes effect. The new z
         minus the x that was sent is then added to x, so no local step is discarded.
-      fragments: The number of groups of whole leaves, of similar total size, that are exchanged
-        in turn. Each has its own outer state, and is exchanged once per `every` steps.
+      fragments: The number of groups, of similar total size, into which the parameter leaves are
+        divided. The groups are sent at different steps. Each has its own outer state, and is
+        exchanged once per `every` steps.
 
     Returns:
       An optax transform, whose `update` must be called inside a per-node function.

@@ -25,10 +25,10 @@ def momentum_tracking(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates momentum tracking, in which each node follows an estimate of the mean momentum.
 
-    The update is m ← β m + G; X⁺ = W X − γ (m − c); c ← W (c − m) + m. It sends twice as many bytes
-    as `dsgd`, and with full-batch gradients it converges to the optimum even with non-IID data.
-    This is the method of Takezawa et al. (arXiv 2209.15505), except that m and c start at zero,
-    which avoids an initial all-reduce.
+    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W X − γ (m − c);
+    c ← W (c − m) + m. It sends twice as many bytes as `dsgd`, and with full-batch gradients it
+    converges to the optimum even with non-IID data. This is the method of Takezawa et al. (arXiv
+    2209.15505), except that m and c start at zero, which avoids an initial all-reduce.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.

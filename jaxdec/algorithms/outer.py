@@ -1,7 +1,9 @@
-"""Outer optimizers for `local_steps`. Each sends one model per neighbour and exchange.
+"""Outer optimizers, which combine the nodes' models after a series of local steps.
 
-In the formulas, z is a node's anchor, x its parameters after the local steps, d = z − x the outer
-gradient, and W the mixing matrix of the exchange.
+Pass one to `local_steps`. In each exchange, a node sends one model to each neighbour.
+
+In the formulas, z is a node's parameters after the previous outer step, x its parameters after the
+local steps, d = z − x the outer gradient, and W the mixing matrix of the exchange.
 """
 
 from collections.abc import Callable
@@ -22,9 +24,12 @@ def nesterov(
 
     The update is m ← μ m + d; z ← W (z − η (d + μ m)).
 
+    Here z is a node's model after the previous outer step, d is z minus its model after the local
+    steps, and W is the mixing matrix.
+
     Args:
       gossip: The gossip operator.
-      learning_rate: The outer learning rate η, a number or a schedule of the exchange count.
+      learning_rate: The outer learning rate η, a number or an optax schedule over outer steps.
       momentum: The outer momentum coefficient μ, in [0, 1).
 
     Returns:
@@ -46,11 +51,11 @@ def nesterov(
 def diloco(
     gossip: Gossip, learning_rate: optax.ScalarOrSchedule = 0.7, momentum: float = 0.9
 ) -> optax.GradientTransformationExtraArgs:
-    """Creates DiLoCo's outer optimizer, which is `nesterov` on the complete graph.
+    """Creates DiLoCo's outer optimizer: Nesterov momentum, with an average over all nodes.
 
     Args:
       gossip: The gossip operator.
-      learning_rate: The outer learning rate η, a number or a schedule of the exchange count.
+      learning_rate: The outer learning rate η, a number or an optax schedule over outer steps.
       momentum: The outer momentum coefficient μ, in [0, 1).
 
     Returns:
@@ -79,9 +84,12 @@ def local_sgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates the outer step of local SGD, z ← W (z − η d). With η = 1 it averages the models.
 
+    Here z is a node's model after the previous outer step, d is z minus its model after the local
+    steps, and W is the mixing matrix.
+
     Args:
       gossip: The gossip operator.
-      learning_rate: The outer learning rate η, a number or a schedule of the exchange count.
+      learning_rate: The outer learning rate η, a number or an optax schedule over outer steps.
 
     Returns:
       A transform to pass to `local_steps` as `outer`.
@@ -103,9 +111,12 @@ def noloco(
     The update is m ← μ m + η (W x − z); z ← z + m. NoLoCo uses random pairs as its graph. A large
     momentum can be unstable (see `analysis.check_outer`).
 
+    Here z is a node's model after the previous outer step, x its model after the local steps, m the
+    momentum, and W the mixing matrix.
+
     Args:
       gossip: The gossip operator.
-      learning_rate: The outer learning rate η, a number or a schedule of the exchange count.
+      learning_rate: The outer learning rate η, a number or an optax schedule over outer steps.
       momentum: The outer momentum coefficient μ, in [0, 1).
 
     Returns:
@@ -143,14 +154,17 @@ def noloco(
 def gasloc(
     gossip: Gossip, learning_rate: optax.ScalarOrSchedule = 0.7, momentum: float = 0.5
 ) -> optax.GradientTransformationExtraArgs:
-    """Creates GASLoC's outer optimizer, which adds momentum after gossip.
+    """Creates the outer optimizer of the GASLoC method, which adds momentum after gossip.
 
     The update is v = z − η d; z ← W v + μ (v − v₋), where the previous value v₋ starts at z. A
     large momentum can be unstable (see `analysis.check_outer`). The defaults are not tuned.
 
+    Here z is a node's model after the previous outer step, d is z minus its model after the local
+    steps, and W is the mixing matrix.
+
     Args:
       gossip: The gossip operator.
-      learning_rate: The outer learning rate η, a number or a schedule of the exchange count.
+      learning_rate: The outer learning rate η, a number or an optax schedule over outer steps.
       momentum: The outer momentum coefficient μ, in [0, 1).
 
     Returns:

@@ -26,9 +26,9 @@ def qg_dmsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates SGD with quasi-global momentum (Lin et al., arXiv 2102.04761).
 
-    The momentum follows the change in the parameters, including gossip: X⁺ = W (X − γ (G + β m̂));
-    m̂ ← μ m̂ + (1 − μ)(X − X⁺)/γ. A step with γ = 0 leaves m̂ unchanged. The graph may be
-    time-varying.
+    The momentum m̂ follows the change in the parameters X, including gossip. With gradients G,
+    X⁺ = W (X − γ (G + β m̂)); m̂ ← μ m̂ + (1 − μ)(X − X⁺)/γ. A step with γ = 0 leaves m̂ unchanged.
+    The graph may be time-varying.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.

@@ -29,7 +29,8 @@ def relay_sgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates RelaySGD, in which nodes average all n models with equal weights, some delayed.
 
-    With m ← β m + G and y = x − γ m, node i sends to its neighbour j the sum of y_i and the
+    Each node first takes a local step from its parameters x with gradient G:
+    m ← β m + G and y = x − γ m. Node i then sends to its neighbour j the sum of y_i and the
     previous messages of its other neighbours. Its new model is the sum of y_i and the new messages,
     divided by n. The initial model stands in for those that have not arrived yet (Vogels et al.,
     arXiv 2110.04175). With full-batch gradients it converges to the optimum even with non-IID data.
@@ -70,7 +71,10 @@ def relay_sgd(
     send_weights, mean_weights = _weights(gossip.topology)
 
     def pull(own: PyTree, received: tuple[PyTree, ...], weights: np.ndarray) -> list[PyTree]:
-        """Returns the terms that turn `own` into its weighted mean with the received models."""
+        """Returns weight · (model − own) for each model received from a neighbour.
+
+        Adding these terms to this node's model `own` gives the weighted mean of the models.
+        """
         return [
             blocks.scale(select_for_node(weight, gossip.axis_name), blocks.subtract(model, own))
             for model, weight in zip(received, weights, strict=True)
@@ -105,9 +109,12 @@ def relay_sgd(
 
 
 def _weights(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the weights of the received models in each node's messages and in its new model.
+    """Returns two arrays of weights with which RelaySGD combines the models that a node receives.
 
-    Their shapes are [sending exchange, receiving exchange, node] and [receiving exchange, node].
+    A gossip round consists of several exchanges, each of which delivers at most one model to a
+    node. Entry [s, r, i] of the first array is the weight of the model from exchange r in the
+    message that node i sends in exchange s. Entry [r, i] of the second array is the weight of that
+    model in node i's new parameters.
     """
     if not trees.is_tree(topology):
         raise ValueError(

@@ -29,9 +29,10 @@ def sgp(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates stochastic gradient push, which corrects for unbalanced links by push-sum.
 
-    The parameters are the de-biased models Z. With a weight w that starts at one on each node, the
-    update is m ← β m + G; w⁺ = W w; Z⁺ = W (w Z − γ m) / w⁺ (Assran et al., arXiv 1811.10792, with
-    heavy-ball momentum). On a doubly stochastic graph, w stays one and this equals `dmsgd`.
+    The parameters Z are the models already divided by their push-sum weights, and G their
+    gradients. With a weight w that starts at one on each node, the update is m ← β m + G; w⁺ = W w;
+    Z⁺ = W (w Z − γ m) / w⁺ (Assran et al., arXiv 1811.10792, with heavy-ball momentum). On a doubly
+    stochastic graph, w stays one and this equals `dmsgd`.
 
     The mean model is Σ w Z / Σ w, which is what the trainer evaluates and exports. In your own
     loop, get w with `optax.tree.get(state, "push_weight")`.
@@ -64,7 +65,7 @@ def sgp(
     topology = gossip.topology
     if topology.column_stochastic and gossip.wire_dtype is not None:
         raise ValueError(
-            f"wire_dtype={gossip.wire_dtype!r} would not conserve the mass of sgp on "
+            f"wire_dtype={gossip.wire_dtype!r} would bias the push-sum average of sgp on "
             f"{topology.name}; set wire_dtype=None"
         )
 

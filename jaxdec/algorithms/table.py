@@ -33,17 +33,20 @@ class Row(NamedTuple):
 
     Attributes:
       factory: Creates the transform from (gossip, learning_rate, **hyperparameters).
-      zero_gradient: Its transition matrix (see `linear`), or None if it uses no mixing matrix.
+      zero_gradient: A function that returns the matrix of one step at zero gradient, for stability
+        analysis (see `linear`). None if the algorithm uses no mixing matrix.
       models_sent: The number of model-sized messages per neighbour and step, or 0 for all-reduce.
-      overlaps: Whether gossip can overlap with the gradient computation, in "awc" order.
+      overlaps: Whether gossip can overlap with the gradient computation. If the algorithm has an
+        `order` option, this refers to "awc" (adapt while communicating).
       is_local: Whether it is a local optimizer plus parameter averaging, so that a single worker
         can run its update without neighbours.
-      uses_only_mixed: Whether the update needs only the averaged parameters W X, which may
-        therefore overwrite X.
+      uses_only_mixed: Whether the update needs only the averaged parameters, which may therefore
+        overwrite the node's own parameters.
       compresses: Whether it encodes messages with a compressor.
       needs_static_symmetric: Whether the mixing matrix must be static and symmetric.
       has_exact_means: Whether the topology must include periodic global averages.
-      nesterov: Its transition matrix with `nesterov=True`, if it has that option.
+      nesterov: The replacement for `zero_gradient` with `nesterov=True`, if the algorithm has that
+        option.
       depends_on_members: Whether its state holds sums over nodes, which a lost node invalidates.
       push_sum: Whether it accepts mixing matrices that are only column-stochastic.
       needs_tree: Whether the graph must be a static undirected tree.
@@ -125,7 +128,8 @@ def register(
       name: The name. Registering it again replaces the earlier definition.
       factory: A function `(gossip, learning_rate, **hyperparameters)` that returns an optax
         transform. The trainer passes the learning rate as a schedule.
-      models_sent: How many model-sized trees it gossips per step, for the reported bytes.
+      models_sent: How many model-sized trees the algorithm gossips per step. This is used to report
+        the number of bytes sent.
       needs_static_symmetric: Whether to reject graphs that are directed or vary over time.
 
     Raises:
@@ -152,7 +156,7 @@ def having(**facts: bool | int) -> tuple[str, ...]:
     """Lists the algorithms that have the given properties.
 
     Args:
-      **facts: The required values of fields in the rows of `TABLE`.
+      **facts: The required properties, named as the attributes of `Row`, such as `overlaps=True`.
 
     Returns:
       The names of the matching algorithms.
@@ -223,7 +227,8 @@ def waits_for_gradient(name: str, order: str | None = None) -> bool:
 
     Args:
       name: A key of `NAMES`.
-      order: "awc" or "atc", or None for the algorithm's default.
+      order: "awc" (adapt while communicating), "atc" (adapt, then combine), or None for the
+        algorithm's default.
 
     Returns:
       True if communication has to wait for the gradient.

@@ -11,7 +11,7 @@ from jaxdec.data.sentence_pairs import SentencePairs
 
 
 class Shape(NamedTuple):
-    """The shape of one node's batch."""
+    """The shape of one node's batch: its number of sentence pairs and their padded lengths."""
 
     rows: int
     source: int  # padded length in tokens
@@ -21,9 +21,9 @@ class Shape(NamedTuple):
 class BucketedNodeBatches:
     """Maps a step number to a length-bucketed batch with a leading node axis.
 
-    Each batch is a pure function of (seed, step), so there is no state to checkpoint. Pairs are
-    bucketed by their longer side, with boundaries that minimize padding. In each step all nodes use
-    the same bucket, and therefore the same entry of `shapes`.
+    Each batch is a pure function of (seed, step), so there is no state to checkpoint. Sentence
+    pairs are bucketed by the length of their longer sentence, with boundaries that minimize
+    padding. In each step all nodes use the same bucket, and therefore the same entry of `shapes`.
 
     An epoch has `steps_per_epoch` steps in random order. Each bucket gets the number of steps that
     the average node needs to cover it, rounded up. Within a bucket, a node cycles through its own
@@ -36,7 +36,8 @@ class BucketedNodeBatches:
       tokens: the token budget of one node's batch: rows times the padded length of the longer side.
       seed: the shuffle seed.
       steps: the number of batches.
-      buckets: the maximum number of batch shapes. Each is compiled once per gossip round.
+      buckets: the maximum number of batch shapes. The training step is compiled once for each
+        combination of batch shape and gossip round.
       nodes: the nodes to make batches for; None means all.
       accumulate: the number of microbatches. The number of rows is a multiple of it.
 
@@ -79,7 +80,8 @@ class BucketedNodeBatches:
             parts_of = f" in each of {accumulate=} microbatches" if accumulate > 1 else ""
             raise ValueError(
                 f"a batch of {tokens=} per node cannot hold the longest example{parts_of}; "
-                f"increase batch_size so that each node has at least {accumulate * bounds[-1]}"
+                f"increase batch_size so that each node has at least {accumulate * bounds[-1]} "
+                "tokens"
             )
         bucket = np.full(len(examples), -1)
         bucket[used] = np.searchsorted(bounds, longer[used])
@@ -149,7 +151,7 @@ class BucketedNodeBatches:
         return float(1 - np.dot(rows, self._means) / padded)
 
     def _locate(self, step: int) -> tuple[int, int]:
-        """Returns the bucket of `step` and the number of earlier steps that used that bucket."""
+        """Returns the sentence-length bucket used at `step`, and how many earlier steps used it."""
         epoch, within = divmod(step, self.steps_per_epoch)
         if self._order[0] != epoch:
             every = np.repeat(np.arange(len(self.shapes)), self._bucket_steps)

@@ -1,4 +1,6 @@
-"""CIFAR-10: 50,000 and 10,000 colour images, 32 × 32, in ten classes; TFDS prepares it.
+"""CIFAR-10: 50,000 training and 10,000 test images, 32 × 32 in colour, in ten classes.
+
+TensorFlow Datasets (TFDS) downloads and prepares the data.
 
 Source: Krizhevsky, "Learning multiple layers of features from tiny images", 2009.
 """

@@ -72,7 +72,12 @@ class Dataset:
         nodes: Sequence[int] | None = None,
         accumulate: int = 1,
     ) -> "Batches":
-        """Returns the training batches. See `NodeBatches` for the arguments."""
+        """Returns the training batches for `steps` steps, each with a leading node axis.
+
+        `parts` holds one array of example indices per node, and `batch_size` is per node. `nodes`
+        lists the nodes to make batches for, by default all. `accumulate` is the number of
+        microbatches per step.
+        """
         del accumulate
         return NodeBatches(self.train, parts, batch_size, seed, steps, nodes)
 
@@ -82,11 +87,17 @@ class Batches(Protocol):
 
     @property
     def distinct_shapes(self) -> int:
-        """The number of batch shapes. Each is compiled once per gossip round."""
+        """The number of batch shapes.
+
+        The training step is compiled once for each combination of batch shape and gossip round.
+        """
         ...
 
     def abstract(self, shape: int = 0) -> Batch:
-        """Returns ShapeDtypeStructs for one node's batch; `shape` indexes the distinct shapes."""
+        """Returns ShapeDtypeStructs for one node's batch.
+
+        Batches may come in several shapes, and `shape` is the index of the one to describe.
+        """
         ...
 
     def __len__(self) -> int: ...
@@ -108,7 +119,9 @@ def abstract_batch(batch: Batch, rows: int) -> Batch:
 
 
 class ArrayExamples:
-    """In-memory inputs and labels, without augmentation. The labels are the groups.
+    """In-memory inputs and labels, without augmentation.
+
+    Non-IID partitioning splits the examples by their labels.
 
     >>> ArrayExamples(np.arange(6.0).reshape(3, 2), np.array([0, 1, 0])).take(np.array([2]))
     {'inputs': array([[4., 5.]]), 'labels': array([0], dtype=int32)}

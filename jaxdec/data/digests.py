@@ -17,7 +17,10 @@ _ROUNDING = 5e-6  # float32 arrays computed by other hardware or libraries diffe
 
 
 def digest(x: np.ndarray) -> str | list[float]:
-    """Returns a SHA-256 hash of integers, or the norm and two random projections of floats.
+    """Returns a fingerprint of an array, for detecting changed data.
+
+    An integer array gets a SHA-256 hash. A floating-point array is summarized by a norm and two
+    random projections.
 
     Unlike an exact hash, projections can be compared up to rounding.
     """
@@ -54,10 +57,13 @@ def same_digest(before: str | list[float], now: str | list[float]) -> bool:
 
 
 def describe(source: Any) -> Description:
-    """Returns the length and example shapes of a source, and digests if it is in memory.
+    """Summarizes a data source, so that a resumed run can detect changes to the data.
+
+    The summary holds the source's length and the shapes of an example. For data in memory, it also
+    holds a fingerprint of each column's values.
 
     Args:
-      source: examples, a `Stream`, the batches read from a test iterator, or None.
+      source: a dataset split with random access, a `Stream` of batches, a list of batches, or None.
     """
     if not source:
         return {"length": 0, "shapes": {}, "digests": {}}
@@ -75,7 +81,10 @@ def describe(source: Any) -> Description:
 
 
 def sample(source: Any, count: int) -> Any:
-    """Returns the first batch of a source of batches, or `count` evenly spaced examples."""
+    """Returns `count` evenly spaced examples of a data source.
+
+    If the source is a stream or a list of batches, its first batch is returned instead.
+    """
     if isinstance(source, streams.Stream):
         return source.first
     if isinstance(source, list):
@@ -84,7 +93,11 @@ def sample(source: Any, count: int) -> Any:
 
 
 def changes(name: str, before: Description, now: Description, source: Any) -> list[str]:
-    """Returns how a source, described by `now`, differs from an earlier description."""
+    """Lists how the data `source` has changed, as phrases for an error message.
+
+    `before` and `now` are its earlier and current summaries from `describe`. `name` is what the
+    phrases call the source.
+    """
     old, new = before["shapes"], now["shapes"]
     if old.keys() != new.keys():
         return [f"{name} (columns {', '.join(old) or 'none'}, now {', '.join(new) or 'none'})"]
@@ -102,7 +115,10 @@ def changes(name: str, before: Description, now: Description, source: Any) -> li
 
 
 def _in_memory(source: Any) -> Any:
-    """Returns the arrays of a source whose content cannot involve random augmentation, or None."""
+    """Returns the arrays of a data source that is held in memory, or None for any other source.
+
+    Other sources may apply random augmentation, so their values cannot be compared between runs.
+    """
     if isinstance(source, indexed.Indexed) and type(source.source) is list:
         size = sum(x.nbytes for x in jax.tree.leaves(sample(source, 1))) * len(source)
         return source.take(np.arange(0, len(source), 1 + size // indexed.SCANNED_BYTES))
@@ -114,7 +130,7 @@ def _shapes(batch: Any) -> dict[str, list[int]]:
 
 
 def _varies_in_shape(source: Any) -> bool:
-    """Returns whether a source has several sequence lengths, any of which may come first."""
+    """Returns whether the examples of a data source differ in shape, such as in sequence length."""
     if isinstance(source, list):
         return any(_shapes(batch) != _shapes(source[0]) for batch in source)
     return isinstance(source, streams.Stream) and source.varies_in_shape()

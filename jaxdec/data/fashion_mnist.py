@@ -1,4 +1,4 @@
-"""Fashion-MNIST: 60,000 and 10,000 grey images of clothes, 28 × 28, in ten classes.
+"""Fashion-MNIST: 60,000 training and 10,000 test images of clothes in ten classes, 28 × 28 grey.
 
 TFDS's own builder needs TensorFlow, so this module defines another one under a different name.
 Source: Xiao, Rasul & Vollgraf, arXiv 1708.07747.
@@ -83,7 +83,7 @@ def read_idx(path: pathlib.Path) -> np.ndarray:
         if content.startswith(b"\x1f\x8b"):
             content = gzip.decompress(content)
     except FileNotFoundError as error:
-        raise DataError(f"{path} does not exist; it needs {NEEDS}") from error
+        raise DataError(f"{path} does not exist; the dataset needs {NEEDS}") from error
     except (EOFError, OSError, zlib.error) as error:
         raise DataError(f"{path} is truncated or corrupt ({error}); fetch it again") from (error)
     if hashlib.sha256(content).hexdigest() != SHA256[path.stem]:

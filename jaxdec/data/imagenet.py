@@ -27,7 +27,9 @@ MEAN, DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 class ImageNetExamples:
-    """ImageNet images that are read from disk on demand. The labels are the groups.
+    """ImageNet images that are read from disk on demand.
+
+    Non-IID partitioning splits the examples by their labels.
 
     Training uses a random crop of 8% to 100% of the area and a random horizontal flip. Evaluation
     uses a centre crop, as if the shorter side had been resized to 256.

@@ -45,7 +45,9 @@ def crop_and_flip(images: np.ndarray, rng: np.random.Generator, pad: int = 4) ->
 
 
 class ImageExamples:
-    """In-memory uint8 images that are standardized on demand. The labels are the groups.
+    """In-memory uint8 images that are standardized on demand.
+
+    Non-IID partitioning splits the examples by their labels.
 
     Args:
       images: uint8 [examples, height, width, channels].

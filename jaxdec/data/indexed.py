@@ -71,7 +71,7 @@ class Arrays:
 
 
 def sampled(x: np.ndarray) -> np.ndarray:
-    """Returns all of an array, or evenly spaced rows if it exceeds `SCANNED_BYTES`."""
+    """Returns `x`, or only evenly spaced rows of `x` if it is larger than `SCANNED_BYTES` bytes."""
     return x[:: 1 + x.nbytes // SCANNED_BYTES] if x.nbytes > SCANNED_BYTES else x
 
 
@@ -116,7 +116,11 @@ class Indexed:
         return self._normalizer.check_integers(batch, self._name)
 
     def warn_if_misread(self, batch_size: int) -> None:
-        """Warns if the first item looks like a batch, or like columns that will be stacked."""
+        """Warns if the source's first item suggests that the user's data will be misinterpreted.
+
+        Each item is read as one example. The warning is given if the item looks like a whole batch,
+        or is a list `[x, y]`, which would be stacked into one array instead of giving two columns.
+        """
         item = self.source[0]
         example = self._normalizer.example(item, self._name)
         leaves = jax.tree.leaves(example)

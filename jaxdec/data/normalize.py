@@ -20,7 +20,8 @@ class Normalizer:
     """Converts all training and test data of one run to pytrees of NumPy arrays.
 
     Mappings become dicts, tuples and other pytree nodes keep their type, and columns that are not
-    numeric are dropped. A list is either the rows of one array or, like `[x, y]`, several columns.
+    numeric are dropped. Depending on its contents, a list is either stacked into one array or, like
+    `[inputs, labels]`, kept as separate columns.
 
     Args:
       report: called once with each distinct message for the user.
@@ -41,7 +42,7 @@ class Normalizer:
             self._report(message)
 
     def example(self, example: Any, name: str) -> PyTree:
-        """Returns one example of the source `name` as arrays."""
+        """Converts one example to NumPy arrays. `name` identifies its data source in messages."""
 
         def holds_columns(items: list[Any]) -> bool:
             if items is not example and not all(hasattr(x, "shape") for x in items):
@@ -51,7 +52,10 @@ class Normalizer:
         return self._convert(example, name, holds_columns, keep_none=False)
 
     def batch(self, batch: Any, name: str, expected_rows: int | None = None) -> PyTree:
-        """Returns a batch, or a whole split, as arrays [examples, ...].
+        """Converts a batch, or a whole dataset split, to NumPy arrays with one row per example.
+
+        `name` identifies the data source in messages. `expected_rows` is the expected number of
+        examples, which helps to tell a list of examples from a list of columns.
 
         >>> Normalizer().batch({"x": [[1, 2], [3, 4]], "name": ["a", "b"]}, "train")["x"].shape
         (2, 2)
@@ -110,7 +114,11 @@ class Normalizer:
         return converted
 
     def set_columns_read(self, columns_read: ColumnsRead) -> None:
-        """Sets the function that finds the columns used by the loss, and runs deferred checks."""
+        """Sets the function that tells which columns of a batch the loss reads.
+
+        The check that those columns fit 32-bit integers needs this function, so any batches that
+        were waiting for the check are checked now.
+        """
         self._columns_read = columns_read
         while self._unchecked:
             self.check_integers(*self._unchecked.pop(0))
@@ -153,7 +161,10 @@ def is_container(x: Any) -> bool:
 
 
 def _is_list_of_columns(batch: list[Any], expected_rows: int | None) -> bool:
-    """Returns whether a batch is like `[x, y]`, and not the rows of a single array."""
+    """Returns whether a list holds a batch's columns, like `[inputs, labels]`, not its examples.
+
+    `expected_rows` is the expected number of examples, if known.
+    """
     if any(map(np.isscalar, batch)):
         return False
     kinds = {(type(x), getattr(x, "shape", None)) for x in batch}
@@ -175,7 +186,10 @@ def _holds_arrays(tree: PyTree) -> bool:
 
 
 def _column_length(items: Any) -> int | None:
-    """Returns the common length of a list of arrays or of dicts of arrays; otherwise None."""
+    """Returns the leading size shared by all arrays in `items`, or None if there is no such size.
+
+    `items` is a list of arrays, or a list of dicts of arrays.
+    """
     if not isinstance(items, list) or not items or not _holds_arrays(items[0]):
         return None
     lengths = set(map(_length, jax.tree.leaves(items)))
@@ -216,7 +230,7 @@ def named_arrays(tree: PyTree) -> dict[str, np.ndarray]:
 
 
 def leading_sizes(batch: PyTree) -> list[int]:
-    """Returns the distinct lengths of a batch's arrays, sorted; that of a scalar is 0."""
+    """Returns the distinct leading-axis sizes of a batch's arrays, sorted. Scalars count as 0."""
     return sorted({len(x) if x.ndim else 0 for x in jax.tree.leaves(batch)})
 
 

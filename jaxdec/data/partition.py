@@ -1,6 +1,7 @@
 """Partitions a training set across nodes. Each example goes to exactly one node.
 
-`groups` is `Examples.groups`: the class of each example, or its source file for text.
+The functions take an array `groups`, which holds the class of each example or, for text, the index
+of the file that the example comes from.
 """
 
 import heapq
@@ -16,6 +17,9 @@ def iid(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
 
     >>> [len(part) for part in iid(np.zeros(10), 4, seed=0)]
     [3, 3, 2, 2]
+
+    Returns one array of example indices per node. `groups` holds each example's class, and only its
+    length is used.
     """
     order = np.random.default_rng(seed).permutation(len(groups))
     return np.array_split(order, nodes)
@@ -26,21 +30,23 @@ def by_class(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
 
     >>> [part.tolist() for part in by_class(np.array([0, 1, 0, 1]), 2, seed=0)]
     [[2, 0], [1, 3]]
+
+    `groups` holds the class of each example. Returns one array of example indices per node.
     """
     order = np.random.default_rng(seed).permutation(len(groups))
     return np.array_split(order[np.argsort(groups[order], kind="stable")], nodes)
 
 
 def dirichlet(groups: np.ndarray, nodes: int, seed: int, alpha: float) -> list[np.ndarray]:
-    """Splits each group across nodes in proportions sampled from Dirichlet(α, …, α).
+    """Splits each class across nodes in proportions sampled from Dirichlet(α, …, α).
 
     The proportions are resampled until every node has an example.
 
     Args:
-      groups: int [examples].
-      nodes: number of parts.
+      groups: the class of each example or, for text, its source file; int [examples].
+      nodes: the number of nodes.
       seed: the random seed.
-      alpha: the concentration α > 0. Large values are nearly IID; small values put each group on a
+      alpha: the concentration α > 0. Large values are nearly IID; small values put each class on a
         few nodes.
 
     Raises:
@@ -72,11 +78,14 @@ def dirichlet(groups: np.ndarray, nodes: int, seed: int, alpha: float) -> list[n
 
 
 def by_file(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
-    """Assigns whole groups, largest first, to the node with the fewest examples so far.
+    """Partitions examples so that all those from one file or class go to the same node.
+
+    These groups of examples are assigned from largest to smallest, each to the node with the fewest
+    examples so far.
 
     Args:
-      groups: int [examples].
-      nodes: the number of parts; at most the number of groups.
+      groups: the class of each example or, for text, its source file; int [examples].
+      nodes: the number of nodes; at most the number of groups.
       seed: the seed that breaks ties between groups and between nodes.
 
     >>> [part.tolist() for part in by_file(np.array([0, 0, 1, 2, 2, 2]), 2, seed=0)]
@@ -112,8 +121,12 @@ def split(
 ) -> Sequence[np.ndarray]:
     """Applies the partition called `name`, and returns one array of example indices per node.
 
+    `groups` holds the class or source file of each example. `alpha` is the concentration of the
+    "dirichlet" partition.
+
     Raises:
-      ValueError: the name is unknown, `alpha` is missing or unused, or there are too few examples.
+      ValueError: the name is unknown, `alpha` is missing for "dirichlet" or set for another
+        partition, or there are too few examples.
 
     >>> [len(part) for part in split("iid", np.zeros(4), nodes=2, seed=0)]
     [2, 2]

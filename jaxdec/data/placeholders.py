@@ -22,7 +22,11 @@ class Outline:
     def dataset(
         self, context: int | None = None, vocabulary: int | None = None, crop: int | None = None
     ) -> Dataset:
-        """Returns a dataset of this size whose examples are all zero."""
+        """Returns a dataset of this size whose examples are all zero.
+
+        If given, `context` sets the sequence length, and `crop` the side length of training images.
+        `vocabulary` is the number of token ids, for a dataset that does not fix that number.
+        """
         is_text = self.vocabulary is not None
         shape = self.shape if context is None else (context,)
         classes = self.vocabulary or vocabulary or self.groups

@@ -12,7 +12,7 @@ from jaxdec.errors import DataError
 
 
 class Split(NamedTuple):
-    """The description of a prepared split, for `jaxdec data`."""
+    """A summary of one dataset split on disk, as the command `jaxdec data` prints it."""
 
     name: str
     holds: str  # "60,000 images"

@@ -95,7 +95,11 @@ def _builder(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> tfds.co
 def splits(
     name: str, tfds_name: str, data_dir: pathlib.Path, unit: str
 ) -> list[prepared.Split] | None:
-    """Describes the prepared splits of a TFDS dataset, or returns None if it is not prepared."""
+    """Describes the prepared splits of a TFDS dataset, or returns None if it is not prepared.
+
+    `name` and `tfds_name` are the dataset's names in jaxdec and in TFDS. `unit` is the word to
+    print for its examples, such as "images".
+    """
     folder = newest(tfds_name, data_dir)
     if folder is None:
         return None

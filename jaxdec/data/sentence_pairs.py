@@ -64,7 +64,7 @@ class SentencePairs:
 
     @property
     def groups(self) -> np.ndarray:
-        """The source lengths, so that a non-IID partition separates sentences by length."""
+        """The length of each source sentence, by which non-IID partitioning splits the examples."""
         return self.sources.lengths
 
     def take(

@@ -102,7 +102,8 @@ class UserData:
 
     Attributes:
       train: the training examples, or None for an iterator or `each_node`.
-      test_sets: the examples or list of batches of each test set. An unnamed one has the key "".
+      test_sets: the examples or list of batches of each test set. They are keyed by name, and a
+        test set without a name has the key "".
     """
 
     def __init__(
@@ -127,11 +128,15 @@ class UserData:
 
     @property
     def test(self) -> Examples | list[Batch] | None:
-        """The unnamed test set, or None."""
+        """The test set that the user passed without giving it a name, or None if there is none."""
         return self.test_sets.get("")
 
     def add_test(self, test: Any, train_batch: Batch | None = None, name: str = "") -> None:
-        """Adds test data. A mapping that shares no key with `train_batch` holds named test sets."""
+        """Adds `test` as a test set called `name`.
+
+        If `test` is a mapping that shares no key with the sample training batch `train_batch`, it
+        is read as {name: test set}, and each of its entries is added.
+        """
         if train_batch is not None and _is_named_sets(test, train_batch):
             for key, each in test.items():
                 self.add_test(each, train_batch, f"{name}/{key}".strip("/"))
@@ -188,7 +193,12 @@ class UserData:
         nodes: Sequence[int] | None = None,
         accumulate: int = 1,
     ) -> Batches | StreamBatches | OwnBatches:
-        """Returns the training batches. The arguments are those of `Dataset.batches`."""
+        """Returns the training batches for `steps` steps, each with a leading node axis.
+
+        `parts` holds one array of example indices per node, and `batch_size` is per node. `nodes`
+        lists the nodes to make batches for, by default all. `accumulate` is the number of
+        microbatches per step.
+        """
         if self.train is not None:
             return NodeBatches(self.train, parts, batch_size, seed, steps, nodes)
         nodes = range(len(parts)) if nodes is None else nodes
@@ -256,7 +266,11 @@ def _read_test(
 
 
 def tests(test: Examples | list[Batch] | None, size: int, most: int | None) -> Iterable[Batch]:
-    """Returns test batches: a list as it is, or up to `most` examples in batches of `size`."""
+    """Returns the batches to evaluate on.
+
+    If `test` is already a list of batches, it is returned unchanged. Otherwise up to `most` evenly
+    spaced examples are grouped into batches of `size`.
+    """
     if test is None or isinstance(test, list):
         return test or ()
     return InOrder(test if most is None else EvenlySpaced(test, most), size)

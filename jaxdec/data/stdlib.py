@@ -51,7 +51,7 @@ def source_paths(folder: pathlib.Path) -> dict[str, pathlib.Path]:
 
 
 def source_files(folder: pathlib.Path) -> dict[str, np.ndarray]:
-    """Reads each file of `source_paths` into a uint8 array."""
+    """Reads the corpus's Python files in `folder`, each into a uint8 array of its bytes."""
     return dict(_contents(source_paths(folder)))
 
 
@@ -61,7 +61,9 @@ def _contents(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarr
 
 
 def divide(sizes: np.ndarray) -> np.ndarray:
-    """Returns a deterministic mask of the test files, which hold at most 8% of the bytes.
+    """Chooses the files of the test split, given the size of every file in bytes.
+
+    Returns a deterministic boolean mask. The chosen files hold at most 8% of all bytes.
 
     >>> divide(np.full(25, 10)).sum()
     np.int64(2)
@@ -78,7 +80,8 @@ def divide(sizes: np.ndarray) -> np.ndarray:
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     """Writes the corpus below `data_dir`, from this Python's library or from `source`.
 
-    A folder with both text files and Python files contributes the kind that has more bytes.
+    If `source` has both text files and Python files, only the kind with more bytes in total is
+    used.
     """
     prose = texts.find(source) if source else {}
     source = source or pathlib.Path(sysconfig.get_path("stdlib"))
@@ -122,7 +125,9 @@ def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
 
 
 def load(data_dir: pathlib.Path, context: int = 256) -> Dataset:
-    """Loads the corpus for next-byte prediction. The source files are the groups.
+    """Loads the corpus for next-byte prediction.
+
+    Non-IID partitioning splits the sequences by the file that they come from.
 
     Args:
       data_dir: the folder of prepared datasets.

@@ -1,4 +1,4 @@
-"""Reads token ids that were prepared elsewhere: raw (nanoGPT), llm.c shards, or `numpy.save`."""
+"""Reads token ids from nanoGPT's raw binary files, llm.c's shards, or .npy files."""
 
 import codecs
 import pathlib
@@ -32,7 +32,7 @@ def load(data_dir: pathlib.Path, folder: str, vocabulary: int, context: int = 10
     """Memory-maps token files as a dataset for next-token prediction.
 
     Each file is scanned once to check that its ids are in the vocabulary, which takes seconds for
-    gigabytes. The sequences of each file form one group, and no sequence spans two files.
+    gigabytes. Non-IID partitioning splits the sequences by file, and no sequence spans two files.
 
     Args:
       data_dir: the folder of prepared datasets.
@@ -64,7 +64,11 @@ def _splits(data_dir: pathlib.Path, folder: str) -> tuple[list[pathlib.Path], li
 
 
 def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
-    """Returns NAME.bin, or shards like fineweb_NAME_000001.bin, for the first name that exists."""
+    """Returns the token files of one dataset split, trying each of its alternative `names`.
+
+    A split called NAME is stored as NAME.bin, or in shards such as fineweb_NAME_000001.bin. If no
+    file matches, the result is the nonexistent NAME.bin for the first name.
+    """
     paths = sorted(folder.glob("[!.]*"))
     shard = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"
     for pattern in (r"{}\.bin", shard + r"\.bin", shard + r"\.npy"):
@@ -112,7 +116,11 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
 
 
 def _is_text(head: bytes) -> bool:
-    """Returns whether bytes look like text. Random ids contain about 9% control characters."""
+    """Returns whether the first bytes of a file look like text rather than binary token ids.
+
+    Text has almost no control characters, whereas about 9% of the bytes of random ids decode to
+    control characters.
+    """
     is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     decoded = head.decode("utf-16" if is_utf16 else "latin-1", errors="replace")
     return len(_CONTROL_CHARACTER.findall(decoded)) < len(decoded) / 1000
@@ -129,7 +137,11 @@ def _llmc(path: pathlib.Path, count: int) -> np.ndarray:
 
 
 def _raw_wide(path: pathlib.Path, vocabulary: int) -> np.ndarray:
-    """Returns ids of 8 or 4 bytes. Narrower ids look implausibly large when read as wider ones."""
+    """Memory-maps a headerless file of token ids that are 8 or 4 bytes wide.
+
+    The width is detected by trying 8 bytes first: 4-byte ids give implausibly large values when
+    they are read as 8-byte ids.
+    """
     for width in (8, 4):
         if path.stat().st_size % width == 0:
             tokens = np.memmap(path, f"<u{width}", mode="r")

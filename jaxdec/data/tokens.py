@@ -40,7 +40,9 @@ class Shards:
 
 
 class Windows:
-    """Fixed-length sequences from a token stream. The source files are the groups.
+    """Fixed-length sequences from a token stream.
+
+    Non-IID partitioning splits the sequences by the file that they come from.
 
     The inputs are `context` tokens, and the labels are the next token at each position. Sequences
     neither overlap nor cross file boundaries, so nodes with different files share no text. The
@@ -163,7 +165,10 @@ def _bytes(about: Mapping[str, Any]) -> int:
 
 
 def _stream(path: pathlib.Path, about: Mapping[str, Any]) -> np.ndarray:
-    """Verifies the size and checksum of a token file, and memory-maps it."""
+    """Verifies the size and checksum of a token file, and memory-maps it.
+
+    `about` is the file's entry in metadata.json, which holds the expected values.
+    """
     size = path.stat().st_size
     if size != _bytes(about):
         raise ValueError(f"{path.name} has {size:,} bytes instead of {_bytes(about):,}")

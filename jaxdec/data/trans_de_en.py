@@ -36,7 +36,10 @@ _PLACEHOLDER = re.compile(r"\b(etw|jd[mns]?|sb|sth)\.")
 
 
 def sentence_pairs(dictionary: str) -> list[tuple[str, str]]:
-    """Extracts (German, English) pairs in file order, by the rules in the module docstring.
+    """Extracts (German, English) sentence pairs from the dictionary's text, in file order.
+
+    Single words, incomplete sentences and duplicates are skipped. The module docstring has the
+    rules.
 
     >>> sentence_pairs("je {adv} | Siehst du ihn {adv} je? :: ever | Do you ever see him?")
     [('Siehst du ihn je?', 'Do you ever see him?')]
@@ -71,7 +74,10 @@ def _key(sentence: str) -> str:
 
 
 def divided(pairs: Sequence[tuple[str, str]]) -> dict[str, list[tuple[str, str]]]:
-    """Splits pairs deterministically. Valid and test each get 10%, up to 1000 pairs."""
+    """Splits sentence pairs deterministically into training, validation and test sets.
+
+    The validation and test sets each get 10% of the pairs, but at most 1000.
+    """
     order = np.random.default_rng(0).permutation(len(pairs))
     held_out = min(1000, len(pairs) // 10)
     ends = [len(pairs) - 2 * held_out, len(pairs) - held_out]

@@ -52,7 +52,11 @@ class PairsDataset(Dataset):
         nodes: Sequence[int] | None = None,
         accumulate: int = 1,
     ) -> BucketedNodeBatches:
-        """Returns the training batches. `batch_size` counts padded tokens per node."""
+        """Returns the training batches. `batch_size` counts padded tokens per node.
+
+        `parts` holds one array of example indices per node. `nodes` lists the nodes to make batches
+        for, by default all. `accumulate` is the number of microbatches per step.
+        """
         return BucketedNodeBatches(
             self.train, parts, batch_size, seed, steps, nodes=nodes, accumulate=accumulate
         )
@@ -67,7 +71,7 @@ class Translation(PairsDataset):
     tokenizer: Any  # sentencepiece.SentencePieceProcessor
 
     def text(self, tokens: np.ndarray) -> str:
-        """Decodes the tokens before the first END to a string."""
+        """Decodes token ids to a string, stopping at the first end-of-sentence token."""
         (ends,) = np.nonzero(tokens == END)
         return self.tokenizer.decode(tokens[: ends[0] if len(ends) else None].tolist())
 
@@ -100,8 +104,8 @@ def write(
 ) -> pathlib.Path:
     """Tokenizes a dataset and writes it atomically to data_dir/name.
 
-    The tokenizer is trained on the training split only. Training pairs with a side that is empty or
-    longer than `LONGEST` tokens are dropped, and counted in metadata.json. The output is
+    The tokenizer is trained on the training split only. Training pairs in which either sentence is
+    empty or longer than `LONGEST` tokens are dropped, and counted in metadata.json. The output is
     deterministic.
 
     Args:
@@ -220,7 +224,10 @@ def _trained_tokenizer(pairs: Pairs, vocabulary: int) -> bytes:
 def _write_pairs(
     folder: pathlib.Path, languages: tuple[str, str], splits: Mapping[str, Pairs], model: bytes
 ) -> dict[str, Any]:
-    """Writes the text and tokens of all splits, and returns counts of kept and dropped pairs."""
+    """Writes the text and tokens of all splits, and returns counts of kept and dropped pairs.
+
+    `model` is the SentencePiece tokenizer.
+    """
     tokenizer = _sentencepiece().SentencePieceProcessor(model_proto=model)
     arrays: dict[str, Any] = {}
     dropped = 0

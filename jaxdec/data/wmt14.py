@@ -60,8 +60,8 @@ def prepare(
     """Writes the dataset from the text files in `source`, or from TFDS if `source` is None.
 
     Raises:
-      DataError: a file is missing or empty, the line counts of two sides differ, or TFDS or
-        `translation.write` fails.
+      DataError: a file is missing or empty, the English and German files differ in line count, or
+        TFDS or `translation.write` fails.
     """
     about, pairs = _from_tfds(data_dir) if source is None else _from_files(source)
     return translation.write(NAME, data_dir, LANGUAGES, pairs, vocabulary, about)

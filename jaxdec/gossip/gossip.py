@@ -32,16 +32,16 @@ from jaxdec.xla import dispatch
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
 class Gossip:
-    r"""Averages a pytree with the neighbours' copies of it, and returns the change.
+    """Averages a pytree with the neighbours' copies of it, and returns the change.
 
     Call it inside a per-node function (see `jaxdec.nodes`). With W the mixing matrix of the step
     and q the rounding to `wire_dtype`, node i gets δ_i = Σ_j W[i, j] (q(x_j) − q(x_i)), so x + δ is
     the average. The sum uses at least float32 and is returned in the dtype of x.
 
     Summing differences keeps identical replicas bitwise identical, and a doubly stochastic W
-    preserves the mean over nodes for any q. If q is lossy, each term W[i, j] q(x_j) is also rounded
-    to two float32 units in the last place of q(x_j). This makes x + δ exact for nodes that nearly
-    agree, so rounding errors do not make the mean drift.
+    preserves the mean over nodes for any q. If q loses precision, each term W[i, j] q(x_j) is also
+    rounded to a multiple of twice the float32 spacing (ulp) at q(x_j). This makes x + δ exact for
+    nodes that nearly agree, so rounding errors do not make the mean drift.
 
     A global average (`topology.complete`, or the averaging steps of `topology.with_mean`) runs as
     one `psum` instead of n − 1 exchanges. It preserves the mean up to float32 rounding.
@@ -60,13 +60,14 @@ class Gossip:
       buckets: The number of flat arrays into which leaves are packed for sending, or 0 to send each
         leaf separately. Packing costs a copy and does not change the result. It is not used with
         "int8" or `specs`.
-      parts: The number of consecutive transfers into which `mixed` splits the tree. More parts need
-        smaller receive buffers.
+      parts: The number of consecutive transfers into which the method `mixed` splits the tree. More
+        parts need smaller receive buffers.
       by_permutes: Whether hierarchical gossip builds its reduce-scatter and all-gather from
         `ppermute`, for backends that overlap no other collective with computation.
       explicit_phase: Whether the caller guarantees that every node runs every update, with the
-        correct `phase`. If False, the call stack is inspected for wrappers that discard or skip
-        updates, such as an enclosing `optax.MultiSteps`. If True, it is never inspected.
+        correct step number as `phase`. If False, the call stack is inspected for wrappers that
+        discard or skip updates, such as an enclosing `optax.MultiSteps`. If True, it is never
+        inspected.
 
     Raises:
       ValueError: If `wire_dtype` is unknown, or `local_axis` is set and the topology is not
@@ -105,7 +106,7 @@ class Gossip:
 
     @property
     def between(self) -> Topology:
-        """The topology between hosts if `local_axis` is set, and otherwise between nodes."""
+        """The topology between hosts for hierarchical gossip, and otherwise between nodes."""
         between = self.topology if self.local_axis is None else self.topology.outer
         assert between is not None
         return between
@@ -145,9 +146,10 @@ class Gossip:
         key: jax.Array | None = None,
         piece: tuple[int | jax.Array, int] = (0, 1),
     ) -> PyTree:
-        """Runs one gossip round in `parts` consecutive transfers and returns the averaged tree.
+        """Runs one gossip round and returns the averaged tree.
 
-        Each part can overwrite its input as soon as it has arrived, which saves memory.
+        The tree is sent in `self.parts` consecutive transfers. The average of each transfer can
+        overwrite its input before the later transfers finish, which saves memory.
 
         Args:
           tree: This node's pytree of floating-point arrays.
@@ -161,7 +163,7 @@ class Gossip:
         Raises:
           TypeError: If a leaf is not floating-point.
           ValueError: If the axis size does not match the topology, a required key is missing, or
-            `piece` is combined with `specs` or "int8".
+            `piece` is used with a sharded model (`specs`) or with `wire_dtype="int8"`.
 
         Examples:
           >>> import jax, jax.numpy as jnp, jaxdec
@@ -230,13 +232,13 @@ class Gossip:
     def bytes_sent(self, tree: PyTree, phase: int, compressor: wire.Format | None = None) -> float:
         """Counts the bytes that a node sends in one round.
 
-        With `local_axis`, only traffic between hosts counts. A global average counts as a ring
-        all-reduce in float32 or wider.
+        With hierarchical gossip (`local_axis`), only traffic between hosts counts. A global average
+        counts as a ring all-reduce in float32 or wider.
 
         Args:
           tree: One node's arrays, or their shapes and dtypes.
           phase: The step number, which selects the round of the topology.
-          compressor: The compressor, if the round is run by `compressed`.
+          compressor: The compressor, if the round is run by the method `compressed`.
 
         Returns:
           The number of bytes, averaged over replicas.
@@ -277,7 +279,11 @@ class Gossip:
         )
 
     def round(self, phase: int, tree: PyTree, key: jax.Array | None) -> PyTree:
-        """Returns W x − x for every leaf x. The phase must be static, and nothing is validated."""
+        """Runs one gossip round without validating the arguments, and returns each leaf's change.
+
+        The change of a leaf x is W x − x, where W is the mixing matrix of step `phase`, which must
+        be a Python int.
+        """
 
         def leaves(tree: PyTree, key: jax.Array | None) -> PyTree:
             links = self.links(phase)
@@ -289,7 +295,10 @@ class Gossip:
         return (by_shard(leaves, self.specs, self.specs) if self.by_shards else leaves)(tree, key)
 
     def links(self, phase: int) -> Links:
-        """Returns this node's exchanges in a round, or None if the round is a global average."""
+        """Returns the senders and this node's mixing weights in the gossip round of step `phase`.
+
+        There is one `Link` per `ppermute`. The result is None if the round is a global average.
+        """
         if self.between.is_mean(phase):
             return None
         return links_of(self.between.rounds[phase % self.between.period], self.axis_name)
@@ -305,7 +314,11 @@ class Gossip:
     def delta(
         self, x: jax.Array, links: Links, dtype: DTypeLike, key: jax.Array | None
     ) -> jax.Array:
-        """Returns W q(x) − q(x) in float32 or wider. `dtype` is the original dtype of `x`."""
+        """Gossips one array and returns its change, W q(x) − q(x), in float32 or wider.
+
+        W is the mixing matrix, and q is the rounding applied for sending. `links` holds the round's
+        senders and weights, or is None for a global average. `dtype` is the original dtype of `x`.
+        """
         form = self.format(dtype)
         if links is None:
             own, _ = mixed_messages(x, form, [], key, self.axis_name, is_lossy=False)
@@ -317,7 +330,10 @@ class Gossip:
     def _select_round(
         self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
     ) -> PyTree:
-        """Calls `round_(phase, *operands)` with a static phase, using `lax.switch` if needed."""
+        """Calls `round_(phase, *operands)` with the step number `phase` as a Python int.
+
+        If `phase` is traced, a `lax.switch` chooses among the gossip rounds of the topology.
+        """
         topology = self.topology
         distinct = topology.distinct_phases
         if len(distinct) == 1:
@@ -333,7 +349,10 @@ class Gossip:
         return lax.switch(jnp.asarray(index)[phase % topology.period], branches, *operands)
 
     def _mix_hierarchical(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
-        """Averages `x` within the host, gossips one shard per replica, and gathers the result."""
+        """Averages `x` within the host, gossips one shard per replica, and gathers the result.
+
+        `links` holds the senders and mixing weights of the gossip round.
+        """
         axis_name = self.local_axis
         assert axis_name is not None
         local = lax.axis_size(axis_name)
@@ -353,7 +372,10 @@ class Gossip:
     def _mix_compressed(
         self, phase: int, tree: PyTree, key: jax.Array | None, compressor: wire.Format
     ) -> tuple[PyTree, PyTree]:
-        """Implements `compressed` for a static phase."""
+        """Runs one gossip round with compressed messages. `phase`, the step, is a Python int.
+
+        Returns the tree after compression, and the change that averaging makes to that tree.
+        """
 
         def leaves(tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
             rounds = self.topology.rounds
@@ -380,7 +402,11 @@ class Gossip:
         i: int | jax.Array,
         pieces: int,
     ) -> PyTree:
-        """Implements `mixed` for a static phase, on chunk `i` of `pieces` of every leaf."""
+        """Averages a tree with the neighbours in `self.parts` consecutive transfers.
+
+        Every leaf is split into `pieces` chunks, and only chunk `i` is averaged. `phase` is the
+        step number, as a Python int.
+        """
         if self.by_shards:
             return jax.tree.map(jnp.add, tree, self.round(phase, tree, key))
         leaves, structure = jax.tree.flatten(tree)
@@ -408,7 +434,12 @@ class Gossip:
         return jax.tree.unflatten(structure, leaves)
 
     def _mix_leaf(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
-        """Returns the averaged leaf W x. Hierarchical gossip can free `x` before it finishes."""
+        """Returns the weighted average of the array `x` over this node and its neighbours.
+
+        Returning the average instead of the change lets hierarchical gossip free `x` early.
+
+        `links` holds the senders and mixing weights of the gossip round.
+        """
         if x.size == 0:
             return x
         if self.local_axis is None:

@@ -40,7 +40,10 @@ def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array
 
 
 def send_and_receive(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
-    """Returns `x` from node `source[i]` on node i. The result on idle nodes is arbitrary."""
+    """Returns, on node i, the value that `x` has on node `source[i]`.
+
+    If `source[i]` is i, node i receives nothing, and its result is arbitrary.
+    """
     n = len(source)
     sends = [(sender, i) for i, sender in enumerate(source) if sender != i]
     pairs = sends
@@ -56,7 +59,10 @@ def send_and_receive(x: jax.Array, source: tuple[int, ...], axis_name: str) -> j
 
 
 def receives(source: tuple[int, ...], axis_name: str) -> jax.Array | None:
-    """Returns whether this node receives a message, or None if all nodes do."""
+    """Returns whether this node receives data in a permutation, or None if all nodes do.
+
+    Node i receives from node `source[i]`, and receives nothing if `source[i]` is i.
+    """
     receives = np.array([sender != i for i, sender in enumerate(source)])
     return None if receives.all() else select_for_node(receives, axis_name)
 
@@ -83,7 +89,7 @@ def _permute(x: jax.Array, pairs: list[tuple[int, int]], axis_name: str) -> jax.
 
 
 class Link(NamedTuple):
-    """One exchange of a gossip round, as seen by this node.
+    """The senders and mixing weights of one `ppermute` in a gossip round.
 
     Attributes:
       source: For each node, the node from which it receives.
@@ -128,8 +134,8 @@ def mixed_messages(
 
     Args:
       x: This node's array.
-      form: The wire format q.
-      links: The exchanges of the round.
+      form: The format in which the array is sent. q(x) denotes x after encoding and decoding.
+      links: The senders and weights of the round, which define the mixing matrix W.
       key: A PRNG key for a randomized format, equal on all nodes.
       axis_name: The name of the node axis.
       is_lossy: Whether q loses precision. See `difference`.
@@ -162,7 +168,7 @@ def difference(
     Args:
       own: This node's decoded message q_i, in float32 or wider.
       received: For each exchange, the neighbour's decoded message q_j, this node's weight w_j, and
-        the static `Exchange.weight`.
+        the weights of all nodes as Python numbers (`Exchange.weight`).
       is_lossy: Whether the wire format loses precision. If so, each term is rounded in a way that
         preserves the mean over nodes. See `Gossip`.
     """
@@ -176,7 +182,11 @@ def difference(
 
 
 def _round_product(weighted: jax.Array, weight: float | tuple[float, ...]) -> jax.Array:
-    """Rounds the product w·q to a multiple of two units in the last place of q."""
+    """Rounds a weighted neighbour value, so that summing such terms does not shift the mean model.
+
+    `weighted` is w·q, for a mixing weight w and a received value q. It is rounded to a multiple of
+    about twice the floating-point spacing (ulp) at q. `weight` is w, or a tuple of every node's w.
+    """
     smallest = min((w for w in np.atleast_1d(weight) if w > 0), default=1.0)
     finfo = jnp.finfo(weighted.dtype)
     bits = max(0, finfo.nmant - 1 + math.floor(math.log2(smallest)))

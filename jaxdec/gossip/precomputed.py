@@ -9,9 +9,13 @@ from jaxdec.gossip.gossip import Gossip, PyTree
 
 @dataclasses.dataclass(frozen=True)
 class Delivered(Gossip):
-    """A `Gossip` that returns a precomputed `delta` (W x − x) instead of communicating.
+    """A stand-in for `Gossip` that returns a precomputed result instead of communicating.
 
-    It has no node axes, so `allreduce` treats its gradients as already averaged.
+    That result, `delta`, is the weighted average over the node and its neighbours minus the node's
+    own value.
+
+    This object names no node axes, so the `allreduce` optimizer treats gradients as already
+    averaged.
     """
 
     delta: PyTree = None

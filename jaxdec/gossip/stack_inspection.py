@@ -114,7 +114,11 @@ def _verify_jax_detectors() -> None:
 
 
 def _verify(name: str, detector: Callable[[], Iterator[Any]], wrap: Callable[..., Any]) -> None:
-    """Raises RuntimeError unless `detector` finds the wrapper in which `wrap(f, x)` calls f."""
+    """Checks that call stack inspection works with the installed versions of optax and JAX.
+
+    `wrap(f, x)` calls `f` inside the wrapper called `name`, such as `optax.MultiSteps`. Raises
+    RuntimeError if `detector`, when it is called from `f`, does not find that wrapper.
+    """
     detected: list[Any] = []
 
     def probe(x: jax.Array) -> jax.Array:

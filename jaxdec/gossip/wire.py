@@ -52,7 +52,7 @@ class Format(Protocol):
 
         Args:
           x: The array.
-          key: A PRNG key if `draws` is True.
+          key: A PRNG key, required if the format is randomized (its attribute `draws` is True).
 
         Returns:
           The message, whose size depends only on the shape and dtype of `x`, and a function that

@@ -14,7 +14,9 @@ Annotation = tuple[frozenset[str], ...]
 
 
 def read_annotations(model: Any) -> dict[str, Annotation]:
-    """Returns the annotations by dotted parameter name, after applying logical axis rules.
+    """Returns a model's Flax partitioning annotations, keyed by dotted parameter name.
+
+    Logical axis names are translated by Flax's logical axis rules.
 
     Examples:
       >>> read_annotations({"w": nn.Partitioned(jax.numpy.ones((2, 2)), (None, "model"))})

@@ -53,9 +53,11 @@ def call(builder: Callable[..., Any], seed: int) -> Any:
 def take_apart_lazily(
     build: Callable[[], Any], trainable: Any = None, use: Use | None = None
 ) -> Pure:
-    """Like `take_apart(build(), ...)`, but does not allocate any parameters.
+    """Splits the model that `build()` returns into arrays and functions, allocating no parameters.
 
-    The result has shapes in place of `params` and `frozen`, and an `initialize` that computes them.
+    The result holds only the shapes of the trained and frozen parameters, and its function
+    `initialize` computes their values. As in `take_apart`, `trainable` selects the parameters to
+    train, and `use` is a function that calls the model as training will.
     """
     traced: list[Pure] = []
 

@@ -51,7 +51,8 @@ class Gpt(nnx.Module):
       rngs: the random streams for initialization.
 
     Raises:
-      ValueError: the style is unknown, the sizes do not divide, or the inputs are not sequences.
+      ValueError: the style is unknown, `width`, `heads` and `kv_heads` are incompatible, or the
+        inputs are not sequences.
 
     >>> model = Gpt((8,), 100, layers=1, heads=2, width=16, rngs=nnx.Rngs(0))
     >>> model(jnp.zeros((2, 8), jnp.int32)).shape
@@ -164,7 +165,7 @@ class Gpt(nnx.Module):
         return self.norm(x).astype(self.dtype)
 
     def logits(self, features_BxTxD: jax.Array) -> jax.Array:
-        """Applies the output layer to the `features` of any number of positions."""
+        """Computes logits from the final hidden states, which may cover any number of positions."""
         head = self.embed if self.head is None else self.head
         return tied_logits(features_BxTxD, head.embedding.astype(self.dtype)).astype(jnp.float32)
 

@@ -13,7 +13,10 @@ from jaxdec._typing import PyTree
 
 
 class StackedParam(nnx.Param):
-    """One parameter of all layers of a `LayerStack`, which gathers it one layer at a time."""
+    """A parameter that holds the values of all layers of a scanned `LayerStack`.
+
+    Under FSDP, it is all-gathered one layer at a time instead of all at once.
+    """
 
 
 class _Layout(NamedTuple):
@@ -30,7 +33,10 @@ def _layout() -> _Layout:
 
 @contextlib.contextmanager
 def recorded(*, fsdp: bool) -> Iterator[None]:
-    """Records the current mesh, and whether its axis "model" is used for FSDP."""
+    """Makes the current device mesh available to layers that are traced inside the `with` block.
+
+    `fsdp` tells whether the mesh axis "model" is used for fully sharded data parallelism.
+    """
     mesh = jax.sharding.get_abstract_mesh()
     token = _LAYOUT.set(_Layout(mesh, fsdp and not mesh.empty))
     try:
@@ -48,12 +54,15 @@ def gather(params: PyTree) -> PyTree:
 
 
 def gather_unstacked(params: PyTree) -> PyTree:
-    """Applies `gather` to every parameter that is not a `StackedParam`."""
+    """All-gathers FSDP-sharded parameters, except those that are stacked over scanned layers.
+
+    The stacked ones (`StackedParam`) are gathered later, one layer at a time.
+    """
     return jax.tree.map(lambda x: x if _is_stacked(x) else gather(x), params, is_leaf=_is_stacked)
 
 
 def has_stacked(params: PyTree) -> bool:
-    """Returns whether a tree contains a `StackedParam`."""
+    """Returns whether any parameter is a `StackedParam`, which is stacked over scanned layers."""
     return any(map(_is_stacked, jax.tree.leaves(params, is_leaf=_is_stacked)))
 
 

@@ -27,9 +27,11 @@ class Pure(NamedTuple):
       call: (f, params, statistics, frozen, key, train) → (f(model), new statistics). All of the
         model's randomness derives from `key`.
       bind: (params, statistics, frozen) → the model in evaluation mode.
-      adapter: the adapter of the model's framework, or None for a model given as functions.
+      adapter: the object that rebuilds the model from its arrays, or None for a model given as
+        functions.
       annotations: the Flax partitioning annotations, by parameter name.
-      initialize: () → (params, frozen), for a model that has only their shapes so far.
+      initialize: a function that computes (params, frozen), if those two attributes hold only
+        shapes so far.
     """
 
     params: PyTree
@@ -50,7 +52,10 @@ class Pure(NamedTuple):
     def apply(
         self, params: PyTree, statistics: PyTree, inputs: Any, *, key: jax.Array | None = None
     ) -> tuple[Any, PyTree]:
-        """Returns the module's outputs and new statistics. A `key` selects training mode."""
+        """Returns the model's outputs and its new state, such as batch statistics.
+
+        The model runs in training mode if a PRNG `key` is given.
+        """
         return self.call(
             lambda module: outputs(module, inputs, key),
             params,
@@ -75,8 +80,9 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
         of arrays and NNX modules.
       trainable: Selects the parameters to train: an NNX filter such as `nnx.LoRAParam`, a function
         of a parameter's path and value, or a tree of booleans. None selects all.
-      use: A function that calls the model as training will. It is traced to tell sown values from
-        state. With None, all variables that are not parameters count as state.
+      use: A function that calls the model as training will. It is traced to tell values recorded
+        with Flax's `sow` from persistent state. With None, all variables that are not parameters
+        count as state.
 
     Raises:
       ConfigError: no parameter is selected, or a selected one is not floating-point.

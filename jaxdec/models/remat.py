@@ -16,7 +16,8 @@ def remat(call: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
     `nnx.remat` orders the backward pass with optimization barriers, which XLA removes on GPUs
     before scheduling. While gossip is in flight, the scheduler then postpones the parameter
     gradients of all blocks and keeps their activations alive. This version uses data dependencies
-    instead: recomputation waits for ∂y, and ∂x waits for the parameter gradients.
+    instead: recomputation waits for the gradient of the output y, and the gradient of the input x
+    waits for the parameter gradients.
 
     Args:
       call: a function (module, x, *others) → y, where y has the shape of x. The module must have no

@@ -92,11 +92,12 @@ class ResNet20(nnx.Module):
 
 
 class ResNet(nnx.Module):
-    """ResNet-18, -34 or -50 (arXiv 1512.03385, table 1) with projection shortcuts (option B).
+    """ResNet-18, -34 or -50 (arXiv 1512.03385, table 1) with projection shortcuts.
 
-    Differs from the paper: a bottleneck strides in its 3×3 convolution ("v1.5"), and the last
-    batch norm of a residual starts at zero, so that blocks start as the identity, as large
-    batches need (arXiv 1706.02677).
+    The shortcuts are the paper's option B. Two details differ from the paper: a bottleneck block
+    strides in its 3×3 convolution ("v1.5"), and the last batch norm scale of each block starts at
+    zero, so that blocks start as the identity, which helps training with large batches (arXiv
+    1706.02677).
 
     Args:
       input_shape: (H, W) or (H, W, C).

@@ -85,7 +85,10 @@ def specs(
 
 
 def _annotated_axes(annotation: Annotation, style: str) -> list[int]:
-    """Returns the axes that an annotation marks for a style, best first."""
+    """Returns the axes of a parameter that its Flax partitioning annotation allows to be sharded.
+
+    `style` is "fsdp" or "tensor". The axes are listed in order of preference.
+    """
     return [
         axis
         for name in ANNOTATED_AXES[style]
@@ -111,9 +114,9 @@ def shard_locally(tree: PyTree, devices: int) -> PyTree:
 def state_specs(state: PyTree, params: PyTree, param_specs: PyTree, devices: int = 1) -> PyTree:
     """Returns the PartitionSpec of each array of an optimizer's state.
 
-    An array is split like a parameter if it has that parameter's shape, and its path ends in that
-    parameter's. Other large arrays, such as the history of L-BFGS, are split over `devices` along
-    their longest divisible axis.
+    An array is split like a parameter if it has that parameter's shape, and its pytree path ends
+    with that parameter's path. Other large arrays, such as the history of L-BFGS, are split over
+    `devices` along their longest divisible axis.
     """
     pairs = zip(by_name(params).items(), jax.tree.leaves(param_specs), strict=True)
     known = {(name, x.shape): spec for (name, x), spec in pairs}

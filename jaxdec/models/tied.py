@@ -10,10 +10,10 @@ from jaxdec.xla.overlap import after
 
 @jax.custom_vjp
 def tied_logits(x_BxTxD: jax.Array, embedding_VxD: jax.Array) -> jax.Array:
-    """Returns the logits x embeddingᵀ, with a backward pass that computes ∂embedding first.
+    """Returns the logits `x @ embedding.T`, and computes the embedding's gradient early.
 
-    Otherwise the compiler may postpone ∂embedding to the end of the backward pass, which keeps
-    ∂logits, the largest array of the step, alive until then.
+    Otherwise the compiler may postpone that gradient to the end of the backward pass, which keeps
+    the gradient of the logits, the largest array of the step, alive until then.
 
     >>> x, embedding = jnp.ones((1, 2, 3)), jnp.ones((5, 3))
     >>> tied_logits(x, embedding).shape

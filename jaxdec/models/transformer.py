@@ -93,7 +93,8 @@ class Transformer(nnx.Module):
         """Returns the next-token logits at each target position.
 
         Args:
-          inputs: "source", int32 [B, S], and "target", int32 [B, T], which starts with BEGIN.
+          inputs: "source", int32 [B, S], and "target", int32 [B, T], which starts with the
+            beginning-of-sentence token.
           rngs: the dropout key.
 
         Returns:
@@ -157,7 +158,11 @@ class Transformer(nnx.Module):
         sources: Sequence[KeysValues],
         seen_BxS: jax.Array,
     ) -> tuple[jax.Array, list[KeysValues]]:
-        """Decodes one position. Returns logits [B, classes] and the updated key-value cache."""
+        """Decodes one position. Returns logits [B, classes] and the updated key-value cache.
+
+        `past` is each layer's self-attention cache, and `sources` holds each layer's
+        cross-attention keys and values. `seen_BxS` is False on source padding.
+        """
         x = self._embedded(token_B[:, jnp.newaxis], position[jnp.newaxis], None)
         batch, length = past[0][0].shape[:2]
         until = jnp.broadcast_to(jnp.arange(length) <= position, (batch, 1, length))

@@ -70,7 +70,10 @@ def _array(path: pathlib.Path) -> np.ndarray:
 
 
 def _matlab(path: pathlib.Path) -> np.ndarray:
-    """Returns the only array in a .mat file. A stack W(:, :, k) becomes W[k]."""
+    """Returns the only array in a .mat file.
+
+    For a 3-D array, the last axis is moved to the front, so MATLAB's W(:, :, k) becomes W[k].
+    """
     import scipy.io
     import scipy.sparse
 
@@ -130,7 +133,11 @@ def _cells(line: str, separator: str | None) -> list[str]:
 def _without_labels(
     path: pathlib.Path, grid: list[list[str]], header: list[str]
 ) -> list[list[str]]:
-    """Drops a first row or column of labels, as pandas writes them, if a square then remains."""
+    """Removes row and column labels, as pandas writes them, from a square matrix read as text.
+
+    `grid` holds the cells of each row, and `header` the column labels if they were already split
+    off. Labels are removed only if the remaining cells form a square.
+    """
     n, width = len(grid) - 1, len(grid[-1])
     has_corner = len(grid[0]) == n or not _NUMBER.fullmatch(grid[0][0])
     if n > 1 and width in (n, n + 1) and has_corner and _are_labels(grid[0][-n:]):

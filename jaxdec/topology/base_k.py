@@ -1,4 +1,7 @@
-"""The base-(k+1) graph, which reaches the global average in finitely many rounds for any n."""
+"""A time-varying graph that averages any number of nodes exactly, in finitely many rounds.
+
+This is the base-(k+1) graph of Takezawa et al., in which a node has at most k neighbours per round.
+"""
 
 from collections.abc import Sequence
 
@@ -14,9 +17,10 @@ def base_k(n: int, k: int = 1) -> Topology:
     """Creates a time-varying graph that reaches the global average in one period, for any `n`.
 
     This is the base-(k+1) graph of Takezawa et al. (arXiv 2305.11420, algorithms 1 to 3). It uses
-    the shorter of two schedules. One is the simple base-(k+1) graph on all nodes. The other runs
-    that graph within p groups and then hyper-hypercubes across them, where p is the largest divisor
-    of n with no prime factor above k + 1.
+    the shorter of two schedules. The first splits the nodes into blocks according to the digits of
+    n in base k + 1, and averages within and between the blocks. The second runs the first schedule
+    within each of p equal groups. It then arranges the groups in a grid, and averages along one
+    grid axis per round. Here p is the largest divisor of n with no prime factor above k + 1.
 
     Args:
       n: The number of nodes, at least 2.
@@ -87,12 +91,15 @@ def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[Edges]:
 
 
 def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
-    """Returns the rounds of the simple base-(k+1) graph.
+    """Returns gossip rounds that average `nodes` exactly, with at most `k` neighbours per round.
 
-    Writing n = Σ_l a_l (k+1)^{p_l} with decreasing p_l splits the nodes into groups V_l, each of
-    a_l blocks of size (k+1)^{p_l}. First, every group averages internally. Then, for each l, every
-    node of the later groups exchanges with one node in each block of V_l. The weights give each
-    block, and the remaining nodes, the global mean. Finally, each block averages internally.
+    This is the "simple base-(k+1) graph" of Takezawa et al. (arXiv 2305.11420).
+
+    Write the number of nodes in base k + 1, as Σ_l a_l (k+1)^{p_l} with digits a_l and decreasing
+    powers p_l. This splits the nodes into groups V_l, each of a_l blocks of size (k+1)^{p_l}.
+    First, every group averages internally. Then, for each l, every node of the later groups
+    exchanges with one node in each block of V_l. The weights give each block, and the remaining
+    nodes, the global mean. Finally, each block averages internally.
     """
     parts: list[tuple[list[int], int]] = []
     start, left = 0, len(nodes)

@@ -78,9 +78,10 @@ def are_equal(one: Edges, other: Edges, tolerance: float) -> bool:
 
 
 def blocks(topology: Topology, width: int) -> np.ndarray:
-    """Returns the Fourier blocks of all mixing matrices, with shape [blocks, period, b, b].
+    """Block-diagonalizes each mixing matrix of a topology by a Fourier transform over the nodes.
 
-    `width` is a shift that leaves the graph unchanged, and b divides it. The mean over nodes
+    `width` is a cyclic shift of the node indices that leaves the graph unchanged. The result has
+    the shape [blocks, period, b, b], where the block size b divides `width`. The mean over nodes
     corresponds to the constant vector of block 0.
     """
     n = topology.n
@@ -128,7 +129,10 @@ def _smallest_divisor(n: int, is_same: Callable[[int], bool]) -> int:
 
 
 def _transformed(rows: np.ndarray) -> np.ndarray:
-    """Returns the Fourier blocks of block-circulant matrices, given their first b rows."""
+    """Block-diagonalizes block-circulant matrices by a Fourier transform, and returns the blocks.
+
+    `rows` holds the first b rows of each matrix, where b is the block size.
+    """
     count, period, width, n = rows.shape
     if width == n:
         return rows

@@ -127,7 +127,7 @@ class Topology:
         )
 
     def is_mean(self, phase: int) -> bool:
-        """Returns whether the round of a phase is marked as a global average."""
+        """Returns whether the gossip round with index `phase` is marked as a global average."""
         return phase % self.period in self.means
 
     def messages(self, phase: int) -> int:
@@ -136,7 +136,7 @@ class Topology:
         return sum(s != i for exchange in exchanges for i, s in enumerate(exchange.source))
 
     def phase(self, step: int) -> int:
-        """Returns the first phase that has the same round as `step`.
+        """Returns the index of the first gossip round in the period that equals that of `step`.
 
         Steps with the same result can share a compiled training step.
 
@@ -150,7 +150,10 @@ class Topology:
 
     @property
     def distinct_phases(self) -> tuple[int, ...]:
-        """The first phase of each distinct round. A run compiles one step for each."""
+        """The index at which each distinct gossip round first occurs in the period.
+
+        A run compiles one training step for each of these rounds.
+        """
         return tuple(sorted(set(self._first_phases)))
 
     @functools.cached_property
@@ -177,9 +180,11 @@ def _check_round(exchanges: Round, n: int, by_sender: bool, where: str) -> None:
     for source_, weight_ in exchanges:
         source, weight = np.asarray(source_), np.asarray(weight_, np.float64)
         if source.shape != (n,) or source.min() < 0 or source.max() >= n:
-            raise ValueError(f"{where}: source={source_} must hold {n} nodes in [0, {n})")
+            raise ValueError(f"{where}: source={source_} must hold {n} node indices in [0, {n})")
         if weight.shape not in ((), (n,)) or not np.all(np.isfinite(weight) & (weight >= 0)):
-            raise ValueError(f"{where}: weight={weight_} must be one or {n} numbers ≥ 0")
+            raise ValueError(
+                f"{where}: weight={weight_} must be one number or {n} numbers, all ≥ 0"
+            )
         senders = source[source != receiver]
         if len(np.unique(senders)) != len(senders):
             raise ValueError(f"{where}: source={source_} makes a node send twice in one exchange")
@@ -245,7 +250,11 @@ def _reaches_all(edges: np.ndarray) -> bool:
 
 
 def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
-    """Validates mixing matrices and decomposes each into the fewest possible exchanges."""
+    """Validates mixing matrices and decomposes each into the fewest possible exchanges.
+
+    An exchange is a set of simultaneous messages in which each node sends and receives at most
+    once.
+    """
     if not len(matrices):
         raise ValueError("matrices is empty; give at least one [n, n] matrix")
     n = len(matrices[0])
@@ -268,7 +277,10 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
 
 
 def _rounding(matrix: np.ndarray) -> float:
-    """Returns the largest row-sum error explained by weights rounded to 2 to 7 decimals, or 0."""
+    """Returns how far the rounding of a mixing matrix's weights could move a row sum from one.
+
+    The result is 0 unless the weights appear to be rounded to between 2 and 7 decimal places.
+    """
     for digits in range(1, 8):
         if np.allclose(matrix, np.round(matrix, digits), rtol=1e-7, atol=0):  # float32 precision
             most = int(np.count_nonzero(matrix, axis=1).max())
@@ -285,7 +297,11 @@ def _repaired(matrix: np.ndarray) -> np.ndarray:
 
 
 def exchanges_of(matrix: np.ndarray) -> Round:
-    """Decomposes a matrix into exchanges by edge colouring (König's alternating paths)."""
+    """Splits a mixing matrix into exchanges, in each of which a node has one sender at most.
+
+    A node also sends at most once per exchange. The method is bipartite edge colouring, with
+    König's alternating paths.
+    """
     n = len(matrix)
     support = (np.abs(matrix) > 1e-15) & ~np.eye(n, dtype=bool)
     degree = int(max(support.sum(axis=0).max(), support.sum(axis=1).max()))

@@ -14,7 +14,7 @@ from jaxdec.topology.static import at_least
 
 
 def column_stochastic(matrices: Sequence[np.ndarray] | np.ndarray) -> Topology:
-    """Creates a topology for `sgp` from matrices whose columns sum to one.
+    """Creates a topology for stochastic gradient push (`sgp`) from column-stochastic matrices.
 
     Args:
       matrices: An array [n, n] or [period, n, n]. Entry [i, j] is the share that j sends to i.
@@ -45,9 +45,10 @@ def column_stochastic(matrices: Sequence[np.ndarray] | np.ndarray) -> Topology:
 
 
 def random_directed(n: int, probability: float | None = None, seed: int = 0) -> Topology:
-    """Creates a directed ring with additional random links, for `sgp`.
+    """Creates a directed ring with additional random links, for stochastic gradient push (`sgp`).
 
-    Each node splits its mass equally among itself and the nodes that it sends to.
+    Each node gives equal mixing weights to itself and to the nodes that it sends to, so the columns
+    of the mixing matrix sum to one.
 
     Args:
       n: The number of nodes, at least 2.
@@ -82,9 +83,9 @@ def random_directed(n: int, probability: float | None = None, seed: int = 0) -> 
 def drop_links(topology: Topology, probability: float, period: int = 8, seed: int = 0) -> Topology:
     """Removes links at random from each round, to model an unreliable network.
 
-    The sender keeps the share that a failed link would have carried. In a symmetric round, a link
-    fails in both directions, so the matrix stays doubly stochastic. A directed round becomes only
-    column-stochastic, and then needs `sgp`.
+    The mixing weight of a failed link is added to the sender's self-weight. In a symmetric round, a
+    link fails in both directions, so the matrix stays doubly stochastic. A directed round becomes
+    only column-stochastic, and then needs stochastic gradient push (`sgp`).
 
     Args:
       topology: The graph without failures.
@@ -96,7 +97,8 @@ def drop_links(topology: Topology, probability: float, period: int = 8, seed: in
       The topology.
 
     Raises:
-      ValueError: If an argument is out of range, or the topology comes from `with_mean`.
+      ValueError: If an argument is out of range, or the topology has periodic global averages from
+        `with_mean`.
 
     Examples:
       >>> from jaxdec import topology
@@ -108,7 +110,10 @@ def drop_links(topology: Topology, probability: float, period: int = 8, seed: in
     if not 0 <= probability < 1:
         raise ValueError(f"topology drop_links: {probability=} must be in [0, 1)")
     if topology.mean_every is not None:
-        raise ValueError(f"{topology.name} has global averages; use with_mean(drop_links(...))")
+        raise ValueError(
+            f"{topology.name} has periodic global averages, whose links cannot be dropped; "
+            "drop links first, as in with_mean(drop_links(...))"
+        )
     rng, matrices = np.random.default_rng(seed), []
     for step in range(math.ceil(period / topology.period) * topology.period):
         matrix = topology.matrix(step)
@@ -121,7 +126,10 @@ def drop_links(topology: Topology, probability: float, period: int = 8, seed: in
 
 
 def _by_columns(name: str, matrices: Sequence[np.ndarray]) -> Topology:
-    """Returns the topology of column-stochastic matrices: an ordinary one if rows sum to 1 too."""
+    """Builds a topology from mixing matrices whose columns sum to one.
+
+    The topology is marked as `column_stochastic` unless the rows also sum to one.
+    """
     is_balanced = np.allclose(np.sum(matrices, axis=2), 1, rtol=0, atol=1e-12)
     rounds = tuple(map(exchanges_of, matrices))
     return Topology(name, len(matrices[0]), rounds, column_stochastic=not is_balanced)

@@ -14,7 +14,8 @@ from jaxdec.topology.static import at_least
 def equi_static(n: int, k: int | None = None, seed: int = 0, symmetric: bool = False) -> Topology:
     """Creates a static graph whose spectral gap stays about constant as n grows.
 
-    W is the mean of k matrices I/n + (1 − 1/n) S, where each S is a random cyclic shift.
+    The mixing matrix W is the mean of k matrices I/n + (1 − 1/n) S, where each S is a random cyclic
+    shift.
 
     Args:
       n: The number of nodes, at least 2.
@@ -70,7 +71,10 @@ def equi_dynamic(n: int, period: int = 8, seed: int = 0) -> Topology:
 
 
 def _shifts(name: str, n: int, count: int, field: str, seed: int) -> list[int]:
-    """Samples `count` shifts, and repeats that until they connect all nodes."""
+    """Samples `count` cyclic shifts of `n` nodes, and resamples until they form a connected graph.
+
+    For error messages, `name` is the topology's name and `field` the argument that set `count`.
+    """
     at_least(name, n, 2)
     at_least(name, count, 1, field)
     at_least(name, seed, 0, "seed")

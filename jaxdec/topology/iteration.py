@@ -16,7 +16,7 @@ Period = Callable[[np.ndarray], np.ndarray]
 
 
 def is_faster(topology: Topology) -> bool:
-    """Returns whether sparse iteration is faster than computing all eigenvalues.
+    """Returns whether the spectral radius is found faster iteratively than from all eigenvalues.
 
     This holds for large graphs without rotational symmetry that are directed or time-varying.
     """
@@ -30,7 +30,8 @@ def is_faster(topology: Topology) -> bool:
 def on_disagreement(topology: Topology, step: Step) -> Period:
     """Returns a function that applies one period of an algorithm to deviations from the mean.
 
-    The function takes and returns arrays of shape [state variables, n, columns].
+    The function takes and returns arrays of shape [state variables, nodes, vectors]. The state
+    variables are the parameters and optimizer buffers, and the last axis is a batch axis.
 
     Args:
       topology: The communication graph.
@@ -56,7 +57,10 @@ def on_disagreement(topology: Topology, step: Step) -> Period:
 
 
 def _mixing(topology: Topology, phase: int) -> Callable[[np.ndarray], np.ndarray]:
-    """Returns a function that multiplies zero-mean states by the mixing matrix of a phase."""
+    """Returns a function that applies the mixing matrix of round `phase` to a stack of arrays.
+
+    The arrays must have zero mean over nodes.
+    """
     if topology.is_mean(phase):
         return np.zeros_like  # The input has zero mean.
     from scipy import sparse  # Slow to import.
@@ -75,6 +79,8 @@ def surely_decays(topology: Topology, step: Step) -> bool:
     Let M be the transition matrix of k periods. For a standard normal x, |M x| < 0.01 ‖M‖₂ has
     probability at most 1/125, and below 1e-16 for eight independent vectors. So if 100 |M x| < 1
     for all eight, then ‖M‖₂ < 1, and the spectral radius is at most ‖M‖₂^(1/k).
+
+    `step` maps a mixing matrix to the transition matrix of the algorithm under test.
     """
     period = on_disagreement(topology, step)
     X = _start(topology, step, 8)
@@ -93,6 +99,8 @@ def radius(topology: Topology, step: Step) -> float | None:
 
     Power iteration provides the starting vector, because from a random one the method sometimes
     converges to an eigenvalue that is not the largest.
+
+    `step` maps a mixing matrix to the transition matrix of the algorithm under test.
     """
     from scipy.sparse import linalg
 
@@ -116,7 +124,12 @@ def radius(topology: Topology, step: Step) -> float | None:
 
 
 def _start(topology: Topology, step: Step, columns: int) -> np.ndarray:
-    """Returns a seeded random array [state variables, n, columns] with zero mean over nodes."""
+    """Returns `columns` seeded random starting vectors for power iteration.
+
+    They have zero mean over nodes, and the shape [state variables, nodes, columns]. The state
+    variables are the parameters and optimizer buffers of the algorithm whose transition matrix
+    `step` computes.
+    """
     parts = len(step(np.zeros((1, 1))))
     X = np.random.default_rng(0).standard_normal((parts, topology.n, columns))
     return X - X.mean(axis=1, keepdims=True)

@@ -17,10 +17,12 @@ if TYPE_CHECKING:  # NetworkX is slow to import, and only asynchronous runs need
 
 @dataclasses.dataclass(frozen=True)
 class Pairs:
-    """A connected bipartite graph of active workers, which request averages, and passive ones.
+    """A connected bipartite graph that tells which workers may average their models together.
+
+    "Active" workers on one side request an average, and "passive" workers on the other side answer.
 
     Attributes:
-      asks: The sorted passive neighbours of each active worker.
+      asks: For each active worker, the sorted passive workers to which it may send requests.
     """
 
     asks: dict[int, tuple[int, ...]]
@@ -34,9 +36,10 @@ class Pairs:
     def without(self, dead: Iterable[int]) -> "Pairs":
         """Removes dead workers and reconnects the graph deterministically.
 
-        Edges and roles are kept where possible. Components are joined through the active and the
-        passive worker with the lowest IDs. If only one role remains, the workers take alternating
-        roles. A single survivor has no neighbours.
+        A worker's role is active (it requests averages) or passive (it answers). Edges and roles
+        are kept where possible. Components are joined through the active and the passive worker
+        with the lowest IDs. If only one role remains, the workers take alternating roles. A single
+        survivor has no neighbours.
 
         Examples:
           >>> from jaxdec.topology.pairs import Pairs
@@ -79,7 +82,9 @@ def _join(graph: "networkx.Graph", active: list[int], passive: list[int]) -> Non
 
 
 def pairs(topology: Topology) -> Pairs:
-    """Returns the bipartite graph of all edges of a topology. Node 0 is on the active side.
+    """Splits a topology's nodes into those that request averages and those that answer.
+
+    The result is a bipartite graph with the edges of all rounds. Node 0 is on the requesting side.
 
     Raises:
       ValueError: If the graph has only one node, is not connected, or is not bipartite.

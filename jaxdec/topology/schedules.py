@@ -79,11 +79,12 @@ def one_peer_exponential(n: int, symmetric: bool = False) -> Topology:
 
 
 def alternating_exponential_ring(n: int, local: int = 1) -> Topology:
-    """Creates the alternating exponential ring (AER) of arXiv 2410.11998.
+    """Creates the alternating exponential ring, in which pairs of hosts take turns to communicate.
 
-    Hosts j and j XOR 2^r form a pair during steps 2r and 2r + 1. Odd-numbered pairs average across
-    both hosts in the first step, and even-numbered pairs in the second. In the other step, replicas
-    average only within their host, so each host uses the network in half of the steps.
+    The graph is from arXiv 2410.11998. For r = 0, 1, …, hosts j and j XOR 2^r form a pair during
+    steps 2r and 2r + 1. Odd-numbered pairs average across both hosts in the first step, and
+    even-numbered pairs in the second. In the other step, replicas average only within their host,
+    so each host uses the network in half of the steps.
 
     Args:
       n: The total number of replicas.
@@ -191,7 +192,11 @@ def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
 
 
 def _flatten(outer: Topology, phase: int, local: int) -> Round:
-    """Expands a round between hosts into the equivalent exchanges between their replicas."""
+    """Expands a round between hosts into the equivalent exchanges between their replicas.
+
+    `outer` is the topology between hosts, `phase` the index of its gossip round, and `local` the
+    number of replicas per host.
+    """
 
     def over_replicas(source: Sequence[int], shift: int) -> tuple[int, ...]:
         return tuple(h * local + (d + shift) % local for h in source for d in range(local))
@@ -251,7 +256,10 @@ def lazy(topology: Topology) -> Topology:
 
 
 def with_mean(topology: Topology, every: int) -> Topology:
-    """Adds periodic global averages to a topology, as in SlowMo, Gossip-PGA and local SGD.
+    """Replaces the gossip round of a topology by a global average at regular intervals.
+
+    Algorithms such as SlowMo, Gossip-PGA (periodic global averaging) and local SGD use this
+    schedule.
 
     Args:
       topology: The topology for the other steps.
@@ -302,7 +310,7 @@ def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Pa
     Args:
       matrices: An [n, n] array or DataFrame, a sequence of them, or the path of a .npy, .mat or
         text file. Rows must be non-negative and sum to one, within 1e-6 or the error of rounding
-        all weights to two or more digits. The diagonal absorbs the difference.
+        all weights to two or more digits. Diagonal entries are adjusted to make the sums exact.
 
     Returns:
       A topology that cycles through the matrices, with the fewest possible exchanges per round.

@@ -13,7 +13,9 @@ LARGEST = 4096  # The largest block size for computing eigenvalues. Larger ones 
 
 
 def norm(topology: Topology) -> float:
-    """Returns ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, the distance of one period from a global average.
+    """Returns how far one period of gossip is from a global average, in the spectral norm.
+
+    This is ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, where W_0, …, W_{p−1} are the mixing matrices of the n nodes.
 
     Examples:
       >>> import jaxdec
@@ -34,7 +36,8 @@ def norm(topology: Topology) -> float:
 def disagreement(topology: Topology) -> list[np.ndarray]:
     """Returns the mixing matrices restricted to vectors with zero mean over nodes.
 
-    The result lists their diagonal blocks, in arrays of shape [blocks, period, b, b].
+    The matrices are block-diagonalized. The result lists the diagonal blocks in arrays of shape
+    [blocks, period, b, b], where b is the block size.
 
     Raises:
       ValueError: If the graph is too large and has no rotational symmetry.
@@ -60,7 +63,10 @@ def disagreement(topology: Topology) -> list[np.ndarray]:
 
 
 def product(matrices: np.ndarray) -> np.ndarray:
-    """Multiplies each block's matrices over a period: [blocks, p, b, b] → [blocks, b, b]."""
+    """Multiplies a sequence of block-diagonal matrices, block by block.
+
+    `matrices` has the shape [blocks, steps, b, b] for block size b, and the result [blocks, b, b].
+    """
     phases = np.moveaxis(matrices, 1, 0)
     return functools.reduce(lambda product, matrix: matrix @ product, phases[1:], phases[0].copy())
 
@@ -81,7 +87,10 @@ def is_symmetric(topology: Topology) -> bool:
 
 
 def _lanczos_norm(topology: Topology) -> float:
-    """Computes `norm` by the Lanczos method, or with dense matrices if that does not converge."""
+    """Returns the spectral-norm distance between one period of gossip and a global average.
+
+    It uses the Lanczos method, and falls back to dense matrices if that does not converge.
+    """
     from scipy import sparse  # Slow to import.
     from scipy.sparse import linalg
 

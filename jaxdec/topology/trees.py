@@ -74,7 +74,11 @@ def is_tree(topology: Topology) -> bool:
 
 
 def branch_sizes(tree: Topology) -> np.ndarray:
-    """Returns, at [i, j], how many nodes i reaches through its neighbour j, and 0 elsewhere."""
+    """Returns a matrix with the number of nodes in each branch of a tree.
+
+    Entry [i, j] counts the nodes that node i reaches through its neighbour j. It is 0 if i and j
+    are not neighbours.
+    """
     links, sizes = _links(tree), np.zeros((tree.n, tree.n), int)
     for _ in range(tree.n - 1):  # Remove one leaf at a time.
         leaf = np.argmax(links.sum(axis=1) == 1)

@@ -79,7 +79,7 @@ def buckets(platform: str, exchanges: int) -> int:
 
     Args:
       platform: "cpu", "gpu" or "tpu".
-      exchanges: The largest number of exchanges in any gossip round.
+      exchanges: The largest number of exchanges (`ppermute` calls per array) in any gossip round.
 
     Examples:
       >>> from jaxdec.xla.compiler import buckets
@@ -91,11 +91,13 @@ def buckets(platform: str, exchanges: int) -> int:
 
 
 def parts(platform: str, exchanges: int, size: float) -> int:
-    """Returns the number of consecutive transfers into which overlapped gossip splits a model.
+    """Returns the number of consecutive transfers in which gossip should send a model.
+
+    This applies when gossip overlaps with the gradient computation.
 
     Args:
       platform: "cpu", "gpu" or "tpu".
-      exchanges: The largest number of exchanges in any gossip round.
+      exchanges: The largest number of exchanges (`ppermute` calls per array) in any gossip round.
       size: The bytes of parameters per device.
 
     Examples:
@@ -111,8 +113,9 @@ def parts(platform: str, exchanges: int, size: float) -> int:
 def in_groups(rounds: Iterable[Iterable[Sequence[int]]]) -> bool:
     """Returns whether XLA can safely use one communicator per group of exchanging devices.
 
-    A group is a connected component of an exchange. No device may be idle, and exchanges of a round
-    that share one group must share all groups. Otherwise XLA deadlocks (openxla/xla#44530).
+    An exchange is one `ppermute`, and a group is a set of devices that its transfers connect. Every
+    device must take part in every exchange. If two exchanges of a gossip round have one group in
+    common, all of their groups must be the same. Otherwise XLA deadlocks (openxla/xla#44530).
 
     Args:
       rounds: For each exchange of each round, the device from which each device receives.
@@ -155,7 +158,8 @@ def options(
       waits: Whether gossip messages depend on the gradient of the same step.
       many: Whether more than two transfers can be in progress at once.
       chained: Whether gossip is hierarchical and each replica is on a single device.
-      grouped: Whether `in_groups` holds for the topology.
+      grouped: Whether XLA can safely use a separate communicator for each set of devices that
+        exchange data (see `in_groups`).
 
     Raises:
       ValueError: If an override does not have the form xla_name=value.

@@ -34,7 +34,11 @@ def arrange(devices: Sequence[jax.Device], shape: Sequence[int]) -> np.ndarray:
 
 
 def _order_slice(devices: list[jax.Device], inner: Sequence[int]) -> np.ndarray:
-    """Returns JAX's order, which follows a TPU torus, unless it needlessly crosses hosts."""
+    """Orders the devices of one TPU slice or host for a mesh with trailing axis sizes `inner`.
+
+    The order is that of `jax.make_mesh`, which follows the TPU's physical links. If that spreads
+    the trailing axes over hosts although they fit on one, the devices are grouped by host instead.
+    """
     groups, remainder = divmod(len(devices), math.prod(inner))
     shape = (len(devices),) if remainder else (groups, *inner)
     names = tuple(map(str, range(len(shape))))

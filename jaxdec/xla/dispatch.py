@@ -31,7 +31,10 @@ class Schedule(Protocol):
 
 @dataclasses.dataclass(frozen=True)
 class Cycle:
-    """A `Schedule` that lists the phase of each step in its period."""
+    """A repeating table that tells which training steps can share a compiled program.
+
+    `phases[t]` is the first step that runs the same code as step t.
+    """
 
     phases: tuple[int, ...]
     mean_every = None
@@ -48,7 +51,10 @@ _used_topologies: ContextVar[list[Schedule] | None] = ContextVar("used_topologie
 
 
 def record_topology(topology: Schedule) -> None:
-    """Records that the function being traced uses its `phase` to select a round of `topology`."""
+    """Records that the function being traced selects a gossip round of `topology` by step number.
+
+    Steps that select the same round can then share one compiled program.
+    """
     used = _used_topologies.get()
     if used is not None and topology not in used:
         used.append(topology)
@@ -56,7 +62,10 @@ def record_topology(topology: Schedule) -> None:
 
 @contextlib.contextmanager
 def recording(topologies: list[Schedule] | None) -> Iterator[None]:
-    """Makes `record_topology` append to a list, or do nothing if the list is None."""
+    """Collects in `topologies` the graphs that gossip uses while the `with` block traces code.
+
+    Passing None turns the collection off inside the block.
+    """
     token = _used_topologies.set(topologies)
     try:
         yield
@@ -65,12 +74,18 @@ def recording(topologies: list[Schedule] | None) -> Iterator[None]:
 
 
 def is_recording() -> bool:
-    """Returns whether `record_topology` has an effect, as it does while a `Lifted` is traced."""
+    """Returns whether the topologies used by the code being traced are currently being collected.
+
+    `simulate` and `on_mesh` collect them to find the steps that can share a compiled program.
+    """
     return _used_topologies.get() is not None
 
 
 def period_of(f: Callable[[int], Any]) -> int | None:
-    """Traces `f(phase)` and returns its period, or None if it uses more than `phase % n`."""
+    """Returns the number of steps after which `f(step)` repeats, found by tracing `f`.
+
+    The result is None if `f` uses the step number in any other way than modulo an integer.
+    """
     phase = _RecordingInt(0)
     with recording(None):
         jax.eval_shape(lambda: f(phase))
@@ -165,7 +180,10 @@ class Lifted:
         return tuple(topology.phase(phase) for topology in self._topologies)
 
     def _canonical_phase(self, phase: int, args: Any, kwargs: dict[str, Any]) -> int:
-        """Returns an already compiled phase that is equivalent to `phase`, or else `phase`."""
+        """Returns an already compiled step number that runs the same code as step `phase`.
+
+        If there is none, `phase` itself is returned.
+        """
         first = self._first.get(self._rounds(phase), phase)
         if first != phase and self._shares_executables is None:
             self._shares_executables = self._phase_only_selects_rounds(first, phase, args, kwargs)
@@ -174,10 +192,11 @@ class Lifted:
     def _phase_only_selects_rounds(
         self, first: int, phase: int, args: Any, kwargs: dict[str, Any]
     ) -> bool:
-        """Returns whether the function uses its phase only to select gossip rounds.
+        """Returns whether the function uses the step number only to select gossip rounds.
 
-        `first` and `phase` select the same rounds. They must lower to the same code, and the
-        function may only take the phase modulo the period of a topology.
+        `first` and `phase` are two step numbers that select the same rounds. The function must
+        lower to the same code for both, and may use the step number only modulo the period of a
+        topology.
         """
         self._watched = watched = _RecordingInt(phase)
         try:
@@ -248,7 +267,10 @@ def _is_concrete(x: Any) -> bool:
 
 
 class _RecordingInt(int):
-    """An int that records how it is used: `x % d` adds d to `uses`, and other operations add 0."""
+    """An int that records the operations applied to it, to detect periodic use of a step number.
+
+    `x % d` inserts d into the set `uses`. Any other operation inserts 0.
+    """
 
     uses: set[int]
 

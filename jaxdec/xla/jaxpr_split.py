@@ -16,14 +16,15 @@ UNIT = 1024
 
 
 class Halves(NamedTuple):
-    """The two stages of a split per-node function.
+    """A per-node function, split into a stage without communication and a stage with it.
 
     Attributes:
-      alone: The local stage. It maps `indices` copies of the node index, followed by the arguments
-        that `takes` selects, to intermediate values.
+      alone: The local stage, which each node runs by itself to compute intermediate values. Its
+        inputs are the node index, once per `axis_index` call, and then the arguments that it uses.
       indices: The number of `axis_index` calls in the original function.
       takes: For each original argument, whether the local stage uses it.
-      together: The joint stage. It maps the intermediate values and all arguments to the results.
+      together: The joint stage, which all nodes run together. It maps the intermediate values and
+        all arguments to the results.
     """
 
     alone: core.ClosedJaxpr
@@ -33,7 +34,9 @@ class Halves(NamedTuple):
 
 
 def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
-    """Splits a function into a local and a joint stage, minimizing the bytes passed between them.
+    """Splits a function into a local stage without collectives and a joint stage for the rest.
+
+    The split minimizes the bytes that are passed between the stages.
 
     Matrix products and convolutions go to the local stage unless they depend on a collective. In a
     training step, the local stage typically computes the gradient, and the joint stage runs the
@@ -93,10 +96,11 @@ def _sub_jaxpr(
     *,
     keep: bool = False,
 ) -> tuple[core.ClosedJaxpr, list[bool]]:
-    """Builds a jaxpr from the equations whose IDs are in `chosen`, and removes dead code.
+    """Builds a jaxpr from the equations of `whole` whose `id` is in `chosen`, without dead code.
 
-    Its inputs are `before` and `given`, and its outputs are `made`. Unused inputs in `given` are
-    dropped unless `keep` is set. The second result tells which of them remain.
+    Its inputs are the variables in `before` followed by those in `given`, and its outputs are the
+    variables in `made`. Unused inputs in `given` are dropped unless `keep` is set. Returns the
+    jaxpr and, for each variable in `given`, whether it is still an input.
     """
     jaxpr = internals.replace_jaxpr(
         whole.jaxpr,

@@ -31,15 +31,17 @@ def interleave_collectives(
 ) -> Callable[..., Any]:
     """Returns `step` with optimization barriers that spread its collectives over its computation.
 
-    This applies to chains of collectives that depend on no matrix product or convolution. Each
+    A chain is a sequence of stages of collectives, in which each stage needs the result of the
+    previous one. Only chains that depend on no matrix product or convolution are affected. Each
     stage of a chain overlaps with a share of the independent computation, which includes the memory
     traffic of the final optimizer update. Results do not change, and loops are not split.
 
     Args:
       step: A per-node function of arrays. Its keyword arguments are static.
-      edge: The share of computation for the first and for the last stage of a three-stage chain, if
-        those use faster links. An extra barrier halfway keeps XLA from postponing all gradients
-        until the middle stage ends. If None, shares are proportional to the bytes sent.
+      edge: The share of computation for the first and for the last stage of a three-stage chain,
+        for use when those two stages have faster links than the middle one. An extra barrier
+        halfway through the computation keeps XLA from postponing all gradients until the middle
+        stage ends. If None, shares are proportional to the bytes sent.
       prepares_again: Whether to recompute cheap inputs, such as slices and casts, for each stage
         instead of keeping them in memory.
     """
@@ -68,7 +70,9 @@ def after(value: jax.Array, x: jax.Array) -> jax.Array:
 
 
 class _Parts(NamedTuple):
-    """The equations of a step, grouped by their relation to its chain of collectives.
+    """The jaxpr equations of a training step, grouped by their relation to its communication.
+
+    The communication is a chain of collectives, in which each needs the result of the previous one.
 
     Attributes:
       preparing: Cheap equations that compute the inputs of the collectives.
@@ -126,7 +130,11 @@ def _evaluate(
     middle, between = (0, []) if edge is None else cuts.at(cuts.done[-1] / 2)
 
     def run_after(held: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> None:
-        """Evaluates `equations`, and recomputes their cheap inputs, after a barrier on `held`."""
+        """Puts an optimization barrier on the variables `held`, and then evaluates `equations`.
+
+        With `prepares_again`, their cheap inputs, such as slices and casts, are recomputed after
+        the barrier instead of being kept in memory.
+        """
         preparing = _ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
         sources = [v for v in given if v in needed and jnp.issubdtype(v.aval.dtype, jnp.floating)]
@@ -222,14 +230,15 @@ def _outputs(equations: Sequence[core.JaxprEqn]) -> list[Any]:
 
 
 class _BarrierPositions:
-    """Finds barrier positions in the computation that overlaps with the collectives.
+    """Chooses where to put optimization barriers in computation that overlaps with collectives.
 
     Args:
-      parts: The grouped equations of the step.
+      parts: The training step's jaxpr equations, grouped by their relation to the collectives.
       results: The output variables of the step.
 
     Attributes:
-      done: The cumulative FLOPs before each independent equation, followed by the total.
+      done: The cumulative FLOPs before each equation that does not depend on the collectives,
+        followed by the total.
     """
 
     def __init__(self, parts: _Parts, results: Sequence[Any]):
@@ -246,7 +255,10 @@ class _BarrierPositions:
             self._waits.update(dict.fromkeys(self._outputs[i], own))
 
     def at(self, work: float) -> tuple[int, list[Any]]:
-        """Returns an equation index after about `work` FLOPs, and the variables for its barrier.
+        """Chooses the place for an optimization barrier after about `work` FLOPs of computation.
+
+        Returns the index of the equation that follows the barrier, and the variables to pass
+        through the barrier.
 
         Between two matrix products, the position whose variables are smallest is chosen: for
         example, the per-example losses rather than the logits.
@@ -304,8 +316,13 @@ def _starts(
 ) -> list[float]:
     """Returns the FLOPs that should be completed before each stage of collectives starts.
 
-    `work` is the cost of the independent computation, and `update` that of the optimizer update
-    after it. The last stage always overlaps with at least half of its share of `work`.
+    `stages` lists groups of collectives that run one after another. `work` is the cost of the
+    computation that can overlap with them, and `update` is the cost of the optimizer update that
+    follows.
+
+    If `edge` is given, the first and the last stage each overlap with that fraction of `work`.
+    Otherwise the computation is divided in proportion to the bytes that each stage sends, and the
+    last stage gets at least half of its proportion of `work`.
     """
     if edge is not None:
         return [0.0, *(work * np.linspace(1 - edge, edge, len(stages) - 1)[::-1]).tolist()]

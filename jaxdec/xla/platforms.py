@@ -58,7 +58,7 @@ def choice(
 
 
 def may_use_tpu() -> bool:
-    """Returns whether this machine seems to have a TPU that JAX may use. Makes no request."""
+    """Returns whether this machine seems to have a TPU that JAX may use, without network access."""
     import jax
 
     allowed = getattr(jax.config, "jax_platforms", None) or "tpu"

@@ -57,7 +57,11 @@ def assume_equal(count: jax.Array) -> jax.Array:
 
 
 def divergent_exchange(construct: str, axis: str) -> ValueError:
-    """Returns the error for a collective inside control flow that differs along `axis`."""
+    """Returns the error for a collective that only some nodes would reach.
+
+    `construct` names the enclosing control flow, such as "cond", whose condition differs along the
+    mesh axis `axis`.
+    """
     return ValueError(
         f"a collective inside lax.{construct} would deadlock, because the condition differs "
         "between nodes; use one condition for all nodes, such as "
@@ -66,7 +70,11 @@ def divergent_exchange(construct: str, axis: str) -> ValueError:
 
 
 def _propagate(jaxpr: Any, inputs: Sequence[Axes], control: Axes) -> list[Axes]:
-    """Returns the varying axes of each output. `control` has those of enclosing conditions."""
+    """Returns, for each output of a jaxpr, the mesh axes along which its value may differ.
+
+    `inputs` holds these axes for each input. `control` holds the axes along which the conditions of
+    enclosing branches and loops may differ.
+    """
     jaxpr = getattr(jaxpr, "jaxpr", jaxpr)
     varying = dict(zip(jaxpr.invars, inputs, strict=True))
 

@@ -19,7 +19,7 @@ Use = Callable[[Any], Any]
 
 
 class Arrays(NamedTuple):
-    """The arrays of a model, grouped by their role in training."""
+    """A model's arrays: its trained parameters, state (`statistics`) and frozen parameters."""
 
     params: PyTree  # trained, and averaged with neighbours
     statistics: PyTree  # state that a forward pass changes; each node has its own
@@ -27,28 +27,42 @@ class Arrays(NamedTuple):
 
 
 class Adapter(abc.ABC):
-    """The static part of a model. It holds no weights, and can be pickled if the model can.
+    """The structure of a model without its arrays, from which the model can be rebuilt.
+
+    An adapter can be pickled if the model can.
 
     Each framework's module has a function `split` that returns an adapter and its `Arrays`.
     """
 
     @abc.abstractmethod
     def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
-        """Returns the model in training or evaluation mode, drawing random numbers from `key`."""
+        """Rebuilds the model from `arrays`, in training mode if `train` is set.
+
+        The model's random numbers, such as dropout masks, derive from `key`.
+        """
 
     @abc.abstractmethod
     def statistics_after(self, model: Any, before: PyTree) -> PyTree:
-        """Returns the state of a merged model after it was called, structured like `before`."""
+        """Extracts the state, such as batch statistics, from `model` after a forward pass.
+
+        The result has the structure of `before`, which is the state before that pass.
+        """
 
     @abc.abstractmethod
     def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
-        """Yields the parameter trees that a user's optax code may expect, most common first."""
+        """Yields the parameters in each pytree structure that is usual in the model's framework.
+
+        A user's optax mask or label tree may be written for any of these structures. The most
+        common structure comes first.
+        """
 
     def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
-        """Updates the statistics `before` with the `state` that the loss returned, if any.
+        """Returns the model's state `before`, updated with the `state` that the loss returned.
+
+        `state` is None if the loss function returned no state.
 
         Raises:
-          ConfigError: That state does not match the model's explicit state.
+          ConfigError: `state` does not match the state that was passed in with the model.
         """
         if state is not None:
             raise ConfigError(
@@ -70,17 +84,17 @@ class Adapter(abc.ABC):
         key: jax.Array | None,
         train: bool,
     ) -> tuple[Any, PyTree]:
-        """Returns `f(model)` and the model's state afterwards."""
+        """Rebuilds the model from its arrays, and returns `f(model)` and the model's new state."""
         model = self.merge(Arrays(params, statistics, frozen), key, train)
         return f(model), self.statistics_after(model, statistics)
 
     def bind(self, params: PyTree, statistics: PyTree, frozen: PyTree) -> Any:
-        """Returns the model in evaluation mode."""
+        """Rebuilds the model from its arrays, in evaluation mode."""
         return self.merge(Arrays(params, statistics, frozen))
 
 
 def trace_on_one_node(f: Callable[..., Any], *args: Any) -> Any:
-    """Returns the shapes of `f(*args)`, which may use the axis "node", without computing it."""
+    """Returns the output shapes of `f(*args)` by tracing. `f` may use the axis name "node"."""
     return jax.make_jaxpr(f, axis_env=[("node", 1)], return_shape=True)(*args)[1]
 
 
@@ -115,7 +129,10 @@ def by_name(tree: PyTree, is_leaf: Callable[[Any], bool] | None = None) -> dict[
 
 
 def as_filter(trainable: Any) -> Any:
-    """Converts a tree of booleans, as `equinox.partition` takes, to a filter. Filters are kept.
+    """Converts a tree of booleans that marks trainable parameters to a function of (path, value).
+
+    The tree has the form that `equinox.partition` takes. Any other `trainable` is returned
+    unchanged.
 
     >>> chosen = as_filter({"body": False, "head": True})
     >>> chosen(("head", "bias"), None), chosen(("body", "bias"), None)

@@ -13,12 +13,13 @@ from jaxdec.models.adapters.base import Adapter, Arrays, PyTree, Use, by_name, s
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class ContainerAdapter(Adapter):
-    """NNX modules and other leaves, whose arrays are held in flat dicts by their dotted names.
+    """Rebuilds a pytree that contains NNX modules from flat dicts of arrays keyed by dotted path.
 
     Attributes:
-      modules: The adapter of all modules as one graph, so that shared layers stay shared.
-      names: The arrays of that graph, each replaced by its name.
-      rest: The adapter of the container, which has a `_Module` in place of each module.
+      modules: The adapter that rebuilds all the modules as one NNX graph, so that shared layers
+        stay shared.
+      names: The array trees of that graph, with each array replaced by its dotted path.
+      rest: The adapter that rebuilds the surrounding pytree, with a placeholder for each module.
     """
 
     modules: flax_nnx.NnxAdapter
@@ -48,7 +49,7 @@ class ContainerAdapter(Adapter):
 
 @dataclasses.dataclass(frozen=True)
 class _Module:
-    """Marks the place of a module in the container."""
+    """A placeholder for an NNX module that was taken out of the pytree that contained it."""
 
     name: str
 
@@ -67,7 +68,13 @@ def modules_in(tree: PyTree) -> dict[str, Any]:
 
 
 def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[ContainerAdapter, Arrays]:
-    """Splits a container. A filter sees pytree paths, such as ("0", "kernel", "value")."""
+    """Splits a pytree that contains NNX modules into its static structure and its arrays.
+
+    The filter `trainable` selects the parameters to train, and receives pytree paths such as ("0",
+    "kernel", "value").
+
+    `use` is a function that calls the model as training will.
+    """
     modules = modules_in(tree)
     leaves = [_Module(n) if n in modules else x for n, x in by_name(tree, _is_module).items()]
     marked = jax.tree.unflatten(jax.tree.structure(tree, _is_module), leaves)

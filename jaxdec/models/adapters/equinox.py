@@ -33,7 +33,10 @@ def fields(tree: PyTree) -> dict[str, Any]:
 
 
 def inference_flags(leaves: Mapping[str, Any]) -> list[str]:
-    """Returns the names of the `fields` that `equinox.nn.inference_mode` sets."""
+    """Returns the names of the boolean `inference` fields among a model's named leaves.
+
+    These are the fields that `equinox.nn.inference_mode` sets.
+    """
     return [
         name
         for name, x in leaves.items()
@@ -42,7 +45,10 @@ def inference_flags(leaves: Mapping[str, Any]) -> list[str]:
 
 
 def warn_if_in_inference_mode(leaves: Mapping[str, Any]) -> None:
-    """Warns if no layer is in training mode, as is the case in the result of an earlier run."""
+    """Warns if all layers of an Equinox model that is about to be trained are in inference mode.
+
+    This happens with a model that an earlier run returned. `leaves` holds its leaves by name.
+    """
     flags = inference_flags(leaves)
     if flags and all(leaves[name] for name in flags):
         warnings.warn(

@@ -14,11 +14,12 @@ from jaxdec.models.adapters.base import Adapter, Arrays, PyTree, Use, selects, t
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class LinenAdapter(Adapter):
-    """A Linen module.
+    """Rebuilds a Flax Linen model from its arrays.
 
     Attributes:
       module: The module, unbound.
-      sown: The collections that it sows into. They are empty at the start of every step.
+      sown: The variable collections that the module writes to with `sow`. They are empty at the
+        start of every step.
     """
 
     module: nn.Module
@@ -53,7 +54,13 @@ def module_of(model: Any) -> nn.Module | None:
 
 
 def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, Arrays]:
-    """Splits a bound Linen module or a (module, variables) pair."""
+    """Splits a Linen model into its static structure and its arrays.
+
+    `model` is a bound module or a (module, variables) pair. The filter `trainable` selects the
+    parameters to train.
+
+    `use` is a function that calls the model as training will.
+    """
     module = module_of(model)
     assert module is not None
     variables = unfreeze(nn.unbox(model[1] if isinstance(model, tuple) else model.variables))
@@ -76,10 +83,12 @@ def _all_params(arrays: Arrays) -> PyTree:
 
 
 def _sown(module: nn.Module, variables: PyTree, use: Use) -> set[tuple[str, str]]:
-    """Returns the collection and name of everything that the module sows.
+    """Returns the (collection, name) of every variable that the module records with Flax's `sow`.
 
-    A value sown with a `reduce_fn` looks like any other variable, so this watches the calls of
-    `sow` on the temporary copies of the modules in one trace.
+    A value sown with a `reduce_fn` looks like any other variable, so this function traces the model
+    once and intercepts the calls of `sow`.
+
+    `use` is a function that calls the model as training will.
     """
     sown = set()
 

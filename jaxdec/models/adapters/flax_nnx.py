@@ -29,13 +29,14 @@ _NEVER_TRAINED = (nnx.BatchStat, nnx.Cache, nnx.Intermediate, nnx.RngState)
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class NnxAdapter(Adapter):
-    """An NNX module, or a dict of them.
+    """Rebuilds an NNX module, or a dict of modules, from its arrays.
 
     Attributes:
       graph: The graph definition.
       streams: The random streams, which are seeded again in every step.
-      sown: Variables that `sow` appends to, emptied.
-      pinned: The module paths and mode flags that stay in evaluation mode during training.
+      sown: Empty copies of the variables to which Flax's `sow` appends values.
+      pinned: The layers that stay in evaluation mode during training, as pairs of a module path and
+        the name of a flag such as "deterministic".
     """
 
     graph: Any
@@ -81,7 +82,12 @@ class NnxAdapter(Adapter):
 
 
 def split(model: Any, trainable: Any, use: Use | None) -> tuple[NnxAdapter, Arrays]:
-    """Splits an NNX module, or a dict of them. By default every `nnx.Param` is trained."""
+    """Splits an NNX module, or a dict of modules, into its static structure and its arrays.
+
+    The filter `trainable` selects the parameters to train, by default every `nnx.Param`.
+
+    `use` is a function that calls the model as training will.
+    """
     sown_paths = _sown_paths(model, use)
 
     def is_trained(path: Path, x: Any) -> bool:
@@ -105,7 +111,12 @@ def _variables(model: Any) -> dict[Path, Any]:
 
 
 def _sown_paths(model: Any, use: Use | None) -> set[Path]:
-    """Returns the paths of variables made by `sow`, found as tuples that grow during a call."""
+    """Returns the paths of the variables that the model records with Flax's `sow`.
+
+    They are recognized as tuples that grow when the model is called.
+
+    `use` is a function that calls the model as training will.
+    """
 
     def lengths(model: Any) -> set[tuple[Path, int]]:
         return {
@@ -133,9 +144,12 @@ def _pinned(
 ) -> Iterator[tuple[Path, str]]:
     """Yields the layers that the user put in evaluation mode on purpose.
 
-    A model that is entirely in evaluation mode, such as an earlier result, is meant to be trained.
-    A layer stays in evaluation mode only if it is frozen, or if other layers of its type are in
-    training mode.
+    A model that is entirely in evaluation mode, such as one returned by an earlier run, is meant to
+    be trained. A layer stays in evaluation mode only if it is frozen, or if other layers of its
+    type are in training mode.
+
+    `trained` and `frozen` hold parameter paths. Each layer is yielded as its path and the name of
+    its mode flag, such as "deterministic".
     """
     with_trained, with_frozen = (
         {path[:i] for path in paths for i in range(len(path))} for paths in (trained, frozen)

@@ -1,4 +1,4 @@
-"""The adapter for pytrees: plain containers of arrays, Equinox modules, and explicit state."""
+"""Supports pytree models: containers of arrays, Equinox modules, and (model, state) pairs."""
 
 import dataclasses
 import warnings
@@ -51,13 +51,13 @@ class Stateful(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class PytreeAdapter(Adapter):
-    """A pytree, whose arrays are held in flat dicts by their dotted names.
+    """Rebuilds a pytree model from flat dicts of arrays keyed by dotted path.
 
     Attributes:
       structure: The tree definition.
-      constants: Every leaf in order by name, with None in place of arrays.
-      inference_flags: The leaves that are True in evaluation.
-      state_path: Where the explicit state is in the tree, or None if there is none.
+      constants: All leaves in tree order, keyed by path, with None in place of arrays.
+      inference_flags: The paths of Equinox's `inference` flags, which are set for evaluation.
+      state_path: The path of the state that the loss updates and returns, or None if there is none.
       key_types: The implementation of each PRNG key in the state, which is stored as integers.
     """
 
@@ -111,7 +111,13 @@ class PytreeAdapter(Adapter):
 
 
 def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter, Arrays]:
-    """Splits a pytree. Leaves that are not arrays stay constant."""
+    """Splits a pytree model into its static structure and its arrays.
+
+    Leaves that are not arrays stay constant. The filter `trainable` selects the parameters to
+    train.
+
+    `use` is a function that calls the model as training will.
+    """
     leaves, fields = by_name(tree), equinox.fields(tree)
     state_path, state = _find_state(tree, trainable, use)
     params, frozen, constants = {}, {}, dict.fromkeys(leaves)
@@ -147,7 +153,13 @@ def _is_selected(trainable: Any, name: str, x: Any) -> bool:
 def _find_state(
     tree: PyTree, trainable: Any, use: Use | None
 ) -> tuple[tuple[Any, ...] | None, dict[str, Any]]:
-    """Returns the path of the explicit state, or None, and its leaves by name."""
+    """Finds the part of a model that is state: a `Stateful.state` or an `equinox.nn.State`.
+
+    Returns the state's path in `tree` and its leaves by name, or (None, {}) if there is no state to
+    update. `trainable` is the filter that selects the parameters to train.
+
+    `use` is a function that calls the model as training will.
+    """
     if isinstance(tree, Stateful):
         path: Any = (jax.tree_util.GetAttrKey("state"),)
         return path, _state_leaves(path, tree.state)
@@ -169,7 +181,7 @@ def _find_state(
     if use is None:
         return None, {}
     raise ConfigError(
-        f"model has {len(states)} Equinox states, and a loss returns one tree of state; pass "
+        f"model has {len(states)} Equinox states, but the loss can return only one; pass "
         "jaxdec.Stateful(models, states)"
     )
 
