@@ -3,12 +3,14 @@
 Start it like the run itself, for example: jaxdec launch --processes=2 --devices=4 check
 --config=quickstart
 
-It compares every exchange of the topology and an all-reduce with NumPy, and times them. Then it
-times each link between two processes, and training steps with and without gossip. It writes
-nothing, and exits with 0 if the hosts are healthy, 1 if not, and 2 if the config cannot run.
+It runs every gossip exchange of the topology and an all-reduce, checks their results against NumPy,
+and times them. Then it times each link between two processes, and training steps with and without
+gossip. It writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and 2 if the config
+cannot run.
 
---sizes=64,1024,16384,65536 lists the message sizes in KiB. The best of --repeats=10 timings counts.
---steps=20 training steps are timed. A link below --slow=0.5 times the median speed is reported.
+--sizes=64,1024,16384,65536 lists the message sizes in KiB. --repeats=10 sets the number of timings
+per size, of which the fastest is used. --steps=20 sets the number of training steps to time. A link
+below --slow=0.5 times the median speed is reported.
 """
 
 import dataclasses
@@ -39,7 +41,10 @@ Exchange = Callable[[jax.Array], jax.Array]
 
 
 def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
-    """Returns {label: the source of each node} for every distinct exchange in the topology."""
+    """Returns each distinct permutation that the run's gossip uses, keyed by a label to print.
+
+    Entry i of a permutation is the node from which node i receives.
+    """
     found: dict[tuple[int, ...], str] = {}
     if run.config.algorithm.name == "allreduce":
         return {}
@@ -53,7 +58,11 @@ def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
 def links(
     found: Sequence[tuple[int, ...]], process_of: Sequence[int]
 ) -> dict[tuple[int, int], tuple[int, ...]]:
-    """Returns, for each pair of processes, the largest exchange that uses only their link.
+    """Returns a permutation that tests each link, keyed by (sending process, receiving process).
+
+    Each result is one of the permutations in `found`, reduced to the messages that cross the link.
+    The one with the most such messages is chosen. Entry i of a permutation is the node from which
+    node i receives, and `process_of[i]` is the process that runs node i.
 
     >>> links([(3, 0, 1, 2)], process_of=[0, 0, 1, 1])
     {(0, 0): (0, 0, 2, 3), (0, 1): (0, 1, 1, 3), (1, 0): (3, 1, 2, 3), (1, 1): (0, 1, 2, 2)}
@@ -94,7 +103,10 @@ def _moved(source: tuple[int, ...]) -> int:
 
 
 class Check:
-    """Runs the measurements. All processes must call the same methods in the same order."""
+    """Verifies and times collectives and training steps, and lists failures in `problems`.
+
+    All processes must call the same methods in the same order.
+    """
 
     def __init__(self, placement: Placement, sizes: Sequence[int], repeats: int):
         self._placement = placement
@@ -105,7 +117,10 @@ class Check:
     def collective(
         self, name: str, f: Exchange, expected: Callable[[np.ndarray], np.ndarray]
     ) -> list[float]:
-        """Verifies a collective, and returns the slowest process's seconds for each size."""
+        """Checks the collective `f` against its NumPy reference `expected`, and times it.
+
+        Returns the seconds that the slowest process took, for each message size.
+        """
         placement = self._placement
         lifted = placement.lift(f, donate_argnums=())
         numbers = np.arange(placement.n, dtype=np.float32)[:, np.newaxis] + 1
@@ -152,7 +167,15 @@ class Check:
 
 
 def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, slow: float) -> int:
-    """Tests the links that `config` uses, prints the results, and returns the exit code."""
+    """Tests the links that `config` uses, prints the results, and returns the exit code.
+
+    Args:
+      config: The config of the planned run.
+      sizes: The message sizes to time, in bytes.
+      repeats: The number of timings per size, of which the fastest is used.
+      steps: The number of training steps to time.
+      slow: The fraction of the median speed below which a link is reported as slow.
+    """
     console = screen(quiet=jax.process_index() != 0)
     if config.engine != "spmd":
         raise ConfigError(
@@ -234,7 +257,10 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
 
 
 def _isolated(config: ConfigDict) -> ConfigDict:
-    """Returns a copy of `config` without gossip. Global averages remain."""
+    """Returns a copy of `config` whose topology has no edges, to time a step without gossip.
+
+    An algorithm that computes global averages, such as all-reduce, still does so.
+    """
     config = config.copy_and_resolve_references()
     config.allow_unstable = True
     config.mesh.update({"node": None, "local": 1})
@@ -252,7 +278,7 @@ def _size(size: int) -> str:
 
 
 def main(_: Sequence[str]) -> None:
-    """Runs the check, and exits with its result."""
+    """Runs `jaxdec check`, and exits with 0 if the hosts are healthy and with 1 if not."""
     given = flags.FLAGS
     with command.connected("spmd"):
         if not given.sizes or not all(size.isdecimal() and int(size) for size in given.sizes):

@@ -41,7 +41,10 @@ def start(
     doc: str,
     required: Sequence[flags.FlagHolder] = (CONFIG, WORKDIR),
 ) -> None:
-    """Parses the command line with `parse`, and calls `main`."""
+    """Parses the command line with `parse`, and calls `main`.
+
+    `doc` is the command's description for --help, and `required` lists the mandatory flags.
+    """
     platforms.choose()
     # Silence library logs, because we report failures ourselves.
     logging.set_verbosity(logging.FATAL)
@@ -111,7 +114,7 @@ def _unset(fields: ConfigDict, path: str) -> None:
 
 
 def workdir() -> storage.Path:
-    """Returns the path in --workdir, expanding "~" because shells do not after "="."""
+    """Returns the path in --workdir, with "~" expanded, which shells skip in --workdir=~/x."""
     return storage.path(str(WORKDIR.value))
 
 
@@ -123,7 +126,11 @@ def job() -> hosts.Job:
 
 @contextmanager
 def connected(engine: str) -> Iterator[World | None]:
-    """Connects the processes of the job that the flags describe, and reports `failures` inside."""
+    """Connects this process to the others of its job, as the command-line flags describe.
+
+    Yields the group of MPI processes, or None without MPI. An expected error inside the `with`
+    block is printed as one line, and ends the process with the matching exit code.
+    """
     config = CONFIG.value
     connection = startup.connect(
         engine, job(), TIMEOUT.value, config.watchdog_seconds, config.mesh.data * config.mesh.model

@@ -27,7 +27,7 @@ from jaxdec.training.reporting.console import screen
 
 
 class Preparable(Protocol):
-    """The interface of a dataset's module."""
+    """The interface of a module in `jaxdec.data` that can prepare its dataset on disk."""
 
     NEEDS: str
 

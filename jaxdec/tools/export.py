@@ -25,7 +25,7 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
     """Writes the mean model of a run's newest checkpoint, and returns its step.
 
     Raises:
-      ConfigError: no run is there, it has no checkpoint, or `out` exists.
+      ConfigError: `workdir` holds no run, the run has no checkpoint, or `out` exists.
       CheckpointError: the checkpoint cannot be read.
     """
     folder, out = storage.path(workdir, "workdir"), storage.path(out, "OUT")
@@ -46,7 +46,10 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
 
 
 def _merged(run: RunArrays, folder: storage.Path) -> dict[str, Any]:
-    """Merges the arrays of a run of `fit` into one tree with the paths of the user's model."""
+    """Merges a run's trained parameters, frozen parameters and batch statistics into one dict.
+
+    The dict is nested like the model that the user passed to `jaxdec.fit`.
+    """
     parts = [run.params, run.frozen]
     if json.loads(read_if_exists(folder / fingerprint.FILE) or "{}").get("linen"):
         parts = [{"params": part} for part in parts]

@@ -1,7 +1,7 @@
-"""Replay an asynchronous run from its trace, and check that the models are bitwise equal.
+"""Replay an asynchronous run, and check that it reproduces the recorded models bitwise.
 
-Run: jaxdec replay TRACE, where TRACE is a trace_*.npz file in a workdir. The exit code is 1 if the
-models differ.
+Run: jaxdec replay TRACE, where TRACE is a trace_*.npz file in a workdir, which records the order of
+  each worker's gradient updates and pairwise averages. The exit code is 1 if the models differ.
 """
 
 import sys
@@ -25,13 +25,15 @@ from jaxdec.training.tasks.task import announce_stored_code
 
 
 class Replay:
-    """Repeats the events of a run on fresh replicas.
+    """Repeats the recorded events of an asynchronous run, such as updates and pairwise averages.
 
     Each worker's events run in their recorded order. Workers depend on each other in two ways: an
-    average needs the neighbour's snapshot, and a rejoining worker needs a neighbour's model.
+    average needs the parameters that the neighbour sent, and a worker that restarts after a failure
+    needs a copy of a neighbour's model.
 
     Args:
-      replicas: Each worker's replica at the start of the run. They are updated in place.
+      replicas: Each worker's model and optimizer state at the start of the run. They are updated in
+        place.
       events: Each worker's recorded events.
       gradient: Maps (worker, model, gradient number) to the gradient and batch statistics.
     """
@@ -69,7 +71,8 @@ class Replay:
             if self._position[worker] < end:
                 event = self._events[worker][self._position[worker]]
                 raise ValueError(
-                    f"worker {worker}: {event} has no counterpart; the trace is truncated"
+                    f"worker {worker}: {event} has no counterpart among the other workers' "
+                    "recorded events; the trace is truncated"
                 )
 
     def _do(self, worker: int, event: Event) -> bool:
@@ -103,14 +106,18 @@ class Replay:
         return True
 
     def _ended(self, exchange: int) -> None:
-        """Frees the snapshots of an exchange once both workers have finished it."""
+        """Notes that a worker finished an exchange, and frees the sent models once both have."""
         if exchange in self._half_ended:
             del self._sent[exchange]
         self._half_ended ^= {exchange}
 
 
 def marks_of(trace: Trace, until: int | None) -> list[Mark]:
-    """Returns the trace's model checksums up to step `until`, from which the run was resumed."""
+    """Returns the model checksums that a run recorded in `trace`, up to step `until`.
+
+    `until` is the step of the checkpoint from which the run was later resumed. If it is None, all
+    checksums are returned.
+    """
     if until is None:
         return trace.marks
     found = [i for i, mark in enumerate(trace.marks) if mark.step == until]
@@ -123,7 +130,10 @@ def marks_of(trace: Trace, until: int | None) -> list[Mark]:
 
 
 def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
-    """Replays one trace per run segment in order, and describes the first mismatches, if any.
+    """Replays a run, and returns a message for each model that differs from its recorded checksum.
+
+    The replay stops at the first step with a mismatch. `legs` holds the run's traces (event logs)
+    in order: one from its start, and one more for each time that it was resumed.
 
     Raises:
       ValueError: If the traces are incomplete.
@@ -132,12 +142,13 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
         if len(leg.gradients) != run.config.nodes:
             raise ValueError(
                 f"the trace from step {leg.start} has {len(leg.gradients)} workers and a later one "
-                f"has {run.config.nodes}; an elastic run replays only up to its first resize"
+                f"has {run.config.nodes}; an elastic run can be replayed only up to the first "
+                "change in its number of workers"
             )
         if leg.lost:
             raise ValueError(
-                f"the trace from step {leg.start} cannot be replayed: the last events of workers "
-                f"{', '.join(map(str, leg.lost))} were lost with them"
+                f"the trace from step {leg.start} cannot be replayed: workers "
+                f"{', '.join(map(str, leg.lost))} died before their last events were saved"
             )
     if run.config.restore is None:
         state = run.initial_state()
@@ -174,14 +185,21 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
 
 
 def _end(events: Sequence[Event], cut: int) -> int:
-    """Returns the number of events up to and including the snapshot numbered `cut`."""
+    """Returns how many of a worker's events to replay to reach the "cut" event numbered `cut`.
+
+    A "cut" event records that the worker copied its model for a checkpoint or an evaluation. The
+    count includes that event.
+    """
     return next(
         i + 1 for i, event in enumerate(events) if event.kind == "cut" and event.number == cut
     )
 
 
 def main(argv: Sequence[str]) -> int:
-    """Replays a run up to the given trace. Returns 0 if equal, 1 if not, and 2 on bad input."""
+    """Replays an asynchronous run through the trace file in `argv[1]`, and returns an exit code.
+
+    The code is 0 if the replayed models equal the recorded ones, 1 if not, and 2 on bad input.
+    """
     console = screen()
     if len(argv) != 2 or "--help" in argv:
         console.print(str(__doc__))
@@ -207,7 +225,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def start() -> int:
-    """Replays the trace named on the command line."""
+    """Runs `jaxdec replay` with the command-line arguments, and returns its exit code."""
     return main(sys.argv)
 
 

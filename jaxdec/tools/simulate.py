@@ -3,7 +3,8 @@
 Run: jaxdec simulate --config=FILE --workdir=DIR [--config.field=value]
 
 Gradients and averages are really computed, but their durations come from `config.clock`. Runs are
-bitwise reproducible, including their virtual times. `config.clock.method` determines the engine.
+bitwise reproducible, including their virtual times. `config.clock.method` selects AD-PSGD,
+all-reduce, synchronous gossip or a parameter server.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
 """Train from a config: jaxdec train --config=configs/NAME.py --workdir=DIR [--config.FIELD=VALUE].
 
---config takes a file or the name of a recipe. --workdir takes a folder or a gs:// URL that belongs
-to this run: the same command resumes it, and --config.mode=evaluate evaluates its newest
-checkpoint.
+--config takes a file or the name of a built-in config (a recipe). --workdir takes a folder or a
+gs:// URL that belongs to this run: the same command resumes it, and --config.mode=evaluate
+evaluates its newest checkpoint.
 
 Several processes find each other under jaxdec launch, Slurm, Open MPI, Kubernetes and on Cloud TPU
 pods. To start them by hand, pass --coordinator=HOST:PORT --processes=N --process=I. Behind a
@@ -18,7 +18,11 @@ from jaxdec.training.run_context import keep_compiled
 
 
 def main(_: Sequence[str]) -> None:
-    """Trains. Exits with 2 for a config that cannot run, 1 after a failure, 75 to be restarted."""
+    """Runs `jaxdec train`.
+
+    Exits with 2 if the config cannot run, with 1 if training fails, and with 75 if the run was
+    interrupted and should be restarted.
+    """
     config = command.CONFIG.value
     with command.failures():
         folder = command.workdir()

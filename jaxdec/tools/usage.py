@@ -16,7 +16,7 @@ def show(doc: str) -> None:
 
 
 def text(doc: str, width: int = 80) -> str:
-    """Returns the help text: the command's description, the recipes and the config fields.
+    """Returns the help text: the command's description, the built-in configs and their fields.
 
     Args:
       doc: The command's description.

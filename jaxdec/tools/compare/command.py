@@ -13,7 +13,7 @@ from jaxdec.tools.compare.comparison import X_AXES, Comparison
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Runs the command, and returns 2 after a one-line error."""
+    """Runs `jaxdec compare`. On failure, prints one line to stderr and returns exit code 2."""
     parser = argparse.ArgumentParser(prog="jaxdec compare", description=__doc__)
     parser.add_argument("dirs", nargs="+", metavar="DIR", help="a workdir, or a folder of workdirs")
     parser.add_argument("--png", default="comparison.png", help="the figure (default: %(default)s)")

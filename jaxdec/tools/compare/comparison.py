@@ -1,4 +1,4 @@
-"""The table and figure of a comparison."""
+"""The result of `jaxdec.compare`, which tabulates and plots the metrics of several runs."""
 
 import html
 import math
@@ -21,11 +21,11 @@ class Comparison:
     """The runs of `jaxdec.compare`. Print it for a table of their final metrics.
 
     Attributes:
-      results: For each variant, one `Result` per seed at the chosen learning rate. A seed that
-        diverged has None.
+      results: For each variant (a named set of `fit` arguments), one `Result` per seed at the
+        chosen learning rate. A seed that diverged has None.
       outcomes: The configs and metrics of the same runs, including those that diverged.
-      tuning: For each variant with a grid, `{learning rate: loss}`, averaged over seeds. The loss
-        is infinite if a seed diverged.
+      tuning: For each variant whose learning rate was tuned, `{learning rate: loss}`, averaged over
+        seeds. The loss is infinite if a seed diverged.
     """
 
     def __init__(
@@ -73,8 +73,8 @@ class Comparison:
         A curve ends at the last step that all its seeds reached.
 
         Args:
-          x: The horizontal axis: steps, bytes sent per node, or seconds as the runtime model
-            predicts them for one node per host.
+          x: The horizontal axis: steps, bytes sent per node, or seconds. Seconds are predicted from
+            `link` and `compute_seconds`, assuming one node per host.
           y: The metric, such as "eval/accuracy". Defaults to the test loss, or to the training loss
             if there is no test set.
           link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`.
@@ -129,14 +129,14 @@ class Comparison:
 
     @property
     def _metrics(self) -> list[str]:
-        """The names of all scalar metrics, with those of the main test set and losses first."""
+        """The names of all scalar metrics, sorted by prefix, such as "eval/", with losses first."""
         names = {name for runs in self.outcomes.values() for run in runs for name in run.history}
         scalars = (name for name in names if not name.endswith("_nodes"))
         return sorted(scalars, key=lambda x: (x.rpartition("/")[0], not x.endswith("/loss"), x))
 
     @property
     def _scores(self) -> list[str]:
-        """The metrics in the table."""
+        """The names of the metrics to tabulate: all test metrics, or else the training loss."""
         tests = [name for name in self._metrics if name.startswith("eval/")]
         return tests or [name for name in self._metrics if name == "train/loss"]
 

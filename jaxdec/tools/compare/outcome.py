@@ -18,7 +18,7 @@ class Outcome:
       config: The run's config.
       history: Each metric as `{step: value}`.
       summary: The run's summary, which is empty unless it finished.
-      learning_rate: The run's entry of `learning_rates`, if there is a grid.
+      learning_rate: The run's learning rate, if `jaxdec.compare` was given `learning_rates` to try.
       diverged: The error message if the run diverged.
     """
 
@@ -51,7 +51,10 @@ def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:
 
 
 def mean_and_error(values: Sequence[Any]) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the mean over seeds (the first axis) and its standard error, or NaN for one seed."""
+    """Returns the mean over seeds (the first axis) and its standard error.
+
+    With a single seed, the standard error is NaN.
+    """
     with np.errstate(invalid="ignore"):
         mean = np.mean(values, axis=0)
         if len(values) == 1:

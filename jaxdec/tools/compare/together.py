@@ -1,4 +1,4 @@
-"""Trains a batch of simulated runs, each with its own metrics, checkpoints and callbacks."""
+"""Trains several runs at once on one device, with separate metrics, checkpoints and callbacks."""
 
 from collections.abc import Callable, Sequence
 
@@ -20,13 +20,12 @@ def train(
     """Trains runs that are at the same step until each has finished, stopped or diverged.
 
     Args:
-      contexts: The open runs.
+      contexts: Each run's training state, log and checkpoints.
       rates: Each run's learning rate.
       optimizer: Creates the optimizer for a learning rate.
       after_step: Receives the number of runs that took a step, and returns whether to stop.
 
-    Returns:
-      For each run, the measurements for its summary, or the error with which it diverged.
+    Returns: For each run, its speed and bytes sent per step, or the error with which it diverged.
     """
     runs = [context.run for context in contexts]
     first, start = runs[0], int(contexts[0].state.step)
@@ -44,7 +43,7 @@ def train(
         return {i: x for i, x in enumerate(reporters) if i not in diverged and not x.is_stopped}
 
     def record() -> None:
-        """Gives each run its metrics since the last call, and notes the runs that diverged."""
+        """Passes the buffered training metrics to each run's reporter, and notes diverged runs."""
         steps = jax.tree.map(np.asarray, pending)
         pending.clear()
         for reporter in reporters:

@@ -1,4 +1,4 @@
-"""`jaxdec.compare`, which trains several variants over seeds and learning rates."""
+"""`jaxdec.compare`, which trains several configurations over seeds and learning rates."""
 
 import contextlib
 import dataclasses
@@ -58,7 +58,8 @@ def compare(
     Args:
       model: The model, as for `fit`. Pass a function that builds it to vary the weights by seed.
       loss: The loss function, as for `fit`.
-      variants: For each name, the arguments that differ from the shared ones.
+      variants: The configurations to compare, as {name: arguments of `fit`}. A variant's arguments
+        override those of this call.
       train: The training data, as for `fit`.
       test: The test data, as for `fit`.
       validation: The data whose final loss selects each variant's learning rate.
@@ -133,7 +134,10 @@ def compare(
 
 @dataclasses.dataclass
 class _Trial:
-    """One run of a variant. `path` is its folder, relative to the comparison's workdir."""
+    """One run of a compared configuration, with one seed and one learning rate.
+
+    `path` is the run's folder, relative to the comparison's workdir.
+    """
 
     seed: int
     rate: float | None
@@ -160,7 +164,10 @@ def _train_variant(
     root: storage.Path | None,
     bar: ProgressBar,
 ) -> list[_Trial]:
-    """Trains every seed and rate of a variant. `example` is one of its runs, already built."""
+    """Trains one compared configuration with every combination of seed and learning rate.
+
+    `example` is one of these runs, already built. It determines how many can be batched together.
+    """
     trials = [
         _Trial(seed, rate, workdirs.run_path(str(name), seed, rate))
         for rate, seed in itertools.product(variant.rates, seeds)
@@ -198,7 +205,11 @@ def _train_batch(
     root: storage.Path | None,
     bar: ProgressBar,
 ) -> None:
-    """Trains simulated runs together. Without `optimizer`, they have the same learning rate."""
+    """Trains the runs in `trials` together on one device, and stores each result in its trial.
+
+    `optimizer` creates the optimizer for a learning rate. If it is None, all runs must have the
+    same learning rate.
+    """
     with contextlib.ExitStack() as stack:
         runs = []
         for trial in trials:
@@ -236,7 +247,10 @@ def _train_batch(
 
 
 def _choose_rate(name: str, trials: Sequence[_Trial], study: Comparison) -> Sequence[_Trial]:
-    """Returns the trials with the best learning rate, and adds the grid's losses to `study`."""
+    """Returns the runs in `trials` whose learning rate has the lowest mean final loss over seeds.
+
+    The mean loss of every learning rate is stored in `study.tuning[name]`.
+    """
     by_rate = {
         x.rate: [y for y in trials if y.rate == x.rate] for x in trials if x.rate is not None
     }
@@ -281,7 +295,7 @@ def _job(request: arguments.Request) -> contextlib.AbstractContextManager[World 
 
 @contextlib.contextmanager
 def _naming(variant: str) -> Iterator[None]:
-    """Adds the variant's name to errors about its arguments."""
+    """Prefixes a `ConfigError` with `variant`, the name of the compared configuration."""
     try:
         with arguments.keyword_errors():
             yield

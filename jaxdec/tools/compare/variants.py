@@ -1,4 +1,4 @@
-"""Expands the variants of a comparison into the arguments of single runs."""
+"""Builds the `fit` arguments for each configuration, seed and learning rate of a comparison."""
 
 import copy
 import dataclasses
@@ -21,10 +21,11 @@ _Tee = type(itertools.tee([0])[0])
 
 
 class Variant:
-    """The arguments of `fit` that all seeds and learning rates of a variant share.
+    """One configuration in a comparison: the arguments of `fit`, except seed and learning rate.
 
     Attributes:
-      rates: The learning rates to try in ascending order, or [None] if there is no grid.
+      rates: The learning rates to try in ascending order, or [None] if the learning rate is not
+        tuned.
     """
 
     def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
@@ -36,7 +37,10 @@ class Variant:
         given |= replayable(overrides)
         for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
             if name in given:
-                raise ConfigError(f"{name}={given[name]!r} is set per run; use compare's {instead}")
+                raise ConfigError(
+                    f"{name}={given[name]!r} cannot be set for single runs; "
+                    f"use compare's {instead} argument"
+                )
         if (validation := given.pop(VALIDATION)) is not None:
             test = {} if given["test"] is None else {"": given["test"]}
             given["test"] = test | {VALIDATION: validation}
@@ -44,7 +48,7 @@ class Variant:
         self._arguments = given
 
     def request(self, seed: int, rate: Any) -> arguments.Request:
-        """Returns the parsed arguments of one run."""
+        """Returns the parsed `fit` arguments of the run with this seed and learning rate."""
         given = self._arguments | {
             name: _rewound(self._arguments[name]) for name in ("train", "test")
         }
@@ -57,7 +61,10 @@ class Variant:
         return arguments.parse(**given, seed=seed)
 
     def traced_optimizer(self, run: Run) -> batched.AtRate | None:
-        """Returns the optimizer as a function of a traced rate, or None if it needs a constant."""
+        """Returns a function that builds the optimizer from a learning rate that JAX traces.
+
+        Returns None if there is only one learning rate, or if the optimizer needs a concrete value.
+        """
         if len(self.rates) == 1:
             return None
         if isinstance(self._arguments["optimizer"], str | None):
@@ -77,7 +84,10 @@ class Variant:
 
 
 def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Makes one-shot iterators among the data keep their batches, so that every run gets them."""
+    """Returns the `fit` arguments `given`, with data iterators wrapped to cache their batches.
+
+    Every run of a comparison can then read the same batches, even from a generator.
+    """
 
     def keep(data: Any) -> Any:
         if isinstance(data, EachNode):
@@ -91,7 +101,7 @@ def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _rewound(data: Any) -> Any:
-    """Returns data from `replayable`, with iterators that start at their first batch."""
+    """Returns `data` with each caching iterator replaced by a copy at its first batch."""
     if isinstance(data, EachNode):
         return EachNode(lambda node: _rewound(data.load(node)))
     if type(data) is dict:
@@ -112,7 +122,10 @@ def _grid(rates: Iterable[float] | None) -> list[float] | list[None]:
 
 
 def _with_rate(optimizer: Any, rate: Any) -> Any:
-    """Binds the rate to `optimizer(rate)` or `optimizer(gossip, rate)`."""
+    """Passes the learning rate to a factory, `optimizer(rate)` or `optimizer(gossip, rate)`.
+
+    Returns the optimizer in the first case, and a function of `gossip` in the second.
+    """
     if not callable(optimizer):
         raise ConfigError(
             "learning_rates needs a function of the rate, but optimizer is already built; pass "

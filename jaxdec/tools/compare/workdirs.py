@@ -1,4 +1,4 @@
-"""Reads the outcomes of runs from their workdirs, without executing code or loading models."""
+"""Reads configs and metrics from workdirs, without executing code or loading models."""
 
 import hashlib
 import json
@@ -31,14 +31,15 @@ def run_path(variant: str, seed: int, rate: float | None) -> str:
 
 
 def index_entry(path: str, outcome: Outcome) -> dict[str, Any]:
-    """Returns a run's entry in `INDEX`."""
+    """Returns a run's entry in comparison.json: its folder, learning rate and divergence error."""
     return {"folder": path, "learning_rate": outcome.learning_rate, "diverged": outcome.diverged}
 
 
 def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
-    """Returns the variants in workdirs of `compare`, workdirs of runs, or folders of such.
+    """Reads the configs and metrics of all runs in `folders` and their subfolders.
 
-    Runs that differ only in their seed become one variant.
+    A folder may be the workdir of one run or of `jaxdec.compare`. The result maps a label to each
+    group of runs that differ only in their seed.
     """
     found = list(dict.fromkeys(each for folder in folders for each in _find(folder)))
     studies = [folder for folder in found if (folder / INDEX).exists()]
@@ -88,7 +89,11 @@ def _outcome(folder: storage.Path, **fields: Any) -> Outcome:
 
 
 def _identity(folder: storage.Path, config: ConfigDict) -> str:
-    """Describes a run apart from its seed. The config alone omits a user's loss and optimizer."""
+    """Returns a string that is equal for runs that differ only in their seed.
+
+    It includes the workdir's fingerprints of the user's loss, optimizer and data, which the config
+    does not describe.
+    """
     recorded = _read_json(folder / fingerprint.FILE)
     parts = [config.to_dict() | {"seed": None}, recorded.get("probes"), recorded.get("data")]
     return json.dumps(parts, sort_keys=True)

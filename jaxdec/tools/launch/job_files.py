@@ -10,10 +10,10 @@ FILES = {"slurm": "slurm.sbatch", "jobset": "jobset.yaml", "mpirun": "mpirun.sh"
 
 
 def render(kind: str, processes: int | None, gpus: int | None, program: Sequence[str]) -> str:
-    """Returns a job file. Whatever is not given keeps the file's own value.
+    """Returns the text of a cluster job file. Unset arguments keep the template's defaults.
 
     Args:
-      kind: A key of `FILES`.
+      kind: "slurm", "jobset" (Kubernetes) or "mpirun".
       processes: The number of hosts. mpirun takes it from its hostfile instead.
       gpus: The number of GPUs to request per host. mpirun does not request any.
       program: A script or a jaxdec command, with its arguments.

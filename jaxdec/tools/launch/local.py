@@ -66,7 +66,11 @@ class Launcher:
             reader.start()
 
     def command_for(self, command: Sequence[str], job: launchers.Job) -> Sequence[str]:
-        """Returns the command line of one process, whose place is in its environment."""
+        """Returns the command line for one process. Subclasses can override this to add flags.
+
+        By default `command` is unchanged, because each process reads its index from the
+        environment.
+        """
         del job
         return command
 
@@ -117,7 +121,9 @@ def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None
     """
     folders = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
     if (mpirun := shutil.which("mpirun", path=folders)) is None:
-        raise ConfigError("the engines host and async need mpirun; run pip install 'jaxdec[async]'")
+        raise ConfigError(
+            "engine='host' and engine='async' need mpirun; run pip install 'jaxdec[async]'"
+        )
     options = ["--with-ft", "ulfm", "--bind-to", "none", "--oversubscribe", "--tag-output"]
     if os.geteuid() == 0:  # As is usual in containers.
         options.append("--allow-run-as-root")

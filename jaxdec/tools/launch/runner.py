@@ -1,4 +1,7 @@
-"""Connects a process of `jaxdec launch`, then runs the script: runner ENGINE SCRIPT ARGUMENTS."""
+"""Calls `jaxdec.initialize` and then runs the user's script, in each process of `jaxdec launch`.
+
+Usage: python -m jaxdec.tools.launch.runner ENGINE SCRIPT ARGUMENTS
+"""
 
 import os
 import runpy

@@ -21,7 +21,7 @@ Gradient = Callable[[int, Model, int], tuple[PyTree, PyTree, PyTree]]
 
 
 class Applied(NamedTuple):
-    """The record of one applied gradient."""
+    """A record of one gradient update: its worker, virtual time, staleness and metrics."""
 
     worker: int
     seconds: float  # the virtual time at which it was applied
@@ -93,7 +93,7 @@ class Asynchronous:
             self._applied.clear()
 
     def begin(self, worker: int) -> None:
-        """Starts a worker's next gradient, unless the run's budget of gradients is used up."""
+        """Starts a worker's next gradient computation, unless the run needs no more gradients."""
         raise NotImplementedError
 
     def next_number(self, worker: int) -> int:
@@ -103,7 +103,11 @@ class Asynchronous:
     def apply(
         self, read: "Read", replica: Replica, number: int | None = None, averages: int = 0
     ) -> None:
-        """Computes the gradient at the model that was read, and applies it to the replica."""
+        """Computes the gradient at `read.model`, a possibly stale model, and updates `replica`.
+
+        `number` overrides the gradient's sequence number. `averages` is the worker's current count
+        of pairwise averages, which is used to measure staleness.
+        """
         metrics, grads, statistics = self._gradient(read.worker, read.model, read.number)
         step = read.ticket // self.cluster.workers
         replica.apply(grads, statistics, read.number if number is None else number, step)
@@ -114,7 +118,10 @@ class Asynchronous:
 
 
 class Read(NamedTuple):
-    """A gradient in progress: the model that it uses, and the counters when it was read."""
+    """A gradient computation in progress, with the model that the worker read at its start.
+
+    It also holds the counts of updates and averages at that time, to measure staleness.
+    """
 
     worker: int
     ticket: int
@@ -142,12 +149,13 @@ class _Peer:
 
 
 class AdPsgd(Asynchronous):
-    """Simulates AD-PSGD workers, mirroring the two threads of the real `Worker`.
+    """Simulates AD-PSGD workers, which compute gradients and average models concurrently.
 
     Each gradient is computed at the model as it was read, and applied to the model as it is when
-    the computation ends. After each gradient, an active worker requests an exchange with a random
-    neighbour, one exchange at a time. A passive worker serves requests in order, and the two models
-    are sent simultaneously.
+    the computation ends. Workers are either active (they initiate exchanges) or passive (they
+    answer). After each gradient, an active worker requests an exchange with a random neighbour, one
+    exchange at a time. A passive worker serves requests in order, and the two models are sent
+    simultaneously.
 
     Args:
       cluster: the simulated cluster.

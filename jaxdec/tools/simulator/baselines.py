@@ -71,7 +71,8 @@ def allreduce_ends(cluster: Cluster, steps: int, bucket_bytes: float = math.inf)
     Args:
       cluster: the simulated cluster.
       steps: the number of steps.
-      bucket_bytes: the maximum bucket size. With infinity, one transfer follows the gradient.
+      bucket_bytes: the maximum bucket size. If it is infinite, the whole gradient is sent at once
+        after the backward pass.
 
     >>> from jaxdec.tools.runtime.network import Link
     >>> from jaxdec.tools.simulator.clock import Compute, GradientTimes, Network, NicQueues
@@ -95,9 +96,10 @@ def dpsgd_ends(
 ) -> Iterator[np.ndarray]:
     """Yields the time at which each worker finishes each step of synchronous gossip (D-PSGD).
 
-    Worker i finishes at F⁺ᵢ = max(Fᵢ + cᵢ, max_j Aⱼᵢ), where cᵢ is its gradient time and Aⱼᵢ the
-    arrival of neighbour j's model. Models are sent at the start of a step, so they overlap the
-    gradient, and a worker waits only for its neighbours in that round.
+    Worker i finishes at F⁺ᵢ = max(Fᵢ + cᵢ, max_j Aⱼᵢ), where Fᵢ is the end of its previous step, cᵢ
+    its gradient time and Aⱼᵢ the arrival time of neighbour j's model. Models are sent at the start
+    of a step, so they overlap the gradient computation, and a worker waits only for its neighbours
+    in that round.
 
     Args:
       cluster: the simulated cluster.
@@ -106,7 +108,7 @@ def dpsgd_ends(
       waits: whether to send after the gradient instead, for algorithms whose messages depend on it.
 
     Yields:
-      [n] virtual seconds.
+      For each step, an array with each worker's end time in virtual seconds.
 
     >>> import jaxdec
     >>> from jaxdec.tools.runtime.network import Link
@@ -164,7 +166,10 @@ class _Gossip:
             network.send(self.clock, worker, target, size, partial(self._arrive, target, step))
 
     def _arrive(self, worker: int, step: int) -> None:
-        """Records a received model or a finished gradient, and ends the step after the last."""
+        """Records that a worker received a neighbour's model or finished computing its gradient.
+
+        Once the worker has its gradient and all models for `step`, it begins the next step.
+        """
         self._arrivals[worker, step] += 1
         if self._arrivals[worker, step] == 1 + self._sources[step % self._period, worker]:
             del self._arrivals[worker, step]

@@ -29,7 +29,9 @@ PRESETS: dict[str, dict[str, float]] = {
 
 
 class Clock:
-    """An event queue that runs callbacks in order of virtual time, and ties in insertion order.
+    """An event queue that runs callbacks in order of virtual time.
+
+    Callbacks with equal times run in the order in which they were added.
 
     >>> clock, done = Clock(), []
     >>> for name, seconds in (("b", 2.0), ("a", 1.0), ("c", 2.0)):
@@ -62,14 +64,14 @@ class Clock:
 
 
 class GradientTimes:
-    """Samples the duration of each worker's successive gradients.
+    """Samples the duration of each worker's successive gradient computations.
 
     Args:
       workers: the number of workers.
       compute: a distribution of times, or measured seconds that each worker cycles through from a
         different offset.
       slow_factor: the slowdown of worker 0. It does not apply to pauses.
-      pause_probability: the probability that a gradient includes a pause.
+      pause_probability: the probability that a worker stalls during a gradient computation.
       pause_seconds: the length of a pause.
       seed: the random seed.
 
@@ -94,7 +96,7 @@ class GradientTimes:
         self._offsets = [worker * count // workers for worker in range(workers)]
 
     def next(self, worker: int) -> float:
-        """Returns the duration of a worker's next gradient in seconds."""
+        """Returns the duration of a worker's next gradient computation in seconds."""
         rng, (probability, pause) = self._rngs[worker], self._pause
         if isinstance(self._compute, Compute):
             seconds = self._compute.seconds(rng.standard_normal(1)).item()

@@ -44,7 +44,8 @@ class Method:
       cluster: the simulated cluster.
       events: the gradients in the order in which they are applied. Iterating runs the simulation.
       state: returns the current state of all workers, or of the parameter server.
-      asks: the passive neighbours of each active worker; empty except for AD-PSGD.
+      asks: for each AD-PSGD worker that initiates exchanges, the neighbours that it can choose
+        from. It is empty for other methods.
     """
 
     cluster: Cluster

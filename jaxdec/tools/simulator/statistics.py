@@ -22,7 +22,7 @@ class Throughput:
 
     @property
     def gradients(self) -> int:
-        """The number of gradients of all workers."""
+        """The total number of gradients that the workers have applied so far."""
         return int(self._counts.sum())
 
     def add(self, applied: Applied) -> None:
@@ -33,7 +33,7 @@ class Throughput:
         self._staleness[1] = np.maximum(self._staleness[1], staleness)
 
     def summary(self) -> dict[str, Any]:
-        """Returns the statistics of all gradients so far."""
+        """Returns the elapsed virtual time, the gradients per second, and the staleness so far."""
         means = (self._staleness[0] / self.gradients).tolist()
         most = self._staleness[1].tolist()
         return {
@@ -48,7 +48,10 @@ class Throughput:
 
 
 def mixing(meetings: np.ndarray) -> np.ndarray:
-    """Returns the mean of the pairwise mixing matrices W = I − ½(e_i − e_j)(e_i − e_j)ᵀ.
+    """Returns the mean mixing matrix over exchanges in which two workers average their models.
+
+    An exchange between i and j has the matrix I − ½(e_i − e_j)(e_i − e_j)ᵀ, where e_i is the i-th
+    unit vector.
 
     Args:
       meetings: the count or probability of exchanges between i and j; symmetric, [n, n].
@@ -75,9 +78,13 @@ def gap(matrix: np.ndarray) -> float:
 
 
 def odds(asks: Mapping[int, tuple[int, ...]], workers: int) -> np.ndarray:
-    """Returns each pair's exchange probability, [n, n], if all active workers are equally fast.
+    """Returns the probability that an exchange is between workers i and j, as a symmetric matrix.
 
-    The second eigenvalue of the mean mixing matrix is then 1 − ½λ₂(Σ p_e L_e).
+    `asks` maps each worker that initiates exchanges to the neighbours that it picks from uniformly.
+    All these workers are assumed to be equally fast.
+
+    The spectral gap of the mean mixing matrix is then half the second smallest eigenvalue of the
+    graph Laplacian with these probabilities as edge weights.
 
     >>> odds({0: (1, 2)}, 3).tolist()
     [[0.0, 0.5, 0.5], [0.5, 0.0, 0.0], [0.5, 0.0, 0.0]]
