@@ -5,6 +5,7 @@ import pathlib
 import signal
 import subprocess
 import sys
+from unittest import mock
 
 # Compilation dominates the tests, so skip LLVM's optimizations, also in subprocesses.
 os.environ.setdefault("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
@@ -41,6 +42,17 @@ def uncollected():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("jaxdec.trainer.release_memory", lambda: None)
         yield patch
+
+
+@pytest.fixture(autouse=True)
+def unregistered():
+    """Forgets the algorithms and topologies that a test registers."""
+    with (
+        mock.patch.dict("jaxdec.algorithms.NAMES"),
+        mock.patch.dict("jaxdec.algorithms.TABLE"),
+        mock.patch.dict("jaxdec.topology.NAMES"),
+    ):
+        yield
 
 
 @pytest.fixture

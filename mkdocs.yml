@@ -61,6 +61,7 @@ nav:
       - Fine-tuning a pretrained model: fine-tuning.md
       - Algorithms: algorithms.md
       - Topologies: topologies.md
+      - Your own algorithm: your-algorithm.md
       - Configs and recipes: configs.md
       - Data and models: data.md
       - Workdirs: files.md

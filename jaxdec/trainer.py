@@ -216,9 +216,9 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     source = restore.Source(folder, saved.step, saved.nodes)
     state, _ = restore.load_resized(source, like, run.placement, "mean")
     evaluation = run.evaluation()
-    scores = evaluation(state.params, state.statistics, int(state.step)) | run.final_scores(
-        evaluation, state
-    )
+    scores = evaluation(
+        state.params, state.statistics, int(state.step), state.node_weights
+    ) | run.final_scores(evaluation, state)
     return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
 
 

@@ -158,7 +158,7 @@ class AlikeRuns:
         trained = zip(self._runs, evaluations, *self.train(quiet=quiet), strict=True)
         for run, evaluation, state, metrics in trained:
             losses = np.asarray(metrics["train/loss_nodes"], np.float64)
-            scores = evaluation(state.params, state.statistics, int(state.step))
+            scores = evaluation(state.params, state.statistics, int(state.step), state.node_weights)
             scores |= run.final_scores(evaluation, state)
             yield {
                 "algorithm": config.algorithm.name,

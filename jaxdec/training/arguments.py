@@ -18,6 +18,8 @@ from ml_collections import ConfigDict
 from numpy.typing import ArrayLike
 
 from jaxdec import algorithms, errors, topology
+from jaxdec import topology as topologies
+from jaxdec.algorithms import table
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import script
 from jaxdec.distributed.world import World
@@ -157,7 +159,7 @@ def make_config(
 ) -> tuple[ConfigDict, Factory | None]:
     """Converts the arguments of `fit` to a config and, for a custom optimizer, its factory."""
     config, own = default_config(), None
-    config.task.file = OBJECTS
+    config.lock().task.file = OBJECTS
     for name, value in _plain(fields).items():
         if name not in config or name in REPLACED:
             raise ConfigError(
@@ -170,7 +172,10 @@ def make_config(
         else:
             value = {name: dict(value)}
         try:
-            config.lock().update(value)
+            # The options of a registered function are checked against its signature later.
+            is_open = _is_registered(name, value[name], optimizer)
+            with config.unlocked() if is_open else contextlib.nullcontext():
+                config.update(value)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             reason = " ".join(str(error).replace("\\n", " ").split())
             raise ConfigError(f"{name}={fields[name]!r}: {reason}") from error
@@ -199,6 +204,14 @@ def make_config(
         order = config.algorithm.order
         config.algorithm.name, own = own_algorithm(optimizer, order, allreduce=allreduce)
     return config, own
+
+
+def _is_registered(group: str, options: Any, optimizer: object) -> bool:
+    """Returns whether a group of options is for an algorithm or topology of the user's."""
+    registry = {"algorithm": table, "topology": topologies}.get(group)
+    if registry is None:
+        return False
+    return str(options.get("name", optimizer)) in registry.NAMES.keys() - registry.BUILTIN
 
 
 def _remedy(config: ConfigDict, name: str, value: Any) -> str:

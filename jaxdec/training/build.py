@@ -298,7 +298,7 @@ class Run:
         """Returns the mean model's `Task.scores`, which are computed once after training."""
         if self.task.scores is None:
             return {}
-        mean = evaluation.mean_model(state.params, state.statistics)
+        mean = evaluation.mean_model(state.params, state.statistics, state.node_weights)
         scores = self.task.scores(self.model.bind(*mean, self.model.frozen))
         return {f"eval/{name}": score for name, score in scores.items()}
 

@@ -125,7 +125,9 @@ def _trained(run: Run, method: Method, folder: storage.Path, console: Console) -
                 window = []
             if evaluates:
                 state = method.state()
-                log.evaluation(step, now | evaluation(state.params, state.statistics, step))
+                log.evaluation(
+                    step, now | evaluation(state.params, state.statistics, step, state.node_weights)
+                )
         evaluated = log.last_evaluation()
     title = f"{config.clock.method}, {n} workers"
     with storage.Mirror(folder / "plots") as mirror:

@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from jaxdec import storage
+from jaxdec.algorithms import table
 from jaxdec.data import digests, sources
 from jaxdec.data.normalize import columns
 from jaxdec.distributed import hosts
@@ -165,8 +166,9 @@ def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
         "loss or model": _attempt(probes.probe_loss, run.objective, sample, batch, run.model_shards)
     }
     optimizers = {"optimizer": run.algorithm.inner, "outer optimizer": run.algorithm.custom_outer}
+    is_registered = config.algorithm.name in table.NAMES.keys() - table.BUILTIN
     for name, algorithm in optimizers.items():
-        if algorithm is not None and algorithm.own is not None:
+        if algorithm is not None and (algorithm.own is not None or is_registered):
             arguments = algorithm, run.model.params, config.steps, run.model_shards
             found[name] = _attempt(probes.probe_optimizer, *arguments)
     hardware = _hardware() + (["sharded"] if run.model_shards > 1 else [])

@@ -28,6 +28,7 @@ from jaxdec.training.configuration.settings import (
     resolve,
     resolve_data,
 )
+from jaxdec.training.tasks.task import repeat_registrations
 
 
 @contextmanager
@@ -103,11 +104,13 @@ def validate(
     Raises:
       ConfigError: The config is invalid.
     """
+    repeat_registrations(config)
     _check_fields(config)
     settings = resolve(config)
     _check_mesh(config, settings, devices, abstract)
     _check_local_steps(config, settings)
     _check_options(config, settings)
+    _check_unbalanced_graph(settings)
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
     if settings.engine == "host":
@@ -283,6 +286,18 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
         )
     if config.task.file is None or outer.name not in factories.CUSTOM_ALGORITHMS:
         factories.make_outer(config, communication.make_gossip(settings))
+
+
+def _check_unbalanced_graph(settings: Settings) -> None:
+    """Checks that a column-stochastic graph is used with push-sum, or by the user's own code."""
+    if not (settings.topology.column_stochastic and settings.algorithm.gossips):
+        return
+    is_supported = settings.algorithm.name in (*algorithms.having(push_sum=True), factories.OWN)
+    if not is_supported or settings.engine != "spmd" or settings.sync is not None:
+        raise ConfigError(
+            f"config.topology={settings.topology.name} is only column-stochastic; use a doubly "
+            "stochastic graph, or the algorithm 'sgp' with config.engine='spmd' and no local steps"
+        )
 
 
 def _check_executables(settings: Settings, shapes: int, limit: int) -> None:

@@ -120,7 +120,9 @@ class Reporter:
         try:
             self.is_stopped = callbacks(
                 self.step,
-                lambda: self._evaluation.mean_model(state.params, state.statistics),
+                lambda: self._evaluation.mean_model(
+                    state.params, state.statistics, state.node_weights
+                ),
                 self._any_process,
             )
         finally:
@@ -131,7 +133,7 @@ class Reporter:
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
         """Evaluates `state` and logs the metrics. The last step adds the task's final scores."""
-        scores = self._evaluation(state.params, state.statistics, step)
+        scores = self._evaluation(state.params, state.statistics, step, state.node_weights)
         if step == self._run.config.steps:
             scores |= self._run.final_scores(self._evaluation, state)
         self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
