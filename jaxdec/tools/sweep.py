@@ -1,4 +1,6 @@
-"""Run a config's `sweep(add)`: jaxdec sweep --config=configs/NAME.py --workdir=DIR.
+"""Train a hyperparameter sweep: jaxdec sweep --config=configs/NAME.py --workdir=DIR.
+
+The config file lists the runs in a function `sweep(add)`, which calls `add` once per run.
 
 Runs that differ only in seed and learning rate are batched into one executable. Each finished run
 adds a line to DIR/results.jsonl. Repeating the command trains only the missing runs.
@@ -80,7 +82,7 @@ def configured(
     Args:
       get_config: Creates the base config.
       added: The overrides of each run.
-      path: The config file, which may define a task.
+      path: The config file, which may define its own model, loss and data in `task(config)`.
 
     Raises:
       ConfigError: One of the configs is invalid.
@@ -94,7 +96,9 @@ def configured(
                 task.record_file(config, path)
             config.update_from_flattened_dict(overrides)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
-            raise ConfigError(f"sweep adds {overrides}: {error}") from error
+            raise ConfigError(
+                f"sweep adds {overrides}, which the config rejects: {error}"
+            ) from error
         validate.validate(config)
         found.append((overrides, config))
     return found
@@ -209,7 +213,10 @@ def sweep(
 def _trained(
     programs: Sequence[Sequence[ConfigDict]], jobs: int
 ) -> Iterator[tuple[int, list[dict[str, Any]]]]:
-    """Yields the index and the results of each group of runs as it finishes."""
+    """Trains each group of configs in `programs` as one batch, using `jobs` processes.
+
+    Yields (index of the group, final metrics of its runs) as each group finishes.
+    """
     if jobs == 1:
         for number, members in enumerate(programs):
             yield number, list(AlikeRuns(members).results())
@@ -247,7 +254,7 @@ def _key(config: ConfigDict) -> str:
 
 
 def _lines(path: storage.Path) -> dict[str, dict[str, Any]]:
-    """Reads the finished runs by key, and skips a truncated line."""
+    """Reads results.jsonl as {config hash: results of the run}, skipping truncated lines."""
     found = {}
     for text in path.read_text().splitlines() if path.exists() else ():
         try:

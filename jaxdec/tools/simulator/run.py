@@ -1,4 +1,4 @@
-"""Runs a config on its virtual clock, and writes the outputs."""
+"""Implements `jaxdec simulate`: trains a config in simulated time, and writes the results."""
 
 from typing import Any
 
@@ -81,7 +81,10 @@ def timed(config: ConfigDict) -> dict[str, Any]:
 
 
 def resolved(config: ConfigDict) -> ConfigDict:
-    """Returns a copy of a config with its preset applied and the engine set for its method.
+    """Returns a copy of `config` that is ready to simulate.
+
+    The scenario named by `config.clock.preset`, such as a slow worker, is applied, and
+    `config.engine` is set to match `config.clock.method`.
 
     Raises:
       ConfigError: the preset is unknown, or `config.clock` is invalid.
