@@ -87,8 +87,9 @@ def fit(
         modules. It is not modified. It may also be a function of `rngs` or `key` that builds one,
         which lets a sharded model be initialized directly in its shards.
       loss: A function `loss(model, batch)` that returns the loss on one node's batch, or a pair of
-        the loss and a dict of metrics. It also receives `train` and `key` if its signature names
-        them, and `step` if it names that without a default. See `jaxdec.Task`.
+        the loss and a dict of metrics. If it has parameters called `train` or `key`, they receive
+        the training flag and a PRNG key. A parameter `step` without a default receives the step
+        number. See `jaxdec.Task`.
       train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
       test: The evaluation data, in any format of `train` except `each_node`, or a dict of named
@@ -97,25 +98,29 @@ def fit(
         function that takes a `Gossip` and returns a transform. Defaults to "accumulated_adamw".
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
         None, all parameters are trained.
-      workdir: A folder or `gs://` URL for metrics, plots and checkpoints. The same call resumes an
-        interrupted run, and `jaxdec.load` returns its result again. If None, nothing is written. A
-        call with another loss, optimizer or data is an error, unless `check_workdir=False`.
+      workdir: A folder or `gs://` URL for metrics, plots and checkpoints. Repeating the call
+        resumes an interrupted run, and `jaxdec.load` returns its result again. If None, nothing is
+        written. A call with another loss, optimizer or data is an error, unless
+        `check_workdir=False`.
       nodes: The number of model replicas. Defaults to the size of a given graph, or else to 8.
       topology: The communication graph: a name, a dict with "name" and options, a `Topology`, a
         NetworkX graph, or a mixing matrix.
       algorithm: "allreduce" to apply an optax `optimizer` to the mean gradient without gossip,
         or a dict with the hyperparameters of a named algorithm.
-      local_steps: The number of steps between exchanges, for slow links. If set, `optimizer` runs
-        without communication, and `outer` combines the nodes.
-      outer: The outer optimizer of `local_steps`, in any form that `optimizer` accepts, or as a
-        dict with "name" and hyperparameters. Defaults to "nesterov". See `algorithms.outer`.
-      delay: The number of steps until an exchange of `local_steps` takes effect.
-      fragments: The number of groups of parameters that `local_steps` exchanges in turn.
+      local_steps: The number of steps that each node takes between model exchanges, for slow
+        networks. If set, `optimizer` runs without communication, and `outer` combines the nodes.
+      outer: With `local_steps`, the optimizer that combines the nodes' models at each exchange.
+        Pass it in any form that `optimizer` accepts, or as a dict with "name" and hyperparameters.
+        Defaults to "nesterov". See `algorithms.outer`.
+      delay: With `local_steps`, the number of steps between starting an exchange and applying its
+        result. Training continues in the meantime.
+      fragments: With `local_steps`, the number of groups into which the parameters are split. The
+        groups are exchanged at different steps, which spreads out the traffic.
       steps: The number of training steps. Defaults to 1000.
       epochs: The number of passes over the training data, as an alternative to `steps`.
       batch_size: The global batch size, which is split evenly across nodes.
       accumulate: The number of microbatches per step, for gradient accumulation.
-      seed: The seed for the data partition, the batch order and the keys of model and loss.
+      seed: The seed for the data partition, the batch order and the PRNG keys of model and loss.
       mesh: The sizes of the device mesh axes. For example, `{"model": 4}` shards each node's
         parameters over four devices.
       log_every: The number of steps between records of the training metrics.
@@ -187,9 +192,10 @@ def fit(
 
 
 def release_memory() -> None:
-    """Frees a finished run, whose compiled functions hold the model and data in reference cycles.
+    """Runs the garbage collector to free the model and data of a finished run.
 
-    Python would rarely do so by itself, because it does not count memory held by arrays.
+    Compiled functions hold them in reference cycles. Python would rarely collect these by itself,
+    because it does not count the memory of arrays.
     """
     gc.collect()
 
@@ -235,7 +241,8 @@ def train_and_evaluate(
       world: The MPI processes, if the engine runs one node per process.
 
     Returns:
-      The run's summary. With asynchronous MPI workers it is empty except on the leader.
+      The run's summary. With asynchronous MPI workers it is empty except on the lowest surviving
+      rank.
 
     Raises:
       ConfigError: The config is invalid, or the folder holds a different run.
@@ -255,7 +262,9 @@ def train_and_evaluate(
 
 @dataclasses.dataclass
 class OpenRun:
-    """A run whose workdir is ready. `open_run` fills in the summary and records when it closes.
+    """A run whose workdir has been prepared for training, as yielded by `open_run`.
+
+    `summary` and `records` are filled in when that context manager exits.
 
     Attributes:
       run: The run, with the frozen parameters of its workdir.
@@ -264,7 +273,8 @@ class OpenRun:
       checkpoints: The run's checkpoints.
       folder: The workdir, if there is one.
       context: The inputs for an engine, or None if the run had already finished.
-      measured: What the engine returned. Setting it marks the run as finished.
+      measured: The throughput and traffic figures that the training loop returned. Setting them
+        marks the run as finished.
     """
 
     run: Run
@@ -364,7 +374,12 @@ def _start(
     source: restore.Source | None,
     snapshots: recovery.Snapshots | None,
 ) -> _Start:
-    """Returns the restored or initial state, its unlogged metrics, and where to save later ones."""
+    """Returns the starting state, any restored metrics not yet logged, and a checkpoint writer.
+
+    The state comes from the first of these that exists: `snapshots` (in-memory copies kept in case
+    a process dies), the run's newest checkpoint (`saved`, under MPI), and `source` (the checkpoint
+    that `config.restore` names). Otherwise, it is newly initialized.
+    """
     world, console = run.world, _console(run.world)
     config = run.config
     note = functools.partial(console.print, soft_wrap=True)
@@ -412,7 +427,11 @@ def _running(
     callbacks: Sequence[Callback],
     snapshots: recovery.Snapshots | None,
 ) -> Iterator[OpenRun]:
-    """Opens the logs, yields for training, and writes the summary and plots if `writes` is set."""
+    """Opens the logs and yields an `OpenRun`, which the caller then trains.
+
+    `started` holds the starting state, its pending metrics and the checkpoint writer. If `writes`
+    is true, this process writes the logs and, after training, the summary and plots.
+    """
     config, world, console = run.config, run.world, _console(run.world)
     state, window, checkpoints = started
     start = int(state.step)
@@ -493,7 +512,10 @@ def result_of(trained: OpenRun, world: World | None) -> Result:
 
 
 def _kept_model(trained: OpenRun) -> best.Best | None:
-    """Returns the mean model that a callback kept, from the workdir or else from memory."""
+    """Returns the mean model that a callback such as `KeepBest` selected, or None.
+
+    It is read from the workdir if the run has one, and otherwise from memory.
+    """
     if trained.folder is not None:
         return best.read(trained.folder)
     assert trained.context is not None

@@ -1,4 +1,4 @@
-"""The version 0.1 steps and evaluation for classifiers given as an `apply` function.
+"""Training steps and evaluation with the API of jaxdec 0.1, which took an `apply` function.
 
 `apply(params, statistics, inputs, key=)` comes from `models.functional`. These adapters call
 `jaxdec.training.step`, which accepts any loss.
@@ -88,7 +88,12 @@ def make_gradient_beside(
     accumulate: int = 1,
     spread: step.Interleave,
 ) -> Callable[..., Any]:
-    """Like `make_gradient`, but the function also takes `mix` and returns the mixed parameters."""
+    """Returns a function that computes a classifier's gradient while it gossips the parameters.
+
+    The function maps `(params, statistics, batch, key, mix)` to `((loss, accuracy, gradient),
+    statistics, mixed_params)`, where `mix` performs the gossip. `spread` transforms the microbatch
+    loop so that its collectives are interleaved with its computation.
+    """
     gradient = step.make_gradient(
         objective_of(apply, label_smoothing, dtypes), accumulate=accumulate, interleave=spread
     )
@@ -128,9 +133,10 @@ def make_node_step_beside(
     seed: int,
     spread: step.Interleave,
 ) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
-    """Like `make_node_step`, but overlaps gossip with the gradient computation.
+    """Returns one node's training step, in which gossip overlaps the gradient computation.
 
-    `on_mixed` and `spread` are the `replaces_params` and `interleave` of `step.Overlapped`.
+    `on_mixed` says whether the update needs only the parameters after gossip. `spread` transforms
+    the microbatch loop so that its collectives are interleaved with its computation.
     """
     node_step = step.make_node_step(
         objective_of(model.apply, label_smoothing, model.dtypes),
@@ -149,7 +155,7 @@ def _of_labels(node_step: step.NodeStep, state: TrainState, batch: Batch, *, pha
 
 
 class Evaluation(evaluate.Evaluation):
-    """An `evaluate.Evaluation` of an `apply` function on `examples`, in batches of `batch_size`."""
+    """Evaluates a classifier, given as an `apply` function, on `examples` (the jaxdec 0.1 API)."""
 
     def __init__(
         self,

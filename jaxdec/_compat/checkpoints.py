@@ -21,7 +21,11 @@ Flat = dict[tuple[str, ...], np.ndarray]
 def open_latest(
     folder: storage.Path, named: str, config: ConfigDict, like: TrainState
 ) -> tuple[Checkpoints, int]:
-    """Returns a workdir's checkpoints and their newest step. See `restore.open_compatible`."""
+    """Returns a workdir's read-only `Checkpoints` and the step of the newest checkpoint.
+
+    That checkpoint must match the shapes of the state `like`. `named` is how error messages refer
+    to the workdir.
+    """
     step = restore.open_compatible(folder, named, config, like).step
     return Checkpoints(folder, read_only=True), step
 
@@ -35,7 +39,11 @@ def read_nodes(folder: storage.Path) -> tuple[int, Flat, Flat]:
 
 
 def as_saved(checkpoints: Checkpoints | InMemory, step: int, like: TrainState) -> TrainState:
-    """Restores all nodes of a checkpoint: to host memory if `like` has another number of them."""
+    """Restores a checkpoint with as many nodes as it was saved with.
+
+    If the template state `like` has that many nodes, its shardings are used. Otherwise, the result
+    is in host memory.
+    """
     if isinstance(checkpoints, Checkpoints):
         saved_nodes = checkpoints.num_nodes(step)
         if saved_nodes != _num_nodes(like):
@@ -48,7 +56,10 @@ def _num_nodes(state: TrainState) -> int:
 
 
 def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:
-    """Resizes a state in host memory to `n` nodes. See `load_resized` for the rules.
+    """Resizes a state in host memory from m nodes to `n`.
+
+    With the rule "mean", every node gets the mean state. With "nearest", node i gets the state of
+    node ⌊i · m/n⌋.
 
     Integer counters are equal on all nodes, so they are copied rather than averaged.
 

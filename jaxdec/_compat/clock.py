@@ -1,4 +1,4 @@
-"""The simulator's `Compute` and `Network` classes with their original numeric arguments."""
+"""The simulator's `Compute` and `Network` classes, with the constructors of earlier versions."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ INFINITE = float("inf")
 
 
 class Compute(GradientTimes):
-    """Samples gradient times with a given mean and relative standard deviation."""
+    """Samples gradient computation times with a given mean and relative standard deviation."""
 
     def __init__(
         self,

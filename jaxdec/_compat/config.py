@@ -1,4 +1,4 @@
-"""The version 0.1 functions of a config, whose results now come from its resolved `Settings`."""
+"""Helper functions of jaxdec 0.1 that take a config, implemented with the current `Settings`."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -23,24 +23,28 @@ def make_gossip(
     specs: PyTree = None,
     size: float = 0,
 ) -> Gossip:
-    """See `communication.make_gossip`."""
+    """Returns the `Gossip` operator of a config.
+
+    See `communication.make_gossip`. `specs` are the parameters' PartitionSpecs, and `size` is their
+    size in bytes.
+    """
     return communication.make_gossip(resolve(config, topology), platform, specs, size)
 
 
 def overlaps_gradient(config: ConfigDict, topology: Topology, platform: str) -> bool:
-    """See `communication.overlaps_gradient`."""
+    """Returns whether the step mixes the parameters in place while it computes the gradient."""
     return communication.overlaps_gradient(resolve(config, topology), platform)
 
 
 def compiler_options(
     config: ConfigDict, topology: Topology, platform: str = ""
 ) -> compiler.Options:
-    """See `communication.compiler_options`."""
+    """Returns the XLA options for a config's training step on `platform`."""
     return communication.compiler_options(resolve(config, topology), platform)
 
 
 def make_specs(config: ConfigDict, model: nnx.Module, params: PyTree) -> PyTree:
-    """See `build.parameter_specs`."""
+    """Returns PartitionSpecs that shard `params` over the mesh axis "model", or None without it."""
     return build.parameter_specs(_resolve(config), model, params)
 
 
@@ -51,45 +55,51 @@ def make_batches(
     nodes: Sequence[int] | None = None,
     steps: int | None = None,
 ) -> data.Batches:
-    """See `Settings.batches`."""
+    """Returns the training batches of `nodes` for the first `steps` steps (by default, all).
+
+    `parts` lists the indices of each node's examples in `dataset`.
+    """
     return _resolve(config).batches(dataset, parts, nodes, steps)
 
 
 def batch_shapes(config: ConfigDict, *, abstract: bool = False) -> int:
-    """See `BuiltinData.batch_shapes`."""
+    """Returns the number of distinct batch shapes in the config's built-in dataset."""
     return resolve_data(config, _resolve(config), abstract=abstract).batch_shapes
 
 
 def lift_of(config: ConfigDict) -> str:
-    """See `Settings.lift`."""
+    """Returns "mesh" if the nodes are spread over a device mesh, and otherwise "simulate"."""
     return _resolve(config).lift
 
 
 def batch_axes(config: ConfigDict) -> tuple[str, ...]:
-    """See `MeshSettings.batch_axes`."""
+    """Returns the mesh axes over which a node's batch is split."""
     return resolve_mesh(config).batch_axes
 
 
 def devices_of_batch(config: ConfigDict) -> int:
-    """See `MeshSettings.batch_shards`."""
+    """Returns the number of devices over which a node's batch is split."""
     return resolve_mesh(config).batch_shards
 
 
 def waits_for_gradient(config: ConfigDict) -> bool:
-    """See `AlgorithmSettings.waits_for_gradient`."""
+    """Returns whether the algorithm has gossip that cannot start until the gradient is computed."""
     return _resolve(config).algorithm.waits_for_gradient
 
 
 def phases(config: ConfigDict, topology: Topology) -> tuple[int, ...]:
-    """See `Settings.phases`."""
+    """Returns the index of the gossip round for each step of one repeating cycle of training."""
     return resolve(config, topology).phases
 
 
 def check_node_axis(config: ConfigDict) -> None:
-    """See `validate.check_axis_spans_nodes`."""
+    """Raises a `ConfigError` if collectives over the axis "node" would not reach all nodes."""
     validate.check_axis_spans_nodes(_resolve(config))
 
 
 def _resolve(config: ConfigDict) -> Settings:
-    """Resolves a config for callers that do not need its topology to be valid."""
+    """Converts a config to `Settings`, with an edgeless graph in place of its topology.
+
+    This serves callers that do not use the topology, and must work even if it is invalid.
+    """
     return resolve(config, isolated(config.nodes))

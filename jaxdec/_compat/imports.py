@@ -15,7 +15,10 @@ from jaxdec._compat.names import MOVED, RENAMED
 
 
 def install() -> None:
-    """Installs the hook ahead of Python's own finders, which would import a moved file twice."""
+    """Installs the import hook that redirects old jaxdec module paths to the current ones.
+
+    It goes ahead of Python's own finders, which would import a moved file a second time.
+    """
     sys.meta_path.insert(0, _Finder())
 
 
@@ -31,7 +34,10 @@ def _current_paths(module: str) -> list[str]:
 
 @functools.cache
 def _former_attributes() -> dict[str, dict[str, str]]:
-    """Returns {module: {attribute that it no longer defines: key in MOVED or RENAMED}}."""
+    """Returns {module: {old attribute name: its key in the table `MOVED` or `RENAMED`}}.
+
+    These are the attributes that each module had in earlier versions and no longer defines.
+    """
     attributes: dict[str, dict[str, str]] = {}
     for key in (*MOVED, *RENAMED):
         module, _, name = f"jaxdec.{key}".rpartition(".")

@@ -54,7 +54,10 @@ MODULES = {f"jaxdec.{key.partition(':')[0]}" for key in (*MEMBERS, *PARAMETERS)}
 
 
 def add_aliases(module: types.ModuleType) -> None:
-    """Applies the entries of `MEMBERS` and `PARAMETERS` that belong to `module`."""
+    """Makes the old names of renamed class members and keyword arguments work in `module`.
+
+    The tables `MEMBERS` and `PARAMETERS` list these names.
+    """
     for key in MEMBERS | PARAMETERS:
         path, _, qualified = key.partition(":")
         if f"jaxdec.{path}" != module.__name__:
@@ -68,7 +71,7 @@ def add_aliases(module: types.ModuleType) -> None:
 
 
 class _Alias:
-    """A descriptor that forwards to another member, or to an adapter function."""
+    """A descriptor that forwards an old attribute name to the new one, or to an adapter."""
 
     def __init__(self, current: str):
         self._current = current

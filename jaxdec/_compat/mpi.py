@@ -60,7 +60,10 @@ class Arriving:
 
 
 class Messages:
-    """Control messages with a handler, over a world's transport. It can stand in for the world."""
+    """Sends control messages between MPI processes, and passes received ones to a callback.
+
+    Other attributes are forwarded to the wrapped `World`, so this can be used in place of one.
+    """
 
     def __init__(self, world: World, group: Group, warn: Callable[[str], None]):
         self.world, self.group, self.warn = world, group, warn
@@ -70,11 +73,11 @@ class Messages:
         return getattr(self.world, name)
 
     def post(self, worker: int, note: Any) -> None:
-        """Sends a message to the handler of one process."""
+        """Sends the control message `note` to process `worker`, whose `handle` callback gets it."""
         self.send(worker, NOTE, note)
 
     def broadcast(self, note: Any) -> None:
-        """Sends a message to the handlers of all other processes."""
+        """Sends the control message `note` to all other processes."""
         self.transport.post_to_peers(str(NOTE), note)
 
     def poll(self) -> None:
@@ -102,7 +105,10 @@ class Messages:
         return (self.transport.call(lambda: [call()]) or [gone])[0]
 
     def lose(self, workers: Collection[int], why: str) -> None:
-        """Drops workers on all processes, and removes every lost worker from the group."""
+        """Tells all processes that `workers` are lost, for the reason `why`.
+
+        All workers known to be lost are then removed from this process's communication graph.
+        """
         for worker in workers:
             self.transport.post_to_peers("lost", (worker, why))
         self.transport.drop(workers, why)
@@ -111,7 +117,10 @@ class Messages:
 
 
 class Endpoint(mpi_endpoint.MpiEndpoint):
-    """An endpoint that also calls the handler of a `Messages`."""
+    """An `MpiEndpoint` (a worker's connection to its neighbours) with the jaxdec 0.1 constructor.
+
+    Whenever it polls, it also delivers the control messages of the given `Messages` object.
+    """
 
     def __init__(self, messages: Messages, counts: mpi_endpoint.Counts, params: PyTree):
         super().__init__(messages.world, messages.group, counts, params, messages.warn)
@@ -127,17 +136,20 @@ class Endpoint(mpi_endpoint.MpiEndpoint):
 
 
 def messages_of(world: World) -> Messages:
-    """Returns the `Messages` between all processes of a world."""
+    """Returns a `Messages` object for sending control messages between all MPI processes."""
     return Messages(world, Group(Pairs({0: tuple(range(1, world.size))})), lambda message: None)
 
 
 def meet(self: Exchange, value: Any, decide: Callable[[list[Any]], T]) -> T:
-    """Calls `World.reduce` on the processes of an exchange."""
+    """Gathers `value` from all MPI processes, and returns `decide(values)` on each of them."""
     return self.world.reduce(value, decide)
 
 
 def alike(self: World, f: Callable[[], tuple[T, dict[str, Any]]]) -> T:
-    """Returns the first result of `f`, after checking that the second is equal on all ranks."""
+    """Calls `f`, which returns (result, description), on every rank and returns the result.
+
+    Raises `ConfigError` if the descriptions differ between ranks.
+    """
     report: dict[str, Any] = {}
     try:
         result, report["built"] = f()

@@ -91,7 +91,7 @@ class Watch:
     """A background thread that exchanges heartbeats, and ends this process if a peer is lost.
 
     Args:
-      peers: All other processes on process 0, and only process 0 on the others.
+      peers: The processes to monitor. Process 0 monitors all others, and they monitor process 0.
       seconds: The heartbeat timeout.
       end: Called with the reason when a peer is lost. By default, the process exits with code 1.
       main: Monitors the training thread. If None, hung collectives are not detected.
@@ -241,10 +241,14 @@ def meet(
     token: str = "",
     service_port: int | None = None,
 ) -> tuple[list[Peer], str]:
-    """Connects to the other processes through process 0. The arguments are those of a `Job`.
+    """Opens control connections between process 0 and all other processes of a job.
+
+    This process has index `process` out of `processes`. `coordinator` is the HOST:PORT of process
+    0, `token` is a secret that the job's processes share, and `service_port` is the port for JAX's
+    coordination service.
 
     Returns:
-      The peers to watch, and the address of JAX's coordination service.
+      The connections to monitor for heartbeats, and the address of JAX's coordination service.
 
     Raises:
       PeerTimeoutError: Not all processes arrived within `timeout` seconds.
@@ -283,7 +287,10 @@ def meet(
 
 
 def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: float) -> Message:
-    """Greets process 0, and returns its answer once all processes have arrived."""
+    """Authenticates with process 0, and returns its reply once all processes have connected.
+
+    `hello` describes this process, and `token` is the secret that the job's processes share.
+    """
     answer = None
     with contextlib.suppress(OSError, ValueError):
         peer.wire.settimeout(deadline - time.monotonic())
@@ -297,7 +304,8 @@ def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: fl
     if answer is None:
         raise PeerTimeoutError(
             f"process 0 at --coordinator={coordinator} did not start the run in time; it has "
-            "ended, still waits for others, or is another program"
+            "exited or is still waiting for other processes, or the listener on that port is "
+            "another program"
         )
     if "late" in answer:
         raise PeerTimeoutError(answer["late"])

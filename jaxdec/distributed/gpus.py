@@ -26,8 +26,8 @@ def view(environment: Mapping[str, str]) -> View:
 def share(views: Sequence[View], process: int, limit: int | None = None) -> list[int]:
     """Returns the indices of the visible GPUs that a process should use.
 
-    Processes that see the same GPUs split them evenly, or take turns if there are too few. A
-    process with its own `CUDA_VISIBLE_DEVICES` keeps all that it sees.
+    Processes that see the same GPUs split them evenly, or are assigned one each round-robin if
+    there are too few. A process with its own `CUDA_VISIBLE_DEVICES` keeps all that it sees.
 
     Args:
       views: The GPUs that each process of the job can see.
@@ -49,7 +49,11 @@ def share(views: Sequence[View], process: int, limit: int | None = None) -> list
 
 
 def claim(views: Sequence[View], process: int, limit: int | None = None) -> None:
-    """Restricts JAX to this process's `share`, unless the user has selected GPUs through JAX."""
+    """Restricts JAX to this process's share of the host's GPUs, which is at most `limit` GPUs.
+
+    `views` lists the GPUs that each process can see. A selection that the user has made through
+    JAX's own settings takes precedence.
+    """
     indices = os.environ.get("JAX_LOCAL_DEVICE_IDS") or ",".join(
         map(str, share(views, process, limit))
     )
@@ -58,7 +62,11 @@ def claim(views: Sequence[View], process: int, limit: int | None = None) -> None
 
 
 def isolation_warning(views: Sequence[View]) -> str | None:
-    """Returns a warning if processes seem to share a GPU, which is how per-task cgroups look."""
+    """Returns a warning if several processes on a host appear to share a GPU, or else None.
+
+    `views` lists the GPUs that each process can see. Slurm's --gpus-per-task also triggers the
+    warning, because it shows each process its own GPU under the same index.
+    """
     for each in views:
         if 0 < len(each.visible) < views.count(each):
             return (

@@ -23,7 +23,9 @@ MAX_PENDING = 512  # Beyond this many unverified connections, the oldest is clos
 def accept(
     server: socket.socket, token: str, deadline: float
 ) -> Generator[tuple[socket.socket, Message], None, None]:
-    """Yields each connection that knows the token, with its greeting, until the deadline.
+    """Yields (socket, first message) for each client that proves it knows the secret `token`.
+
+    The iteration ends at `deadline`.
 
     Connections are served concurrently, so a silent or slow one delays nobody.
     """
@@ -64,17 +66,21 @@ def accept(
 def _read_greeting(
     connection: socket.socket, token: str, challenge: str, received: bytearray
 ) -> Message | None:
-    """Returns a verified greeting, or None if it is incomplete. Raises ValueError if invalid."""
+    """Reads a client's first message into `received`, and returns it once it is complete.
+
+    Until then, the result is None. Raises `ValueError` if the message is malformed, or if the
+    client has not signed `challenge` with the secret `token`.
+    """
     data = connection.recv(MAX_BYTES)
     received += data
     if not data or len(received) > MAX_BYTES:
-        raise ValueError("not a greeting")
+        raise ValueError("the client closed the connection, or its handshake message is too long")
     if not received.endswith(b"\n"):
         return None
     message = _parse(received)
     if not _proves(message, token, f"peer {challenge}"):
         _send(connection, {"proof": None})
-        raise ValueError("wrong token")
+        raise ValueError("the client's handshake is not signed with this job's secret token")
     _send(connection, {"proof": _sign(token, f"coordinator {message.get('challenge')}")})
     return message
 
@@ -109,4 +115,4 @@ def _parse(line: bytes | bytearray) -> Message:
     with contextlib.suppress(RecursionError):
         if isinstance(message := json.loads(line), dict):
             return message
-    raise ValueError("not a message")
+    raise ValueError("the handshake message is not a JSON object")

@@ -49,10 +49,11 @@ def connect(
     """Connects the processes of a job through `jax.distributed` for the duration of the block.
 
     Call it before any other use of JAX. If a process dies, stops sending heartbeats or raises an
-    exception, the others exit with code 1 and one line that names it.
+    exception, the others exit with code 1 and print one line that names the failed process.
 
     Args:
-      job: The result of `find`. If None, nothing is connected.
+      job: The coordinator's address, the process count and this process's index. If None, nothing
+        is connected.
       timeout: Seconds to wait for all processes to connect.
       watchdog_seconds: Seconds without a heartbeat after which a process counts as lost.
       expected_exits: Exceptions that all processes raise together, which are not failures.
@@ -162,7 +163,11 @@ def _own_address() -> str:
 
 @contextlib.contextmanager
 def watching(seconds: float) -> Iterator[None]:
-    """Inside the block, ends this process if another has been silent or exiting for `seconds`."""
+    """Monitors the other processes for the duration of the `with` block.
+
+    This process exits if another one sends no heartbeat for `seconds`, or if that process's program
+    ended more than `seconds` ago.
+    """
     if _watch is None or not seconds > 0:  # Validating the config reports a wrong value.
         yield
         return
@@ -174,7 +179,10 @@ def watching(seconds: float) -> Iterator[None]:
 
 
 def abort(failure: str) -> None:
-    """Ends all processes with exit code 1, from any thread, because of this one's failure."""
+    """Reports this process's `failure`, and ends all processes with exit code 1.
+
+    Any thread may call this.
+    """
     end = end_process if _watch is None else _watch.abort
     end(f"process {jax.process_index()} on {socket.gethostname()} {failure}")
 
@@ -219,7 +227,8 @@ def on_process_0(f: Callable[[], Any], error: type[Exception]) -> Any:
 
     Args:
       f: A function whose result can be serialized as JSON.
-      error: If `f` raises this type, all processes do. Other types are raised on process 0 only.
+      error: An exception type. If `f` raises it, it is raised on all processes. Other types are
+        raised on process 0 only.
 
     >>> on_process_0(lambda: {"a": 1}, ValueError)
     {'a': 1}

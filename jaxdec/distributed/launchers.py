@@ -34,7 +34,10 @@ class Job:
 
 
 def with_variables(given: Job, environment: Mapping[str, str]) -> Job:
-    """Fills in the numbers that `given` leaves open from jaxdec's own environment variables."""
+    """Returns `given` with its unset fields filled in from the JAXDEC_* environment variables.
+
+    These fields are the process count, the process index and the service port.
+    """
     variables = {"processes": PROCESSES, "process": PROCESS, "service_port": SERVICE_PORT}
     found: dict[str, Any] = {
         field: number(environment, name)
@@ -47,9 +50,9 @@ def with_variables(given: Job, environment: Mapping[str, str]) -> Job:
 def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     """Returns the job that this process belongs to, or None if it runs alone.
 
-    Fields that `given` leaves open are read from the variables of Open MPI 5, Slurm or a Kubernetes
-    Indexed Job, and the coordinator from JAX_COORDINATOR_ADDRESS. An Indexed Job has no variable
-    for its size, so without --processes or JAXDEC_PROCESSES each pod runs alone.
+    Fields of `given` that are None are read from the environment variables of Open MPI 5, Slurm or
+    a Kubernetes Indexed Job, and the coordinator from JAX_COORDINATOR_ADDRESS. An Indexed Job has
+    no variable for its size, so without --processes or JAXDEC_PROCESSES each pod runs alone.
 
     Raises:
       HostsError: The flags and variables are incomplete or inconsistent.
@@ -99,7 +102,7 @@ def is_launched(environment: Mapping[str, str]) -> bool:
 
 
 def several_processes(environment: Mapping[str, str]) -> str | None:
-    """Returns the variable that shows this process to be one of several, or None.
+    """Returns "NAME=value" for an environment variable that reveals a multi-process job, or None.
 
     >>> several_processes({"SLURM_STEP_NUM_TASKS": "4"})
     'SLURM_STEP_NUM_TASKS=4'
@@ -157,8 +160,8 @@ def number(environment: Mapping[str, str], name: str) -> int:
     """
     if not re.fullmatch(r"\d+", value := environment.get(name, "")):
         raise HostsError(
-            f"{name}={value} is not a number; set a whole number, or unset all variables of its "
-            "launcher"
+            f"{name}={value} is not a number; set this environment variable to an integer, or "
+            "unset all variables of the launcher that defines it"
         )
     return int(value)
 
@@ -189,7 +192,7 @@ def _slurm(environment: Mapping[str, str]) -> Job | None:
 
 
 def _port(job: int) -> int:
-    """Gives jobs that share a host different ports, above the ephemeral ones."""
+    """Derives a port above the ephemeral range from a job ID, so that jobs rarely collide."""
     return 61440 + job % 4096
 
 

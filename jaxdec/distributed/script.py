@@ -36,7 +36,10 @@ class _Connection:
         os.register_at_fork(after_in_child=self._detach)
 
     def _detach(self) -> None:
-        """Keeps a forked child, such as a data loader, from acting for its parent."""
+        """Removes the exit and signal hooks that a forked child, such as a data loader, inherits.
+
+        Otherwise, the child could close its parent's connection to the job.
+        """
         atexit.unregister(self._on_exit)
         sys.excepthook = self._excepthook
         signal.set_wakeup_fd(-1)
@@ -78,8 +81,8 @@ def initialize(
     `srun`, `mpirun`, `jaxdec launch`, Kubernetes JobSets and Cloud TPU pods. It does nothing in a
     single process, or if the processes are connected already.
 
-    In a job, an uncaught jaxdec error ends the script with one line and the exit code that `jaxdec
-    train` would have, so that the scheduler restarts a preempted run.
+    In a job, an uncaught jaxdec error ends the script with a one-line message and the same exit
+    code as `jaxdec train`, so that the scheduler restarts a preempted run.
 
     Args:
       engine: "host" or "async" for the MPI engines, which need `mpirun` or `jaxdec launch`. It
@@ -170,8 +173,8 @@ def _check_engine(engine: str) -> None:
     if is_wrong:
         startup.ask_launcher_for_mpi(engine)
         raise ConfigError(
-            f"engine={engine!r} cannot run in a job that is connected for engine="
-            f"{default_engine()!r}; call {_line(engine)} at the top of the script"
+            f"engine={engine!r} cannot run in a job that was initialized with "
+            f"engine={default_engine()!r}; call {_line(engine)} at the top of the script"
         )
 
 

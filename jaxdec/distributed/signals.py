@@ -1,4 +1,7 @@
-"""Handles SIGTERM outside the training loop. Imports no JAX, so that it can be set up first."""
+"""Handles SIGTERM outside the training loop.
+
+This module does not import JAX, so that the handler can be installed before that slow import.
+"""
 
 import contextlib
 import os
@@ -26,7 +29,9 @@ def handled(number: int, handler: Callable[..., object] | signal.Handlers) -> It
 
 @contextlib.contextmanager
 def retry_on_sigterm() -> Iterator[None]:
-    """Makes SIGTERM exit with the code that schedulers retry, unless the program handles it.
+    """Makes SIGTERM end the process with an exit code that tells schedulers to restart the job.
+
+    A SIGTERM handler that the program has installed is left in place.
 
     The training loop installs its own handler, which saves a checkpoint first.
 

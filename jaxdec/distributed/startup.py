@@ -26,9 +26,11 @@ def connect(
 
     Args:
       engine: "spmd" connects through `jax.distributed`; "host" and "async" through MPI.
-      given: The fields that the user specified. The launcher's variables supply the rest.
+      given: The job settings that the user specified, such as the coordinator's address. The
+        launcher's environment variables supply the rest.
       timeout: Seconds to wait for the other processes.
-      watchdog_seconds: Seconds of silence after which a process of "spmd" counts as lost.
+      watchdog_seconds: Seconds of silence after which a process counts as lost. Only the "spmd"
+        engine uses this.
       gpus: The most GPUs that an MPI process takes, or None for an equal share of its host's.
 
     Yields:
@@ -57,7 +59,9 @@ def connect(
 
 
 def ask_launcher_for_mpi(engine: str) -> None:
-    """Exits so that `jaxdec launch` starts the job again under mpirun, if it started this one.
+    """Exits with a request that `jaxdec launch` restart the job under mpirun.
+
+    This does nothing if the process was not started by `jaxdec launch`.
 
     Only the program itself knows its engine, and MPI cannot be added to running processes.
     """

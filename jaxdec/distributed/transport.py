@@ -44,7 +44,10 @@ class Transfer(NamedTuple):
 
 
 def chunks(buffer: np.ndarray, capacity: int) -> list[np.ndarray]:
-    """Splits a buffer into as many byte chunks as a receiver with `capacity` bytes expects.
+    """Splits a buffer into chunks of at most `CHUNK_BYTES` bytes, one per MPI message.
+
+    `capacity` is the size of the receiver's buffer. If that is larger, empty chunks are added so
+    that both sides use the same number of messages.
 
     >>> [chunk.nbytes for chunk in chunks(np.zeros(3), capacity=CHUNK_BYTES + 1)]
     [24, 0]
@@ -65,7 +68,7 @@ class Transport:
     Attributes:
       comm: The communicator for the raw buffers of the current run.
       hosts: The hostname and process ID of each rank that is known.
-      lost: The reason for each rank that died or timed out.
+      lost: Maps each rank that died or timed out to a description of what happened.
       failed: For each rank that reported an error: the arrival time, exit code and message.
       timeout: Seconds of silence after which the others may consider this process lost.
       on_lost: Called with the rank and the reason when a process is lost.
@@ -97,12 +100,18 @@ class Transport:
         return [rank for rank in range(self.size) if rank != self.rank and rank not in self.lost]
 
     def start_run(self) -> None:
-        """Separates later messages from those of earlier runs. Blocks until all ranks call it."""
+        """Starts a new training run, which will not receive leftover messages from earlier runs.
+
+        Blocks until all ranks have called it.
+        """
         self.comm, self.timeout = self._control.Dup(), TIMEOUT_SECONDS
         self._run += 1
 
     def send(self, buffer: np.ndarray, peer: int, tag: int, capacity: int = 0) -> Transfer:
-        """Starts sending a buffer. `capacity` is the size of the receiver's, if that is larger."""
+        """Starts sending a buffer to the rank `peer`.
+
+        If the receiver's buffer is larger than this one, `capacity` must give its size in bytes.
+        """
         parts = chunks(buffer, capacity or buffer.nbytes)
         return self._start(self.comm.Isend, parts, peer, tag, self._sends)
 
@@ -124,12 +133,12 @@ class Transport:
 
         Args:
           peer: The receiving rank, which may be this one.
-          channel: The name under which the receiver calls `take`.
+          channel: The name of the queue from which the receiver reads the message with `take`.
           message: JSON values and arrays. Tuples arrive as lists, and arrays as NumPy arrays.
             The arrays must not be modified until they are sent.
 
         Returns:
-          The transfers of the message.
+          The pending sends, which can be tested with `is_done`.
         """
         parts: list[np.ndarray] = []
 
@@ -211,7 +220,10 @@ class Transport:
 
     @contextlib.contextmanager
     def keep_alive(self) -> Iterator[None]:
-        """Sends heartbeats from an extra thread, during work that may block the usual one."""
+        """Sends heartbeats from an extra thread for the duration of the `with` block.
+
+        Use it around work that may block the communication thread, which normally sends them.
+        """
         ended = threading.Event()
 
         def run() -> None:
@@ -233,7 +245,11 @@ class Transport:
         return self._control.Shrink()
 
     def are_lost_dead(self) -> bool:
-        """Returns whether processes are lost and MPI knows them all to be dead, not just silent."""
+        """Returns whether MPI has confirmed the death of every process that is marked as lost.
+
+        A process that has only stopped sending heartbeats is not confirmed dead. The result is
+        False if no process is lost.
+        """
         return 0 < len(self.lost) <= self._control.Ack_failed()
 
     def drop(self, ranks: Iterable[int], reason: str) -> None:
@@ -258,7 +274,11 @@ class Transport:
             )
 
     def call(self, function: Callable[[], T], *peers: int) -> T | None:
-        """Calls an MPI function. If it fails because a peer died, drops it and returns None."""
+        """Calls `function`, an MPI operation with the ranks `peers`, and returns its result.
+
+        If it fails because a process has died, `peers` and all dead processes are marked as lost,
+        and the result is None.
+        """
         try:
             return function()
         except self._mpi.Exception as error:
@@ -269,7 +289,7 @@ class Transport:
             return None
 
     def _drop_dead(self, *ranks: int) -> None:
-        """Drops `ranks` and all processes that MPI knows to have died."""
+        """Marks `ranks`, and all processes that MPI knows to have died, as lost."""
         if self._survives_failures and self._control.Ack_failed():
             dead, everyone = self._control.Get_failed(), self._control.Get_group()
             ranks += tuple(dead.Translate_ranks(None, everyone))
@@ -285,14 +305,21 @@ class Transport:
         tag: int,
         active: list[Transfer],
     ) -> Transfer:
-        """Starts an MPI operation on each part, and appends the transfer to `active`."""
+        """Starts the non-blocking send or receive `operation` on each buffer in `parts`.
+
+        The requests form one `Transfer`, which is appended to the list `active` and returned.
+        """
         with self._lock:
             requests = self.call(lambda: [operation(part, peer, tag) for part in parts], peer)
             active.append(Transfer(peer, [self._mpi.Request()] if requests is None else requests))
             return active[-1]
 
     def _read_message(self, header: Transfer, text: bytearray) -> Iterator[bool]:
-        """Receives and delivers one control message. Yields False while it is incomplete."""
+        """Receives one control message, and handles it or adds it to the inbox.
+
+        `header` is the pending receive that fills the buffer `text` with the message's JSON. This
+        generator yields False until the JSON and any arrays have arrived.
+        """
         source, parts = header.peer, []
 
         def allocate(value: dict[str, Any]) -> Any:

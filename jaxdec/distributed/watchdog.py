@@ -54,7 +54,10 @@ class MainThread:
 
     @contextlib.contextmanager
     def hearing(self) -> Iterator[None]:
-        """Records signals for `terminated` inside the block. Works on the main thread only."""
+        """Listens for SIGTERM during the `with` block, so that `terminated()` can report it.
+
+        This only has an effect on the main thread.
+        """
         if threading.current_thread() is not threading.main_thread():
             yield
             return

@@ -66,8 +66,8 @@ class World:
       transport: This process's transport.
       rank: The index of this process.
       size: The number of processes that were started.
-      members: The ranks that take part in collectives. The first one is the leader. After an
-        asynchronous run has lost workers, these are the survivors.
+      members: The ranks that take part in collectives. The first one is the root of gathers and
+        broadcasts. After an asynchronous run has lost workers, these are the survivors.
       hosts: The hostname and process ID of each rank.
       survives_failures: Whether the other processes keep running when one dies.
     """
@@ -86,7 +86,9 @@ class World:
         self.transport.hosts = dict(enumerate(self.hosts))
 
     def shrink(self) -> bool:
-        """Agrees through ULFM on which processes have died, and renumbers the others from 0.
+        """Removes dead processes from the communicator, and renumbers the survivors from 0.
+
+        The survivors agree on who has died through MPI's fault tolerance extension, ULFM.
 
         Returns:
           Whether any process was removed. All survivors get the same answer.
@@ -100,17 +102,22 @@ class World:
         return self.size < size
 
     def can_shrink(self) -> bool:
-        """Waits briefly for lost processes to die. `shrink` would wait forever for a silent one."""
+        """Returns whether MPI confirms, within a short wait, that all lost processes are dead.
+
+        Only then is it safe to remove them with `shrink`, which would wait forever for a process
+        that is alive but unresponsive.
+        """
         deadline = time.monotonic() + TIMEOUT_SECONDS
         self.transport.wait(lambda: self.transport.are_lost_dead() or time.monotonic() > deadline)
         return self.transport.are_lost_dead()
 
     @contextlib.contextmanager
     def among(self, members: Sequence[int], name: str) -> Iterator[None]:
-        """Restricts collectives to `members` inside the block, under a unique name.
+        """Restricts collectives to the ranks in `members` for the duration of the `with` block.
 
-        Messages of an abandoned block never reach a later one. Errors that members report are
-        ignored until those members are lost.
+        `name` must be unique. It labels the block's messages, so that those left over from an
+        interrupted block are never received in a later one. Inside the block, a collective fails
+        only if a member dies or times out, and not if a member merely reports an error.
         """
         before = self.members, self._channel, self._failed
         self.members, self._channel, self._failed = members, name, {}
@@ -120,14 +127,17 @@ class World:
             self.members, self._channel, self._failed = before
 
     def start_run(self) -> None:
-        """Waits for all processes, and keeps late messages of earlier runs from the next one."""
+        """Waits for all processes, and isolates the next run from earlier runs' messages."""
         if self.transport.lost:
             raise PeerLostError("an earlier run of this job lost a worker; start the job again")
         self.meet()
         self.transport.start_run()
 
     def gather(self, value: T) -> list[T]:
-        """Returns the values of all members on the leader, and an empty list on the others."""
+        """Gathers `value` from all participating ranks into a list on the lowest of them.
+
+        The other ranks get an empty list.
+        """
         leader, *others = self.members
         if self.rank == leader:
             return [value, *map(self.receive, others)]
@@ -135,10 +145,10 @@ class World:
         return []
 
     def on_process_0(self, f: Callable[[], T], error: type[Exception]) -> T:
-        """Calls `f` on the leader only, and returns its result on all members.
+        """Calls `f` on the lowest participating rank only, and returns its result on all ranks.
 
-        If `f` raises `error`, all members do. Another exception becomes a `LeaderFailedError` on
-        the other members.
+        If `f` raises an exception of type `error`, all ranks raise it. Any other exception appears
+        as a `LeaderFailedError` on the other ranks.
         """
         leader, *others = self.members
         if self.rank != leader:
@@ -155,20 +165,23 @@ class World:
         return value
 
     def broadcast(self, f: Callable[[], T]) -> T:
-        """Calls `f` on the leader only, and returns its result on all members."""
+        """Calls `f` on the lowest participating rank only, and returns its result on all ranks."""
         return self.on_process_0(f, ConfigError)
 
     def reduce(self, value: Any, combine: Callable[[list[Any]], T]) -> T:
-        """Calls `combine` on the leader with all members' values, and returns its result on all."""
+        """Gathers every rank's `value`, and returns `combine(values)` on all participating ranks.
+
+        `combine` runs only on the lowest of them.
+        """
         values = self.gather(value)
         return self.broadcast(lambda: combine(values))
 
     def all_gather(self, value: T) -> list[T]:
-        """Returns the values of all members."""
+        """Returns a list with the `value` of every participating process, on each of them."""
         return self.reduce(value, list)
 
     def sum_in_place(self, arrays: Sequence[np.ndarray]) -> None:
-        """Replaces contiguous arrays by their sums over all members, with a ring all-reduce."""
+        """Replaces contiguous arrays by their sums over all processes, with a ring all-reduce."""
         n, position = len(self.members), self.members.index(self.rank)
         for hop in zip(*(ring_hops(x.reshape(-1), position, n) for x in arrays), strict=True):
             self.send([self.members[(position + 1) % n]], [sent for sent, _, _ in hop])
@@ -177,24 +190,27 @@ class World:
                 shard[:] = shard + x if is_reduced else x
 
     def any_process(self, flag: bool) -> bool:
-        """Returns whether the flag is set on any member."""
+        """Returns whether the flag is set on any participating process."""
         return self.reduce(flag, any)
 
     def meet(self) -> None:
-        """Waits until all members have called this method."""
+        """Waits until all participating processes have called this method."""
         self.reduce(None, len)
 
     def send(self, ranks: Sequence[int], value: Any) -> None:
-        """Sends a value to some members, and waits until it has error this process."""
+        """Sends a value to the given ranks, and waits until the sends have completed."""
         sends = [each for rank in ranks for each in self.transport.post(rank, self._channel, value)]
         self._wait(lambda: all(map(self.transport.is_done, sends)))
 
     def receive(self, rank: int) -> Any:
-        """Waits for the next value that a member sends, and returns it."""
+        """Waits for the next value from the process `rank`, and returns it."""
         return self._wait(lambda: self.transport.take(self._channel, rank), rank)[1]
 
     def check(self) -> None:
-        """Raises `PeerLostError` if a member has failed, or `ConfigError` if that was its error."""
+        """Raises `PeerLostError` if a participating process has died or reported a failure.
+
+        If that process failed with a `ConfigError`, this raises `ConfigError` instead.
+        """
         for rank, (since, code, reason) in list(self._failed.items()):
             is_final = time.monotonic() - since > GRACE or rank in self.transport.lost
             if rank in self.members and is_final:
@@ -222,7 +238,10 @@ class World:
             MPI.Finalize()
 
     def _wait(self, condition: Callable[[], T | None], sender: int | None = None) -> T:
-        """Polls until `condition` returns a true value or a member fails."""
+        """Polls until `condition` returns a true value, and raises if a process fails meanwhile.
+
+        `sender` is the awaited rank, which is named in a warning if the wait is long.
+        """
         warn_at = time.monotonic() + WARNING_SECONDS
 
         def checked() -> T | None:
@@ -289,7 +308,9 @@ def connect(
 
 
 def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:
-    """Returns HOST:PORT for rank 0 to listen at. mpirun's variables do not name that host.
+    """Returns a HOST:PORT on rank 0's host, to use as the job's coordinator address.
+
+    It is broadcast over MPI, because mpirun's environment variables do not name that host.
 
     Raises:
       HostsError: mpi4py is not installed.
@@ -318,7 +339,7 @@ def _import_mpi4py(message: str) -> None:
 
 
 def _start_mpi(size: int, timeout: float) -> bool:
-    """Starts MPI, which waits for all processes. Returns False if the program had started it."""
+    """Initializes MPI, which waits for all processes. Returns False if it was already running."""
     from mpi4py import MPI
 
     if MPI.Is_initialized():

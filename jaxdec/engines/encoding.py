@@ -1,4 +1,4 @@
-"""Encodes parameters for the wire and mixes the received ones, outside an XLA collective."""
+"""Encodes parameters for sending and mixes received ones, for the host and async engines."""
 
 from collections.abc import Iterable, Sequence
 
@@ -14,19 +14,27 @@ Weight = tuple[float | tuple[float, ...], float]
 def encode(
     form: Format, leaves: Iterable[tuple[int, jax.Array]], key: jax.Array
 ) -> list[jax.Array]:
-    """Returns a message for each (index in the model, leaf). The index selects its PRNG key."""
+    """Encodes parameter arrays in the wire format `form`, and returns them as a list.
+
+    `leaves` holds (index, array) pairs. The index is the array's position in the flattened model,
+    and is folded into `key` for stochastic rounding.
+    """
     return [form.encode(leaf, jax.random.fold_in(key, index))[0] for index, leaf in leaves]
 
 
 def decode(form: Format, leaf: jax.Array, message: jax.Array) -> jax.Array:
-    """Decodes the message of an array that has the shape and dtype of `leaf`."""
+    """Decodes `message` from the wire format `form`. `leaf` is a template of the original array."""
     return form.encode(leaf, jax.random.key(0))[1](message)  # Decoding does not use the key.
 
 
 def mixing_delta(
     form: Format, weights: Sequence[Weight], leaf: jax.Array, own: jax.Array, *others: jax.Array
 ) -> jax.Array:
-    """Returns the change that gossip makes to `leaf`, given its message and its neighbours'."""
+    """Returns the change that one gossip round makes to the parameter array `leaf`.
+
+    `own` is that array encoded in the wire format `form`. `others` are the neighbours' encoded
+    arrays, and `weights` are their mixing weights.
+    """
     received = [
         (decode(form, leaf, other), weight, stored)
         for other, (stored, weight) in zip(others, weights, strict=True)

@@ -52,7 +52,7 @@ def host_state(model: Model, step: int, *, copy: bool = False) -> TrainState:
 
 
 def take_model(state: TrainState) -> Model:
-    """Moves the only node of a state to host memory, and deletes the state's device arrays."""
+    """Copies a single-node `state` to a `Model` on the host, and frees its device arrays."""
     arrays = Model(state.params, state.opt_state, state.statistics)
     model = jax.tree.map(lambda x: x[0] if is_key(x) else np.array(x)[0, ...], arrays)
     for x in jax.tree.leaves(arrays):
@@ -62,12 +62,15 @@ def take_model(state: TrainState) -> Model:
 
 
 def needs_value(run: Run) -> bool:
-    """Returns whether the optimizer takes the loss, which is then passed with each gradient."""
+    """Returns whether the optimizer's `update` needs the loss value in addition to the gradient."""
     return "value" in run.algorithm.extra_args
 
 
 def make_gradient_fn(run: Run) -> GradientFn:
-    """Returns the gradient function. Its PRNG key depends on the node and the gradient number."""
+    """Returns a function that computes one node's metrics, gradient and batch statistics.
+
+    Its PRNG key is derived from the node's index and the number of gradients computed so far.
+    """
     settings = run.settings
     gradient = make_gradient(
         run.objective, accumulate=settings.accumulate, with_value=needs_value(run)
@@ -110,7 +113,9 @@ def shard_batch(batch: PyTree, model: PyTree) -> PyTree:
 
 
 def replicate_outputs(tree: PyTree, each: int) -> PyTree:
-    """Constrains the outputs of a traced function to be replicated on a node's `each` devices.
+    """Constrains the traced arrays in `tree` to be replicated over the devices of one node.
+
+    `each` is the number of devices per node.
 
     Gradients are thereby averaged inside the gradient function. Later updates of the model, which
     another thread may run at the same time, need no collectives.

@@ -11,7 +11,7 @@ from jaxdec.training.run_context import RunContext
 
 
 def train(session: RunContext, world: World | None) -> dict[str, float]:
-    """Trains all nodes synchronously, and returns the measurements for the summary."""
+    """Trains all nodes synchronously, and returns throughput and traffic figures."""
     del world  # The processes of this engine are connected by jax.distributed.
     run, settings = session.run, session.run.settings
     state, start = session.state, int(session.state.step)

@@ -46,10 +46,13 @@ class Algorithm:
     Attributes:
       config: The run's config, which holds the name and hyperparameters of a built-in algorithm.
       own: A function from a `Gossip` to the user's transform, or None for a built-in algorithm.
-      layout: The structure in which `own` sees the parameters, or None for the stored one.
-      extra_args: The keywords that `update` receives in addition to `phase` and `key`.
-      sync: The schedule of exchanges, if the algorithm is the inner optimizer of local steps.
-      own_outer: Like `own`, for the outer optimizer of local steps.
+      layout: Converts jaxdec's parameter pytree to the structure that the user's transform expects.
+        None means no conversion.
+      extra_args: The keywords that the transform's `update` receives in addition to `phase` and
+        `key`.
+      sync: When nodes exchange models, if they take several local steps between exchanges.
+      own_outer: A function from a `Gossip` to the user's outer optimizer, which is applied at those
+        exchanges, or None for a built-in one.
     """
 
     config: ConfigDict
@@ -62,7 +65,10 @@ class Algorithm:
     def __call__(
         self, gossip: Gossip, schedule: optax.Schedule | None = None
     ) -> optax.GradientTransformationExtraArgs:
-        """Returns the transform. `schedule` overrides the learning rate of a built-in algorithm."""
+        """Creates the run's optax transform, which communicates through `gossip`.
+
+        `schedule` overrides the learning rate of a built-in algorithm.
+        """
         gossip = dataclasses.replace(gossip, explicit_phase=True)
         if self.sync is not None:
             local = self.local_steps(gossip, schedule)
@@ -76,7 +82,11 @@ class Algorithm:
         return self.layout.wrap(_as_transform(self.own(gossip)))
 
     def local_steps(self, gossip: Gossip, schedule: optax.Schedule | None = None) -> LocalSteps:
-        """Returns the optimizer of a run with local steps. Only its outer part uses `gossip`."""
+        """Returns the optimizer of a run whose nodes take several local steps between exchanges.
+
+        The inner optimizer takes those steps without communication. The outer optimizer then
+        combines the nodes through `gossip`.
+        """
         assert self.sync is not None
         inner = self.inner(Gossip(isolated(1)), schedule)
         custom = self.custom_outer
@@ -85,19 +95,26 @@ class Algorithm:
 
     @property
     def inner(self) -> "Algorithm":
-        """This algorithm without local steps."""
+        """The optimizer that runs at every step, without the outer optimizer of local-step runs."""
         return dataclasses.replace(self, sync=None, own_outer=None)
 
     @property
     def custom_outer(self) -> "Algorithm | None":
-        """The user's outer optimizer, if any. A fragment does not have the model's layout."""
+        """The user's outer optimizer for a run with local steps, or None if there is none.
+
+        It receives the parameters in the structure of the user's model only if the whole model is
+        exchanged at once, rather than one subset of the parameters at a time.
+        """
         if self.sync is None or self.own_outer is None:
             return None
         layout = self.layout if self.sync.fragments == 1 else None
         return Algorithm(self.config, self.own_outer, layout)
 
     def example_args(self, params: PyTree) -> dict[str, Any]:
-        """Returns values for `extra_args`, with which an update can be tried without a batch."""
+        """Returns dummy values for the optimizer's extra keywords, such as `value` and `grad`.
+
+        They allow its `update` to be traced or run without a batch.
+        """
 
         def value_fn(params: PyTree) -> jax.Array:
             return optax.tree.norm(params, squared=True) / 2
@@ -122,7 +139,7 @@ class Algorithm:
         return jax.make_jaxpr(update, axis_env=list(sizes))(params).jaxpr
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
-        """Returns the bytes that a node sends in one step of a phase, averaged over nodes."""
+        """Returns the mean bytes that a node sends in a step that uses gossip round `phase`."""
         if self.sync is not None and self.sync.finished(phase) is None:
             return 0.0
         if self.own is not None or self.sync is not None:
@@ -143,12 +160,16 @@ def algorithm_for(
     sync: SyncSchedule | None = None,
     own_outer: Factory | None = None,
 ) -> Algorithm:
-    """Returns the algorithm of a run, with the layout and keywords that its optimizer needs.
+    """Returns a run's `Algorithm`, after finding out how its optimizer has to be called.
 
-    An optax transform declares neither, so its update is traced with each until one fits.
+    `own` and `own_outer` create the user's optimizer and outer optimizer, and are None for built-in
+    ones. `sync` is the exchange schedule of a run with local steps.
+
+    An optax transform declares neither the pytree structure nor the extra keywords that it expects,
+    so its update is traced with each combination until one works.
 
     Raises:
-      ConfigError: The optimizer accepts none of them, or needs what the engine cannot give.
+      ConfigError: No combination works, or the engine cannot supply a required keyword.
     """
     may_average_gradients = config.algorithm.name in (
         "allreduce",
@@ -175,34 +196,40 @@ def algorithm_for(
                 continue
             if "value_fn" in loss_args and config.engine == "async":
                 raise ConfigError(
-                    f"optimizer needs value_fn, as a line search does, and config.engine="
-                    f"{config.engine!r} applies gradients without their batch; use engine='spmd'"
+                    "optimizer needs value_fn to re-evaluate the loss, as in a line search, but "
+                    f"config.engine={config.engine!r} no longer has the batch when it applies a "
+                    "gradient; use engine='spmd'"
                 )
             if own is not None and config.algorithm.name == factories.OWN:
                 _reject_local_steps(jax.eval_shape(own(gossip).init, layout.show(params)))
             return algorithm
     cause = errors[len(_LOSS_ARGS) - 1]  # with the usual layout and every keyword
     raise ConfigError(
-        f"optimizer cannot update this model: {textwrap.shorten(str(cause), 250)} (masks and "
-        "labels need the structure of the parameters; update can take value, grad and value_fn)"
+        f"optimizer cannot update this model: {textwrap.shorten(str(cause), 250)} (check that "
+        "optax masks and labels have the structure of the parameters, and that update() requires "
+        "no keywords other than value, grad and value_fn)"
     ) from cause
 
 
 def _reject_local_steps(state: optax.OptState) -> None:
-    """Rejects `local_steps` inside a user's optimizer, whose exchanges the run would not know."""
+    """Raises `ConfigError` if a user's optimizer `state` comes from `algorithms.local_steps`.
+
+    The trainer would not know at which steps such an optimizer communicates.
+    """
 
     def is_local_steps(x: Any) -> bool:
         return isinstance(x, LocalStepsState)
 
     if any(map(is_local_steps, jax.tree.leaves(state, is_leaf=is_local_steps))):
         raise ConfigError(
-            "optimizer contains algorithms.local_steps, which is for custom training loops; pass "
-            "its parts to fit as optimizer=inner, outer=outer and local_steps=every"
+            "optimizer contains algorithms.local_steps(inner, outer, every), which is for custom "
+            "training loops; pass its parts to fit as optimizer=inner, outer=outer and "
+            "local_steps=every"
         )
 
 
 def _as_transform(optimizer: Any) -> optax.GradientTransformationExtraArgs:
-    """Returns anything with `init` and `update` as a transform that accepts keywords."""
+    """Wraps an object with `init` and `update` as an optax transform that takes extra keywords."""
     parameters = inspect.signature(optimizer.update).parameters.values()
     if any(each.kind is each.VAR_KEYWORD or each.name == "phase" for each in parameters):
         return optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
@@ -233,12 +260,15 @@ def _with_lookahead_support(
 def own_algorithm(
     optimizer: Any, order: str | None = None, *, allreduce: bool = False
 ) -> tuple[str, Callable[[Gossip], optax.GradientTransformationExtraArgs]]:
-    """Returns the value of `config.algorithm.name` for a custom optimizer, and its factory.
+    """Converts a user's optimizer to a pair (name for `config.algorithm.name`, factory).
+
+    The factory takes a `Gossip` and returns the transform to train with.
 
     Args:
       optimizer: An optax transform, to which gossip is added, or a function that takes a `Gossip`
         and returns a transform.
-      order: When an optax transform gossips. See `algorithms.decentralize`.
+      order: Whether gossip runs alongside the optimizer's update ("awc") or after it ("atc"). See
+        `algorithms.decentralize`.
       allreduce: Whether an optax transform gets the mean gradient, in place of gossip.
 
     Raises:
@@ -269,11 +299,12 @@ def own_algorithm(
 
 
 def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
-    """Calls a user's function of the gossip, whose result may wrap the gossip in `MultiSteps`.
+    """Returns the user's transform `factory(gossip)`, adapted to work with `optax.MultiSteps`.
 
-    That wrapper discards most updates, so the round must follow its count of completed steps. If it
-    is outermost, the count is passed explicitly. For a wrapper deeper in the transform, or one that
-    may skip updates, only stack inspection can tell whether it encloses the gossip.
+    `MultiSteps` applies only every k-th update, so gossip inside it must advance to the next round
+    once per applied update. If `MultiSteps` is the outermost transform, its step count is passed as
+    the round. If it is nested deeper, or if a wrapper may skip updates, the gossip instead inspects
+    the Python call stack to find out whether it runs inside such a wrapper.
     """
     made = factory(gossip)
     accumulates = isinstance(getattr(made.update, "__self__", None), optax.MultiSteps)
@@ -293,7 +324,10 @@ def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformat
 
 
 def _gossips(tx: optax.GradientTransformation) -> bool:
-    """Returns whether a transform communicates, which shows as an unbound axis name."""
+    """Returns whether the optax transform `tx` uses collectives.
+
+    Tracing such a transform outside a mapped axis fails with an "unbound axis name" error.
+    """
     params = {"w": jnp.zeros(2)}
     try:
         jax.eval_shape(lambda: tx.update(params, tx.init(params), params))

@@ -43,7 +43,11 @@ OF_DATA = ("partition", "alpha")
 
 @dataclasses.dataclass(frozen=True)
 class Request:
-    """The parsed arguments of one call of `fit`. `own` and `outer` create custom optimizers."""
+    """The parsed arguments of one call of `fit`.
+
+    The fields `own` and `outer` hold the factories of the user's optimizer and outer optimizer.
+    They are None for built-in optimizers.
+    """
 
     config: ConfigDict
     task: Task
@@ -78,7 +82,10 @@ def parse(
     fragments: int = 1,
     **fields: Any,
 ) -> Request:
-    """Checks the arguments of `fit`, apart from `workdir` and `verbose`."""
+    """Validates the arguments of `jaxdec.fit`, and bundles them into a config and a task.
+
+    See `fit` for their meaning. Its `workdir` and `verbose` are handled separately.
+    """
     optional = ("nodes", "steps", "mesh", "algorithm")
     fields = {k: v for k, v in fields.items() if v is not None or k not in optional}
     if epochs is not None:
@@ -109,7 +116,7 @@ def parse(
 
 @contextlib.contextmanager
 def keyword_errors() -> Iterator[None]:
-    """Makes errors name keyword arguments such as `nodes`, rather than `--config.nodes`."""
+    """Rewrites `ConfigError` messages for callers of `fit`: `--config.nodes` becomes `nodes`."""
     try:
         yield
     except ConfigError as error:
@@ -117,7 +124,10 @@ def keyword_errors() -> Iterator[None]:
 
 
 def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:
-    """Returns the fields of `config.outer` and, for a custom outer optimizer, its factory."""
+    """Converts `fit`'s `outer` argument to (fields for `config.outer`, optimizer factory).
+
+    The factory is None unless `outer` is a user-defined optimizer.
+    """
     if isinstance(outer, str):
         return {"name": outer}, None
     if isinstance(outer, Mapping | ConfigDict | None):
@@ -144,7 +154,10 @@ def _as_topology(graph: Any) -> Topology:
 
 
 def _plain(value: Any) -> Any:
-    """Converts NumPy and JAX numbers and paths, also in containers, to the types of a config."""
+    """Recursively converts NumPy and JAX values to Python numbers, and paths to strings.
+
+    Lists and vectors become tuples, so that the result can be stored in a config.
+    """
     if isinstance(value, np.generic | np.ndarray | jax.Array) and value.ndim <= 1:
         value = value.tolist()
     if isinstance(value, Mapping):

@@ -1,4 +1,4 @@
-"""Steps several simulated runs that differ only in seed and learning rate, compiling once."""
+"""Trains several single-device runs that differ only in seed and learning rate, compiling once."""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -24,9 +24,10 @@ AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
 
 
 def can_batch(run: Run) -> bool:
-    """Returns whether a run is simulated, and can be trained at the same time as others.
+    """Returns whether a run can be trained together with other runs in this process.
 
-    A loader cannot always be iterated twice at once, and the profiler and W&B are global.
+    Its nodes must be simulated on one device. It must not read from a data iterator, which runs
+    cannot always share, or use the profiler or Weights & Biases, which are global to the process.
     """
     config, dataset = run.config, run.dataset
     if (config.engine, run.settings.lift) != ("spmd", "simulate"):
@@ -39,7 +40,7 @@ def can_batch(run: Run) -> bool:
 
 
 def builtin_at_rate(run: Run) -> AtRate:
-    """Returns a run's built-in algorithm as a function of its peak learning rate."""
+    """Returns a function that creates the run's built-in optimizer for a peak learning rate."""
     shape = factories.make_schedule(run.config, peak=1.0)
     return lambda rate: run.algorithm(run.gossip, lambda step: rate * shape(step))
 
@@ -52,16 +53,16 @@ def evaluations(runs: Sequence[Run]) -> list[Evaluation]:
 
 
 def _have_same_frozen(runs: Sequence[Run]) -> bool:
-    """Returns whether runs share their frozen parameters, rather than draw them from their seed."""
+    """Returns whether all runs have equal frozen parameters, which different seeds may prevent."""
     leaves = zip(*(jax.tree.leaves(run.model.frozen) for run in runs), strict=True)
     return all(x is first or (x == first).all() for first, *others in leaves for x in others)
 
 
 class BatchedRuns:
-    """The states of several runs, and a step function that takes seed and rate as arguments.
+    """Trains several runs with one compiled step that takes seed and learning rate as arguments.
 
-    Small models are batched with `jax.vmap` over runs. If `nodes.simulate` would not even batch the
-    nodes of one run, the runs take turns with the same executables.
+    Small models are batched with `jax.vmap` over runs. If a model is too large to vectorize even
+    over the nodes of one run, the runs take turns with the same executables.
 
     Args:
       runs: Simulated runs with the same model structure, loss and topology.

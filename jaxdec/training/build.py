@@ -73,7 +73,7 @@ class Run:
 
     @property
     def mesh_objective(self) -> MeshObjective:
-        """The objective for arrays that may be sharded over a node's devices."""
+        """The model and loss as a pure function, for arrays sharded over a node's devices."""
         return MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
 
     @property
@@ -178,7 +178,7 @@ class Run:
         return self.placement.abstract_batch(self._sample_batches.abstract(shape))
 
     def lower(self, phase: int, shape: int = 0) -> jax.stages.Lowered:
-        """Lowers the training step of one gossip phase for the run's devices.
+        """Lowers the training step that uses gossip round `phase`, for the run's devices.
 
         `shape` indexes the batch shapes, which for translation are sorted by sentence length.
         """
@@ -186,7 +186,10 @@ class Run:
         return self.train_step().lower(self.abstract_state(), batch, phase=phase)
 
     def lower_initialization(self) -> dict[str, jax.stages.Lowered]:
-        """Lowers each executable that creates the state. Existing weights are only copied."""
+        """Lowers the jitted functions that create the initial training state, keyed by name.
+
+        Weights that already exist are only copied to the devices, so they need no such function.
+        """
         model, placement, lowered = self.model, self.placement, {}
         if model.initialize is not None:
             lowered["parameters"] = params_initializer(
@@ -197,7 +200,7 @@ class Run:
         return lowered | {"optimizer": self._lifted_init.lower(self.abstract_state().params)}
 
     def lower_evaluation(self) -> dict[str, jax.stages.Lowered]:
-        """Lowers each executable of an evaluation. There are none without test data."""
+        """Lowers the jitted functions of an evaluation, keyed by name. Empty without test data."""
         state, test = self.abstract_state(), max(self.test_sets.values(), key=len, default=None)
         if not test:
             return {}
@@ -223,7 +226,7 @@ class Run:
 
     @property
     def _microbatch(self) -> data.Batch:
-        """The shapes of one node's training microbatch, with the longest sentences if they vary."""
+        """The array shapes of one node's microbatch, or of its longest one if lengths vary."""
         return jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(
                 (x.shape[0] // self.settings.accumulate, *x.shape[1:]), x.dtype
@@ -242,7 +245,7 @@ class Run:
         return 1 if self.gossip.specs is None else self.settings.mesh.model
 
     def bytes_sent(self, phase: int) -> float:
-        """Returns the bytes that a node sends in one step of a phase, averaged over nodes."""
+        """Returns the mean bytes that a node sends in a step that uses gossip round `phase`."""
         return self.algorithm.bytes_sent(self.gossip, self.model.params, phase)
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
@@ -291,11 +294,14 @@ class Run:
 
     @property
     def first_steps(self) -> int:
-        """The number of warm-up steps, during which most executables are compiled."""
+        """The number of initial steps that may compile, and that timing and profiling leave out."""
         return max(len(self.phases), self.executables)
 
     def final_scores(self, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
-        """Returns the mean model's `Task.scores`, which are computed once after training."""
+        """Returns the mean model's expensive metrics, such as BLEU, from the task's `scores`.
+
+        They are computed only once, after training.
+        """
         if self.task.scores is None:
             return {}
         mean = evaluation.mean_model(state.params, state.statistics, state.node_weights)
@@ -329,7 +335,10 @@ class Run:
         return self.node_batches(self.own_nodes[:1])
 
     def node_batches(self, of_nodes: Sequence[int] | None, steps: int | None = None) -> Any:
-        """Returns the training batches for the given nodes and steps. None means all of them."""
+        """Returns the training batches of the nodes `of_nodes` for the first `steps` steps.
+
+        None selects all nodes or all steps, respectively.
+        """
         return self.settings.batches(self.dataset, self.parts, of_nodes, steps)
 
 
@@ -344,7 +353,10 @@ class TrainStep:
 
     @property
     def note(self) -> str | None:
-        """A log message on how simulated nodes are executed, available after the first step."""
+        """A log line on whether nodes on one device run under `vmap` or in turn, or None.
+
+        It is only available after the first step.
+        """
         return self.lifted.note if isinstance(self.lifted, Simulated) else None
 
     def __call__(self, state: TrainState, batch: data.Batch, *, phase: int) -> Any:
@@ -384,10 +396,11 @@ def build(
       optimizer: The factory of a custom optimizer, as returned by `own_algorithm`.
       abstract: Whether to use only the shapes of a built-in dataset and model. Such a run can be
         lowered but not trained.
-      devices: The devices for the mesh, which may be compile-only. Defaults to `jax.devices()`.
+      devices: The devices for the mesh, which need not be attached if the run is only compiled.
+        Defaults to `jax.devices()`.
       lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
       outer: The factory of a custom outer optimizer for local steps.
-      world: The MPI processes, of which this one builds only its own node.
+      world: The MPI processes, if there is one per node. Each then builds only its own node.
 
     Raises:
       ConfigError: The config or task is invalid.
@@ -441,7 +454,7 @@ def build(
 
 
 def model_of(config: ConfigDict) -> tuple[str, Pure]:
-    """Returns the name and model of a config. A built-in model has shapes in place of arrays."""
+    """Returns (model name, model) for a config. A built-in model has shapes instead of weights."""
     settings = resolve(config, isolated(config.nodes))  # The model does not depend on the graph.
     builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
     task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
@@ -456,7 +469,7 @@ def _is_sharded(settings: Settings) -> bool:
 def parameter_specs(
     settings: Settings, model: Any, params: PyTree, annotations: dict[str, Annotation] | None = None
 ) -> PyTree:
-    """Returns the parameters' PartitionSpecs over "model", or None if there is no such axis."""
+    """Returns PartitionSpecs that shard `params` over the mesh axis "model", or None without it."""
     mesh = settings.mesh
     if not _is_sharded(settings):
         return None
@@ -497,7 +510,12 @@ def _objective(
     *,
     lazy: bool,
 ) -> tuple[Task, Objective]:
-    """Returns the task, in which a model replaces any builder function, and its objective."""
+    """Returns the task and its `Objective`, which is the model and loss as a pure function.
+
+    If `task.model` is a function that builds a model, the returned task holds the built model.
+    `parts` lists each node's example indices, and the batch shapes are taken from `nodes`. With
+    `lazy`, no parameters are placed on devices yet.
+    """
     batch = settings.batches(dataset, parts, nodes).abstract()
     if isinstance(dataset, sources.UserData):
         dataset.add_test(task.test, batch)

@@ -31,7 +31,7 @@ class Progress:
         return self._model()
 
     def stop(self) -> None:
-        """Finishes the run at this step, on all hosts. Returning True has the same effect."""
+        """Ends the run at this step on all hosts. A callback can also do so by returning True."""
         self.stops = True
 
     def keep_model(self) -> None:

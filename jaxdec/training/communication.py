@@ -29,8 +29,8 @@ def make_gossip(
       platform: The platform of the devices, which determines how messages are chunked.
       specs: The parameters' PartitionSpecs over "model", or None if they are not sharded.
       size: The size of the parameters in bytes.
-      scans_layers: Whether the layers run in a loop. No transfer can start inside it, so the
-        model is sent in one chunk.
+      scans_layers: Whether the layers run in a loop. XLA cannot start a transfer inside that loop,
+        so the model is sent in one chunk.
     """
     is_mesh = settings.lift == "mesh"
     hierarchical = is_mesh and settings.mesh.local > 1
@@ -59,10 +59,11 @@ def make_gossip(
 
 
 def overlaps_gradient(settings: Settings, platform: str) -> bool:
-    """Returns whether the step gossips in place during the gradient computation, as on GPUs.
+    """Returns whether the step mixes the parameters in place while it computes the gradient.
 
-    A microbatch loop sends one chunk of each leaf per iteration. That is not possible if the leaves
-    are sharded or sent in "int8" blocks.
+    This is done on platforms such as GPUs. With gradient accumulation in a loop, each iteration
+    sends one chunk of every parameter array, which is not possible if the arrays are sharded or
+    quantized to "int8".
     """
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (
@@ -93,7 +94,10 @@ def compiler_options(settings: Settings, platform: str = "") -> compiler.Options
 
 
 def _max_exchanges(settings: Settings) -> int:
-    """Returns the most exchanges in any gossip round, between hosts if gossip is hierarchical."""
+    """Returns the largest number of neighbour transfers that a node needs in one gossip round.
+
+    For hierarchical gossip, only the transfers between hosts count.
+    """
     topology = settings.topology
     if settings.mesh.local > 1 and topology.outer is not None:
         topology = topology.outer

@@ -1,4 +1,7 @@
-"""Checks that all processes have the same run. A mismatch would hang or corrupt training."""
+"""Checks that all processes use the same config, model and data.
+
+A mismatch would hang or corrupt training.
+"""
 
 import hashlib
 import importlib.metadata
@@ -70,7 +73,9 @@ def built(config: ConfigDict, make: Callable[[], Run], world: World | None = Non
 
 
 def build_alike(config: ConfigDict, world: World | None = None) -> Run:
-    """Builds a config's run, resized to the job if it is elastic, and compares all processes.
+    """Builds the run of a config, and checks that all processes have built the same run.
+
+    With `config.elastic`, the number of nodes is first adapted to the size of the job.
 
     Raises:
       ConfigError: The config is invalid on some process, or differs between processes.
@@ -165,7 +170,11 @@ def _describe_split(split: Any) -> str:
 
 
 def _digest(arrays: Iterable[Any]) -> str:
-    """Hashes integers exactly, and floats by a rounded sample, as hosts may round differently."""
+    """Returns a short hash of arrays, for comparing data between hosts.
+
+    Integer arrays are hashed exactly. Of a float array, only a few rounded values are hashed,
+    because hosts may round differently.
+    """
     found = hashlib.sha256()
     for x in map(np.asarray, arrays):
         if x.dtype.kind in "iub":

@@ -24,16 +24,21 @@ def steps_for(
 ) -> int:
     """Returns `epochs` × the number of training examples / `batch_size`, rounded up.
 
-    All processes must call it, because each knows only its own part of `each_node` data.
+    All processes must call it, because with `jaxdec.each_node` each process loads only the data of
+    its own nodes.
     """
 
     def count(source: Any, rows: float) -> float:
-        """Counts examples. An iterable of batches has `rows` of them per batch."""
+        """Returns the number of examples in `source`.
+
+        If it yields batches, each counts as `rows`.
+        """
         if (indexed := examples(source, "train", Normalizer(lambda _: None))) is not None:
             return len(indexed)
         if (batches := known_length(source)) is None:
             raise ConfigError(
-                f"epochs={epochs} needs the length of train, which has none; use steps"
+                f"epochs={epochs} needs the length of train, but this training data has no len(); "
+                "pass steps instead of epochs"
             )
         return batches * rows
 

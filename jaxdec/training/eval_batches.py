@@ -1,4 +1,4 @@
-"""Chooses test batches that fit in device memory wherever the training batches fit."""
+"""Chooses an evaluation batch size that fits in device memory whenever training does."""
 
 import dataclasses
 import functools
@@ -17,7 +17,9 @@ SMALL_BYTES = 2**28
 
 
 def default_rows(objective: Objective, microbatch: PyTree, shards: int, replicas: int) -> int:
-    """Returns the default evaluation batch size: the training microbatch, or more if that is cheap.
+    """Returns the default evaluation batch size.
+
+    It is based on the training microbatch size, and is larger if activations need little memory.
 
     Args:
       objective: The model and its loss.
@@ -49,9 +51,11 @@ def row_count(batch: PyTree) -> int:
 
 @dataclasses.dataclass(frozen=True)
 class Shardable:
-    """Iterates over `batches` of up to `rows` examples, so that no device gets more than its share.
+    """Iterates over `batches` so that no device gets more than `rows / shards` examples at once.
 
-    A batch that does not divide over `shards` devices is replicated, so it is cut into small ones.
+    `rows` is the largest batch size, and `shards` is the number of devices. A batch whose size is
+    not divisible by `shards` must be replicated on every device, so it is split into smaller
+    batches.
     """
 
     batches: Iterable[PyTree]

@@ -23,7 +23,8 @@ _Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.
 class Evaluation:
     """Computes test metrics for the mean model and for each node's model.
 
-    Each node evaluates its own model on all batches, and the mean model on its share of them.
+    Each node evaluates its own model on all batches. To evaluate the mean model, the batches are
+    divided among the nodes.
 
     Args:
       objective: The model and its loss.
@@ -32,7 +33,7 @@ class Evaluation:
         of each named test set.
       recalibration: Training batches without a node axis, on which the mean model updates its batch
         statistics. If empty, it uses the mean of the nodes' statistics.
-      specs: The PartitionSpecs of the parameters within a node. The mean model has them too.
+      specs: The PartitionSpecs of the parameters within a node. They also apply to the mean model.
       frozen_specs: The PartitionSpecs of the frozen parameters.
     """
 
@@ -60,7 +61,11 @@ class Evaluation:
             return objective(params, statistics, frozen, batch, key, train=False)[1]
 
         def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
-            """Hides the other nodes from the model's collectives, since their batches differ."""
+            """Computes test metrics with the axis "node" rebound to size 1.
+
+            Each node evaluates a different batch here, so collectives in the model must not combine
+            values across nodes.
+            """
             alone = jax.vmap(lambda: scores(*arguments), axis_name="node", axis_size=1)
             return jax.tree.map(lambda x: x[0], alone())
 
@@ -88,13 +93,13 @@ class Evaluation:
     ) -> tuple[PyTree, PyTree]:
         """Returns the mean model's parameters and statistics, given those of all nodes.
 
-        `weights` are the `TrainState.node_weights`.
+        `weights` has each node's weight in the mean, or is None for equal weights.
         """
         mean, statistics = self._mean(params, statistics, weights)
         return mean, self.recalibrate(mean, statistics)
 
     def recalibrate(self, params: PyTree, statistics: PyTree) -> PyTree:
-        """Returns one model's batch statistics after it has seen the recalibration batches."""
+        """Updates one model's batch statistics by forward passes on some training batches."""
         placement = self._placement
         for batch in self._recalibration:
             batch = placement.replicate(batch, placement.row_specs(batch, across_nodes=True))
@@ -104,7 +109,11 @@ class Evaluation:
     def lower(
         self, params: PyTree, statistics: PyTree, batch: PyTree
     ) -> dict[str, jax.stages.Lowered]:
-        """Lowers each executable of an evaluation, given abstract stacked arrays and one batch."""
+        """Lowers the jitted functions of an evaluation, and returns them by name.
+
+        The arguments may be `ShapeDtypeStruct`s. `params` and `statistics` have a leading node
+        axis.
+        """
         placement, number = self._placement, np.uint32(0)
         shared, rows = placement.abstract_shared, placement.row_specs(batch)
         mean = shared(self._model.params, self._specs), shared(self._model.statistics)
@@ -167,7 +176,10 @@ class Evaluation:
     def _score_mean(
         self, mean: PyTree, frozen: PyTree, group: list[_Numbered], specs: PyTree
     ) -> list[dict[str, Any]]:
-        """Returns the mean model's metrics on each batch of a group, one batch per node."""
+        """Returns the mean model's metrics on each batch in `group`.
+
+        On a mesh, the batches are evaluated in parallel, each on the devices of another node.
+        """
         placement = self._placement
         if placement.mesh is None:
             return [self._scores(*mean, frozen, *each) for each in group]

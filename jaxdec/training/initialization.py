@@ -1,4 +1,4 @@
-"""Initializes a lazily built model directly in its shards."""
+"""Initializes a model's parameters under `jax.jit`, so that each device creates only its shards."""
 
 import jax
 

@@ -1,4 +1,4 @@
-"""Shows a user's optimizer the parameters in the structure of the user's model.
+"""Passes parameters to a user's optimizer in the pytree structure of the user's model.
 
 A run stores parameters in its own tree, but optax masks and labels are written for the tree of the
 user's own training loop.
@@ -19,18 +19,18 @@ from jaxdec.models.pure import Pure
 
 @dataclasses.dataclass(frozen=True)
 class _Slot:
-    """A placeholder for one leaf of the stored parameters."""
+    """A placeholder that identifies a parameter array by its index and name in jaxdec's pytree."""
 
     index: int
     name: str
 
 
 class Layout:
-    """Converts between the stored parameters and another tree of the same arrays.
+    """Converts parameters between jaxdec's internal pytree and the one a user's optimizer expects.
 
     Args:
-      stored: The stored parameters, as slots.
-      shown: The other tree, with the same slots.
+      stored: The internal pytree, with a `_Slot` placeholder for each array.
+      shown: The pytree that the optimizer expects, with the same placeholders.
     """
 
     def __init__(self, stored: PyTree, shown: PyTree):
@@ -39,12 +39,12 @@ class Layout:
         self._slots = dict(jax.tree.leaves_with_path(shown))
 
     def show(self, tree: PyTree) -> PyTree:
-        """Returns a tree like the stored parameters in the user's structure."""
+        """Rearranges a pytree from jaxdec's internal parameter structure to the user's model's."""
         leaves = jax.tree.leaves(tree)
         return self._shown.unflatten([leaves[slot.index] for slot in self._slots.values()])
 
     def store(self, tree: PyTree) -> PyTree:
-        """Converts a tree in the user's structure back to that of the stored parameters."""
+        """Rearranges a pytree from the structure of the user's model to jaxdec's internal one."""
         indices = (slot.index for slot in self._slots.values())
         leaves = dict(zip(indices, self._shown.flatten_up_to(tree), strict=True))
         return self._stored.unflatten([leaves[i] for i in range(len(leaves))])
@@ -52,9 +52,10 @@ class Layout:
     def wrap(
         self, tx: optax.GradientTransformationExtraArgs
     ) -> optax.GradientTransformationExtraArgs:
-        """Returns a transform of stored parameters that calls `tx` with the user's structure.
+        """Adapts `tx`, which expects the user's model structure, to jaxdec's parameter pytree.
 
-        Its state is a flat dict of arrays, so it can be saved and sent without the user's classes.
+        The adapted transform's state is a flat dict of arrays, so it can be saved and sent without
+        the user's classes.
         """
         if self._shown == self._stored:
             return tx
@@ -88,7 +89,10 @@ class Layout:
 
 
 def layouts(pure: Pure) -> Iterator[Layout]:
-    """Yields the distinct layouts of a model's parameters, the most usual first.
+    """Yields a `Layout` for each pytree structure in which an optimizer may expect the parameters.
+
+    `pure` is the model, split into arrays and pure functions. The most common structure comes
+    first.
 
     Everything in the model that is not trained appears as None, as after `equinox.filter`.
     """

@@ -29,8 +29,9 @@ class Placement:
       n: The number of nodes.
       mesh: A mesh from `nodes.make_mesh`, or None to simulate all nodes on one device.
       batch_axes: The mesh axes over which a node's batch is split. Absent axes are ignored.
-      compiler_options: The XLA options for functions compiled by `lift`.
-      vmapped: How simulated nodes are executed. See `nodes.simulate`.
+      compiler_options: The XLA options for the per-node functions that the method `lift` compiles.
+      vmapped: Whether nodes on one device run under `jax.vmap` or in turn. None chooses
+        automatically.
 
     Examples:
       >>> placement = Placement(4)
@@ -73,7 +74,7 @@ class Placement:
         return NamedSharding(self.mesh, PartitionSpec(("node", "local") if local > 1 else "node"))
 
     def shardings(self, specs: PyTree) -> PyTree:
-        """Returns shardings for stacked arrays, given the PartitionSpecs of one node's arrays."""
+        """Returns shardings for arrays of shape [nodes, ...], given one node's `specs`."""
         stacked = self.stacked
 
         def sharding(spec: PartitionSpec) -> NamedSharding | None:
@@ -93,11 +94,12 @@ class Placement:
         return tuple(i for i in range(self.n) if any(d.process_index == here for d in by_node[i]))
 
     def put(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """Copies stacked host arrays to the devices. Each process copies only its own shards.
+        """Copies host arrays with a leading node axis to the devices of this process.
 
         Args:
           tree: Arrays of shape [n, ...], identical on all processes.
-          specs: The PartitionSpecs of the trailing axes over "model", as a prefix tree.
+          specs: The PartitionSpecs of the trailing axes over the mesh axis "model", as a prefix
+            tree.
         """
         whole = tuple(range(self.n))
         return self._map(lambda x, sharding: self._put(np.asarray(x), whole, sharding), tree, specs)
@@ -108,7 +110,10 @@ class Placement:
 
     @property
     def _batched(self) -> NamedSharding | None:
-        """The sharding of batches [n, B, ...]: over nodes, and then over each node's devices."""
+        """The sharding of a batch of shape [nodes, examples, ...].
+
+        The first axis is split over the nodes, and the second over each node's devices.
+        """
         stacked = self.stacked
         if stacked is None:
             return None
@@ -116,24 +121,27 @@ class Placement:
         return NamedSharding(stacked.mesh, PartitionSpec(*stacked.spec, axes or None))
 
     def put_batch(self, batch: PyTree) -> PyTree:
-        """Builds the global batch [n, B, ...] from this process's part [len(own), B, ...]."""
+        """Builds the global device batch [nodes, examples, ...] from this process's host arrays.
+
+        The leading axis of `batch` covers only the nodes that this process trains.
+        """
         return jax.tree.map(lambda x: self._put(np.asarray(x), self.own, self._batched), batch)
 
     def spread(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """Copies one node's arrays to all nodes, which adds a leading axis of size n."""
+        """Copies one node's arrays to the devices of all nodes, which adds a leading node axis."""
         stacked = jax.tree.map(lambda x: np.broadcast_to(np.asarray(x), (self.n, *x.shape)), tree)
         return self.put(stacked, specs)
 
     def abstract(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """Returns the result of `spread` as `ShapeDtypeStruct`s."""
+        """Returns sharded `ShapeDtypeStruct`s for one node's arrays, with a node axis prepended."""
         return self.abstract_stacked(self._stacked_shapes(tree), specs)
 
     def abstract_stacked(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """Returns the result of `put` as `ShapeDtypeStruct`s."""
+        """Returns sharded `ShapeDtypeStruct`s for arrays that already have a leading node axis."""
         return self._map(_abstract, tree, specs)
 
     def abstract_batch(self, tree: PyTree) -> PyTree:
-        """Returns `ShapeDtypeStruct`s for the global batch, given one node's batch [B, ...]."""
+        """Returns sharded `ShapeDtypeStruct`s for the global batch, given one node's batch."""
         batched = self._batched
         return jax.tree.map(lambda x: _abstract(x, batched), self._stacked_shapes(tree))
 
@@ -149,15 +157,16 @@ class Placement:
         return None if mesh is None else jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
 
     def abstract_shared(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """Returns the result of `replicate` as `ShapeDtypeStruct`s."""
+        """Returns `ShapeDtypeStruct`s for arrays that all nodes share, sharded by `specs`."""
         return jax.tree.map(
             lambda x, spec: _abstract(x, self.shared(spec)), tree, jax.tree.broadcast(specs, tree)
         )
 
     def row_specs(self, batch: PyTree, *, across_nodes: bool = False) -> PyTree:
-        """Returns PartitionSpecs that split a batch over a node's devices, or those of all nodes.
+        """Returns PartitionSpecs that split a batch's leading axis over one node's devices.
 
-        An array whose rows do not divide evenly is replicated.
+        With `across_nodes`, it is split over the devices of all nodes. An array whose leading axis
+        does not divide evenly is replicated.
         """
         sizes = {} if self.mesh is None else self.mesh.shape
         wanted = (*nodes.MANUAL_AXES, *self.batch_axes) if across_nodes else self.batch_axes
@@ -176,14 +185,14 @@ class Placement:
         return to_host(x)
 
     def fetch_own(self, x: jax.Array) -> np.ndarray:
-        """Copies the rows of this process's nodes from a stacked array to the host."""
+        """Copies to the host the slices of `x` [nodes, ...] that belong to this process's nodes."""
         if x.is_fully_addressable:
             return np.asarray(x)
         rows = {shard.index[0].start or 0: shard.data for shard in x.addressable_shards}
         return np.concatenate([np.asarray(rows[node]) for node in self.own])
 
     def gather_own(self, rows: np.ndarray) -> np.ndarray:
-        """All-gathers each process's rows [len(own), ...] into a host array [n, ...]."""
+        """All-gathers `rows`, one per node of this process, into a host array [all nodes, ...]."""
         if len(self.own) == self.n:
             return rows
         pairs = multihost_utils.process_allgather((np.asarray(self.own), rows), tiled=True)

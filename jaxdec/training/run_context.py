@@ -40,7 +40,8 @@ class RunContext:
       trace: The profiler, which must be notified of every step.
       terminated: An event that is set when the run should stop early.
       callbacks: Runs the user's callbacks, if there are any.
-      snapshots: Where the host engine keeps its state if the run has to survive dead workers.
+      snapshots: In-memory copies of recent states, to which the host (MPI) engine rolls back if a
+        process dies. None if the run does not recover from that.
     """
 
     run: Run
@@ -97,7 +98,7 @@ class Sigterm:
 
 @contextlib.contextmanager
 def deferred_interrupt(stop: threading.Event) -> Iterator[None]:
-    """Makes Ctrl-C set `stop`, and raises its `KeyboardInterrupt` once the run has been saved.
+    """Makes Ctrl-C set the event `stop`, and delays `KeyboardInterrupt` until the run is saved.
 
     A second Ctrl-C raises at once. A program's own SIGINT handler is left in place.
     """
@@ -121,7 +122,9 @@ def deferred_interrupt(stop: threading.Event) -> Iterator[None]:
     except TrainingInterruptedError as error:
         if not pressed:
             raise
-        raise KeyboardInterrupt(f"saved step {error.step}; run it again to resume") from None
+        raise KeyboardInterrupt(
+            f"saved step {error.step} in a checkpoint; run the same program again to resume"
+        ) from None
     if pressed:
         raise KeyboardInterrupt
 

@@ -35,8 +35,10 @@ class Overlapped:
       gossip: The gossip operator.
       algorithm: The factory of an algorithm that gossips the parameters once per step,
         independently of the gradient.
-      replaces_params: Whether the update only needs the mixed parameters W X, so X can be freed.
-      interleave: `overlap.interleave_collectives`, applied to the body of the microbatch loop.
+      replaces_params: Whether the update only needs the parameters after gossip, so that the
+        original ones can be freed.
+      interleave: Transforms the body of the microbatch loop so that its collectives are spread over
+        its computation. See `overlap.interleave_collectives`.
     """
 
     gossip: Gossip
@@ -45,13 +47,17 @@ class Overlapped:
     interleave: Interleave
 
     def mix(self, phase: int, key: jax.Array) -> Mix:
-        """Returns a function that gossips one chunk of the parameters in the given phase."""
+        """Returns a function that mixes one chunk of the parameters, using gossip round `phase`."""
         return lambda params, i, pieces: self.gossip.mixed(params, phase, key, (i, pieces))
 
     def exchanged(
         self, params: PyTree, mixed: PyTree
     ) -> tuple[PyTree, optax.GradientTransformationExtraArgs]:
-        """Returns the parameters to update, and a transform that reuses the finished gossip."""
+        """Returns the parameters to update and the optax transform to use, once gossip is done.
+
+        `params` and `mixed` are the parameters before and after gossip. The transform uses this
+        result instead of communicating again.
+        """
         if self.replaces_params:
             params, delta = mixed, jax.tree.map(jnp.zeros_like, mixed)
         else:
@@ -69,16 +75,18 @@ def make_gradient(
 ) -> Gradient:
     """Returns a function that computes one node's metrics and gradient on a batch.
 
-    If that function receives `mix`, it also gossips the parameters, one chunk per microbatch. The
-    parameters are first cast to their compute dtypes, so the mixed ones can reuse their buffers.
+    If that function is given a gossip function as its `mix` argument, it also gossips the
+    parameters, one chunk per microbatch. The parameters are first cast to their compute dtypes, so
+    the mixed ones can reuse their buffers.
 
     Args:
       objective: The model and its loss.
       accumulate: The number of equal microbatches, which run sequentially to save memory.
       unrolled_ends: Whether the first and last microbatches run outside the loop, so that transfers
         that depend on the gradient can overlap with the last backward pass.
-      interleave: See `Overlapped`.
-      with_value: Whether the metrics include `VALUE`.
+      interleave: Transforms the body of the microbatch loop so that its collectives are spread over
+        its computation.
+      with_value: Whether the metrics include the minimized loss value, under the key `VALUE`.
     """
     if with_value:
         objective = _reporting_value(objective)
@@ -144,7 +152,7 @@ def _fold(
     """Computes `carry = add(*x, *fixed, carry)` for each `x` along the leading axis of `xs`.
 
     With `peels_ends`, the first and last iterations run outside the loop, because XLA cannot start
-    or finish an outside transfer in the middle of a loop.
+    or finish a collective from outside a loop while that loop is running.
     """
 
     def at(index: int | slice) -> Any:
@@ -188,7 +196,8 @@ def _microbatch_gradient(
 ) -> tuple[tuple[Metrics, PyTree], PyTree]:
     """Returns a microbatch's (metrics, gradient) and the updated statistics.
 
-    Metrics and gradient are scaled by the microbatch's share of the weight `total`, if given.
+    If `total` is given, metrics and gradient are scaled by weight / `total`. The weight is what the
+    loss reports for this microbatch, such as its token count, or else 1.
     """
 
     def loss_fn(params: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:
@@ -215,7 +224,11 @@ def _microbatch_gradient(
 def _total_weight(
     objective: Objective, params: PyTree, statistics: PyTree, frozen: PyTree, microbatches: Any
 ) -> jax.Array:
-    """Sums the microbatches' weights. XLA drops the forward pass if they do not depend on it."""
+    """Sums the "weight" metric, such as a token count, that the loss reports for each microbatch.
+
+    Without that metric, each microbatch counts as 1. XLA removes the forward pass from this
+    computation if the metric does not depend on the model's output.
+    """
     if WEIGHT not in objective.metrics:
         return jnp.float32(len(microbatches[1]))
 
@@ -226,7 +239,10 @@ def _total_weight(
 
 
 def _microbatches(batch: PyTree, key: jax.Array, accumulate: int) -> tuple[PyTree, jax.Array]:
-    """Splits a batch and key into microbatches. Strided rows preserve the batch's sharding."""
+    """Splits a batch and a PRNG key into `accumulate` microbatches.
+
+    Microbatch i is `batch[i::accumulate]`, which preserves the sharding of the batch axis.
+    """
     return jax.tree.map(
         lambda x: x.reshape(-1, accumulate, *x.shape[1:]).swapaxes(0, 1), batch
     ), jax.random.split(key, accumulate)
@@ -260,7 +276,8 @@ def make_node_step(
       accumulate: The number of equal microbatches per step.
       seed: The seed for the PRNG keys of the model and of gossip.
       axes: The names of the mapped axes that enumerate the nodes.
-      unrolled_ends: See `make_gradient`.
+      unrolled_ends: Whether the first and last microbatches run outside the accumulation loop, so
+        that communication can overlap with them.
       overlapped: Overlaps gossip with the gradient. If None, gossip happens inside `tx.update`.
       extra_args: Which of "value", "grad", "value_fn" and "weight" to pass to `tx.update`.
     """

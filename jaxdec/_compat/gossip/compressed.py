@@ -10,5 +10,5 @@ from jaxdec.gossip.gossip import Gossip
 def mix(
     gossip: Gossip, phase: int, tree: PyTree, key: jax.Array | None, compressor: wire.Format
 ) -> tuple[PyTree, PyTree]:
-    """Calls `Gossip.compressed`."""
+    """Runs gossip round `phase` on `tree` with compressed messages. See `Gossip.compressed`."""
     return gossip.compressed(tree, phase, compressor, key)

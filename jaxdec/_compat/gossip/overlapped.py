@@ -9,5 +9,5 @@ from jaxdec.gossip.gossip import Gossip
 def mix(
     gossip: Gossip, phase: int, tree: PyTree, key: jax.Array | None, i: int | jax.Array, pieces: int
 ) -> PyTree:
-    """Calls `Gossip.mixed`."""
+    """Applies gossip round `phase` to chunk `i` out of `pieces` chunks of each array in `tree`."""
     return gossip.mixed(tree, phase, key, (i, pieces))

@@ -11,5 +11,8 @@ from jaxdec.gossip.gossip import Gossip
 def switch(
     gossip: Gossip, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
 ) -> PyTree:
-    """Calls `round_(phase, *operands)` with a static phase."""
+    """Calls `round_(phase, *operands)` with the gossip round index `phase` as a Python integer.
+
+    A traced `phase` selects among the rounds with `lax.switch`.
+    """
     return gossip._select_round(round_, phase, *operands)

@@ -14,20 +14,20 @@ FILE = "best.msgpack"
 
 
 class Best(NamedTuple):
-    """The step of a kept model, and its parameters and statistics by name."""
+    """The mean model that a callback such as `KeepBest` selected: its step and its named arrays."""
 
     step: int
     arrays: dict[str, np.ndarray]
 
 
 def write(folder: storage.Path, best: Best) -> None:
-    """Replaces the workdir's kept model atomically."""
+    """Atomically saves the best model so far in the workdir, replacing the previous one."""
     with as_checkpoint_error(f"writing {folder / FILE}"):
         storage.write_atomically(folder / FILE, serialization.msgpack_serialize(best._asdict()))
 
 
 def read(folder: storage.Path) -> Best | None:
-    """Returns the workdir's kept model, or None if there is none."""
+    """Returns the model that a callback such as `KeepBest` saved in the workdir, or None."""
     content = read_if_exists(folder / FILE)
     try:
         return None if content is None else Best(**serialization.msgpack_restore(content))

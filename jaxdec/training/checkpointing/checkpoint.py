@@ -135,10 +135,11 @@ class Checkpoints:
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
         """Starts saving the state after `step` steps, and returns without waiting for the disk.
 
-        `dtypes` is a tree like the parameters, with the dtypes in which the model uses them.
+        `window` holds the training metrics that are not logged yet. `dtypes` is a tree like the
+        parameters, with the dtypes in which the model uses them.
 
         Raises:
-          CheckpointError: this or the save before it failed.
+          CheckpointError: This save or the previous one failed.
         """
         names = {name: dtype.name for name, dtype in migration.named_leaves(dtypes).items()}
         # Copy the window, because the caller keeps appending to it during the write.
@@ -161,14 +162,20 @@ class Checkpoints:
         return shapes(self._metadata(step))
 
     def dtypes(self, step: int) -> dict[str, str]:
-        """Returns the `dtypes` given to `save`, by parameter name. Version 0.1.0 saved none."""
+        """Returns the dtype in which the model uses each parameter, as recorded in a checkpoint.
+
+        The result is keyed by parameter name. It is empty for checkpoints of jaxdec 0.1.0.
+        """
         items = ocp.args.Composite(log=ocp.args.JsonRestore())
         return self._read(step, lambda: self._manager.restore(step, args=items))["log"].get(
             "dtypes", {}
         )
 
     def difference(self, step: int, like: TrainState) -> str | None:
-        """Describes an array that keeps a checkpoint from being restored as `like`, if any."""
+        """Describes the first array that differs in shape between a checkpoint and state `like`.
+
+        Returns None if all arrays match.
+        """
         wanted = migration.named_leaves(like)
         return migration.difference(self._upgraded(self._metadata(step), wanted), wanted)
 
@@ -178,7 +185,7 @@ class Checkpoints:
         return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
 
     def num_nodes(self, step: int) -> int:
-        """Returns the number of nodes in a checkpoint, which varies within an elastic run."""
+        """Returns the number of nodes in a checkpoint. It can change if `config.elastic` is set."""
         return jax.tree.leaves(self._metadata(step)["params"])[0].shape[0]
 
     def _metadata(self, step: int) -> Any:
@@ -228,7 +235,11 @@ class Checkpoints:
         )
 
     def _read(self, step: int, read: Callable[[], T]) -> T:
-        """Reads with retries. Only wrong content counts as damage, and an I/O error never does."""
+        """Calls `read`, which reads from the checkpoint of `step`, and retries it if it fails.
+
+        The checkpoint is reported as damaged only if its content is wrong, and never merely because
+        of an I/O error.
+        """
         try:
             return retried(f"reading the checkpoint of step {step} in {self._folder}", read)
         except CheckpointError as error:
@@ -249,7 +260,10 @@ class Checkpoints:
             self._manager.close()
 
     def _start_checksums(self, unfinished: int | None = None) -> None:
-        """Records the missing checksums of finished checkpoints in a background thread."""
+        """Records the missing checksums of finished checkpoints in a background thread.
+
+        `unfinished` is the step of a checkpoint that is still being written, which is skipped.
+        """
         if storage.is_remote(self.workdir) or (self._summing and self._summing.is_alive()):
             return
         steps = [step for step in self._manager.all_steps() if step != unfinished]
@@ -293,27 +307,30 @@ class InMemory:
         self.close()
 
     def latest_step(self) -> int | None:
-        """Returns the step of the kept state, or None before the first save."""
+        """Returns the step of the state held in memory, or None before the first save."""
         return None if self._state is None else int(self._state.step)
 
     def steps(self) -> list[int]:
-        """Returns a list with the step of the kept state, if there is one."""
+        """Returns a list with the step of the state held in memory. It is empty before any save."""
         latest = self.latest_step()
         return [] if latest is None else [latest]
 
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
-        """Keeps a reference to the state, which is valid until a training step donates it."""
+        """Keeps a reference to `state` in memory, and ignores the other arguments.
+
+        The reference is valid until a training step donates the state's buffers.
+        """
         del step, window, dtypes
         self._state = state
 
     def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
-        """Returns the kept state and an empty list of metrics."""
+        """Returns the state last passed to `save`, and an empty list of pending metrics."""
         del step, like
         assert self._state is not None
         return self._state, []
 
     def wait(self) -> None:
-        """Does nothing, because nothing is written."""
+        """Does nothing, because an in-memory checkpoint has no background write to wait for."""
 
     def close(self) -> None:
         """Does nothing, because there are no pending writes."""
@@ -330,7 +347,7 @@ def host_arrays_like(tree: Any) -> Any:
 
 
 def _save_args(x: Any) -> ocp.SaveArgs:
-    """Stores each node of a large array in its own chunk, so that it can be read alone."""
+    """Returns Orbax options that chunk a large array by node, so each node can be read alone."""
     return ocp.SaveArgs(shard_axes=(0,) if np.size(x) > 2**18 else ())
 
 
@@ -342,7 +359,7 @@ def _abstract(x: Any) -> Any:
 
 
 def _placed(x: Any, like: Any) -> Any:
-    """Converts a migrated host array to the dtype and sharding of `like`."""
+    """Converts a restored NumPy array to the dtype and sharding of `like`. JAX arrays are kept."""
     if isinstance(x, jax.Array):
         return x
     x = np.asarray(x, like.dtype)

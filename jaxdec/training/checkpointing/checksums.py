@@ -1,10 +1,11 @@
 """Checksums of checkpoint files, which detect damage by a disk or an incomplete copy.
 
-Each process records the files that it wrote, in `checksums/STEP.PROCESS.json`. Workdirs in a bucket
-have no such records, because Cloud Storage checksums its objects itself.
+Each process records the files that it wrote, in `checksums/STEP.PROCESS.json`. Workdirs in a gs://
+bucket have no such records, because Cloud Storage checksums its objects itself.
 
 Orbax packs many arrays into each file. So that the models can be verified without reading the
-optimizer state, each of their chunks also has a checksum, named `STORE#KEY`.
+optimizer state, each chunk of a model's arrays also has a checksum. Its name is `STORE#KEY`: the
+path of Orbax's key-value store, and the chunk's key in it.
 """
 
 import functools
@@ -44,7 +45,11 @@ def write(workdir: storage.Path, step: int, cancelled: threading.Event | None = 
 
 
 def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> None:
-    """Raises `DamagedCheckpointError` if a checksum is wrong in every attempt to read."""
+    """Verifies a checkpoint's checksums, and raises `DamagedCheckpointError` on a mismatch.
+
+    A mismatch is retried first, in case the read was faulty. With `models_only`, the optimizer
+    state is not verified.
+    """
     folder = workdir / "checkpoints"
 
     def attempt() -> None:
@@ -58,7 +63,7 @@ def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> No
 
 
 def damaged(workdir: storage.Path, step: int, *, models_only: bool = False) -> str | None:
-    """Returns the name of a file that is missing or has changed, or None if none is known.
+    """Returns the name of a checkpoint file that is missing or fails its checksum, or else None.
 
     With `models_only`, the optimizer state is skipped, except in checkpoints of version 0.1.
 
@@ -86,7 +91,7 @@ def is_noted(workdir: storage.Path, step: int) -> bool:
 
 
 def remove_others(workdir: storage.Path, steps: list[int]) -> None:
-    """Removes the records of all checkpoints except those of `steps`."""
+    """Deletes the checksum files of all checkpoints except those of `steps`."""
     for record in _own_records(workdir, "*.*.json"):
         if int(record.name.partition(".")[0]) not in steps:
             record.unlink(missing_ok=True)
@@ -97,7 +102,10 @@ def _record(workdir: storage.Path, step: int) -> storage.Path:
 
 
 def _is_own(writer: str) -> bool:
-    """Returns whether this process checks the files of process `writer`, assigned round-robin."""
+    """Returns whether this process handles the checksums of the files that process `writer` saved.
+
+    The writers are assigned to the current processes round-robin.
+    """
     return int(writer) % jax.process_count() == jax.process_index()
 
 
@@ -125,7 +133,7 @@ def _sum(path: storage.Path, cancelled: threading.Event | None = None) -> int:
 
 
 def _model_sums(folder: storage.Path, cancelled: threading.Event | None = None) -> dict[str, int]:
-    """Returns the CRC32 of each chunk of parameters and statistics in one process's store."""
+    """Returns the CRC32 of each chunk of parameters and batch statistics in an Orbax subfolder."""
     store, sums = ts.KvStore.open(kvstore_spec(folder)).result(), {}
     for key in store.list().result():
         if cancelled is not None and cancelled.is_set():

@@ -36,13 +36,15 @@ _SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
 
 
 def check_or_record(run: Run, folder: storage.Path, world: World | None, *, finished: bool) -> None:
-    """Compares a user's task with the workdir's fingerprint, and records it if it will train.
+    """Checks that a user's model, loss, optimizer and data match those that began the workdir.
 
-    All processes call this. A workdir without a checkpoint has no result, and accepts any task.
+    They are compared with a summary saved in fingerprint.json. A workdir without a checkpoint
+    accepts any task, and the summary is then written unless the run has `finished`. All processes
+    must call this.
 
     Raises:
-      ConfigError: the task differs from the one that wrote the checkpoints.
-      CheckpointError: the fingerprint cannot be read or written.
+      ConfigError: The task differs from the one that wrote the checkpoints.
+      CheckpointError: fingerprint.json cannot be read or written.
     """
     dataset = run.dataset
     if not isinstance(dataset, sources.UserData) or (finished and not run.config.check_workdir):
@@ -84,7 +86,10 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
 
 
 def _read(run: Run, folder: storage.Path) -> Fingerprint | None:
-    """Returns the fingerprint to compare with, or None if there is nothing to compare."""
+    """Reads fingerprint.json, which summarizes the saved run's model, loss, optimizer and data.
+
+    Returns None if the file is missing, the workdir has no checkpoint, or the check is disabled.
+    """
     if not run.config.check_workdir or not is_saved(folder):
         return None
     content = workdir.read_if_exists(folder / FILE)
@@ -113,7 +118,10 @@ def _warn(message: str) -> None:
 def _describe_data(
     run: Run, local: dict[str, Any], before: Fingerprint | None
 ) -> tuple[dict[str, Any], list[str]]:
-    """Returns descriptions of this process's data sources, and how they have changed."""
+    """Returns summaries of this process's datasets `local`, and a list of changes to them.
+
+    `before` is the content of fingerprint.json from when the run began, or None for a new run.
+    """
     described = {name: digests.describe(source) for name, source in local.items()}
     if before is None:
         return described, []
@@ -153,7 +161,12 @@ def _model_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
 
 
 def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
-    """Probes the loss and a user's optimizer; the config describes a named one completely."""
+    """Runs the loss and any user-defined optimizer on synthetic inputs, and returns the outputs.
+
+    Comparing the outputs on resume reveals changed code. A built-in optimizer is skipped, because
+    the config describes it completely. The synthetic batch imitates the dataset `train`, or the
+    batch described in `before`, the record saved when the run began.
+    """
     config = run.config
     sample = digests.sample(train, 1 if before else _SAMPLED_EXAMPLES)
     if before is None:
@@ -176,7 +189,11 @@ def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
 
 
 def _attempt(probe: Callable[..., probes.Probe], *arguments: Any) -> probes.Probe:
-    """Runs a probe. A correct program may reject synthetic inputs or need several devices."""
+    """Returns `probe(*arguments)`, or {"error": message} if that raises an exception.
+
+    `probe` runs the user's loss or optimizer on synthetic inputs. A failure is not fatal, because
+    correct code may reject such inputs or need several devices.
+    """
     try:
         with jax.debug_nans(False), jax.debug_infs(False):
             return probe(*arguments)
@@ -220,7 +237,10 @@ def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
 
 
 def _differing(old: probes.Probe, new: probes.Probe, moved: bool) -> list[str]:
-    """Returns the names of the values in which two probes disagree."""
+    """Compares saved and current outputs of a loss or optimizer, and names those that differ.
+
+    `moved` says that the hardware or software has changed, which loosens the tolerances.
+    """
     if old["values"].keys() != new["values"].keys():
         return sorted(old["values"].keys() ^ new["values"].keys())
     # Accelerators choose kernels by timing them, so their rounding varies between restarts.

@@ -21,10 +21,13 @@ FOLDER = FROZEN
 
 
 def save(run: Run, folder: storage.Path) -> None:
-    """Writes the frozen parameters unless a checkpoint relies on them. All JAX processes call it.
+    """Writes the frozen parameters to the workdir.
+
+    All JAX processes must call this. An existing copy is left unchanged if the workdir already has
+    a checkpoint.
 
     Raises:
-      CheckpointError: they cannot be written.
+      CheckpointError: The parameters cannot be written.
     """
     path = storage.absolute(folder / FOLDER)
     if not jax.tree.leaves(run.model.frozen):
@@ -57,8 +60,8 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     def restore(name: str, x: Any) -> Any:
         if name not in arrays or arrays[name].shape != migration.stored_shape(x):
             raise CheckpointError(
-                f"{folder / FOLDER} has no {name} of shape {x.shape}; use the model and the "
-                "trainable filter of that run"
+                f"{folder / FOLDER} has no {name} of shape {x.shape} among its frozen parameters; "
+                "pass the same model and trainable= filter as the run that saved them"
             )
         if isinstance(x, jax.Array) or is_key(x):
             return place(arrays[name].read, x)

@@ -28,7 +28,7 @@ def read_frozen(folder: storage.Path) -> Any:
 
 
 def open_frozen(folder: storage.Path) -> Any:
-    """Returns a run's frozen parameters as `StoredArray`s, or None if it has none."""
+    """Returns lazy handles to the frozen parameters saved in a workdir, or None if it has none."""
     return open_tree([folder / FROZEN]) if has_frozen(folder) else None
 
 

@@ -1,7 +1,8 @@
 """Matches the arrays of a checkpoint to a run's state by name, whichever version wrote them.
 
-Version 0.1.0 nested the optimizer state of pytrees differently, saved sown values, and counted the
-batch statistics of some NNX models among the parameters, trained or frozen.
+Version 0.1.0 nested the optimizer state of plain-pytree models differently, saved the intermediate
+values from Flax's `sow`, and stored the batch statistics of some NNX models as trained or frozen
+parameters.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,7 +17,7 @@ Named = Mapping[str, Any]
 
 
 def named_leaves(tree: PyTree) -> dict[str, Any]:
-    """Returns the leaves in order, by dotted names that do not depend on the types of containers.
+    """Flattens a pytree to {dotted path: leaf}. The paths do not depend on the container types.
 
     >>> named_leaves({"a": [{"value": 1}]}) == named_leaves({"a.0": 1})
     True
@@ -25,22 +26,22 @@ def named_leaves(tree: PyTree) -> dict[str, Any]:
 
 
 def map_named(f: Callable[[str, Any], Any], tree: PyTree) -> PyTree:
-    """Applies `f(name, leaf)` to each of the `named_leaves`."""
+    """Maps `f(name, leaf)` over a pytree, where `name` is the leaf's dotted path."""
     leaves = [f(name, x) for name, x in named_leaves(tree).items()]
     return jax.tree.unflatten(jax.tree.structure(tree), leaves)
 
 
 def stored_shape(x: Any) -> tuple[int, ...]:
-    """Returns the shape with which an array is saved. PRNG keys are saved as their integers."""
+    """Returns the shape with which an array is saved. PRNG keys are saved as raw key data."""
     return tuple((jax.eval_shape(jax.random.key_data, x) if is_key(x) else x).shape)
 
 
 def upgraded(saved: Named, wanted: Named, frozen: Callable[[], Named]) -> dict[str, Any]:
-    """Returns the leaves of a saved state under the names that they have today.
+    """Renames the arrays of a checkpoint from an earlier jaxdec version to their current names.
 
     Args:
-      saved: The `named_leaves` of the saved state.
-      wanted: Those of the state that is to be restored.
+      saved: The leaves of the saved state, keyed by dotted path.
+      wanted: The leaves of the state to restore into, keyed in the same way.
       frozen: Returns the run's frozen arrays, stacked over nodes. It is only called if needed.
 
     >>> saved = {"params.mean": 1, "opt_state.mu.mean": 2, "statistics.losses.0": 3}
@@ -65,7 +66,10 @@ def upgraded(saved: Named, wanted: Named, frozen: Callable[[], Named]) -> dict[s
 
 
 def difference(saved: Named, wanted: Named) -> str | None:
-    """Describes the first stacked array whose shape on one node differs, or returns None."""
+    """Describes the first array whose shape differs between `saved` and `wanted`, if any.
+
+    Both map names to arrays. The leading axis, which indexes the nodes, is ignored.
+    """
     theirs, ours = ({n: stored_shape(x)[1:] for n, x in each.items()} for each in (saved, wanted))
     for name in {**ours, **theirs}:
         if theirs.get(name) != ours.get(name):

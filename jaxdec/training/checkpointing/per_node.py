@@ -1,8 +1,9 @@
 """The layout of checkpoints that are written by one MPI process per node.
 
 Node I writes ordinary checkpoints with a node axis of length 1 below `WORKDIR/nodes/I/`. Before
-each save, all participants write a manifest there, `STEP.json`, that lists them. A step is complete
-when every participant has finished its save. No process needs to see the disk of another.
+each save, all participants write a manifest there, `STEP.json`, that lists the participating nodes.
+A step is complete when every participant has finished its save. No process needs to see the disk of
+another.
 """
 
 import json
@@ -40,12 +41,12 @@ def folder_of(workdir: storage.Path, node: int) -> storage.Path:
 
 
 def write_manifest(folder: storage.Path, step: int, manifest: Manifest) -> None:
-    """Writes the manifest of a step to a node's folder."""
+    """Writes `STEP.json` to a node's folder. It lists the nodes that save this checkpoint."""
     storage.write_atomically(folder / f"{step}.json", json.dumps(manifest._asdict()).encode())
 
 
 def list_parts(workdir: storage.Path) -> list[Part]:
-    """Returns the checkpoint parts that this process can see in a workdir."""
+    """Lists the single-node checkpoints, finished or not, that this process sees in a workdir."""
     parts = []
     for folder in (workdir / FOLDER).glob("[0-9]*"):
         saves = folder / "checkpoints"
@@ -57,9 +58,10 @@ def list_parts(workdir: storage.Path) -> list[Part]:
 
 
 def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
-    """Returns, for each complete step, the part that holds each node's state.
+    """Groups single-node checkpoints by step, for the steps that all live nodes finished saving.
 
-    A worker that was lost gets the state of the first survivor.
+    Returns {step: one entry of `parts` per node}. A node that had died before the save is
+    represented by the checkpoint of the first surviving node.
     """
     finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
     steps = {}
@@ -72,9 +74,11 @@ def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
 
 
 def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -> None:
-    """Raises `CheckpointError` if a checkpoint after step `latest` has parts on an absent disk.
+    """Raises `CheckpointError` if a checkpoint after step `latest` is partly on another disk.
 
-    An interrupted save leaves the manifests of all participants, so it is not an error.
+    `parts` lists the visible single-node checkpoints. Each node writes a manifest file before it
+    saves, so a missing manifest indicates an unreachable disk. A save that was merely interrupted
+    has all its manifests, and is not an error.
     """
     present = {(part.step, part.node) for part in parts}
     for part in sorted(parts, reverse=True):
@@ -87,10 +91,13 @@ def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -
 
 
 def complete_steps(workdir: storage.Path, latest: int = -1) -> dict[int, list[storage.Path]]:
-    """Returns, for each step that is complete in a workdir, the folder of each node's state.
+    """Returns {step: each node's folder} for the checkpoints that all nodes finished saving.
+
+    `latest` is the step of the newest checkpoint that the caller has found elsewhere.
 
     Raises:
-      CheckpointError: Parts of a checkpoint newer than these and `latest` are on another disk.
+      CheckpointError: A checkpoint that is newer than all of those has files on another host's
+        disk.
     """
     visible = list_parts(workdir)
     steps = complete(visible)

@@ -1,4 +1,4 @@
-"""Runs a loss and an optimizer on synthetic inputs, so that two programs can be compared.
+"""Runs a loss and an optimizer on synthetic inputs, to detect changed code when a run resumes.
 
 The inputs depend neither on the initial weights nor on the number of nodes or devices. They come
 from `numpy.random.RandomState`, whose streams are the same in all NumPy versions.
@@ -31,7 +31,10 @@ _PERIOD = 65_521  # synthetic arrays repeat after this many entries; a prime, so
 
 
 def describe_batch(batch: PyTree, rows: dict[str, int]) -> dict[str, Any]:
-    """Returns the shape and quantiles of each column, from which `probe_loss` draws a batch."""
+    """Returns the shape and quantiles of each array in a batch, for generating synthetic batches.
+
+    `rows` gives the batch size to record for each array.
+    """
 
     def describe(x: np.ndarray, rows: int) -> dict[str, Any]:
         ordered = np.sort(np.nan_to_num(x.real.astype(float)), axis=None) if x.size else np.zeros(1)
@@ -47,10 +50,10 @@ def probe_loss(
     """Returns the loss, gradient and metrics of a model with synthetic weights.
 
     Args:
-      objective: the model and its loss.
-      like: a batch that provides the structure and dtypes.
-      described: the result of `describe_batch` when the run began.
-      shards: the number of local devices over which to shard the weights.
+      objective: The model and its loss.
+      like: A batch that provides the structure and dtypes.
+      described: The shape and quantiles of each array, from which a synthetic batch is sampled.
+      shards: The number of local devices over which to shard the weights.
     """
     rng = np.random.RandomState(0)
 
@@ -77,7 +80,11 @@ def probe_loss(
 
 
 def probe_optimizer(algorithm: Algorithm, params: PyTree, steps: int, shards: int = 1) -> Probe:
-    """Returns the sizes of an optimizer's updates, for step counts that span a run of `steps`."""
+    """Runs an optimizer on synthetic gradients, and returns the magnitudes of its updates.
+
+    Its step counter is set to values from 0 to `steps` − 1, so that the result reflects the whole
+    learning-rate schedule. `shards` is the number of local devices that share the weights.
+    """
 
     def shrink(x: Any) -> jax.ShapeDtypeStruct:
         return jax.ShapeDtypeStruct(tuple(min(n, _SIDE) for n in x.shape), x.dtype)
@@ -151,7 +158,10 @@ def _weights(like: PyTree, shards: int = 1) -> PyTree:
 
 
 def _masses(tree: PyTree) -> jax.Array:
-    """Summarizes each leaf by two sums of non-negative terms, one of which depends on the signs."""
+    """Summarizes each leaf x as [Σ|x|, Σ max(2x, −x)], for comparing pytrees approximately.
+
+    No terms can cancel in either sum, and the second one also detects flipped signs.
+    """
     leaves = [x.real.astype(jnp.float32) for x in jax.tree.leaves(tree)]
     return jnp.array([[abs(x).sum(), jnp.maximum(2 * x, -x).sum()] for x in leaves])
 

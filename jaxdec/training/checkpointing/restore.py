@@ -65,7 +65,10 @@ def _check_rule(config: ConfigDict) -> None:
 
 
 def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
-    """Rejects a change of topology, which would invalidate CHOCO's running sums over neighbours."""
+    """Rejects a change of topology, which would invalidate CHOCO's running sums over neighbours.
+
+    `folder` is the workdir to restore from, and `theirs` is its number of nodes.
+    """
     if theirs != config.nodes:
         _check_rule(config)
         return
@@ -114,7 +117,9 @@ def resume(
     is_alone: bool,
     run: Run | None = None,
 ) -> tuple[TrainState, Window] | None:
-    """Returns the newest readable state and its unlogged metrics, or None without a checkpoint.
+    """Restores the newest readable checkpoint, or returns None if there is no checkpoint.
+
+    The result is the training state, and the metrics that were saved before they could be logged.
 
     Args:
       checkpoints: The run's checkpoints.
@@ -163,7 +168,8 @@ def describe_resume(config: ConfigDict, step: int, nodes: int) -> str:
     """Returns the log line for resuming a checkpoint that has `nodes` nodes.
 
     Raises:
-      ConfigError: The algorithm cannot be resized by `config.restore_rule`.
+      ConfigError: The node count has changed, and the algorithm does not support
+        `config.restore_rule`.
     """
     if nodes == config.nodes:
         return f"continuing from the checkpoint of step {step}"
@@ -181,7 +187,7 @@ def load_resized(
     """Restores another run's checkpoint for the nodes of this run.
 
     Args:
-      source: The result of `locate_source`.
+      source: The workdir and step of the checkpoint.
       like: A state with the target shapes, dtypes and shardings.
       placement: The placement of this run's nodes.
       rule: How to go from m saved nodes to n. With "mean", every node gets the mean model and mean
@@ -194,7 +200,11 @@ def load_resized(
 
 
 def source_nodes(before: int, n: int, rule: str) -> tuple[list[int] | None, str]:
-    """Returns the saved node for each of `n` nodes (None for the mean), and a line for the log."""
+    """Chooses which of a checkpoint's `before` nodes each of `n` new nodes starts from.
+
+    Returns the list of saved node indices, and a log line that describes the choice. The list is
+    None if `rule` makes all nodes start from the mean of the saved nodes.
+    """
     if before == n:
         return list(range(n)), "every node keeps its own state"
     if rule == "mean":

@@ -1,4 +1,7 @@
-"""Reads single nodes or their mean from a checkpoint, in memory independent of the node count."""
+"""Reads one node's state, or the mean over nodes, from a checkpoint.
+
+The memory needed does not grow with the number of nodes.
+"""
 
 import dataclasses
 import functools
@@ -29,7 +32,7 @@ from jaxdec.training.state import push_weights
 
 
 def steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
-    """Returns {step: the folders that hold its nodes} for each complete checkpoint."""
+    """Returns {step: the folders with the nodes' saved states} for each complete checkpoint."""
     stacked = stacked_steps(workdir)
     latest = max(stacked, default=-1)
     by_node = retried(f"listing {workdir}", lambda: per_node.complete_steps(workdir, latest))
@@ -37,7 +40,7 @@ def steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
 
 
 def stacked_steps(workdir: storage.Path) -> list[int]:
-    """Returns the steps of the checkpoints that hold all nodes together."""
+    """Returns the steps of the checkpoints that store all nodes stacked along a leading axis."""
     folder = workdir / "checkpoints"
     return retried(
         f"listing {folder}", lambda: ocp.utils.checkpoint_steps(folder) if folder.is_dir() else []
@@ -50,14 +53,14 @@ class StoredState:
     Args:
       workdir: The run's workdir.
       step: The step of the checkpoint.
-      folders: The folders whose checkpoints/ hold the nodes: one for all, or one for each. By
-        default they are looked up with `steps`.
+      folders: The folders that contain a checkpoints/ subfolder: a single one for all nodes, or one
+        per node. By default, they are found in the workdir.
 
     Attributes:
       step: The step of the checkpoint.
       tree: The saved `TrainState`, as nested dicts of `StoredArray`s.
       nodes: The number of saved nodes.
-      weights: The saved `TrainState.node_weights`.
+      weights: Each node's push-sum weight in the mean model, or None for equal weights.
     """
 
     def __init__(self, workdir: storage.Path, step: int, folders: Sequence[storage.Path] = ()):
@@ -77,7 +80,11 @@ class StoredState:
             self.tree["params"] = jax.tree.map(weighted, self.tree["params"])
 
     def log(self) -> dict[str, Any]:
-        """Returns the metrics "window" and, except for version 0.1.0, the parameters' "dtypes"."""
+        """Returns the JSON metadata of the checkpoint.
+
+        Its key "window" has the training metrics that were not yet logged. Its key "dtypes", which
+        jaxdec 0.1.0 did not write, has the dtypes in which the model uses its parameters.
+        """
         path = self._paths[0] / "log" / "metadata"
         return retried(f"reading {path}", lambda: json.loads(path.read_bytes()))
 
@@ -87,7 +94,11 @@ class StoredState:
             checksums.verify(folder, self.step, models_only=models_only)
 
     def arrays(self, like: PyTree) -> dict[str, Any]:
-        """Returns the unread arrays by current name. `like` is a state, or a dict of its fields."""
+        """Returns lazy handles to the checkpoint's arrays, keyed by dotted path.
+
+        Paths from earlier jaxdec versions are renamed to match `like`, which is a `TrainState` or a
+        dict of some of its fields.
+        """
         wanted = migration.named_leaves(like)
         saved = (
             {part: self.tree.get(part) for part in like} if isinstance(like, dict) else self.tree
@@ -100,7 +111,7 @@ class StoredState:
         return migration.difference(self.arrays(like), migration.named_leaves(like))
 
     def check_matches(self, like: PyTree) -> None:
-        """Raises `CheckpointError` if there is a `difference`."""
+        """Raises `CheckpointError` unless the saved arrays have the per-node shapes of `like`."""
         if difference := self.difference(like):
             raise CheckpointError(
                 f"{self._paths[0]} was saved with a different model or optimizer: {difference}; "
@@ -108,7 +119,9 @@ class StoredState:
             )
 
     def node(self, arrays: PyTree, i: int) -> PyTree:
-        """Reads node `i` of a tree of this checkpoint's arrays into host memory.
+        """Reads node `i`'s slice of each array in `arrays`, a pytree of this checkpoint's arrays.
+
+        The result is in host memory.
 
         Raises:
           IndexError: There is no such node.
@@ -129,7 +142,8 @@ class StoredState:
         Args:
           like: A `TrainState`, or a dict of some of its fields, with the target shapes, dtypes and
             shardings. Leaves that are NumPy arrays are restored to host memory.
-          sources: The saved node for each node of `like`. If None, every node gets the mean.
+          sources: For each node of `like`, the index of the saved node to read. If None, every node
+            gets the mean.
 
         Raises:
           CheckpointError: The checkpoint cannot be read, or does not match `like`.
@@ -145,13 +159,16 @@ class StoredState:
         return migration.map_named(leaf, like)
 
     def _manifest(self) -> bytes | None:
-        """Returns a file that is unique to each save, or None if the checkpoint is gone."""
+        """Returns the bytes of Orbax's manifest file, or None if the checkpoint was deleted.
+
+        They differ for every save, so they reveal whether the checkpoint has been replaced.
+        """
         path = self._paths[0] / "state" / "manifest.ocdbt"
         return retried(f"reading {path}", lambda: path.read_bytes() if path.exists() else None)
 
 
 def latest(workdir: storage.Path, named: str | None = None) -> StoredState:
-    """Opens a workdir's newest checkpoint. Errors call the workdir `named`.
+    """Opens a workdir's newest checkpoint. `named` is how error messages refer to the workdir.
 
     Raises:
       ConfigError: There is no checkpoint.

@@ -33,11 +33,12 @@ class StoredArray:
     """An array on disk. Indexing reads only the chunks that the index touches.
 
     Attributes:
-      folders: The Orbax checkpoint that holds the array, or one checkpoint for each of its rows.
+      folders: The Orbax checkpoint that holds the array, or one checkpoint per node, each with one
+        slice of the leading axis.
       name: The array's name in the checkpoint.
       shape: The shape of the whole array.
       dtype: The stored dtype.
-      weights: The factor of each row in `mean`, or None if all are one.
+      weights: The weight of each node in the mean over nodes, or None for equal weights.
     """
 
     folders: Sequence[storage.Path]
@@ -47,17 +48,17 @@ class StoredArray:
     weights: np.ndarray | None = None
 
     def read(self, index: Index = ()) -> np.ndarray:
-        """Returns a slice of an array that is stored in a single checkpoint."""
+        """Reads `array[index]` from disk. The array must not be split over several checkpoints."""
         [folder] = self.folders
         return self._with_store(folder, lambda store: store[index].read().result())
 
     def row(self, i: int, index: Index = ()) -> np.ndarray:
-        """Returns a slice of row `i`."""
+        """Reads `array[i][index]` from disk, where `i` selects a node along the leading axis."""
         folder, row = (self.folders[0], i) if len(self.folders) == 1 else (self.folders[i], 0)
         return self._with_store(folder, lambda store: store[row][index].read().result())
 
     def rows(self, index: Index = ()) -> Iterator[np.ndarray]:
-        """Yields a slice of each row, and decodes each chunk only once."""
+        """Yields `array[i][index]` for each node i, and decodes each chunk on disk only once."""
         size = self._with_store(
             self.folders[0], lambda store: store.chunk_layout.read_chunk.shape[0]
         )
@@ -68,7 +69,7 @@ class StoredArray:
                 yield from self.read((slice(first, min(first + size, self.shape[0])), *index))
 
     def mean(self, index: Index = ()) -> np.ndarray:
-        """Returns a slice of `nodes.mean` of the array, keeping only a running sum in memory."""
+        """Returns the mean of `array[i][index]` over nodes i, computed as a running sum."""
         rows = self.rows(index)
         if not jnp.issubdtype(self.dtype, jnp.inexact):
             return np.asarray(nodes.mean(np.stack(list(rows))))
@@ -93,17 +94,20 @@ class StoredArray:
 
 
 def row_of(x: StoredArray | np.ndarray, i: int, index: Index = ()) -> np.ndarray:
-    """Returns a slice of one node's row. Arrays that a migration adds are in memory."""
+    """Returns `x[i][index]`, a slice of node `i`'s values, whether `x` is on disk or in memory."""
     return x.row(i, index) if isinstance(x, StoredArray) else x[i][index]
 
 
 def mean_of(x: StoredArray | np.ndarray, index: Index = ()) -> np.ndarray:
-    """Returns a slice of the mean over nodes."""
+    """Returns the mean of `x[i][index]` over all nodes i, whether `x` is on disk or in memory."""
     return x.mean(index) if isinstance(x, StoredArray) else np.asarray(nodes.mean(x))[index]
 
 
 def open_tree(folders: Sequence[storage.Path]) -> PyTree:
-    """Returns a checkpoint as a tree of `StoredArray`s. Several folders each provide one row."""
+    """Opens a checkpoint as a pytree of arrays that are read on demand.
+
+    If there are several `folders`, each holds one node, and they are joined along the leading axis.
+    """
     first = storage.absolute(folders[0])
     metadata = retried(
         f"reading {first}", lambda: ocp.PyTreeCheckpointHandler().metadata(epath.Path(first))
@@ -117,7 +121,9 @@ def open_tree(folders: Sequence[storage.Path]) -> PyTree:
 
 
 def place(read: Callable[[Index], np.ndarray], like: Any) -> Any:
-    """Creates an array with the shape, dtype and sharding of `like` from the slices that it needs.
+    """Creates an array with the shape, dtype and sharding of `like`.
+
+    `read(index)` is called to get the values of each shard that this process holds.
 
     If `like` is a NumPy array, so is the result.
     """

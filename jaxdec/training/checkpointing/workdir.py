@@ -75,7 +75,10 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
 
 
 def _size_fields(stored: dict[str, Any], config: ConfigDict) -> dict[str, Any]:
-    """Returns the fields of a stored config that change when an elastic run is resized."""
+    """Returns the fields of a `stored` config to update when its run resumes at another size.
+
+    The new node count and batch size come from `config`.
+    """
     mesh = stored["mesh"] | {"node": config.mesh.node}
     return {"nodes": config.nodes, "batch_size": config.batch_size, "mesh": mesh, "elastic": True}
 
@@ -116,7 +119,7 @@ def check_shared(workdir: storage.Path) -> None:
 
 
 def num_nodes_of(folder: storage.Path, config: ConfigDict, field: str = "config.restore") -> int:
-    """Returns the node count of a saved run, after checking that `config` can restore it.
+    """Returns the node count of a saved run, after checking that it is compatible with `config`.
 
     Args:
       folder: The workdir of the saved run.
@@ -137,7 +140,9 @@ def num_nodes_of(folder: storage.Path, config: ConfigDict, field: str = "config.
 
 
 def read_config(folder: storage.Path, named: str) -> dict[str, Any]:
-    """Reads a workdir's config and fills in newer fields. Errors call the workdir `named`.
+    """Reads a workdir's config.json, with defaults for fields added by later jaxdec versions.
+
+    `named` is how error messages refer to the workdir.
 
     Raises:
       ConfigError: The folder holds no run, or one from a newer version of jaxdec.
@@ -165,7 +170,8 @@ def _json(path: storage.Path) -> dict[str, Any]:
 def locked(workdir: storage.Path) -> Iterator[None]:
     """Locks a workdir against other runs. The lock is released even if the process is killed.
 
-    Buckets and some network file systems have no locks, so they get no such protection.
+    Cloud Storage buckets and some network file systems have no locks, so they get no such
+    protection.
 
     Raises:
       ConfigError: Another process holds the lock.

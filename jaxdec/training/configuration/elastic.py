@@ -8,10 +8,10 @@ from jaxdec.training.configuration.settings import resolve_mesh
 
 
 def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
-    """Returns an elastic config with as many nodes as the job has room for.
+    """Returns the config with `nodes` set to fit the job's processes or devices, if it is elastic.
 
-    Simulated nodes do not depend on the hardware, so their number stays as it is. A config that is
-    not elastic is returned unchanged.
+    The config is unchanged if `config.elastic` is false, or if all nodes are simulated on one
+    device.
     """
     if not config.get("elastic"):  # A config from an earlier version may not be completed yet.
         return config
@@ -24,7 +24,7 @@ def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
 
 
 def with_nodes(config: ConfigDict, nodes: int) -> ConfigDict:
-    """Returns a config for `nodes` nodes, with the nearest global batch size that they can share.
+    """Returns a config for `nodes` nodes, with the global batch size rounded to divide evenly.
 
     >>> import jaxdec
     >>> [with_nodes(jaxdec.default_config(), nodes).batch_size for nodes in (4, 6)]

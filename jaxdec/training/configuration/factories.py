@@ -174,7 +174,10 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
 
 
 def make_partition(config: ConfigDict, dataset: data.Dataset | UserData) -> Any:
-    """Returns the indices of each node's training examples. They are empty for an iterator."""
+    """Returns the indices of each node's training examples.
+
+    They are empty if the training data is an iterator, which cannot be indexed.
+    """
     if dataset.train is None:
         return [np.empty(0, int)] * config.nodes
     with as_config_error():

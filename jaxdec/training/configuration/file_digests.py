@@ -51,7 +51,9 @@ def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
 
 
 def digests(config: Mapping[str, Any]) -> dict[str, str]:
-    """Returns one digest for each field in `files(config)`. It does not depend on the paths.
+    """Returns a hash of the file contents for each config field that refers to files.
+
+    The hashes do not depend on where the files are.
 
     Raises:
       OSError: A file cannot be read.

@@ -7,7 +7,8 @@ The file holds every config field, and metadata under the key "jaxdec":
 
 "own_fields" lists the fields that the user added, and "files" has digests of the files that the
 config refers to. Format 1 has no metadata. Adding a field does not need a new format: a missing
-field gets its value from `BEFORE`, or else its default.
+field gets its value from `BEFORE`, the table of values that preserve earlier behaviour, or else its
+default.
 """
 
 import json
@@ -77,7 +78,7 @@ def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
 
 
 def read(saved: Fields) -> Fields:
-    """Returns the fields of a saved config, and fills in those that were added since.
+    """Returns the fields of a saved config, and fills in those that later jaxdec versions added.
 
     Raises:
       ValueError: The config has a format or a field from a newer version of jaxdec.
@@ -104,12 +105,12 @@ def read(saved: Fields) -> Fields:
 
 
 def fields_of(config: ConfigDict) -> Fields:
-    """Returns a config as a nested dict that can be compared with the result of `read`."""
+    """Returns a config as a nested dict of JSON values, for comparison with a saved config."""
     return unflatten_dict(_before() | _flat(json.loads(config.to_json())), sep=".")
 
 
 def complete(config: ConfigDict) -> None:
-    """Adds, in place, any missing fields that were introduced after format 1.
+    """Adds to `config`, in place, any missing fields that newer versions of jaxdec introduced.
 
     A config lacks them if it was written from a copy of an earlier `default_config`.
     """
@@ -128,7 +129,8 @@ def complete(config: ConfigDict) -> None:
 def identity(config: ConfigDict) -> Fields:
     """Returns the fields that identify a run, in a form that is stable across versions.
 
-    A field introduced after format 1 is included only if its value changes the earlier behaviour.
+    A field that a later jaxdec version added is left out while it has the value that reproduces the
+    behaviour from before it existed.
     """
     before = _before()
     fields = _flat(json.loads(config.to_json()))

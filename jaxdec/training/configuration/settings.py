@@ -90,7 +90,11 @@ class AsyncSettings:
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """A resolved config. Attributes are named after their config fields; `lift` is never "auto"."""
+    """The typed values and objects derived from a config, named after their config fields.
+
+    `lift` is either "mesh" (nodes on separate devices) or "simulate" (all on one device). The
+    config's "auto" has already been replaced by one of these.
+    """
 
     engine: str
     lift: str
@@ -114,7 +118,7 @@ class Settings:
 
     @property
     def is_bucketed(self) -> bool:
-        """Whether this is a run of the host engine that can be updated bucket by bucket."""
+        """Whether the host (MPI) engine can update and send one group of parameters at a time."""
         name = self.algorithm.name
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
         is_plain = self.engine == "host" and self.sync is None and self.mesh.devices_per_node == 1
@@ -122,7 +126,10 @@ class Settings:
 
     @property
     def phases(self) -> tuple[int, ...]:
-        """The static gossip phase of each step in a period. Each distinct one is compiled."""
+        """The static `phase` argument of the training step, for each step of one repeating cycle.
+
+        The phase selects the gossip round. The step is compiled once for each distinct value.
+        """
         rounds = tuple(map(self.topology.phase, range(self.topology.period)))
         if self.sync is not None:
             return self.sync.phases(rounds)
@@ -137,7 +144,11 @@ class Settings:
         nodes: Sequence[int] | None = None,
         steps: int | None = None,
     ) -> Any:
-        """Returns the training batches for the given nodes and steps. None means all of them."""
+        """Returns the training batches of `nodes` for the first `steps` steps.
+
+        None selects all nodes or all steps, respectively. `parts` lists the indices of each node's
+        examples in `dataset`.
+        """
         rows, multiple = self.batch_size // self.nodes, self.accumulate * self.mesh.batch_shards
         steps = self.steps if steps is None else steps
         with factories.as_config_error():
@@ -153,7 +164,7 @@ class BuiltinData(NamedTuple):
 
 
 def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
-    """Resolves a config. If `topology` is given, it replaces the one that the config names.
+    """Converts a config to typed `Settings`. A given `topology` replaces the config's own.
 
     Raises:
       ConfigError: The topology or the mesh sizes are invalid.
@@ -187,7 +198,7 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
 
 
 def resolve_mesh(config: ConfigDict) -> MeshSettings:
-    """Resolves only the mesh of a config."""
+    """Returns the mesh axis sizes and the kind of model parallelism that a config specifies."""
     return MeshSettings(config.model_parallel, **factories.mesh_sizes(config))
 
 
@@ -199,7 +210,10 @@ def resolve_data(config: ConfigDict, settings: Settings, *, abstract: bool = Fal
 
 
 def _execution_mode(config: ConfigDict, mesh: MeshSettings) -> str:
-    """Returns "mesh" or "simulate". Only the "spmd" engine has a mesh that spans nodes."""
+    """Returns "mesh" if the nodes are spread over a device mesh, and otherwise "simulate".
+
+    Only the "spmd" engine can spread its nodes over a mesh.
+    """
     if config.engine != "spmd":
         return "simulate"
     if config.lift != "auto":

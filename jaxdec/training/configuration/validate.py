@@ -72,7 +72,10 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
 
 
 def check_axis_spans_nodes(settings: Settings) -> None:
-    """Raises a `ConfigError` unless the axis "node", which the model uses, spans all nodes."""
+    """Raises a `ConfigError` if collectives over the axis "node" would not reach all nodes.
+
+    It is called for models that use this axis, for example in synchronized BatchNorm.
+    """
     engine, local = settings.engine, settings.mesh.local
     for field, value, needed in (("engine", engine, "spmd"), ("mesh.local", local, 1)):
         if value != needed:
@@ -83,7 +86,7 @@ def check_axis_spans_nodes(settings: Settings) -> None:
 
 
 def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str:
-    """Formats the mesh axes larger than 1 as factors, for error messages."""
+    """Formats each mesh axis larger than 1 as in " × config.mesh.data=2", for error messages."""
     return "".join(f" × config.mesh.{a}={mesh.sizes[a]}" for a in axes if mesh.sizes[a] > 1)
 
 
@@ -91,7 +94,7 @@ def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str
 def validate(
     config: ConfigDict, *, abstract: bool = False, devices: Sequence[jax.Device] | None = None
 ) -> tuple[Settings, BuiltinData | None]:
-    """Checks the plain fields of a config, resolves it once, and checks the result.
+    """Validates a config, and converts it to typed `Settings`.
 
     Args:
       config: A complete config.
@@ -123,7 +126,7 @@ def validate(
 
 
 def _check_fields(config: ConfigDict) -> None:
-    """Checks the ranges and choices of the fields that need no resolving."""
+    """Checks the ranges and allowed values of config fields, without building any object."""
     for field in (
         "nodes",
         "steps",
@@ -252,7 +255,7 @@ def _check_mesh(
 
 
 def _check_options(config: ConfigDict, settings: Settings) -> None:
-    """Checks the wire format, hyperparameters and XLA options, using their constructors."""
+    """Validates the gossip, optimizer and XLA options by trying to build objects from them."""
     gossip = communication.make_gossip(settings)
     if not settings.algorithm.is_custom:
         factories.make_algorithm(config, gossip, settings.schedule)
@@ -355,8 +358,8 @@ def _check_host(config: ConfigDict, settings: Settings) -> None:
     field = "algorithm" if settings.sync is None else "outer"
     if config.elastic and config[field].name in algorithms.having(depends_on_members=True):
         raise ConfigError(
-            f"config.elastic=True cannot continue config.{field}.name={config[field].name!r} "
-            "without a dead worker, because its state holds sums over the other nodes; use "
+            f"config.elastic=True cannot continue config.{field}.name={config[field].name!r} after "
+            "a worker dies, because this algorithm's state holds sums over the other nodes; use "
             "another algorithm, or set config.elastic=False"
         )
     if not settings.wire_compression:
@@ -368,8 +371,10 @@ def _check_host(config: ConfigDict, settings: Settings) -> None:
         )
     if not settings.is_bucketed:
         raise ConfigError(
-            "config.wire_compression=True needs one device per node, no local steps, and one of "
-            f"{', '.join(factories.OVERLAPPING)} in 'awc' order; use config.wire_dtype instead"
+            "config.wire_compression=True needs one device per node, no local steps, and an "
+            "algorithm that gossips during the gradient computation "
+            f"({', '.join(factories.OVERLAPPING)}, with order='awc'); otherwise use "
+            "config.wire_dtype to reduce traffic"
         )
     if importlib.util.find_spec("blosc2") is None:
         raise ConfigError(
@@ -411,7 +416,8 @@ def _check_processes(settings: Settings) -> None:
     if each[0] % devices and devices % each[0]:
         raise ConfigError(
             f"each node uses {devices} devices ({_product(mesh)[3:]}), but a process has "
-            f"{each[0]}; use a divisor or a multiple of that number"
+            f"{each[0]}; change config.mesh so that the devices per node are a divisor or a "
+            f"multiple of {each[0]}"
         )
     if settings.nodes * devices != jax.device_count():
         raise ConfigError(

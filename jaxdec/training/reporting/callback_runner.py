@@ -1,4 +1,4 @@
-"""Calls a run's callbacks, and makes all processes agree on what they asked for."""
+"""Calls a run's callbacks, and shares their requests, such as stopping, among all processes."""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -22,7 +22,8 @@ class CallbackRunner:
     """Runs the callbacks after an evaluation.
 
     Attributes:
-      best: The model that a callback kept most recently, if the run has no workdir to hold it.
+      best: The latest model that a callback such as `KeepBest` selected. It is only set if the run
+        has no workdir in which to save that model.
     """
 
     def __init__(
@@ -37,7 +38,9 @@ class CallbackRunner:
         mean_model: Callable[[], tuple[PyTree, PyTree]],
         any_process: Callable[[bool], bool] = hosts.any_process,
     ) -> bool:
-        """Returns whether the run should stop. If a callback raises, all processes raise.
+        """Runs the callbacks, and returns whether one of them asked to stop the run.
+
+        If a callback raises an exception on one process, all processes raise.
 
         Args:
           step: The step that was evaluated.
@@ -72,5 +75,8 @@ class CallbackRunner:
 
 
 def _is_true(value: object) -> bool:
-    """Accepts only booleans, so that `lambda p: file.write(...)` does not stop the run."""
+    """Returns whether a callback's return value is the boolean True, which stops the run.
+
+    Other truthy values do not count, such as the integer from `lambda p: file.write(...)`.
+    """
     return value is True or (getattr(value, "dtype", None) == "bool" and bool(value))

@@ -65,7 +65,10 @@ class StepClock:
         self._running, self._resumed = self._all > self._skip, time.perf_counter()
 
     def lap(self) -> float:
-        """Returns the steps per second since the last call, or overall if none was timed since."""
+        """Returns the steps per second since the previous call.
+
+        If no step was timed in that interval, it returns the average over the whole run.
+        """
         counted, seconds = self._lap
         self._lap = (self._counted, self._seconds)
         if self._counted == counted:
@@ -84,7 +87,7 @@ class Window:
 
     Args:
       placement: The placement of the nodes. Each process adds the metrics of its own nodes.
-      entries: Buffered steps to start with, as returned by `entries`.
+      entries: The initial content of the buffer: one dict {metric: per-node values} per step.
     """
 
     def __init__(self, placement: Placement, entries: Sequence[dict[str, list[float]]] = ()):
@@ -97,7 +100,7 @@ class Window:
         self._own.append({k: self._placement.fetch_own(v) for k, v in metrics.items()})
 
     def extend(self, entries: Iterable[dict[str, list[float]]]) -> None:
-        """Buffers steps that are in the format of `entries`."""
+        """Appends the metrics of several steps, each given as {metric: per-node values}."""
         self._entries.extend(entries)
 
     def entries(self) -> list[dict[str, list[float]]]:
@@ -119,7 +122,9 @@ class Window:
 
 
 def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, list[float]]]:
-    """Returns `entries`, the metrics of the steps ending at step `taken`, after checking them.
+    """Checks the metrics of consecutive steps for divergence, and returns them unchanged.
+
+    `entries` has one dict per step, and `taken` is the number of the last of these steps.
 
     Raises:
       TrainingDivergedError: If a loss or gradient norm is not finite.
@@ -134,6 +139,8 @@ def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, 
 
 def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
     """Checks the loss and gradient norm of one worker's step.
+
+    `whose` and `when` name the worker and the step in the error message.
 
     Raises:
       TrainingDivergedError: If either is not finite.
@@ -200,7 +207,8 @@ class RunLog:
       start: The step from which the run resumes. Later records in metrics.jsonl are dropped.
       console: Shows a progress bar if it is interactive, and otherwise one line per evaluation.
       board: A function that also receives every record, such as a Weights & Biases logger.
-      quiet: Whether to write nothing because another process does. See `take_over`.
+      quiet: Whether to write nothing because another process does. The method `take_over` starts
+        writing later.
 
     Attributes:
       history: All records so far.
@@ -247,13 +255,16 @@ class RunLog:
         self._outputs.callback(self._events.close)
 
     def flush(self) -> None:
-        """Uploads the records to a workdir in a bucket, so that no checkpoint is ahead of them."""
+        """Flushes the logged metrics, and uploads them if the workdir is in Cloud Storage.
+
+        It is called before each checkpoint, so that a resumed run has no gap in its metrics.
+        """
         if self._writes:
             self._events.flush()
             self._mirror.upload()
 
     def take_over(self, start: int) -> None:
-        """Starts writing from step `start`, because the process that was writing is lost."""
+        """Makes this process write the logs from step `start` on, replacing a dead process."""
         self.quiet = self._console.quiet = False
         self._open(start)
 
@@ -346,7 +357,10 @@ class RunLog:
 
 
 def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Returns (name, label) for the task's own test metrics, to show on the progress bar."""
+    """Returns (metric name, display label) for the task-specific test metrics in a log record.
+
+    They are shown on the progress bar.
+    """
     names = [name for name in record if name.startswith("eval/") and not name.endswith("_nodes")]
     names = [name for name in names if not name.endswith("/loss")] or names
     return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
@@ -358,7 +372,7 @@ def with_null(record: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_nan(record: Mapping[str, Any]) -> dict[str, Any]:
-    """The inverse of `with_null`."""
+    """Replaces None by NaN in a dict of metrics that was read from JSON, which has no NaN."""
     return {name: np.nan if x is None else x for name, x in record.items()}
 
 

@@ -164,7 +164,7 @@ def plot_history(history: Sequence[Mapping[str, Any]]) -> Figure:
 
 
 def plot_virtual_time(history: Sequence[dict[str, Any]], title: str) -> Figure:
-    """Plots the training and test loss of a simulation against virtual time."""
+    """Plots a simulation's training and test loss against the simulated wall-clock time."""
     figure = NotebookFigure(figsize=(6.4, 4), layout="constrained")
     axes = figure.add_subplot()
     for name, color, label in (

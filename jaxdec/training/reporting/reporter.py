@@ -14,7 +14,7 @@ Entries = list[dict[str, list[float]]]
 
 
 class Due(NamedTuple):
-    """Which periodic actions are due after a step."""
+    """Whether logging, evaluation and checkpointing are due after a step."""
 
     logs: bool
     evaluates: bool
@@ -22,7 +22,7 @@ class Due(NamedTuple):
 
 
 def due(config: ConfigDict, step: int, since: int | None = None) -> Due:
-    """Returns the actions whose interval ends in the steps (since, step].
+    """Returns whether logging, evaluation and checkpointing are due at any step in (since, step].
 
     `since` defaults to the previous step. At the last step, all actions are due.
 
@@ -66,7 +66,7 @@ class Reporter:
         self.window = Window(run.placement, session.window)
 
     def advance(self) -> None:
-        """Counts a step and updates `due`."""
+        """Counts a completed step, and works out whether to log, evaluate or save after it."""
         self.step += 1
         self.due = due(self._run.config, self.step)
         self.clock.step()
@@ -86,7 +86,9 @@ class Reporter:
             self.window.clear()
 
     def keep(self, state: TrainState, sent: float, stops: bool) -> None:
-        """Saves and evaluates `state` if that is due. It is also saved if the run `stops` early.
+        """Saves and evaluates `state` if either is due at this step.
+
+        `stops` means that the run is ending early, in which case the state is always saved.
 
         Saving comes first, so that a failed evaluation loses nothing. `sent` is the number of bytes
         that a node sends per step.
@@ -100,7 +102,8 @@ class Reporter:
     def catch_up(self, sent: float) -> None:
         """Evaluates the resumed state, if the run stopped between saving and evaluating it.
 
-        The callbacks of that step run again, because they may not have finished either.
+        The callbacks of that step run again, because they may not have finished either. `sent` is
+        the number of bytes that a node has sent so far.
         """
         session = self._session
         if (
@@ -132,14 +135,17 @@ class Reporter:
             self._session.log.note(f"a callback stopped the run at step {self.step}")
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
-        """Evaluates `state` and logs the metrics. The last step adds the task's final scores."""
+        """Evaluates `state`, and logs the metrics with `sent`, the bytes sent per node so far.
+
+        At the last step, it also computes the task's expensive final metrics, such as BLEU.
+        """
         scores = self._evaluation(state.params, state.statistics, step, state.node_weights)
         if step == self._run.config.steps:
             scores |= self._run.final_scores(self._evaluation, state)
         self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
 
     def save(self, step: int, state: TrainState, window: Entries) -> None:
-        """Saves a checkpoint of `state`, together with the metrics that are not logged yet."""
+        """Saves a checkpoint of `state` and of `window`, the metrics not yet logged."""
         self._session.log.flush()
         self._session.checkpoints.save(step, state, window, self._run.model.dtypes)
         self.saved = step

@@ -82,6 +82,6 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
 
 
 def model_arrays(saved: stored.StoredState) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Returns the unread parameters and statistics of a checkpoint as nested dicts."""
+    """Returns a checkpoint's parameters and batch statistics as nested dicts of lazy arrays."""
     nested = unflatten_dict(ocp.tree.to_flat_dict(saved.tree))
     return nested["params"], nested.get("statistics", {})

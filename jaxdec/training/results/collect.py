@@ -20,7 +20,10 @@ from jaxdec.training.results.result import Result
 
 @dataclasses.dataclass(frozen=True)
 class NodeModels:
-    """Returns a node's parameters and statistics: from `held` if it is there, or else by `read`."""
+    """A callable that returns the parameters and batch statistics of node i.
+
+    It looks in the in-memory dict `held` first, and otherwise loads them with `read(i)`.
+    """
 
     held: dict[int, tuple[PyTree, PyTree]]
     read: Callable[[int], tuple[PyTree, PyTree]]
@@ -35,9 +38,10 @@ def collect_result(
     records: list[dict[str, Any]],
     summary: dict[str, Any],
 ) -> Result:
-    """Returns the result in host memory. All JAX processes must call this.
+    """Returns a finished run's `Result` in host memory. All JAX processes must call this.
 
-    With a workdir, it holds the mean model and this process's nodes. Otherwise it holds all nodes.
+    With a workdir, only the mean model and the models of this process's nodes are loaded.
+    Otherwise, the result holds the models of all nodes.
     """
     if isinstance(checkpoints, InMemory):
         state, _ = checkpoints.restore(run.settings.steps, run.abstract_state())
@@ -64,7 +68,11 @@ def make_result(
 
 
 def _mean_model(run: Run, saved: stored.StoredState, arrays: PyTree) -> tuple[PyTree, PyTree]:
-    """Averages on the devices, so that each process only reads its own shards."""
+    """Returns the parameters and batch statistics of the mean model of the checkpoint `saved`.
+
+    The mean is computed on the devices, so that each process reads only its own shards. If the node
+    count has changed, it is computed on the host from `arrays`, the checkpoint's lazy arrays.
+    """
     if saved.nodes != run.settings.nodes:  # A finished elastic run, opened by another job.
         params, statistics = jax.tree.map(mean_of, arrays)
         params = run.placement.replicate(params, run.gossip.specs or jax.P())

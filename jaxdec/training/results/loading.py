@@ -83,7 +83,9 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
 
 
 def stored_models(folder: storage.Path, saved: StoredState, pure: Pure) -> tuple[PyTree, PyTree]:
-    """Returns a checkpoint's unread parameters and statistics in the structure of a model.
+    """Returns lazy handles to the parameters and batch statistics in the checkpoint `saved`.
+
+    They are arranged in the pytree structure of the model `pure`.
 
     Raises:
       ConfigError: The checkpoint holds a different model.
@@ -106,7 +108,10 @@ def stored_models(folder: storage.Path, saved: StoredState, pure: Pure) -> tuple
 def _split_as_saved(
     folder: storage.Path, config: ConfigDict, saved: StoredState, model: Any
 ) -> Pure:
-    """Splits a user's model as `fit` did, and gives it the saved frozen parameters."""
+    """Splits a user's model into trained and frozen arrays, to match the checkpoint `saved`.
+
+    The values of the frozen parameters are read from the workdir `folder`.
+    """
     if model is None:
         raise ConfigError(
             f"workdir={folder} was written by jaxdec.fit, which does not save the model's code; "

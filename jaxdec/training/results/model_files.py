@@ -27,7 +27,8 @@ def check_destination(out: storage.Path) -> None:
 def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
     """Writes host arrays from this process alone, in the format that the suffix of `out` selects.
 
-    Orbax restores the type that it was given, so it gets JAX arrays where that is possible.
+    Orbax restores arrays with the type that they had when saved. In a single-process job, they are
+    therefore converted to JAX arrays first if `fits_on_device` is true.
     """
     with as_checkpoint_error(f"writing {out}"):
         out.parent.mkdir(parents=True, exist_ok=True)

@@ -149,7 +149,10 @@ class Result:
 
 
 def with_best(result: Result, kept: Best | None) -> Result:
-    """Sets `result.best` from the model that a callback kept, if any, and returns `result`."""
+    """Sets `result.best` from `kept`, the model that a callback such as `KeepBest` selected.
+
+    Returns `result`, which is unchanged if `kept` is None.
+    """
     if kept is not None:
         result.best = best = copy.copy(result)
         best._mean = migration.map_named(kept.arrays.get, result._mean)

@@ -65,12 +65,18 @@ def make_loss(
 def scores(
     logits: jax.Array, labels: jax.Array, label_smoothing: float
 ) -> tuple[jax.Array, dict[str, jax.Array]]:
-    """Returns the mean smoothed loss, and metrics whose weight is the number of labels."""
+    """Returns the mean label-smoothed cross-entropy, and a dict of metrics such as accuracy.
+
+    The metric "weight" is the number of labels that are not padding.
+    """
     return _means(_sums(logits, labels, label_smoothing), labels)
 
 
 def _sums(logits: jax.Array, labels: jax.Array, label_smoothing: float) -> dict[str, jax.Array]:
-    """Returns the smoothed loss and the metrics, each summed over the labels."""
+    """Returns the cross-entropy and the correct predictions, each summed over all labels.
+
+    With label smoothing, the dict has both the smoothed and the plain cross-entropy.
+    """
     smoothed, correct = token_scores(logits, labels, label_smoothing)
     sums = {"smoothed": smoothed, "accuracy": correct}
     if label_smoothing:
@@ -79,7 +85,7 @@ def _sums(logits: jax.Array, labels: jax.Array, label_smoothing: float) -> dict[
 
 
 def _means(sums: dict[str, jax.Array], labels: jax.Array) -> tuple[jax.Array, dict[str, jax.Array]]:
-    """Converts the result of `_sums` to the result of `scores`."""
+    """Divides summed metrics by the number of non-padding labels, and returns (loss, metrics)."""
     weight = jnp.sum(labels >= 0).astype(jnp.float32)
     count = jnp.maximum(weight, 1)
     means = {name: total / count for name, total in sums.items()}
@@ -90,7 +96,10 @@ def _means(sums: dict[str, jax.Array], labels: jax.Array) -> tuple[jax.Array, di
 def _chunked_sums(
     model: Gpt, features_BxTxD: jax.Array, labels_BxT: jax.Array, label_smoothing: float
 ) -> dict[str, jax.Array]:
-    """Computes `_sums` in chunks of positions. The batch axis stays whole, as it may be sharded."""
+    """Sums cross-entropy and correct predictions over a few sequence positions at a time.
+
+    This avoids holding all logits in memory. The batch axis is not split, as it may be sharded.
+    """
     batch, length = labels_BxT.shape
     longest = max(1, MAX_LOGITS // (batch * model.embed.num_embeddings))
     size = 2 ** (longest.bit_length() - 1)  # a power of two divides most sequence lengths

@@ -151,12 +151,12 @@ def searcher(model: Transformer, beam: int = 4, alpha: float = 0.6, extra: int =
 
 
 def translate(search: Search, params: Any, sources: Texts, rows: int = 64) -> list[np.ndarray]:
-    """Returns the tokens of each source sentence's translation, padded after END.
+    """Returns the tokens of each source sentence's translation, padded after its end token.
 
     Sentences are batched by length and padded to a multiple of 16 tokens to limit recompilation.
 
     Args:
-      search: The result of `searcher`.
+      search: The jitted beam search that `searcher` returns.
       params: The parameters of one model.
       sources: The tokenized source sentences.
       rows: The batch size.

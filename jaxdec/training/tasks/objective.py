@@ -55,7 +55,11 @@ class Objective:
     takes_step: bool = False
 
     def at_step(self, frozen: PyTree, step: Any) -> PyTree:
-        """Returns what to pass as `frozen` so that the loss receives `step`, rather than 0."""
+        """Bundles `step` with the frozen parameters, if the loss takes the step number.
+
+        Pass the result as the `frozen` argument when calling this objective. Otherwise, the loss
+        receives step 0.
+        """
         return _AtStep(frozen, step) if self.takes_step else frozen
 
     def __call__(
@@ -88,11 +92,14 @@ class Objective:
 
 @dataclasses.dataclass(frozen=True)
 class MeshObjective(Objective):
-    """An objective for `nodes.on_mesh`, whose model and loss see a single device.
+    """An `Objective` (a model and its loss) for training on a device mesh.
+
+    The mesh is hidden from the model and the loss, so they can be written as for a single device.
 
     Attributes:
       gathers: Whether sharded parameters are gathered where the model uses them, as in FSDP.
-        Otherwise the compiler shards the activations like the parameters, and moves those.
+        Otherwise the compiler shards the activations like the parameters, and communicates
+        activations instead.
     """
 
     gathers: bool = False
@@ -114,7 +121,10 @@ class MeshObjective(Objective):
 
 
 def _with_node_axis(f: Callable[[], Any]) -> Any:
-    """Calls `f`. Where there is no axis "node", as for the mean model, it gets one of size 1."""
+    """Calls `f`, under a dummy mapped axis "node" of size 1 if no such axis is defined.
+
+    The axis is undefined, for example, when the mean model is evaluated.
+    """
     try:
         jax.lax.axis_size("node")
     except NameError:
@@ -137,10 +147,10 @@ def objective(
       model: An NNX module, a Linen module, a pytree of arrays, or a function that builds one.
       loss: The loss function, as described in `Task`.
       batch: One node's batch, or its shapes.
-      seed: The seed for initializing a Linen module or calling such a function.
+      seed: The seed for initializing a Linen module or for the function that builds the model.
       trainable: A filter that selects the parameters to train. See `take_apart`.
       lazy: Whether to keep parameters off the devices. Existing ones are copied to the host, and
-        new ones are left to `Pure.initialize`.
+        new ones are not initialized until they are needed.
 
     Raises:
       ConfigError: The model has no trainable parameters, or the loss is not a scalar.
@@ -172,7 +182,10 @@ def objective(
 
 
 def _takes_step(loss: Callable[..., Any]) -> bool:
-    """Returns whether a loss requires `step`. With a default, it may be a step size."""
+    """Returns whether `loss` has a parameter `step` without a default, for the step number.
+
+    A `step` with a default is ignored, because it may mean something else, such as a step size.
+    """
     parameters = list(inspect.signature(loss).parameters.values())[2:]
     return any(each.name == "step" and each.default is each.empty for each in parameters)
 
@@ -187,7 +200,11 @@ def _traced(
     lazy: bool,
     spans_nodes: bool,
 ) -> Objective:
-    """Splits the model, and traces the loss to learn its metrics."""
+    """Builds an `Objective` by splitting the model into its arrays and pure functions.
+
+    The loss is traced on `batch` to find the shapes of its metrics. `spans_nodes` says whether it
+    uses the axis "node". See `objective` for the other arguments.
+    """
 
     def use(model: Any) -> PyTree:
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), batch)
@@ -204,7 +221,7 @@ def _traced(
         return made
 
     def unplaced(x: Any) -> Any:
-        """Copies an array to the host if `lazy`, or if it is on a mesh of the user's."""
+        """Copies `x` to the host if the user sharded it on a mesh, or if placement is deferred."""
         if not isinstance(x, jax.Array) or is_key(x):
             return x
         return to_host(x) if lazy or isinstance(x.sharding, jax.NamedSharding) else x
@@ -227,7 +244,10 @@ def _is_unbound(model: Any) -> bool:
 
 
 def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:
-    """Casts the initial state to the dtypes that a step returns, so that it compiles only once."""
+    """Casts the initial `statistics` to the dtypes of `after`, their values after one step.
+
+    Otherwise, the changed dtypes would make the second training step compile again.
+    """
     dtypes = {path: x.dtype for path, x in jax.tree.leaves_with_path(after)}
 
     def cast(path: Any, x: Any) -> Any:
@@ -238,7 +258,10 @@ def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:
 
 
 def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Metrics]]:
-    """Adapts a user's loss to the signature of `Objective.loss`, and validates its outputs."""
+    """Wraps a user's loss as `(model, batch, key, train) -> (value, metrics)`.
+
+    The wrapper also checks that the loss and the metrics are scalars.
+    """
     taken = inspect.signature(loss).parameters
     name = getattr(loss, "__name__", type(loss).__name__)
 
@@ -267,7 +290,8 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
         if not isinstance(metrics, Mapping):
             raise ConfigError(
                 f"loss={name} returned {type(metrics).__name__} as its second value; use a dict of "
-                'metrics: return loss, {"accuracy": ...}; explicit state comes third'
+                f'metrics: return loss, {{"accuracy": ...}}; return any updated model state as a '
+                "third value"
             )
         every = {REPORTED: value, **metrics}
         for what, x in {"its value": value, **every}.items():

@@ -49,11 +49,12 @@ class Task:
       model: An `nnx.Module`, a Linen module, a `jaxdec.Stateful`, or any pytree of arrays and NNX
         modules.
       loss: A function `loss(model, batch)` for one node's batch. It returns a scalar, `(scalar,
-        metrics)`, or with explicit state `(scalar, metrics, new_state)`. If its signature names
-        them, it also receives the flag `train` and a PRNG `key` for this node and step. A metric
-        named "weight", such as a token count, replaces the number of examples as the batch's weight
-        in averages. A metric named "loss" is reported instead of the minimized value. A parameter
-        `step` without a default receives the number of completed steps, as a traced integer.
+        metrics)`, or with explicit state `(scalar, metrics, new_state)`. If it has parameters
+        called `train` or `key`, they receive the training flag and a PRNG key for this node and
+        step. A metric named "weight", such as a token count, replaces the number of examples as the
+        batch's weight in averages. A metric named "loss" is reported instead of the minimized
+        value. A parameter `step` without a default receives the number of completed steps, as a
+        traced integer.
       train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
       test: The evaluation data, in any format of `train` except `each_node`, or None.
@@ -98,7 +99,10 @@ def record_file(config: ConfigDict, path: str) -> None:
 
 
 def repeat_registrations(config: ConfigDict) -> None:
-    """Executes a config's stored source if this process lacks its algorithm or topology."""
+    """Registers a saved run's custom algorithm or topology, if this process does not know it.
+
+    It does so by executing the source of the config file, which is stored in `config.task.source`.
+    """
     graphs = {config.topology.name, config.topology.outer} - {None}
     is_known = config.algorithm.name in table.NAMES and graphs <= topology.NAMES.keys()
     if config.task.source is not None and not is_known:
@@ -145,7 +149,7 @@ def load(config: ConfigDict) -> Task:
 
 
 def announce_stored_code(config: ConfigDict, origin: object) -> None:
-    """Tells the user if building a config that was read from `origin` executes Python code."""
+    """Prints a notice if the config, read from the file `origin`, holds code that will be run."""
     if config.task.file not in (None, OBJECTS) or config.task.source:
         print(
             f"note: executing the Python code of {config.task.file or _UNNAMED} stored in "

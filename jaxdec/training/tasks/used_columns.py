@@ -1,4 +1,4 @@
-"""Finds out which columns of a batch a loss reads."""
+"""Finds out which columns (named arrays) of a batch a loss function uses."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from jaxdec.xla import internals
 
 
 def columns_read(objective: Objective, rows: int, batch: Batch, train: bool) -> set[str]:
-    """Returns the columns that affect the loss, its metrics or the model's state.
+    """Returns the names of the batch's arrays that affect the loss, its metrics or model state.
 
     Args:
       objective: The model and its loss, which are traced and not run.
