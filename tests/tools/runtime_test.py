@@ -380,7 +380,11 @@ def test_a_machine_is_calibrated_and_planned_for(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_processes_are_calibrated(tmp_path):
+@pytest.mark.parametrize(
+    "extra",
+    [[], ["--config.algorithm.name=dmsgd", "--config.local_steps=5", "--config.outer.delay=2"]],
+)
+def test_processes_are_calibrated(tmp_path, extra):
     pytest.importorskip("mpi4py")
     mpirun = pathlib.Path(sys.executable).parent / "mpirun"
     command = [
@@ -395,7 +399,7 @@ def test_processes_are_calibrated(tmp_path):
     ]
     flags = ["--config=configs/quickstart.py", "--config.engine=host", "--config.nodes=2"]
     done = subprocess.run(
-        [*command, *flags, f"--out={tmp_path / 'profile.json'}"],
+        [*command, *flags, *extra, f"--out={tmp_path / 'profile.json'}"],
         cwd=ROOT,
         env=os.environ | {"JAX_NUM_CPU_DEVICES": "1"},
         capture_output=True,

@@ -78,10 +78,14 @@ def of_processes(
       world: the MPI processes.
       run: the run to measure, for `run.config.steps` steps.
       bandwidth: the nominal bandwidth of a NIC in bytes/s.
-      least: a function from the step number to a minimum gradient time in seconds.
+      least: a function from the step number to a minimum gradient time in seconds. It applies only
+        to algorithms that are updated bucket by bucket.
     """
-    steps = host.Engine(world, run).time_steps(WARM, least)
-    every = np.array(world.all_gather(np.array(steps)))  # [nodes, 3, steps]
+    if run.settings.is_bucketed:
+        steps = host.Engine(world, run).time_steps(WARM, least)[:2]
+    else:
+        steps = spmd.time_gradients(run, run.config.steps - WARM)
+    every = np.array(world.all_gather(np.array(steps)))  # [nodes, 2, steps]
     points = time_transfers(world, sizes_of(run.model.bytes))
     buckets = len(members(jax.tree.leaves(run.model.params)))
     gradients, updates = every[:, 0], every[:, 1]
