@@ -59,7 +59,7 @@ class Compiled:
 
 @dataclasses.dataclass(frozen=True)
 class Audit:
-    """The audit of a config's step on a target.
+    """The predicted timing, traffic and memory of a config's training step on a target platform.
 
     Attributes:
       target: the platform that was compiled for.
@@ -68,9 +68,10 @@ class Audit:
       least_host_bytes: for each round, a lower bound on the bytes that the busiest host sends.
       allreduce: the same step with all-reduce instead of gossip. None if the comparison was
         skipped, or if the config already uses all-reduce.
-      memory: the peak memory of each stage, or None if only the step was compiled.
-      cycle: the phase of each step in one period. With local steps, most are the same phase, which
-        has no gossip.
+      memory: the peak memory of initialization, the step and evaluation, or None if only the step
+        was compiled.
+      cycle: the key in `phases` of each step in one period of the communication schedule. If nodes
+        take local steps between exchanges, those steps share one key.
     """
 
     target: Target
@@ -83,7 +84,10 @@ class Audit:
 
     @property
     def per_step(self) -> dict[str, float] | None:
-        """The mean time and traffic per step over a period, or None if a phase was not compiled."""
+        """The predicted step time, wait for gossip and bytes sent per host, averaged over steps.
+
+        It is None if only some of the gossip rounds were compiled.
+        """
         if set(self.cycle) != set(self.phases):
             return None
         steps = [self.phases[phase] for phase in self.cycle]
@@ -151,7 +155,7 @@ def _build(config: ConfigDict, target: Target) -> Run:
     each = math.prod(factories.mesh_sizes(config).values()) // config.nodes
     nodes, rest = divmod(len(target.devices), each)
     if config.nodes != nodes or rest:
-        remedy = "a config.mesh whose data × model divides that"
+        remedy = "a config.mesh whose data × model divides that device count"
         raise ConfigError(
             f"config.nodes={config.nodes} need {each} devices each, but --target={target.name} has "
             f"{len(target.devices)}; use {remedy if rest else f'--config.nodes={nodes}'}"
@@ -185,7 +189,10 @@ def _allreduce(config: ConfigDict) -> ConfigDict:
 
 
 def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compiled]:
-    """Compiles (run, phase) pairs in parallel, since each compilation mostly uses one core."""
+    """Compiles and analyzes the training step for each (run, gossip round index) in `steps`.
+
+    The compilations run in parallel, since each mostly uses one core.
+    """
     pool = ThreadPoolExecutor(os.cpu_count())
     try:
         compiling = [
@@ -237,7 +244,8 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
 def least_messages(topology: Topology, phase: int, hosts: tuple[int, ...]) -> int:
     """Returns a lower bound on the number of models that the busiest host sends in a round.
 
-    Host a needs W[a, b] x_b from host b, which takes rank(W[a, b]) model-sized messages.
+    Let W[a, b] be the block of the mixing matrix with the weights that the nodes of host a give to
+    the nodes of host b. Host b must send host a at least rank(W[a, b]) model-sized messages.
 
     Args:
       topology: the communication topology.

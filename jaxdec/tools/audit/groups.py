@@ -34,7 +34,10 @@ def replica_groups(text: str, devices: int) -> list[list[int]]:
 
 
 def _along_axes(text: str) -> list[list[int]]:
-    """Parses mesh notation, in which the devices of a group differ only along the listed axes."""
+    """Returns the device ids of replica groups written as `mesh['a'=2,'b'=2] {'a'}` in HLO.
+
+    The devices of a group differ only along the mesh axes in braces.
+    """
     found = _MESH.fullmatch(text)
     if found is None:
         raise ValueError(f"cannot parse the HLO replica groups {text[:80]!r}: unknown notation")

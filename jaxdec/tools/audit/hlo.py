@@ -112,7 +112,10 @@ class Module:
     def __init__(self, text: str):
         head, _, rest = text.partition("\n")
         if "is_scheduled=true" not in head:
-            raise ValueError(f"not the text of a scheduled module: {head[:60]!r}")
+            raise ValueError(
+                f"the HLO header lacks is_scheduled=true, so this is "
+                f"not the text of a scheduled module: {head[:60]!r}"
+            )
         self.computations: dict[str, dict[str, Instruction]] = {}
         self.entry = ""
         body: dict[str, Instruction] = {}
@@ -200,7 +203,10 @@ class Module:
                 return sum(sizes)
 
     def _bytes_taken(self, computation: str, number: str) -> int | None:
-        """Returns the bytes that a computation slices from a parameter; None if it reads all."""
+        """Returns the bytes that an HLO computation reads by slicing its parameter `number`.
+
+        Returns None if the computation reads the whole parameter.
+        """
         lines = self.computations[computation].values()
         names = {e.name for e in lines if e.opcode == "parameter" and e.operands == (number,)}
         taken = 0
@@ -313,7 +319,9 @@ def _closing(text: str, opening: int) -> int:
         depth += (text[index] == "(") - (text[index] == ")")
         if depth == 0:
             return index
-    raise ValueError(f"a parenthesis is not closed: {text[opening : opening + 60]!r}")
+    raise ValueError(
+        f"in the HLO text, a parenthesis is not closed: {text[opening : opening + 60]!r}"
+    )
 
 
 def _arrays(text: str) -> tuple[Array, ...]:
@@ -363,7 +371,17 @@ def _convolution_flops(convolution: Instruction, lhs: Array, rhs: Array, out: Ar
 def _products(
     size: int, taps: int, outputs: int, low: int, stride: int, dilated: int, spread: int
 ) -> int:
-    """Counts the (output, kernel tap) pairs along one axis that hit a real input element."""
+    """Counts a convolution's multiplications along one axis, except those with inserted zeros.
+
+    Args:
+      size: the length of the input.
+      taps: the length of the kernel.
+      outputs: the length of the output.
+      low: the padding before the input.
+      stride: the stride of the kernel.
+      dilated: the dilation of the input.
+      spread: the dilation of the kernel.
+    """
     at = np.arange(outputs)[:, None] * stride + np.arange(taps)[None] * spread - low
     return int(np.sum((at >= 0) & (at <= (size - 1) * dilated) & (at % dilated == 0)))
 

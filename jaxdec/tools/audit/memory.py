@@ -1,4 +1,4 @@
-"""Peak device memory in each stage of a run, and advice for a run that does not fit."""
+"""Peak device memory in initialization, training and evaluation, and advice on reducing it."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -21,7 +21,7 @@ class Memory(NamedTuple):
       peaks: the peak bytes of "initialization", "step" and, if there is test data, "evaluation".
       state: the bytes of the parameters, the optimizer state and one batch.
       available: the bytes that JAX can use by default, or None for a CPU target.
-      advice: one sentence for each stage that does not fit.
+      advice: suggested config changes for each entry of `peaks` that exceeds `available`.
     """
 
     peaks: dict[str, int]
@@ -49,7 +49,10 @@ def summarize(
     steps: Sequence[Buffers],
     evaluation: Sequence[Buffers],
 ) -> Memory:
-    """Combines the `buffers` of each stage's executables, which run one after another.
+    """Returns the peak memory per device in each stage: initialization, step and evaluation.
+
+    The last three arguments hold the compiler's buffer sizes for each executable of a stage. These
+    executables run one after another.
 
     The whole training state is counted in every stage. During evaluation, so are the outputs of all
     its executables, such as the mean model.
@@ -83,7 +86,7 @@ def summarize(
 
 
 def _activation_remedies(run: Run, stage: str) -> Iterator[str]:
-    """Yields the options, not yet in use, that reduce the temporary memory of a stage."""
+    """Yields config changes that would save temporary memory in `stage`, "step" or "evaluation"."""
     config, shards = run.config, run.settings.mesh.batch_shards
     if stage == "evaluation" and run.eval_rows > shards:
         yield f"a config.eval_batch below {run.eval_rows}"

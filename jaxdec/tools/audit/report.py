@@ -1,4 +1,4 @@
-"""Formats an audit as tables, as JSON, or as a timeline plot."""
+"""Formats the results of `jaxdec audit` as tables, as JSON, or as a timeline plot."""
 
 import collections
 from typing import Any
@@ -118,7 +118,7 @@ def tables(audit: Audit) -> list[Table]:
 
 
 def _mean(audit: Audit) -> str:
-    """Returns a caption with the means over one period of the run."""
+    """Returns a table caption with the mean time, wait for gossip and traffic of a step."""
     if (mean := audit.per_step) is None:
         return ""
     sending = sum(bool(audit.phases[phase].schedule.gossip) for phase in audit.cycle)

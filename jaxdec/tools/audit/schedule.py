@@ -75,7 +75,7 @@ class Schedule:
 
     @property
     def exposed_bytes(self) -> int:
-        """The gossip bytes that no matrix product overlaps."""
+        """The bytes of those gossip transfers that are not overlapped with any matmul."""
         return sum(each.bytes for each in self.gossip if not self.share_in_flight([each]))
 
     @property
@@ -191,7 +191,11 @@ def _sent(kind: str, size: float, members: int) -> float:
 
 
 def _host_traffic(kind: str, size: float, hosts: list[int]) -> list[tuple[int, float]]:
-    """Returns (host, bytes sent to other hosts) for a group whose members are on `hosts`."""
+    """Returns (host, bytes that it sends to other hosts) for each sending host of a collective.
+
+    `kind` is the collective's opcode, `size` is its operand's size in bytes, and `hosts` holds the
+    host of each participating device.
+    """
     if kind == "collective-permute":
         source, target = hosts
         return [] if source == target else [(source, size)]
@@ -208,7 +212,10 @@ def _host_traffic(kind: str, size: float, hosts: list[int]) -> list[tuple[int, f
 
 
 class Span(NamedTuple):
-    """An interval of the timeline, in seconds. Its lane is "compute" or a kind of link."""
+    """A period of computation or communication in the predicted timeline of a step, in seconds.
+
+    `lane` names its row in the timeline plot, such as "compute" or "gossip, between hosts".
+    """
 
     lane: str
     start: float

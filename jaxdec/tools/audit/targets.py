@@ -59,7 +59,7 @@ class Chip:
       network_rate: outgoing bandwidth of a host in bytes/s; None if `link_rate` also applies
         between hosts.
       latency: the latency of a message in seconds.
-      gpu: the remaining fields of `GPU_DESCRIPTION`.
+      gpu: further properties that XLA needs to compile for a GPU, such as its core count.
       memory: the device memory in bytes, or None if it is unknown.
     """
 

@@ -1,4 +1,4 @@
-"""Predicts the step times of compared runs with the runtime model."""
+"""Predicts the step times of compared runs from their traffic and a given network bandwidth."""
 
 from collections.abc import Mapping
 
@@ -21,9 +21,11 @@ BUCKETS = 16  # All-reduce overlaps with the backward pass in this many buckets.
 def predict(
     runs: Mapping[str, Outcome], link: str | None, compute_seconds: float | None
 ) -> tuple[dict[str, float], str]:
-    """Returns each run's seconds per step, and an axis label with the assumptions.
+    """Returns each run's predicted seconds per step, and a plot label that states the assumptions.
 
-    `compute_seconds` applies to the first run, and scales with the batch size of a node.
+    `link` is the network bandwidth, such as "1Gbit/s". `compute_seconds` is the first run's step
+    time without communication. For other runs, it is scaled in proportion to their batch size per
+    node.
     """
     if link is None:
         raise ConfigError(
@@ -51,7 +53,7 @@ def predict(
 
 
 def _measured(run: Outcome) -> float:
-    """Returns one node's share of the measured step time."""
+    """Returns the measured seconds per step, divided by the node count if nodes were simulated."""
     sharing = run.config.nodes if run.summary["lift"] == "simulate" else 1
     speed = run.summary["steps_per_second"] * sharing
     return 1 / speed if speed else np.inf

@@ -1,1 +1,1 @@
-"""A model of step time, its calibration, and the planner that compares gossip with all-reduce."""
+"""Measures a cluster (`jaxdec calibrate`) and predicts step times on it (`jaxdec plan`)."""

@@ -18,15 +18,17 @@ def least_seconds(work: Work, network: Network, topology: Topology, overlap: str
     - "backward": mean max(x + c/B, m + c) + u, where the first of B buckets is ready at time m.
     - "none": x + mean c + u.
 
-    c is that of the busiest node, or for "none" of the least busy one. In the last two modes a
-    global average waits for all nodes, so x is then the slowest node's time. The bound is tight if
-    gradient times are constant and all rounds send the same amount.
+    c is taken at the node that sends for longest, or for "none" at the node that sends for the
+    shortest time. In the last two modes a global average waits for all nodes, so x is then the
+    slowest node's time. The bound is tight if gradient times are constant and all rounds send the
+    same amount.
 
     Args:
-      work: one node's work per step.
+      work: one node's compute times and message size per step.
       network: the network between the nodes.
       topology: the communication topology.
-      overlap: one of `model.OVERLAPS`.
+      overlap: when transfers start: during the previous update ("previous"), with the gradient
+        computation ("step"), during the backward pass ("backward"), or after it ("none").
 
     >>> import jaxdec
     >>> from jaxdec.tools.runtime.compute import Compute

@@ -72,7 +72,7 @@ def of_processes(
     bandwidth: float | None = None,
     least: Callable[[int], float] = lambda step: 0.0,
 ) -> Profile:
-    """Measures a profile of the host engine. All MPI processes must call it.
+    """Measures compute and link speeds with `engine="host"`. All MPI processes must call it.
 
     Args:
       world: the MPI processes.
@@ -93,7 +93,7 @@ def of_processes(
 
 
 def of_devices(run: Run, bandwidth: float | None = None, trace: str | None = None) -> Profile:
-    """Measures a profile of the SPMD engine on all devices. All processes must call it.
+    """Measures compute and link speeds on all JAX devices. All processes must call it.
 
     Args:
       run: the run to measure.
@@ -106,8 +106,8 @@ def of_devices(run: Run, bandwidth: float | None = None, trace: str | None = Non
     several = jax.process_count() > 1
     if not several and bandwidth is None:
         raise ConfigError(
-            "one process has no links between hosts to measure; pass the NIC's bandwidth as "
-            "--link=25Gbit/s, or launch this command on several hosts"
+            "a job with only one process has no links between hosts to measure; pass the NIC's "
+            "bandwidth as --link=25Gbit/s, or launch this command on several hosts"
         )
     compute, update = spmd.time_gradients(run, STEPS)
     if trace is not None:
@@ -138,7 +138,11 @@ def _profile(
     bandwidth: float | None = None,
     buckets: int = 1,
 ) -> Profile:
-    """Fits a profile to gradient and update times, each [nodes, steps], and transfer times."""
+    """Fits a `Profile`, the performance parameters of a cluster, to measured times.
+
+    `compute` and `update` hold the seconds of gradient computations and optimizer updates, each
+    with shape [nodes, steps]. `between` and `inside` hold timed transfers between and within hosts.
+    """
     gradients, error = fitting.compute(compute)
     link, lines = fitting.link(between, bandwidth) if between else (Link(bandwidth or 0.0), {})
     link_inside, lines_inside = fitting.link(inside) if inside else (None, {})
@@ -171,7 +175,10 @@ def _profile(
 
 
 def _error(kind: str, *found: dict[str, Line]) -> float:
-    """Returns the largest relative error among the fits for one kind of transfer."""
+    """Returns the largest relative error of the latency and bandwidth fits in `found`.
+
+    Only fits for transfers of this `kind`, "permute" or "all_reduce", are considered.
+    """
     return max((lines[kind].error for lines in found if lines), default=0.0)
 
 
@@ -181,7 +188,9 @@ def calibrate(
     bandwidth: float | None = None,
     trace: str | None = None,
 ) -> Profile:
-    """Measures a profile: over MPI if config.engine="host", and otherwise on a device mesh.
+    """Measures a cluster's compute and link speeds, from which `jaxdec plan` predicts step times.
+
+    Transfers are timed over MPI if config.engine="host", and otherwise on a device mesh.
 
     Args:
       config: the config whose gradients and updates are timed.

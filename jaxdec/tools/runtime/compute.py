@@ -1,4 +1,4 @@
-"""The distribution of gradient computation times, for the planner and the simulator."""
+"""The distribution of gradient computation times, for `jaxdec plan` and `jaxdec simulate`."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ DISTRIBUTIONS = ("lognormal", "normal", "exponential", "empirical")
 class Compute:
     """The distribution of the time to compute a gradient, as g(z) with z standard normal.
 
-    With mean m and s = m · std, g(z) is:
+    With mean m, standard deviation s = m · std and the standard normal CDF Φ, g(z) is:
 
     - "lognormal": m exp(σz − σ²/2), where exp(σ²) = 1 + std².
     - "normal": max(0, m + s z).
@@ -59,7 +59,10 @@ class Compute:
         return found[np.minimum(places, len(found) - 1)]
 
     def draw(self, steps: int, nodes: int, draws: int, seed: int = 0) -> Iterator[np.ndarray]:
-        """Yields sampled gradient times for each step, with shape [nodes, draws]."""
+        """Yields sampled gradient times for each step, with shape [nodes, draws].
+
+        `draws` is the number of independent Monte Carlo runs.
+        """
         rng = np.random.default_rng(seed)
         own, shared = (1 - self.correlation) ** 0.5, self.correlation**0.5
         for _ in range(steps):

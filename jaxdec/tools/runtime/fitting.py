@@ -30,7 +30,7 @@ class Point(NamedTuple):
 
     @property
     def rounds(self) -> int:
-        """The number of consecutive messages; an all-reduce goes around a ring."""
+        """The number of messages sent in sequence: 1, or 2(nodes − 1) for a ring all-reduce."""
         return 1 if self.what == "permute" else 2 * (self.nodes - 1)
 
     @property
@@ -40,7 +40,10 @@ class Point(NamedTuple):
 
 
 class Line(NamedTuple):
-    """A fit of seconds = latency · rounds + bytes sent / rate, with its typical relative error."""
+    """A linear fit of transfer times: latency · sequential messages + bytes sent / rate.
+
+    `error` is the typical relative error of the fitted times.
+    """
 
     latency: float
     rate: float
@@ -52,7 +55,9 @@ class Line(NamedTuple):
 
 
 def line(points: Sequence[Point]) -> Line:
-    """Fits latency and bandwidth to one kind of transfer, by robust relative least squares.
+    """Fits latency and bandwidth to timed transfers of one kind, such as all-reduces.
+
+    The fit minimizes relative errors, with a loss that is robust to outliers.
 
     >>> points = [Point("permute", 4, size, 0.5 + size / 100) for size in (100, 200, 400, 800)]
     >>> found = line([*points, Point("permute", 4, 600, 20.0)])

@@ -1,4 +1,4 @@
-"""Times the steps of the host engine, and the messages between its processes."""
+"""Times training steps and MPI transfers with `engine="host"`, where each process is a node."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -37,7 +37,7 @@ class Steps(NamedTuple):
 
 
 class _Stopwatch(Exchange):
-    """An exchange that measures how long the node waits for it."""
+    """Exchanges parameters over MPI like `Exchange`, and adds up the time spent waiting."""
 
     def __init__(self, world: World, rounds: Rounds, like: Sequence[np.ndarray], steps: int):
         super().__init__(world, rounds, like, steps)
@@ -55,13 +55,13 @@ class _Stopwatch(Exchange):
         return found
 
     def settle(self) -> None:
-        """Waits until all bucket exchanges that were started have finished."""
+        """Waits until all parameter transfers that were started have finished."""
         while self._started:
             self.get(self._started.pop())
 
 
 class Engine:
-    """Runs steps of the host engine on one fixed batch, without writing any output.
+    """Times training steps of `engine="host"` on one fixed batch, without writing any output.
 
     Args:
       world: the MPI processes.
@@ -87,7 +87,7 @@ class Engine:
           warm: the number of warm-up steps to leave out of the result.
           least: a function from the step number to a minimum gradient time in seconds. The process
             sleeps for the remainder, which emulates an accelerator.
-          overlaps: if False, each gradient starts only after all messages have arrived.
+          overlaps: if False, each gradient computation starts only after all messages have arrived.
         """
         total, own = self._run.config.steps, self._stepper
         seconds = np.zeros((total, 3))
@@ -115,7 +115,7 @@ class Engine:
 
 
 def time_messages(world: World, graph: Topology, size: int, repeats: int) -> np.ndarray:
-    """Times consecutive model exchanges, and returns this process's seconds, [repeats].
+    """Times `repeats` model exchanges, and returns the seconds that each took on this process.
 
     Args:
       world: the MPI processes.

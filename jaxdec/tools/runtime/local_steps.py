@@ -1,4 +1,4 @@
-"""Predicts the step time of training with local steps."""
+"""Predicts the step time when nodes take several local steps between exchanges."""
 
 import numpy as np
 
@@ -19,17 +19,18 @@ def step_seconds(
     *,
     draws: int = 40,
 ) -> np.ndarray:
-    """Returns the mean step time of each Monte Carlo run.
+    """Returns the mean step time of each Monte Carlo simulation of training with local steps.
 
-    Fragments are assumed to have equal sizes, and the outer optimizer to take no time. The compute
-    time between two events is a single sample, scaled to the mean and variance of that many steps.
+    If the model is exchanged in several parts, they are assumed to have equal sizes. Applying an
+    exchange takes no time. The steps until the next transfer starts or is awaited are timed by one
+    random sample, scaled to the mean and variance of their sum.
 
     Args:
-      work: one node's work per step.
+      work: one node's compute times and message size.
       network: the network between the nodes.
       topology: the topology, which advances by one round per exchange.
-      overlap: the engine's overlap mode for gossip. An exchange overlaps its whole delay with
-        "previous", the last step of the delay with "step", and nothing otherwise.
+      overlap: which of the `sync.delay` steps between starting and applying an exchange run during
+        its transfer: all for "previous", the last for "step", and otherwise none.
       sync: the schedule of the exchanges.
       draws: the number of Monte Carlo runs.
     """

@@ -1,15 +1,17 @@
-"""Predicts step time with a max-plus recursion over nodes, buckets and Monte Carlo samples.
+"""Predicts step time by simulating when each node finishes computing and receiving messages.
 
-Node i starts a step at time F_i. Its gradient takes x_i seconds and its update u. Bucket b of B is
-ready to send at U_ib, and C_ib(U) is the time when node i has received it from all neighbours. The
-start F_i⁺ of the next step depends on how the engine overlaps communication:
+Node i starts a step at time F_i. Its gradient takes x_i seconds and its update u. The model is sent
+in B buckets. Node i can send bucket b at time U_ib. Given all send times U, it has received that
+bucket from all neighbours at time C_ib(U), written C_i(U) if there is one bucket. The start F_i⁺ of
+the next step depends on how the engine overlaps communication:
 
-- "previous": buckets are sent right after the previous update, and overlap the whole step. U_ib⁺ =
-  max(U_i,b−1⁺ or F_i + x_i, C_ib(U)) + u/B, and F_i⁺ is the last bucket's U⁺.
-- "step": transfers overlap the last fraction h of the gradient. F_i⁺ = max(F_i + x_i, C_i(F + (1 −
-  h) x)) + u.
+- "previous": buckets are sent right after the previous update, and overlap the whole step. Once the
+  gradient is computed, the buckets are updated in order, each in u/B seconds and not before
+  C_ib(U). F_i⁺ is the end of the last bucket's update.
+- "step": transfers overlap the last fraction h of the gradient computation. F_i⁺ = max(F_i + x_i,
+  C_i(F + (1 − h) x)) + u.
 - "backward": each bucket is sent once the backward pass has produced it. F_i⁺ = max_b C_ib(F + m_b
-  x) + u, where m_b = f + (1 − f)(b + 1)/B and f is the forward fraction.
+  x) + u, where m_b = f + (1 − f)(b + 1)/B and f is the forward pass's share of the gradient time.
 - "none": nothing overlaps. F_i⁺ = C_i(F + x) + u.
 
 With "step" and "backward", a message is sent only when its receiver is ready too. All-reduce is
@@ -40,7 +42,8 @@ class Work:
       update: the time of the optimizer update in seconds.
       buckets: the number of buckets in which the model is sent.
       forward: the fraction of the gradient time spent in the forward pass.
-      hidden: the fraction of the gradient time that transfers overlap, in "step" mode.
+      hidden: the fraction of the gradient time that transfers overlap, if both run in one compiled
+        step.
       wire: the size of a gossip message relative to the model. All-reduce is not compressed.
     """
 
@@ -53,7 +56,10 @@ class Work:
     wire: float = 1.0
 
     def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[Round]:
-        """Returns one period's rounds, for messages that carry 1/`parts` of the model."""
+        """Returns a timing model for each gossip round in one period of the topology.
+
+        Each message carries 1/`parts` of the parameters.
+        """
         shares = [1.0 if topology.is_mean(phase) else self.wire for phase in range(topology.period)]
         return [
             Round(topology, phase, network, share * self.size / parts)
@@ -62,7 +68,10 @@ class Work:
 
 
 def made(part: int, parts: int, forward: float = FORWARD) -> float:
-    """Returns the fraction of the gradient time after which bucket `part` of `parts` is ready.
+    """Returns when the backward pass has produced gradient bucket number `part` out of `parts`.
+
+    The result and `forward`, the duration of the forward pass, are fractions of the time for both
+    passes.
 
     >>> [round(made(part, 2), 2) for part in (0, 1)]
     [0.67, 1.0]
@@ -75,12 +84,16 @@ def ends(
 ) -> Iterator[np.ndarray]:
     """Yields, for each step, the time at which each node finishes it, [nodes, draws].
 
+    The axis `draws` holds independent Monte Carlo runs.
+
     Args:
       seconds: the gradient times, one array [nodes, draws] per step.
-      work: one node's work per step. `work.compute` is ignored.
+      work: one node's compute times and message size per step. `work.compute` is ignored.
       network: the network between the nodes.
       topology: the communication topology.
-      overlap: one of `OVERLAPS`.
+      overlap: when transfers start: during the previous update ("previous"), during the gradient
+        computation ("step"), bucket by bucket in the backward pass ("backward"), or after it
+        ("none").
 
     >>> import jaxdec
     >>> from jaxdec.tools.runtime.network import Link
@@ -131,10 +144,12 @@ def step_seconds(
     """Returns the mean step time of each Monte Carlo run, ignoring its first 20% of steps.
 
     Args:
-      work: one node's work per step.
+      work: one node's compute times and message size per step.
       network: the network between the nodes.
       topology: the communication topology.
-      overlap: one of `OVERLAPS`.
+      overlap: when transfers start: during the previous update ("previous"), during the gradient
+        computation ("step"), bucket by bucket in the backward pass ("backward"), or after it
+        ("none").
       steps: the number of steps in each Monte Carlo run.
       draws: the number of Monte Carlo runs.
       seed: the random seed. Equal seeds give all methods the same gradient times.

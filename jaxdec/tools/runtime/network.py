@@ -1,4 +1,4 @@
-"""The network model of the planner and the simulator: links within and between hosts."""
+"""Models the links within and between hosts, for `jaxdec plan` and `jaxdec simulate`."""
 
 import dataclasses
 import math
@@ -67,7 +67,7 @@ class Network:
 
     @property
     def within(self) -> Link:
-        """The link within a host, or `between` if none is given."""
+        """The link between devices of one host, which defaults to the link between hosts."""
         return self.inside or self.between
 
     def sum_cost(self, nodes: int, size: float) -> Cost:
@@ -165,6 +165,8 @@ class Round:
     def transfer(self, ready: np.ndarray, free: Free, meets: bool = False) -> np.ndarray:
         """Returns the time at which each node has received all its messages, [nodes, draws].
 
+        The axis `draws` holds independent Monte Carlo runs.
+
         Args:
           ready: the time at which each node can send, [nodes, draws].
           free: the time at which each link is next idle; updated in place.
@@ -196,7 +198,11 @@ class Round:
         return self._queue_incoming(arrived, between, free) if self._crowd.any() else arrived
 
     def _send_times(self, ready: np.ndarray, free: Free) -> np.ndarray:
-        """Returns the time at which each node has finished sending to other hosts."""
+        """Returns the time at which each node has finished sending to other hosts.
+
+        `ready` holds the time at which each node can start sending. `free` holds the time at which
+        each link is next idle, and is updated in place.
+        """
         busy = self._sent[1] * self._network.between.seconds(self._size)
         shared = self._network.devices // self._network.nics
         before = free.get("out", np.full_like(ready, -np.inf))
@@ -214,7 +220,11 @@ class Round:
         return free["out"]
 
     def _queue_incoming(self, arrived: np.ndarray, left: np.ndarray, free: Free) -> np.ndarray:
-        """Returns arrival times, delayed at nodes whose incoming link is the bottleneck."""
+        """Returns the arrival times `arrived`, delayed where a node's incoming link is congested.
+
+        `left` holds the time at which each node finished sending. `free` holds the time at which
+        each link is next idle, and is updated in place.
+        """
         each_takes = self._network.between.seconds(self._size)
         began = left - self._sent[1] * each_takes
         first = np.full_like(left, np.inf)
@@ -228,7 +238,11 @@ class Round:
     def _transfer_merged(
         self, outer: "Round", ready: np.ndarray, free: Free, meets: bool
     ) -> np.ndarray:
-        """Models hierarchical gossip: reduce-scatter, exchange between hosts, then all-gather."""
+        """Returns the time at which each node finishes a round of hierarchical gossip.
+
+        The round is a reduce-scatter within each host, the exchange `outer` between hosts, and an
+        all-gather within each host. The other arguments are those of `transfer`.
+        """
         devices, link = self._network.devices, self._network.within
         share = (devices - 1) / devices * self._size / (link.bandwidth * link.all_reduce)
         half = share + (devices - 1) * link.round_latency
@@ -253,5 +267,5 @@ class _Exchange(NamedTuple):
         return cls(sources, receives, hosts[sources] == hosts, target)
 
     def of_targets(self, ready: np.ndarray) -> np.ndarray:
-        """Returns the time at which each node's receiver is ready."""
+        """Given the time at which each node is ready, returns that of the node it sends to."""
         return ready[self.target]

@@ -78,21 +78,24 @@ class Load(NamedTuple):
 
 
 def load_of(config: ConfigDict, profile: Profile) -> Load:
-    """Checks that a config matches a profile, and returns its communication pattern.
+    """Returns the size and timing of the messages that a config's algorithm sends.
+
+    `profile` holds the performance parameters of one model on one cluster.
 
     Raises:
-      ConfigError: the models differ, or the algorithm does not gossip.
+      ConfigError: the config and the profile have different models, or the algorithm does not
+        gossip.
     """
     algorithm = config.algorithm
     if algorithm.name == "allreduce":
         raise ConfigError(
             "config.algorithm.name='allreduce' does not gossip; set a gossip algorithm such as "
-            "decentralized_adamw, and the plan compares it with all-reduce"
+            "decentralized_adamw, which jaxdec plan then compares with all-reduce"
         )
     if config.wire_compression:
         raise ConfigError(
-            "config.wire_compression=True cannot be planned, because its savings depend on the "
-            "model's values; set it to False"
+            "config.wire_compression=True cannot be planned, because jaxdec plan cannot predict "
+            "how well the parameters compress; set it to False"
         )
     name, model = model_of(config)
     ours = profile.model
@@ -129,14 +132,15 @@ def options(
     steps: int = 100,
     draws: int = 40,
 ) -> list[Option]:
-    """Returns all-reduce, gossip topologies, local steps and AD-PSGD, ranked best first.
+    """Predicts step times of all-reduce, gossip topologies, local steps and AD-PSGD, best first.
 
-    For a config with local steps, the candidates also vary their number and the wire format.
+    For a config with local steps, the candidates also differ in the number of local steps and in
+    the dtype of their messages.
 
     Args:
-      profile: the profile of the cluster and the model.
+      profile: the compute times, link speeds and model size.
       config: supplies the algorithm, and the topology to include.
-      load: the result of `load_of`.
+      load: the size and timing of the algorithm's messages, from `load_of`.
       nodes: the number of nodes.
       steps: the number of steps in each Monte Carlo run.
       draws: the number of Monte Carlo runs.
@@ -149,7 +153,10 @@ def options(
     complete = topologies.complete(nodes)
 
     def spread(graph: Topology, overlap: str, work: Work, sync: SyncSchedule | None) -> np.ndarray:
-        """Returns step times for the calibrated, a slower and a faster network, [3, draws]."""
+        """Returns predicted step times at three network speeds, with shape [3, Monte Carlo runs].
+
+        The rows use the measured speed, and speeds two standard errors slower and faster.
+        """
         return np.stack(
             [
                 step_seconds(work, each, graph, overlap, steps=steps, draws=draws)
@@ -217,10 +224,12 @@ def options(
 def _shortest_intervals(
     work: Work, network: Network, graph: Topology, overlap: str, load: Load
 ) -> Iterator[tuple[str | None, float, SyncSchedule]]:
-    """Yields (wire format, relative size, schedule) with the fewest local steps that avoid waits.
+    """Finds, per message dtype, the fewest local steps at which waits for gossip are negligible.
 
-    A format is skipped if a more precise one needs no more steps. The delay keeps the config's
-    proportion of the interval.
+    Yields (dtype, message size relative to the model, schedule of exchanges).
+
+    A dtype is skipped if a more precise one needs no more local steps. The delay between starting
+    and applying an exchange is scaled in proportion to the number of local steps.
     """
     own, shortest, smallest = load.sync, math.inf, math.inf
     assert own is not None
@@ -239,9 +248,10 @@ def _shortest_intervals(
 
 
 def ranked(found: list[Option]) -> list[Option]:
-    """Sorts options by step time. Among those within `TIE` of the fastest, better mixing wins.
+    """Sorts candidate training methods by predicted step time, with unstable ones last.
 
-    Fewer local steps count as better mixing.
+    Candidates within the fraction `TIE` of the fastest count as equally fast. Among those, fewer
+    local steps rank first, and then faster convergence to consensus.
 
     >>> def option(name, seconds, left, problem=None):
     ...     return Option(name, seconds, (1.0, 1.0, 1.0), 0.0, left, problem)
@@ -269,7 +279,10 @@ def _network(profile: Profile, nodes: int) -> Network:
 
 
 def _errors(profile: Profile, network: Network) -> Iterator[Network]:
-    """Yields the calibrated network, then versions two standard errors slower and faster."""
+    """Yields `network`, then a copy with slower links and a copy with faster links.
+
+    The copies differ by two standard errors of the link measurements in `profile`.
+    """
     calibration = profile.calibration
     yield network
     for sign in (2, -2):
@@ -311,7 +324,10 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
 
 
 def _name(graph: Topology, devices: int) -> str:
-    """Returns a topology's name without its size. For a hierarchy, it names the outer graph."""
+    """Returns a topology's display name, without its number of nodes.
+
+    For hierarchical gossip with `devices` nodes per host, it names the graph between the hosts.
+    """
     if graph.outer is not None and graph.local == devices > 1:
         graph = graph.outer
     name, _, fields = graph.name.partition("(")

@@ -1,4 +1,4 @@
-"""Estimates AD-PSGD's step time for the planner, by event simulation."""
+"""Estimates AD-PSGD's step time for `jaxdec plan`, by event simulation."""
 
 from typing import NamedTuple
 
@@ -33,7 +33,8 @@ def pace(
     """Simulates AD-PSGD on a virtual clock, and returns its cost per step.
 
     Args:
-      work: one node's work per step. Gradient times are sampled independently.
+      work: one node's compute times and message size per step. Gradient times are sampled
+        independently.
       network: the network between the nodes.
       topology: a bipartite topology, whose neighbours average in pairs.
       steps: the number of gradients per node.

@@ -1,11 +1,12 @@
 """Ranks topologies by predicted step time: jaxdec plan --profile=FILE --config=configs/NAME.py.
 
-Create the profile with `jaxdec calibrate`, or write it as jaxdec/tools/runtime/profile.py
-describes. --nodes=8,16,32 plans for several cluster sizes, with the same batch size per node. --set
-bandwidth=25Gbit/s compute_std=0.2 overrides fields of the profile. --audit=FILE takes the overlap
-of gossip and computation from `jaxdec audit --json`, instead of assuming full overlap.
+The profile is a JSON file of compute times and link speeds. Create it with `jaxdec calibrate`, or
+write it as jaxdec/tools/runtime/profile.py describes. --nodes=8,16,32 plans for several cluster
+sizes, with the same batch size per node. --set bandwidth=25Gbit/s compute_std=0.2 overrides fields
+of the profile. --audit=FILE takes the overlap of gossip and computation from `jaxdec audit --json`,
+instead of assuming full overlap.
 
-If config.local_steps is set, the plan also ranks the number of local steps and the wire format.
+If config.local_steps is set, the command also compares numbers of local steps and message dtypes.
 """
 
 import json
@@ -71,7 +72,9 @@ def numbers(given: Sequence[str]) -> list[int]:
 
 
 def hidden(path: pathlib.Path) -> float:
-    """Returns the smallest overlapped fraction of any round in an audit's JSON file.
+    """Reads the fraction of a step's FLOPs that overlap gossip from `jaxdec audit --json` output.
+
+    Returns the smallest fraction among the gossip rounds.
 
     Raises:
       ConfigError: the file was not written by `jaxdec audit`.
@@ -86,7 +89,7 @@ def hidden(path: pathlib.Path) -> float:
 
 
 def main(_: Sequence[str]) -> None:
-    """Prints the plan. Exits with 2 if the profile, the config or --nodes is invalid."""
+    """Prints the ranked step times. Exits with 2 if --profile, --config or --nodes is invalid."""
     with command.failures():
         json_file, picture = command.output(JSON), command.output(PNG, ".png")
         changes = dict(each.partition("=")[::2] for each in SET.value)

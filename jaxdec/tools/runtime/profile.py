@@ -58,7 +58,7 @@ class Model:
 
 @dataclasses.dataclass(frozen=True)
 class Calibration:
-    """The measurements behind a profile; one written by hand has none.
+    """The measurements to which `jaxdec calibrate` fitted a cluster's performance parameters.
 
     Attributes:
       nodes: the smallest and largest number of nodes that were measured.
@@ -85,14 +85,15 @@ class Profile:
 
     Attributes:
       machine: a free-form description of the cluster.
-      engine: a key of `ENGINES`.
+      engine: how steps are executed: "spmd" (XLA on GPUs or TPUs), "serial" (XLA on CPUs), "host"
+        (gossip over MPI) or "buckets" (PyTorch DDP and decent-dp).
       model: the model's name and size.
       compute: the distribution of one node's gradient time.
       between: the link from one NIC to other hosts.
       update: the seconds per step spent outside the gradient and the transfers.
       forward: the fraction of the gradient time spent in the forward pass.
-      hidden: for "spmd", the fraction of the gradient that gossip overlaps. An audit reports it as
-        `flops_in_flight_share`.
+      hidden: for "spmd", the fraction of the gradient time that gossip overlaps. `jaxdec audit`
+        reports it as `flops_in_flight_share`.
       inside: the link between the devices of a host; None if hosts have one device.
       devices: the number of devices per host. Each is one node.
       nics: the number of NICs per host.
@@ -141,7 +142,7 @@ _SHARES = {"permute", "all_reduce", "correlation", "forward", "hidden"}
 
 
 def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profile:
-    """Reads and validates a profile.
+    """Reads and validates a profile, which holds a cluster's compute times and link speeds.
 
     Args:
       path: the JSON file.
@@ -180,7 +181,10 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profil
 
 
 def _field_path(name: str) -> list[str]:
-    """Returns the path of a profile field, given its dotted name or a shorthand."""
+    """Returns the nested JSON keys for a field name such as "compute.std" or "compute_std".
+
+    "bandwidth" and "latency" are short for "between.bandwidth" and "between.latency".
+    """
     short = {"bandwidth": "between.bandwidth", "latency": "between.latency"}
     blocks = ("model", "compute", "between", "inside")
     for block in blocks:
@@ -269,5 +273,6 @@ def _check(profile: Profile, where: str) -> None:
         raise ConfigError(f"{where}nics={nics} must divide devices={devices}")
     if devices > 1 and profile.inside is None:
         raise ConfigError(
-            f"{where}inside is missing, but hosts have devices={devices}; set inside.bandwidth"
+            f"{where}inside is missing, but hosts have devices={devices}; set inside.bandwidth "
+            "to the bandwidth between the devices of a host"
         )

@@ -1,4 +1,4 @@
-"""Formats a plan as tables, a recommendation, JSON, or a plot."""
+"""Formats the step times that `jaxdec plan` predicts as tables, advice, JSON, or a plot."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -20,7 +20,10 @@ FAR = 2.0  # warn about extrapolating beyond the calibrated range by more than t
 
 
 def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
-    """Returns the table of ranked options for `nodes` nodes with `devices` devices per host."""
+    """Returns a table of the ranked training methods in `found`, with their predicted step times.
+
+    The predictions are for `nodes` nodes, with `devices` devices per host.
+    """
     merged = (
         f" on {nodes // devices} hosts, with hierarchical gossip" if nodes > devices > 1 else ""
     )
@@ -48,7 +51,7 @@ def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
 
 
 def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
-    """Returns a few sentences that recommend an option and explain why."""
+    """Returns a few sentences that recommend the best training method in `found`, and say why."""
     best = found[0]
     baseline = next(each for each in found if each.name == ALL_REDUCE)
     mean, update = profile.compute.mean, profile.update
@@ -92,7 +95,7 @@ def _config_topology_note(found: Sequence[Option]) -> str:
 
 
 def warnings(profile: Profile, nodes: Sequence[int]) -> list[str]:
-    """Returns a warning for each quantity that is far outside the calibrated range."""
+    """Returns warnings if the node count, model size or bandwidth is far from what was measured."""
     calibration = profile.calibration
     if calibration is None:
         return ["the profile was written by hand, so these predictions are not calibrated"]
@@ -110,7 +113,10 @@ def warnings(profile: Profile, nodes: Sequence[int]) -> list[str]:
 
 
 def to_json(profile: Profile, plans: dict[int, list[Option]]) -> dict[str, Any]:
-    """Returns all plans as JSON-compatible data, in seconds and bytes."""
+    """Returns the predictions of `jaxdec plan` as JSON-compatible data, in seconds and bytes.
+
+    `plans` maps each number of nodes to its ranked training methods.
+    """
     return {
         "profile": dataclasses.asdict(profile),
         "warnings": warnings(profile, list(plans)),
@@ -127,7 +133,10 @@ def to_json(profile: Profile, plans: dict[int, list[Option]]) -> dict[str, Any]:
 
 
 def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None = None) -> Figure:
-    """Plots a topology's speed-up over all-reduce against bandwidth and compute variance."""
+    """Plots a topology's predicted speed-up over all-reduce as a contour map.
+
+    The axes are the network bandwidth and the relative standard deviation of the gradient time.
+    """
     work, network = (
         dataclasses.replace(profile.work, wire=load.wire if load else 1.0),
         profile.network,

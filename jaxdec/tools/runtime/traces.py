@@ -17,9 +17,10 @@ _COLLECTIVE = re.compile("|".join(COLLECTIVES))
 
 
 def step_seconds(folder: pathlib.Path) -> np.ndarray:
-    """Returns the compute time in seconds of each run of a trace's most expensive executable.
+    """Returns the compute time in seconds of each training step in a `jax.profiler` trace.
 
-    Time in which only collectives run is not counted.
+    The executable with the largest total time is taken to be the step. Time in which only
+    collectives run is not counted.
 
     Args:
       folder: the workdir of a run with config.profile_steps, or a `jax.profiler` output folder. The
@@ -36,7 +37,7 @@ def step_seconds(folder: pathlib.Path) -> np.ndarray:
     try:
         found = _executions(json.loads(text_files.read(traces[-1]))["traceEvents"])
         if not all(np.isfinite(seconds).all() for seconds in found.values()):
-            raise ValueError("a timestamp is not finite")
+            raise ValueError("a timestamp in the profiler trace is not finite")
     except (AttributeError, KeyError, OSError, OverflowError, TypeError, ValueError) as error:
         reason = " ".join(str(error).split())
         raise ConfigError(
