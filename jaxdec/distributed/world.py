@@ -199,6 +199,7 @@ class World:
 
     def send(self, ranks: Sequence[int], value: Any) -> None:
         """Sends a value to the given ranks, and waits until the sends have completed."""
+        self.check()  # A peer must not take this for the reply in a collective that was abandoned.
         sends = [each for rank in ranks for each in self.transport.post(rank, self._channel, value)]
         self._wait(lambda: all(map(self.transport.is_done, sends)))
 

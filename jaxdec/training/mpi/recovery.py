@@ -1,7 +1,7 @@
 """Continues an elastic run of the host engine with the survivors when processes die.
 
 A death interrupts the survivors at different points of different steps. Each therefore keeps recent
-snapshots of its node in host memory, and all return to the newest one that they have in common.
+snapshots of its node in host memory, and all return to the newest one that was reported.
 """
 
 import dataclasses
@@ -75,7 +75,9 @@ def train_with_survivors(world: World, train: Callable[[Snapshots], T]) -> T:
     snapshots, size = Snapshots(), world.size
     while True:
         try:
-            step = world.reduce(max(snapshots.states, default=-1), min)
+            # The oldest snapshot of each process is one that all have taken and reported.
+            oldest = world.all_gather(min(snapshots.states, default=-1))
+            step = max(oldest) if min(oldest) >= 0 else None
             snapshots.states = {at: x for at, x in snapshots.states.items() if at == step}
             result = train(snapshots)
         except PeerLostError:
