@@ -35,29 +35,35 @@ class PairwiseAverage:
     seed: int = 0
 
     def message(self, params: PyTree, exchange: int) -> PyTree:
-        """Returns the encoded parameters. The exchange number selects the PRNG key."""
+        """Returns `params` encoded in the wire format, ready to be sent to a neighbour.
+
+        `exchange` is the ID of the exchange, from which the key for stochastic rounding is derived.
+        """
         if self.wire_dtype is None:
             return params
         return self._message(params, np.uint32(exchange % 2**32))
 
     def mean(self, params: PyTree, own: PyTree, other: PyTree) -> PyTree:
-        """Returns the parameters after an exchange.
+        """Returns this worker's parameters after averaging them with a neighbour's.
 
         Args:
           params: The parameters at the start of the exchange.
-          own: The message that was made from `params`.
-          other: The neighbour's message.
+          own: `params` encoded in the wire format, as they were sent.
+          other: The encoded parameters that the neighbour sent.
         """
         return midpoint(own, other) if self.wire_dtype is None else self._mix(params, own, other)
 
     def is_finite(self, params: PyTree, message: PyTree) -> jax.Array:
-        """Returns whether a message, decoded to the shapes of `params`, is finite everywhere."""
+        """Returns whether the encoded parameters in `message` are all finite once decoded.
+
+        `params` provides the shapes and dtypes for decoding.
+        """
         if self.wire_dtype is None:
             return is_finite(message)
         return is_finite(self._decode(params, message))
 
     def nbytes(self, params: PyTree) -> int:
-        """Returns the size of a model's message in bytes."""
+        """Returns the size of `params` in bytes when they are encoded for sending."""
         made = jax.eval_shape(lambda params: self.message(params, 0), params)
         return sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(made))
 
@@ -87,7 +93,7 @@ PLAIN = PairwiseAverage()  # Sends models unchanged.
 
 @jax.jit
 def midpoint(own: PyTree, other: PyTree) -> PyTree:
-    """Returns (x + y) / 2, which is bitwise equal on both workers."""
+    """Returns (own + other) / 2, which is bitwise the same on both workers of an exchange."""
     return jax.tree.map(lambda x, y: (x + y) / 2, own, other)
 
 

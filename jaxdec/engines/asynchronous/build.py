@@ -1,4 +1,4 @@
-"""Builds the workers of an asynchronous run, with their replicas, updates and batches."""
+"""Builds the workers of an asynchronous run: their models, update functions and batches."""
 
 import functools
 import time
@@ -27,11 +27,11 @@ from jaxdec.training.state import TrainState
 def replica(
     run: Run, update: Update, state: TrainState, worker: int, gradients: int, sharding: Sharding
 ) -> Replica:
-    """Returns the replica of one worker.
+    """Creates the `Replica` that holds one worker's model and optimizer state.
 
     Args:
       run: The run.
-      update: The result of `make_update_fn`.
+      update: The function that applies a gradient, from `make_update_fn`.
       state: The training state, with a leading axis of workers.
       worker: The index of the worker along that axis.
       gradients: The number of gradients that the worker has already applied.
@@ -49,9 +49,9 @@ def pairwise_average(settings: Settings) -> PairwiseAverage:
 
 
 def make_update_fn(run: Run, *, donate: bool = False) -> Update:
-    """Returns a worker's local update: the run's algorithm on a graph without edges.
+    """Returns a jitted function that applies the run's optimizer to one worker, without gossip.
 
-    With `donate`, it reuses the memory of the gradient and the optimizer state.
+    With `donate`, the function reuses the memory of the gradient and the optimizer state.
     """
     alone = Gossip(topology.isolated(run.settings.nodes))
     shared = run.settings.schedule
@@ -69,7 +69,10 @@ def make_update_fn(run: Run, *, donate: bool = False) -> Update:
 
 
 def batches(run: Run, worker: int, first: int) -> Iterator[data.Batch]:
-    """Returns a worker's batches from index `first` on, enough to do the whole run alone."""
+    """Returns an iterator over a worker's training batches, starting at batch index `first`.
+
+    It has enough batches even if this worker ends up computing every gradient of the run.
+    """
     every = run.node_batches([worker], run.settings.steps * run.settings.nodes)
     return (jax.tree.map(lambda x: x[0], batch) for batch in sources.drawn(every, first))
 
@@ -86,7 +89,7 @@ def model_bytes(run: Run) -> int:
 
 
 def compile_ahead(session: RunContext, replica: Replica, gradient_fn: GradientFn) -> None:
-    """Compiles a worker's functions before training, so that no neighbour waits for them."""
+    """Compiles a worker's functions before training, so that compilation delays no neighbour."""
     _, grads, _ = gradient_fn(0, replica.model, first_batch(session.run), 0)
     replica.compile(grads)
 
@@ -102,7 +105,12 @@ def make_worker(
     record: Callable[[GradientRecord], None],
     warn: Callable[[str], None],
 ) -> Worker:
-    """Returns a worker with the run's data, seed and slowdown. See `Worker` for the arguments."""
+    """Creates the `Worker` with index `number`, using the run's training data and seed.
+
+    Worker 0 is slowed down by `config.asynchronous.slow_factor` to emulate a straggler. `cuts`
+    collects copies of the workers' models for checkpoints and evaluations. `Worker` describes the
+    other arguments.
+    """
     settings = session.run.settings
     first = replica.gradients
     return Worker(
@@ -122,5 +130,8 @@ def make_worker(
 
 
 def _slow(factor: float) -> Callable[[float], None]:
-    """Returns a function that sleeps to make a gradient take `factor` times as long."""
+    """Returns a function that emulates a worker that is `factor` times slower.
+
+    Given the seconds that a gradient computation took, it sleeps `factor` − 1 times as long.
+    """
     return lambda seconds: time.sleep((factor - 1) * seconds)

@@ -7,10 +7,12 @@ from jaxdec.topology.pairs import Pairs
 
 
 class Group:
-    """The workers of a run, as one process knows them. A lost worker never returns.
+    """One process's view of which workers are alive, and which of them are neighbours.
+
+    A worker that has died or stopped responding is marked as lost for the rest of the run.
 
     Args:
-      pairs: The bipartite graph of all workers.
+      pairs: The bipartite graph whose edges connect the workers that may average their models.
     """
 
     def __init__(self, pairs: Pairs):
@@ -20,7 +22,7 @@ class Group:
 
     @property
     def workers(self) -> tuple[int, ...]:
-        """All workers, the lost ones included."""
+        """The indices of all workers, including those that have died or stopped responding."""
         return self._whole.workers
 
     @property
@@ -33,15 +35,18 @@ class Group:
 
     @property
     def leader(self) -> int:
-        """The lowest surviving worker, whose process writes the logs."""
+        """The lowest index of any surviving worker. That worker's process writes the logs."""
         return self.living[0]
 
     def asks(self, worker: int) -> tuple[int, ...]:
-        """Returns the neighbours that a worker sends requests to. A passive worker has none."""
+        """Returns the neighbours with which `worker` may initiate a model exchange.
+
+        The result is empty for a passive worker, which only answers the requests of others.
+        """
         return self._pairs.asks.get(worker, ())
 
     def neighbours(self, worker: int) -> tuple[int, ...]:
-        """Returns the neighbours of an active or passive worker."""
+        """Returns all neighbours of `worker`, whichever side initiates their exchanges."""
         asking = (i for i, others in self._pairs.asks.items() if worker in others)
         return self.asks(worker) or tuple(asking)
 

@@ -39,10 +39,11 @@ def heartbeat_timeout(usual: float) -> float:
 
 
 class Counts(Iterator[int]):
-    """A `worker.Counter` with this process's latest knowledge of each worker's gradient count.
+    """Tracks how many gradients each worker has applied, as far as this process knows.
 
     Neighbours share their counts in every exchange. A worker stops once the counts that it knows
-    add up to `total`, so a run applies slightly more gradients than that.
+    add up to the run's target, `total`. These counts lag behind, so a run slightly exceeds the
+    target. The class implements `worker.Counter`.
     """
 
     def __init__(self, worker: int, total: int, first: Sequence[int]):
@@ -63,18 +64,18 @@ class Counts(Iterator[int]):
         return sum(self._known)
 
     def count_applied(self) -> int:
-        """Counts a gradient of this worker, and returns the new total."""
+        """Records that this worker applied a gradient, and returns the total over all workers."""
         self._known[self._worker] += 1
         return self.applied
 
     def merge(self, others: Sequence[int]) -> None:
-        """Merges the counts that another process knows."""
+        """Updates each other worker's gradient count if `others`, from a peer, has a higher one."""
         for worker, count in enumerate(others):
             if worker != self._worker:
                 self._known[worker] = max(self._known[worker], count)
 
     def close(self) -> None:
-        """Ends the iteration."""
+        """Exhausts this iterator, so that the worker starts no further gradient computation."""
         self._total = 0
 
 
@@ -89,18 +90,19 @@ class Header(NamedTuple):
 
 
 class MpiEndpoint:
-    """A `worker.Endpoint` for a worker that is an MPI process.
+    """Exchanges a worker's model with its neighbours over MPI. Implements `worker.Endpoint`.
 
-    The active worker sends a header, the passive one replies with its own, and then both send
-    their models at the same time. A worker declines a request if it is waiting for a reply itself,
-    or if the two disagree on which workers are lost. Both learn from the headers in any case.
+    The initiating worker sends a small header, its neighbour replies with another, and then both
+    send their models at the same time. A worker declines a request if it is waiting for a reply
+    itself, or if the two disagree on which workers are lost. Even then, each updates its gradient
+    counts and its list of lost workers from the other's header.
 
     Args:
       world: The MPI processes.
       group: The workers. The endpoint removes those that are lost.
       counts: The gradient counts, which are sent in the headers and updated from them.
-      params: An example of the messages that will be sent.
-      warn: Called with a message when a worker is lost.
+      params: Encoded parameters with the shapes, dtypes and sharding of those that will be sent.
+      warn: Called with a warning text when a worker is lost.
     """
 
     def __init__(
@@ -123,13 +125,18 @@ class MpiEndpoint:
         self._seconds: deque[float] = deque(maxlen=20)  # Durations of the latest exchanges.
 
     def tend(self) -> float:
-        """Polls the transport, and returns the seconds until the next call is due."""
+        """Processes MPI messages and heartbeats. Returns the seconds until the next call is due."""
         self._transport.poll()
         self._transport.beat()
         return 2 * MAX_SLEEP
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
-        """Exchanges models with a passive worker. See `worker.Endpoint.ask`."""
+        """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
+
+        Returns None if the peer declines. `exchange` is the ID of this exchange. `cut` is the ID of
+        the latest checkpoint or evaluation for which this worker has copied its model. It is sent
+        along so that both workers make their copies before the exchange, or both after it.
+        """
 
         def take_reply() -> tuple[int, Any] | None:
             self._take_request(is_free=False)
@@ -140,22 +147,34 @@ class MpiEndpoint:
         return (self._swap(peer, params), reply.cut) if reply.accepts else None
 
     def next_request(self) -> "Request | None":
-        """Returns the oldest request to this worker, or None if none arrives within `POLL`."""
+        """Returns the oldest pending request from a neighbour to exchange models.
+
+        Returns None if no request arrives within `POLL` seconds.
+        """
         deadline = time.monotonic() + POLL
         request = self._wait(lambda: self._take_request() or time.monotonic() > deadline)
         return request if isinstance(request, Request) else None
 
     def give_up(self, peer: int, why: PeerLostError) -> None:
-        """Continues without a neighbour."""
+        """Marks the unresponsive neighbour `peer` as lost, with the error `why` as the reason."""
         self._transport.drop([peer], str(why))
 
     def accept(self, peer: int, exchange: int, params: PyTree, cut: int) -> PyTree:
-        """Accepts the request of an active worker, and returns that worker's model."""
+        """Accepts `peer`'s request to exchange models: sends `params`, and returns the peer's.
+
+        `exchange` is the ID of the request. `cut` is the ID of the latest checkpoint or evaluation
+        for which this worker has copied its model. It is sent along so that both workers make their
+        copies before the exchange, or both after it.
+        """
         self._send_header(peer, REPLY, exchange, cut)
         return self._swap(peer, params)
 
     def _take_request(self, is_free: bool = True) -> "Request | None":
-        """Returns a request that has arrived, or declines it if this worker cannot serve it."""
+        """Returns a neighbour's pending request to exchange models, or None if there is none.
+
+        A request that this worker cannot serve, for example because it is busy (`is_free` is
+        false), is declined, and the result is None too.
+        """
         if (arrived := self._transport.take(ASK)) is not None:
             source, header = arrived[0], self._read_header(arrived[1])
             is_passive = not self._group.asks(self._transport.rank)
@@ -171,7 +190,10 @@ class MpiEndpoint:
         self._transport.post(peer, channel, header)
 
     def _read_header(self, fields: list[Any]) -> Header:
-        """Returns a received header, after merging its gradient counts and lost workers."""
+        """Parses the `Header` that a neighbour sent before a model exchange, and returns it.
+
+        This process also adopts the header's newer gradient counts and its list of lost workers.
+        """
         header = Header(*fields)
         self._counts.merge(header.counts)
         self._transport.drop(header.lost, "a neighbour reported it")
@@ -209,12 +231,17 @@ class MpiEndpoint:
 
 
 class Request:
-    """A `worker.Request` over MPI."""
+    """A neighbour's request to exchange models, received over MPI. Implements `worker.Request`."""
 
     def __init__(self, endpoint: MpiEndpoint, source: int, header: Header):
         self._endpoint, self._source = endpoint, source
         self.exchange, self.cut = header.exchange, header.cut
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends this worker's model and snapshot number, and returns the requester's model."""
+        """Sends this worker's `params` to the requesting neighbour, and returns the neighbour's.
+
+        `cut` is the ID of the latest checkpoint or evaluation for which this worker has copied its
+        model. It is sent along so that both workers make their copies before the exchange, or both
+        after it.
+        """
         return self._endpoint.accept(self._source, self.exchange, params, cut)

@@ -1,8 +1,9 @@
 """Asynchronous training with one worker per MPI process.
 
 The lowest surviving rank is the leader. It counts gradients, writes the logs, and decides when to
-take a global snapshot. For work that involves all processes, it sends a command that each of them
-executes on its main thread, while the worker's two threads keep training.
+copy every worker's model for a checkpoint or an evaluation. For work that involves all processes,
+it sends a command that each of them executes on its main thread, while the worker's gradient and
+communication threads keep running.
 """
 
 import contextlib
@@ -40,12 +41,19 @@ _CHANNEL = "async"
 
 
 def train(session: RunContext, world: World) -> dict[str, Any] | None:
-    """Trains this process's worker. Returns the summary's measurements on the leader, else None."""
+    """Trains the asynchronous worker of this MPI process.
+
+    On the lowest surviving rank, the result holds throughput, traffic and staleness statistics for
+    the run's summary. On the other ranks it is None.
+    """
     return _Process(session, world).train()
 
 
 class _DonatingReplica(Replica):
-    """A replica whose update donates the optimizer state, so snapshots copy it to host memory."""
+    """A `Replica` (a worker's model) whose updates donate the buffers of the optimizer state.
+
+    Its arrays are therefore copied to host memory when a checkpoint or evaluation needs them.
+    """
 
     def compile(self, grads: PyTree) -> None:
         kept = self._on_host()
@@ -62,10 +70,12 @@ class _DonatingReplica(Replica):
 
 
 class _Reporter(AsyncReporter):
-    """A reporter that leaves each model of a snapshot on its own process.
+    """An `AsyncReporter` that has each MPI process save and evaluate its own model.
+
+    The models are never gathered on one process.
 
     Attributes:
-      model: This process's model in the latest snapshot.
+      model: The copy of this process's model made for the latest checkpoint or evaluation.
     """
 
     model: node.Model
@@ -86,18 +96,25 @@ class _Reporter(AsyncReporter):
         return lambda: self._evaluation.mean_model(state.params, state.statistics)
 
     def save_own(self, step: int, window: Window) -> None:
-        """Starts saving this process's model. All processes must call this."""
+        """Starts saving this process's model. All processes must call this.
+
+        `window` holds the run's gradient and exchange counters, which are saved with the model.
+        """
         self._reporter.save(step, node.host_state(self.model, step), window)
 
     def evaluate_own(self, step: int, sent: float) -> TrainState:
-        """Evaluates this process's model and returns its state. All processes must call this."""
+        """Evaluates this process's model, and returns the model as a `TrainState`.
+
+        All processes must call this. `sent` is the mean number of bytes that a worker has sent so
+        far, which is logged with the metrics.
+        """
         state = node.host_state(self.model, step)
         self._reporter.evaluate(step, state, sent)
         return state
 
 
 class _Process:
-    """One worker, and the control messages between its process and the others."""
+    """Runs the worker of one MPI process, and exchanges control messages with other processes."""
 
     def __init__(self, session: RunContext, world: World):
         run, settings, rank = session.run, session.run.settings, world.rank
@@ -146,7 +163,10 @@ class _Process:
         self._measured: dict[str, Any] | None = None
 
     def train(self) -> dict[str, Any] | None:
-        """Runs the worker until the leader ends the run. See the module's `train`."""
+        """Runs the worker until the lowest surviving rank ends the run.
+
+        That rank returns the statistics for the run's summary, and the others return None.
+        """
         if not self._world.survives_failures:
             self._warnings.put(
                 "mpirun was started without --with-ft ulfm, so the run stops if any process dies"
@@ -164,7 +184,7 @@ class _Process:
         return self._measured
 
     def _watch(self) -> None:
-        """Handles messages, and on the leader does the reporting that is due."""
+        """Handles control messages. The lowest surviving rank also logs, evaluates and saves."""
         self._handle_messages()
         if self._session.terminated.is_set() or self._reporter.stopped_at is not None:
             self._counts.close()
@@ -174,7 +194,7 @@ class _Process:
                     self._reporter.report(self._command("snapshot", next(self._numbers)))
 
     def _finish(self) -> None:
-        """Stops all workers, and waits for the leader to save and evaluate the final models."""
+        """Stops all workers, and waits until the final models have been saved and evaluated."""
         self._transport.post_to_peers(_CHANNEL, ["stop"])
         while self._last_step is None and not self._is_leader:
             time.sleep(POLL / 5)
@@ -194,7 +214,10 @@ class _Process:
             self._command("end", step, self._divergence)
 
     def _command(self, name: str, *args: Any) -> Any:
-        """Runs a command on all processes, and repeats it with the survivors if one is lost."""
+        """Calls the handler `name`, such as "save" or "evaluate", with `args` on all processes.
+
+        If a process dies meanwhile, the call is repeated on the surviving ones.
+        """
         while True:
             command = self._group.living, next(self._numbers), name, args
             self._transport.post_to_peers(_CHANNEL, ["command", command])
@@ -207,7 +230,12 @@ class _Process:
             return self._commands[name](*args)
 
     def _snapshot(self, number: int) -> dict[int, Cut]:
-        """Takes a global snapshot. On the leader, returns its parts without their models."""
+        """Copies this process's model for a checkpoint or evaluation, as all other processes do.
+
+        `number` identifies this set of copies. The models stay on their processes. The lowest
+        surviving rank gets each worker's gradient count and event log, and the others get an empty
+        dict.
+        """
         parts, rank, empty = self._cuts.rest(), self._world.rank, node.Model(None, None, None)
         self._cuts.newest = number
         self._wait_for_worker(lambda: rank in parts and parts[rank].events[-1].number >= number)
@@ -216,24 +244,31 @@ class _Process:
         return {i: Cut(empty, count, Events(*columns)) for i, count, columns in gathered}
 
     def _settle(self) -> None:
-        """Waits for the last gradients and exchanges, and sends the final counts to the leader."""
+        """Waits until this worker has finished its last gradient and its last model exchange.
+
+        It then sends the final gradient counts to the lowest surviving rank, which writes the logs.
+        """
         self._wait_for_worker(self._worker.settled.is_set)
         for known in self._world.gather(self._counts.known):
             self._counts.merge(known)
 
     def _end(self, step: int, divergence: str | None) -> None:
-        """Ends the run at `step`."""
+        """Ends the run at `step`. `divergence` is the error message if training has diverged."""
         self._last_step, self._divergence, self._survivors = step, divergence, self._world.members
 
     def _wait_for_worker(self, condition: Callable[[], bool]) -> None:
-        """Waits for the communication thread. If that fails, its own error is the one reported."""
+        """Waits until the worker's communication thread has made `condition()` true.
+
+        If the thread fails first, this raises `RuntimeError`, but the user sees the thread's
+        original exception.
+        """
         self._transport.wait(lambda: condition() or self._worker.disconnected.is_set())
         if not condition():
             raise RuntimeError(f"the communication thread of worker {self._world.rank} has failed")
 
     @contextlib.contextmanager
     def _sharing_errors(self) -> Iterator[None]:
-        """Makes an error of the leader inside the block end all processes."""
+        """Ends the run on all processes if the `with` block raises on the coordinating process."""
         try:
             yield
         except TrainingDivergedError as error:  # The run winds down, so that another can follow.
@@ -244,11 +279,14 @@ class _Process:
             raise
 
     def _report(self, *message: Any) -> None:
-        """Sends a control message to the leader."""
+        """Sends a control message to the lowest surviving rank, which writes the run's logs."""
         self._transport.post(self._group.leader, _CHANNEL, message)
 
     def _handle_messages(self) -> None:
-        """Handles the control messages that have arrived, and takes over from a lost leader."""
+        """Handles the control messages that other processes have sent.
+
+        If all lower ranks have died, this process also takes over logging and coordinating the run.
+        """
         self._wait_for_worker(lambda: not self._worker.disconnected.is_set())
         self._transport.poll()
         for _, message in iter(lambda: self._transport.take(_CHANNEL), None):

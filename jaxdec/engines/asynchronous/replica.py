@@ -23,7 +23,7 @@ KINDS = ("read", "apply", "snapshot", "average", "abandon", "cut", "lend", "join
 
 
 class Snapshot(NamedTuple):
-    """The parameters of a replica when an exchange began."""
+    """A worker's parameters as they were at the start of a model exchange with a neighbour."""
 
     params: PyTree  # The encoded message.
     version: int  # The number of changes to the replica until then.
@@ -31,7 +31,7 @@ class Snapshot(NamedTuple):
 
 
 class Event(NamedTuple):
-    """One read or change of a replica, recorded so that the run can be replayed."""
+    """One read or change of a worker's model, recorded so that the run can be replayed."""
 
     kind: str  # One of `KINDS`.
     number: int  # Identifies the gradient, exchange, global snapshot or restart.
@@ -39,7 +39,7 @@ class Event(NamedTuple):
 
 
 class Events(Sequence[Event]):
-    """The events of a replica with their times, stored compactly in 25 bytes each."""
+    """A timestamped log of the reads and changes of a worker's model, in 25 bytes per event."""
 
     def __init__(self, kinds: Any = (), numbers: Any = (), steps: Any = (), times: Any = ()):
         self.kinds = array("B", kinds)  # Indices into `KINDS`.
@@ -48,7 +48,11 @@ class Events(Sequence[Event]):
         self.times = array("d", times)  # From `time.monotonic`.
 
     def add(self, kind: str, number: int, step: int = 0) -> None:
-        """Appends an event with the current time."""
+        """Logs an operation on the model, such as "read" or "average", with the current time.
+
+        `number` identifies the operation, for example by the index of its gradient. For an
+        optimizer update, `step` is the step of the learning-rate schedule.
+        """
         self.kinds.append(KINDS.index(kind))
         self.numbers.append(number)
         self.steps.append(step)
@@ -80,7 +84,10 @@ class Events(Sequence[Event]):
 
 
 class Cut(NamedTuple):
-    """One worker's part of a global snapshot. See `worker.Cuts`."""
+    """One worker's model, gradient count and recent events, for a checkpoint or evaluation.
+
+    `worker.Cuts` collects one of these from every worker.
+    """
 
     model: Model
     gradients: int  # The number of gradients that the worker has applied.
@@ -89,7 +96,11 @@ class Cut(NamedTuple):
 
 @jax.jit
 def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
-    """Returns params + (mean − snapshot), which keeps the updates made during an exchange."""
+    """Applies the result of an exchange without losing gradient updates made in the meantime.
+
+    `snapshot` holds the parameters at the start of the exchange, and `mean` their average with the
+    neighbour's. The result is params + (mean − snapshot).
+    """
     return jax.tree.map(lambda x, s, m: x + (m - s), params, snapshot, mean)
 
 
@@ -104,9 +115,9 @@ class Replica:
     """A thread-safe model and optimizer state that records every read and change.
 
     A gradient is applied to the current model, which may differ from the one that it was computed
-    for. An exchange averages this worker's snapshot s and a neighbour's p to m = (s + p)/2. If the
-    model has changed to x meanwhile, it becomes x + (m − s), so gossip preserves the sum of all
-    models.
+    for. An exchange takes this worker's parameters s, as they are when it starts, and a neighbour's
+    parameters p, and computes m = (s + p)/2. If the model has changed to x meanwhile, it becomes x
+    + (m − s), so gossip preserves the sum of all models.
 
     Args:
       model: The initial model, on the worker's devices.
@@ -156,11 +167,11 @@ class Replica:
         jax.block_until_ready((updated, mean, self._pairing.is_finite(params, sent)))
 
     def like_sent(self) -> PyTree:
-        """Returns an example message, with the shapes, dtypes and sharding of real ones."""
+        """Returns the parameters encoded for sending, as a template for receiving a neighbour's."""
         return self._pairing.message(self.model.params, 0)
 
     def read(self, number: int) -> Model:
-        """Returns the current model, and records that gradient `number` is computed from it."""
+        """Returns the current model, and logs that the worker's `number`-th gradient uses it."""
         with self._changed:
             self.events.add("read", number)
             return self._model
@@ -171,7 +182,7 @@ class Replica:
         Args:
           grads: The gradient, with the structure of the parameters.
           statistics: The batch statistics after the forward pass.
-          number: The gradient number that was passed to `read`.
+          number: The index of this gradient among the worker's gradients, as passed to `read`.
           step: The step of the learning-rate schedule, if all workers share one.
         """
         with self._changed:
@@ -183,7 +194,11 @@ class Replica:
             self._gradients += 1
 
     def cut(self, number: int) -> Cut:
-        """Returns this replica's part of global snapshot `number`."""
+        """Captures this worker's state for a checkpoint or an evaluation of all workers.
+
+        The result holds the model, the gradient count, and the events logged since the previous
+        call. `number` identifies the checkpoint or evaluation.
+        """
         with self._changed:
             self.events.add("cut", number)
             events = self.events.since(self._cut_at)
@@ -192,30 +207,41 @@ class Replica:
             return Cut(self._model, self._gradients, events)
 
     def lend(self, joining: int) -> ModelCopy:
-        """Returns the model for a failed worker to restart from. `joining` numbers the restart."""
+        """Returns a copy of this worker's model, from which a failed neighbour can restart.
+
+        `joining` is the ID under which the restart is logged for replay.
+        """
         with self._changed:
             self.events.add("lend", joining)
             return ModelCopy(self._model, self._cut)
 
     def join(self, joining: int, lent: ModelCopy) -> None:
-        """Replaces the parameters, optimizer state and statistics with another worker's.
+        """Restarts from `lent`, a copy of another worker's model and optimizer state.
 
-        To keep global snapshots consistent, this first waits until this replica has taken every
-        snapshot that the other worker took before the copy.
+        `joining` is the ID under which the restart is logged. If the other worker had already
+        captured its model for a checkpoint or evaluation, this call first waits until this worker
+        has done so too, which keeps the captured models consistent.
 
         Raises:
-          TimeoutError: The communication thread did not take such a snapshot in time.
+          TimeoutError: This worker did not capture its model in time.
         """
         with self._changed:
             if not self._changed.wait_for(lambda: self._cut >= lent.cut, PATIENCE):
-                raise TimeoutError(f"snapshot {lent.cut} was not taken within {PATIENCE:g} s")
+                raise TimeoutError(
+                    "cannot restart a failed worker: its communication thread did not copy the "
+                    f"model for the pending checkpoint or evaluation (ID {lent.cut}) within "
+                    f"{PATIENCE:g} s"
+                )
             self.events.add("join", joining)
             place = jax.tree.leaves(self._model)[0].sharding
             self._model = jax.device_put(lent.model, place)
             self._version += 1
 
     def snapshot(self, exchange: int) -> Snapshot:
-        """Starts an exchange and returns the model to send. End it by `average` or `abandon`."""
+        """Starts the model exchange with ID `exchange`, and returns the parameters to send.
+
+        Call `average` or `abandon` afterwards to end the exchange.
+        """
         with self._changed:
             self.events.add("snapshot", exchange)
             self._exchanging = True
@@ -223,10 +249,13 @@ class Replica:
         return Snapshot(self._pairing.message(held, exchange), version, held)
 
     def average(self, exchange: int, own: Snapshot, other: PyTree) -> None:
-        """Ends an exchange by averaging with the neighbour's message.
+        """Ends the exchange with ID `exchange` by averaging this model with the neighbour's.
+
+        `own` holds this worker's parameters from the start of the exchange, and `other` the encoded
+        parameters that the neighbour sent.
 
         Raises:
-          NotFiniteError: The message contains NaN or infinity. The exchange is abandoned.
+          NotFiniteError: `other` contains NaN or infinity. The exchange is abandoned.
         """
         if not self._pairing.is_finite(own.held, other):
             self.abandon(exchange)
@@ -241,7 +270,7 @@ class Replica:
             self._end()
 
     def abandon(self, exchange: int) -> None:
-        """Ends an exchange without averaging."""
+        """Ends the model exchange with ID `exchange`, and leaves this worker's model unchanged."""
         with self._changed:
             self.events.add("abandon", exchange)
             self._end()

@@ -1,4 +1,4 @@
-"""Writes the metrics, evaluations, checkpoints and trace of an asynchronous run."""
+"""Writes an asynchronous run's metrics, evaluations, checkpoints and event log for replay."""
 
 import queue
 import time
@@ -22,17 +22,17 @@ from jaxdec.training.run_context import RunContext
 
 
 class AsyncReporter:
-    """Logs, evaluates and saves an asynchronous run, on the leader's process.
+    """Logs, evaluates and saves an asynchronous run. Under MPI, the lowest live rank does this.
 
     With n workers, every n gradients count as one step, whichever workers computed them.
 
     Args:
       session: The run and its outputs.
       group: The workers.
-      cuts: The source of global snapshots for evaluations and checkpoints.
+      cuts: Collects a copy of every worker's model for evaluations and checkpoints.
 
     Attributes:
-      records: The queue into which workers put a record of each gradient.
+      records: The queue into which workers put the metrics of each gradient that they apply.
       progress: The counts of gradients and exchanges so far.
       stopped_at: The step at which a callback has ended the run, or None.
     """
@@ -55,7 +55,7 @@ class AsyncReporter:
         self._marks: list[Mark] = []
 
     def take_over(self, known: Sequence[int]) -> None:
-        """Starts reporting on this process, after the previous leader was lost.
+        """Starts writing the run's logs from this process, because the previous writer has died.
 
         Args:
           known: The number of gradients that each worker has applied.
@@ -73,7 +73,7 @@ class AsyncReporter:
             self.report(parts)
 
     def needs_snapshot(self) -> bool:
-        """Logs the new gradients, and returns whether an evaluation or a checkpoint is due."""
+        """Logs newly reported metrics, and returns whether an evaluation or a checkpoint is due."""
         if self.stopped_at is not None:
             return False
         while not self.records.empty():
@@ -83,7 +83,9 @@ class AsyncReporter:
         return step < self._config.steps and (due.evaluates or due.saves)
 
     def end(self, parts: Mapping[int, Cut], tickets: Counter) -> dict[str, Any]:
-        """Saves and evaluates the final models, and returns the measurements for the summary.
+        """Saves and evaluates the final models, and returns throughput and staleness statistics.
+
+        `parts` holds each worker's final model, and `tickets` counts the gradients applied.
 
         Raises:
           TrainingInterruptedError: The workers were stopped before the last step.
@@ -117,7 +119,11 @@ class AsyncReporter:
         self._evaluate(parts, step)
 
     def keep_trace(self, parts: Mapping[int, Cut], tickets: Counter) -> None:
-        """Writes the trace of a failed run, up to the failure."""
+        """Writes the event log of a failed run, so that it can be replayed up to the failure.
+
+        `parts` holds each worker's last model and events, and `tickets` counts the gradients
+        applied.
+        """
         self._add(self.cuts.rest())
         self._add(parts)
         self._write_trace(parts, tickets.applied // self._n)
@@ -142,7 +148,7 @@ class AsyncReporter:
         self._window, self._lap = [], now
 
     def report(self, parts: Mapping[int, Cut]) -> None:
-        """Saves or evaluates a global snapshot, whichever is due."""
+        """Saves and evaluates `parts`, a copy of each worker's model, if either action is due."""
         self._add(parts)
         step = self.progress.total // self._n
         if step >= self._config.steps:
@@ -162,7 +168,10 @@ class AsyncReporter:
             self.progress.at_cut[worker] = part.gradients
 
     def _evaluate(self, parts: Mapping[int, Cut], step: int) -> None:
-        """Evaluates a snapshot and runs the callbacks. It is saved if they stop or raise."""
+        """Evaluates `parts`, a copy of each worker's model, and runs the user's callbacks.
+
+        If a callback stops the run or raises an exception, the models are saved in a checkpoint.
+        """
         mean_model = self._evaluate_models(parts, step)
         if self._session.callbacks is not None:
             stops = True
@@ -176,7 +185,7 @@ class AsyncReporter:
                 self._session.log.note(f"a callback stopped the run at step {step}")
 
     def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> Callable[[], PyTree]:
-        """Evaluates the models of a snapshot, and returns a function that computes their mean."""
+        """Evaluates the workers' models in `parts`. Returns a function that computes their mean."""
         state = node.stacked([part.model for part in parts.values()], step)
         self._reporter.evaluate(step, state, self._sent())
         return lambda: self._evaluation.mean_model(state.params, state.statistics)
@@ -196,7 +205,10 @@ class AsyncReporter:
             trace.save(self._session.folder)
 
     def _save(self, parts: Mapping[int, Cut], step: int) -> None:
-        """Writes the trace and a checkpoint. Lost workers get the first survivor's model."""
+        """Writes a checkpoint of the workers' models in `parts`, and the event log for replay.
+
+        The first surviving worker's model is saved in place of the model of any dead worker.
+        """
         self._write_trace(parts, step)
         self._save_models(parts, step)
 
@@ -211,7 +223,10 @@ class AsyncReporter:
 
 
 def means(gradients: Sequence[Any], workers: int) -> dict[str, Any]:
-    """Returns the mean staleness and metrics of gradient records, overall and per worker."""
+    """Averages the training metrics of applied gradients, both overall and per worker.
+
+    The result also has the gradients' mean staleness. `workers` is the number of workers.
+    """
     of_each = [each.worker for each in gradients], [each.metrics for each in gradients]
     staleness = np.mean([each.staleness for each in gradients])
     return {"staleness": staleness} | means_by_worker(*of_each, workers)
@@ -223,12 +238,14 @@ class Progress:
     Args:
       workers: The number of workers.
       start: The step at which the run starts or resumes.
-      window: An earlier result of `saved`. If empty, each worker starts with `start` gradients.
+      window: The counts restored from a checkpoint, in the format that `saved` returns. If empty,
+        each worker starts with `start` gradients.
 
     Attributes:
-      gradients: The gradient count of each worker, according to the records received.
-      at_cut: The gradient count of each worker at the latest global snapshot.
-      averages: The number of averaging updates up to that snapshot, two per exchange.
+      gradients: The gradient count of each worker, as reported by the workers so far.
+      at_cut: The gradient count of each worker when the models were last copied for a checkpoint or
+        an evaluation.
+      averages: The number of averaging updates up to that time, two per exchange.
     """
 
     def __init__(self, workers: int, start: int, window: list[dict[str, list[float]]]):
@@ -244,12 +261,12 @@ class Progress:
 
     @property
     def total(self) -> int:
-        """The number of gradients of all workers."""
+        """The total number of gradients that the workers have applied."""
         return sum(map(max, self.gradients, self.at_cut))
 
     @property
     def exchanges(self) -> int:
-        """The number of exchanges up to the latest global snapshot."""
+        """The number of pairwise model exchanges up to the latest checkpoint or evaluation."""
         return self.averages // 2
 
     def add(self, record: GradientRecord) -> None:
@@ -272,7 +289,7 @@ class Progress:
         return {"staleness_mean": total / max(count, 1), "staleness_max": most}
 
     def saved(self) -> list[dict[str, list[float]]]:
-        """Returns the counts at the latest global snapshot, to be stored in a checkpoint."""
+        """Returns the gradient, staleness and averaging counters to store in a checkpoint."""
         return [
             {
                 "gradients": list(self.at_cut),

@@ -17,7 +17,8 @@ def run(
 
     Args:
       workers: The workers of this process. Each runs in two threads.
-      tickets: Yields one number for each gradient that remains to be computed.
+      tickets: An iterator shared by the workers, which take one item before each gradient
+        computation. Training ends when it is exhausted.
       watch: Called periodically on the calling thread during training.
       finish: Called once on the calling thread after training, while the workers still answer
         requests from other processes.

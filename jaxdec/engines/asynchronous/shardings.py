@@ -10,12 +10,15 @@ from jaxdec import nodes
 
 
 def on(device: jax.Device) -> Sharding:
-    """Returns the sharding of an array on one device, without JAX's deprecated class name."""
+    """Returns the sharding that places an array on `device`.
+
+    It is read from an array, which avoids using a class name that JAX has deprecated.
+    """
     return jax.device_put(np.zeros(()), device).sharding
 
 
 def worker_shardings(devices: Sequence[jax.Device], each: int = 1) -> list[Sharding]:
-    """Splits devices into groups of `each`, and returns a replicated sharding for each group.
+    """Assigns `each` devices to every worker, and returns one replicated sharding per worker.
 
     >>> [len(sharding.device_set) for sharding in worker_shardings(jax.devices()[:5], 2)]
     [2, 2]

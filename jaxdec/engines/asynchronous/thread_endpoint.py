@@ -12,7 +12,7 @@ from jaxdec.errors import PeerLostError
 
 
 class Request:
-    """A `worker.Request` whose sender waits for the reply on the queue `answers`."""
+    """A request to exchange models, whose sender waits for the reply on the queue `answers`."""
 
     def __init__(self, exchange: int, params: PyTree, cut: int):
         self.exchange, self.cut = exchange, cut
@@ -21,13 +21,18 @@ class Request:
         self.sharding: Sharding | None = None  # Set by the worker that answers.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends this worker's model and snapshot number, and returns the requester's model."""
+        """Sends this worker's `params` to the requesting neighbour, and returns the neighbour's.
+
+        `cut` is the ID of the latest checkpoint or evaluation for which this worker has copied its
+        model. It is sent along so that both workers make their copies before the exchange, or both
+        after it.
+        """
         self.answers.put((params, cut))
         return jax.device_put(self._params, self.sharding)
 
 
 class Endpoint:
-    """A `worker.Endpoint` that communicates through queues.
+    """Exchanges models with other worker threads through queues. Implements `worker.Endpoint`.
 
     Args:
       worker: The index of this worker.
@@ -47,11 +52,18 @@ class Endpoint:
         self._deadline = deadline
 
     def tend(self) -> float:
-        """Returns the seconds until the next call is due. Queues need no polling."""
+        """Returns the seconds until the worker should poll again.
+
+        Unlike the MPI version of this method, it has no incoming messages to process.
+        """
         return POLL
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int = 0) -> tuple[PyTree, int]:
-        """Sends a model and snapshot number to a passive worker, and returns that worker's.
+        """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
+
+        `exchange` is the ID of this exchange. `cut` is the ID of the latest checkpoint or
+        evaluation for which this worker has copied its model. It is sent along so that both workers
+        make their copies before the exchange, or both after it.
 
         Raises:
           PeerLostError: The worker did not answer in time.
@@ -67,7 +79,10 @@ class Endpoint:
         return jax.device_put(answer, self._sharding), newest
 
     def next_request(self) -> Request | None:
-        """Returns the oldest request to this worker, or None if none arrives within `POLL`."""
+        """Returns the oldest pending request from a neighbour to exchange models.
+
+        Returns None if no request arrives within `POLL` seconds.
+        """
         try:
             found = self._inboxes[self._worker].get(timeout=POLL)
         except queue.Empty:
@@ -76,11 +91,14 @@ class Endpoint:
         return found
 
     def give_up(self, peer: int, why: PeerLostError) -> None:
-        """Raises `why`, because within one process an unresponsive worker is a bug."""
+        """Raises `why`, the timeout error for `peer`. An unresponsive thread indicates a bug."""
         raise why
 
 
 def connect(workers: int, shardings: Sequence[Sharding], deadline: float) -> list[Endpoint]:
-    """Returns an endpoint for each worker. Shardings are assigned round-robin."""
+    """Creates the queue-based connections between `workers` threads, one `Endpoint` for each.
+
+    `shardings` are assigned to the workers round-robin. `deadline` is the reply timeout in seconds.
+    """
     inboxes: list[queue.SimpleQueue[Request]] = [queue.SimpleQueue() for _ in range(workers)]
     return [Endpoint(i, inboxes, shardings[i % len(shardings)], deadline) for i in range(workers)]

@@ -1,4 +1,4 @@
-"""The trace file of an asynchronous run, from which `jaxdec replay` reproduces it bitwise."""
+"""The event log (trace) of an asynchronous run, from which `jaxdec replay` repeats it bitwise."""
 
 import dataclasses
 import hashlib
@@ -20,7 +20,7 @@ from jaxdec.training.configuration import serialization
 
 @dataclasses.dataclass(frozen=True)
 class Mark:
-    """A global snapshot with the hashes of its models, which a replay must match."""
+    """The hashes of all workers' models at a checkpoint, which a replay of the run must match."""
 
     step: int  # The step of the checkpoint that was made from it.
     cut: int  # The number of the snapshot.
@@ -29,14 +29,16 @@ class Mark:
 
 @dataclasses.dataclass(frozen=True)
 class Trace:
-    """The events of one run segment. Each resume starts a new segment with its own file.
+    """A log of every read and change of the workers' models, from which a run can be replayed.
+
+    It covers one segment of the run. Each resume starts a new segment with its own file.
 
     Attributes:
       config: The run's config, as JSON.
       start: The step at which the segment starts.
       gradients: The number of gradients that each worker had applied at the start.
       events: The events of each worker.
-      marks: The snapshots that were saved, in order.
+      marks: The hashes of the workers' models at each checkpoint, in order.
       lost: The workers that were lost, whose last events are unknown.
     """
 
@@ -48,7 +50,7 @@ class Trace:
     lost: list[int]
 
     def save(self, folder: storage.Path) -> None:
-        """Writes `trace_START.npz` to a folder atomically."""
+        """Writes this event log atomically to `folder`/trace_N.npz, where N is its first step."""
         head = {
             "config": self.config,
             "start": self.start,
@@ -70,7 +72,7 @@ _COLUMNS = ("kinds", "numbers", "steps", "times")
 
 
 def load(path: str | os.PathLike[str]) -> Trace:
-    """Reads a trace file.
+    """Reads a trace file, the event log from which an asynchronous run can be replayed.
 
     Raises:
       ValueError: The file cannot be read or is not a trace.
@@ -90,7 +92,7 @@ def load(path: str | os.PathLike[str]) -> Trace:
 
 
 def config_of(trace: Trace) -> ConfigDict:
-    """Returns the config of a traced run, with defaults for fields that were added since.
+    """Returns the config stored in a run's event log. Fields that it lacks get their defaults.
 
     Raises:
       ValueError: A newer version of jaxdec wrote the trace.

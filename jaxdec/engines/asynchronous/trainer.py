@@ -24,7 +24,7 @@ DEADLINE = 60.0
 
 
 def train(session: RunContext, world: World | None = None) -> dict[str, Any] | None:
-    """Trains with asynchronous workers, and returns the measurements for the summary.
+    """Trains with asynchronous workers, and returns throughput and staleness statistics.
 
     The run computes `steps` × `nodes` gradients in total, each on whichever worker is free. The
     workers are the MPI processes of `world`, or threads of this process if it is None.

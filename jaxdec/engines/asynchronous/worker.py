@@ -24,13 +24,17 @@ LAST_CUT = 2**62
 
 
 class Request(Protocol):
-    """The request of an active worker to average both models."""
+    """A neighbour's request to exchange and average models with this worker."""
 
     exchange: int
     cut: int  # The number of the requester's latest global snapshot.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends this worker's model and snapshot number, and returns the requester's model.
+        """Sends this worker's `params` to the requesting neighbour, and returns the neighbour's.
+
+        `cut` is the ID of the latest checkpoint or evaluation for which this worker has copied its
+        model. It is sent along so that both workers make their copies before the exchange, or both
+        after it.
 
         Raises:
           PeerLostError: The requester was lost before its model arrived.
@@ -40,31 +44,46 @@ class Request(Protocol):
 class Endpoint(Protocol):
     """A worker's connection to its neighbours. Only its communication thread uses it.
 
-    Active workers start exchanges with `ask`, and passive workers answer them.
+    In each pair of neighbours, one worker initiates model exchanges with `ask`, and the other
+    receives these requests from `next_request`.
     """
 
     def tend(self) -> float:
-        """Handles the messages that have arrived. Returns the seconds until the next call."""
+        """Processes incoming messages, and returns the seconds until the next call is due."""
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
-        """Sends this worker's model and latest snapshot number to a passive worker.
+        """Asks the neighbour `peer` to exchange models, and sends it this worker's `params`.
+
+        `exchange` is the ID of this exchange. `cut` is the ID of the latest checkpoint or
+        evaluation for which this worker has copied its model. It is sent along so that both workers
+        make their copies before the exchange, or both after it.
 
         Returns:
-          The peer's model and snapshot number, or None if the peer declines.
+          The peer's parameters and its value of `cut`, or None if the peer declines.
 
         Raises:
           PeerLostError: The peer did not answer.
         """
 
     def next_request(self) -> Request | None:
-        """Returns the oldest request to this worker, or None if none arrives within `POLL`."""
+        """Returns the oldest pending request from a neighbour to exchange models.
+
+        Returns None if no request arrives within `POLL` seconds.
+        """
 
     def give_up(self, peer: int, why: PeerLostError) -> None:
-        """Continues without a neighbour, or raises `why` if that is not possible."""
+        """Drops the unresponsive neighbour `peer` from the run.
+
+        If training cannot continue without that neighbour, this raises the error `why`.
+        """
 
 
 class Counter(Protocol):
-    """Counts the gradients of all workers. It yields a number for each one still to compute."""
+    """Counts the gradients that all workers have applied, and tells the workers when to stop.
+
+    A worker takes one item from this iterator before each gradient computation, and stops when the
+    iterator is exhausted.
+    """
 
     def __iter__(self) -> Iterator[int]: ...
 
@@ -89,7 +108,10 @@ class GradientRecord(NamedTuple):
 
 
 class Tickets(Iterator[int]):
-    """A thread-safe `Counter` that yields each number from `first` to `total` − 1 once."""
+    """Hands out the indices of a run's gradients, `first` to `total` − 1, to worker threads.
+
+    Each index is yielded once. The class is thread-safe and implements `Counter`.
+    """
 
     def __init__(self, total: int, first: int = 0):
         self._total, self._next, self._applied = total, first, first
@@ -103,7 +125,7 @@ class Tickets(Iterator[int]):
             return self._next - 1
 
     def close(self) -> None:
-        """Ends the iteration."""
+        """Exhausts this iterator, so that the workers start no further gradient computation."""
         with self._lock:
             self._total = 0
 
@@ -120,11 +142,13 @@ class Tickets(Iterator[int]):
 
 
 class Cuts:
-    """Collects global snapshots (consistent cuts) of all workers while they keep training.
+    """Collects a copy of every worker's model for a checkpoint or evaluation, during training.
 
-    A worker's communication thread contributes its part when it sees that a snapshot was requested,
-    or when it learns during an exchange that its neighbour has already contributed. A snapshot
-    therefore includes each exchange for both of its workers or for neither.
+    Such a set of copies is called a snapshot, or a consistent cut.
+
+    A worker's communication thread contributes its model when it sees that a snapshot was
+    requested, or when it learns during an exchange that its neighbour has already contributed. A
+    snapshot therefore includes each exchange for both of its workers or for neither.
     """
 
     def __init__(self, group: Group):
@@ -135,7 +159,10 @@ class Cuts:
         self.newest = 0  # The number of the latest snapshot that was requested.
 
     def ask(self) -> bool:
-        """Requests a snapshot unless one is in progress, and returns whether it did."""
+        """Asks every worker for a copy of its model, for a checkpoint or an evaluation.
+
+        Returns False, and does nothing, if an earlier request is still being served.
+        """
         with self._lock:
             is_new = not self._is_open
             self.newest += is_new
@@ -143,12 +170,15 @@ class Cuts:
             return is_new
 
     def give(self, worker: int, part: Cut) -> None:
-        """Stores a worker's part of the latest snapshot."""
+        """Stores `part`, the copy of a worker's model for the pending checkpoint or evaluation."""
         with self._lock:
             self._parts[worker] = part
 
     def take(self) -> dict[int, Cut] | None:
-        """Removes and returns the parts of the snapshot if it is complete, or else None."""
+        """Removes and returns the model copies collected for a checkpoint or evaluation.
+
+        Returns None until every surviving worker has supplied its copy.
+        """
         with self._lock:
             if not self._is_open or not set(self._parts) >= set(self._group.living):
                 return None
@@ -157,7 +187,7 @@ class Cuts:
             return parts
 
     def rest(self) -> dict[int, Cut]:
-        """Returns the parts that have been contributed to an incomplete snapshot."""
+        """Returns the model copies that workers have supplied so far, even if some are missing."""
         with self._lock:
             return self._parts
 
@@ -172,18 +202,20 @@ class Worker:
 
     Attributes:
       number: The index of this worker.
-      group: The workers and their graph, which makes this worker active or passive.
+      group: The workers and their graph, which determines whether this worker initiates exchanges
+        or only answers them.
       replica: The model.
       endpoint: The connection to the neighbours.
       gradient: Computes the metrics, gradient and batch statistics of a model on a batch.
       batches: Returns this worker's batches, starting at a given index.
-      record: Called with the record of each gradient that was applied.
-      cuts: Receives this worker's parts of global snapshots.
-      first: The number of this worker's first gradient.
-      hold: Called with a gradient's duration before it is applied, to emulate a slow worker.
+      record: Called with the metrics and staleness of each gradient that was applied.
+      cuts: Collects copies of the workers' models for checkpoints and evaluations.
+      first: The number of gradients that this worker applied before the run was resumed.
+      hold: Called with the seconds that a gradient took to compute, before the gradient is applied.
+        It may sleep to emulate a slow worker.
       warn: Called with a message for each non-fatal failure.
-      rejoin: Called with the error of a failed gradient. It repairs the replica for one more
-        attempt, or raises the error.
+      rejoin: Called with the exception if a gradient computation fails. It repairs the replica for
+        one more attempt, or raises the error.
       seed: The seed for choosing neighbours.
     """
 
@@ -211,7 +243,7 @@ class Worker:
         self._cut = 0
 
     def compute(self, tickets: Counter) -> None:
-        """Computes and applies gradients until `tickets` is exhausted."""
+        """Computes and applies one gradient per item of `tickets`, the run's remaining work."""
         try:
             self._compute(tickets)
         finally:
@@ -236,7 +268,11 @@ class Worker:
     def _compute_gradient(
         self, batches: Iterator[PyTree], number: int, tickets: Counter
     ) -> tuple[int, tuple[PyTree, PyTree, PyTree]]:
-        """Returns the global gradient count when the model was read, and the new gradient."""
+        """Computes this worker's `number`-th gradient on the next batch.
+
+        Returns the number of gradients that all workers had applied beforehand, according to the
+        counter `tickets`, and the tuple (metrics, gradient, batch statistics).
+        """
         batch, model = next(batches), self.replica.read(number)
         before, began = tickets.applied, time.monotonic()
         outcome = jax.block_until_ready(self.gradient(model, batch, number))
@@ -244,7 +280,10 @@ class Worker:
         return before, outcome
 
     def communicate(self, ended: threading.Event) -> None:
-        """Starts or answers exchanges until `ended` is set. After `compute`, it only answers."""
+        """Initiates or answers model exchanges with neighbours until the event `ended` is set.
+
+        Once this worker has computed its last gradient, it initiates no more exchanges.
+        """
         while not ended.is_set():
             if self.computed.is_set():
                 self.settled.set()

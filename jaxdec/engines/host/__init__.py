@@ -1,1 +1,1 @@
-"""Synchronous training over MPI, which overlaps communication with gradients (`engine="host"`)."""
+"""Synchronous training over MPI that communicates while it computes gradients (`engine="host"`)."""

@@ -49,7 +49,7 @@ class Buckets:
         self.members = members(leaves, least)
 
     def tree(self, leaves: Sequence[Any]) -> PyTree:
-        """Builds a parameter tree from the leaves of all buckets."""
+        """Builds the parameter pytree from a flat list of all its leaves."""
         return self._structure.unflatten(leaves)
 
     def leaves(self, tree: PyTree) -> list[list[Any]]:
@@ -68,7 +68,10 @@ class Buckets:
         ]
 
     def split_state(self, tx: optax.GradientTransformation, opt_state: PyTree) -> list[PyTree]:
-        """Splits an optimizer state by bucket. Shared entries, like counts, go into each."""
+        """Splits the state of the optimizer `tx` into one state per bucket (group of parameters).
+
+        Entries that belong to no parameter, such as step counts, are included in every state.
+        """
         every = self._structure.unflatten(range(self._structure.num_leaves))
 
         def part(numbers: tuple[int, ...]) -> PyTree:
@@ -83,7 +86,7 @@ class Buckets:
 
 
 def join(parts: Sequence[PyTree]) -> PyTree:
-    """Merges the buckets of a tree into one tree.
+    """Merges pytrees of one structure, each of which has None for the leaves that others hold.
 
     >>> join([{"a": 1, "b": None}, {"a": None, "b": 2}])
     {'a': 1, 'b': 2}

@@ -10,7 +10,7 @@ from jaxdec.distributed.transport import chunks
 
 
 class Compressor:
-    """Compresses arrays to messages, and restores them.
+    """Compresses arrays losslessly to bytes for sending, and decompresses received bytes.
 
     >>> row = np.random.default_rng(0).normal(size=100_000).astype(np.float32)
     >>> compressor = Compressor()

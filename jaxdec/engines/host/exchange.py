@@ -1,4 +1,4 @@
-"""The communication thread of a node, which exchanges buckets while the node computes.
+"""A node's communication thread, which sends and receives arrays while the node computes.
 
 A synchronous step cannot finish without its neighbours, so every wait raises `PeerLostError` once a
 process has died or stopped sending heartbeats.
@@ -27,7 +27,9 @@ BucketProtocol = Iterator[list[Transfer]]
 
 
 class Exchange:
-    """A context manager whose thread exchanges buckets with the neighbours of each round.
+    """A context manager whose background thread exchanges arrays with a node's neighbours.
+
+    The model is sent in buckets, which are groups of parameters packed into one flat array.
 
     Args:
       world: The MPI processes, all of which must enter the context.
@@ -60,12 +62,13 @@ class Exchange:
         self._executor.shutdown()
 
     def start(self, step: int, number: int, message: np.ndarray) -> Arrived:
-        """Starts exchanging a bucket.
+        """Starts exchanging one bucket (a group of parameters) with the neighbours.
 
-        Start the buckets of a step in order, and each only after its previous step has arrived.
+        Start the buckets of a step in order, and each only after its exchange of the previous step
+        has finished.
 
         Args:
-          step: The step, which selects the round.
+          step: The step, which selects the gossip round.
           number: The index of the bucket.
           message: The flat array to send. The caller must not use it afterwards.
 
@@ -85,7 +88,9 @@ class Exchange:
     ) -> Callable[[], np.ndarray]:
         """Starts the equivalent of `lax.ppermute`, and returns a function that waits for it.
 
-        Within each lane, all processes must call this method and `all_reduce` in the same order.
+        `pairs` lists (source, destination) ranks. `lane` identifies an independent sequence of
+        collectives, so that several threads can communicate at once. Within a lane, all processes
+        must call this method and `all_reduce` in the same order.
         """
         arrived: Arrived = Future()
         rank, tag, buffer = self.world.rank, self._next_tag(lane), np.zeros_like(message)
@@ -101,13 +106,20 @@ class Exchange:
     def all_reduce(
         self, message: np.ndarray, combine: np.ufunc, lane: int
     ) -> Callable[[], np.ndarray]:
-        """Starts reducing an array over all nodes, and returns a function that waits for it."""
+        """Starts reducing an array over all nodes, and returns a function that waits for it.
+
+        `combine` is the reduction, such as `np.add`. `lane` identifies an independent sequence of
+        collectives, which all processes must start in the same order.
+        """
         arrived: Arrived = Future()
         self._add(self._reduce(message, combine, self._next_tag(lane), arrived))
         return lambda: self.get(arrived)[0]
 
     def abort(self, error: BaseException) -> None:
-        """Makes all current and future waits raise `error`. Any thread may call this."""
+        """Makes every call that waits for communication raise `error`, now and later.
+
+        Any thread may call this.
+        """
         self._error = error
 
     def _add(self, protocol: BucketProtocol) -> None:
@@ -137,7 +149,10 @@ class Exchange:
         self._transport.flush()
 
     def _advance(self) -> bool:
-        """Resumes the buckets whose transfers are complete. Returns whether anything happened."""
+        """Continues each exchange whose MPI transfers have finished, and starts queued sends.
+
+        Returns whether any progress was made.
+        """
         progressed, is_done = False, self._transport.is_done
         for protocol, awaited in list(self._active):  # `start` may append meanwhile.
             if all(map(is_done, awaited)):
@@ -155,7 +170,11 @@ class Exchange:
     def _gossip(
         self, step: int, number: int, message: np.ndarray, arrived: Arrived
     ) -> BucketProtocol:
-        """Exchanges a bucket with the neighbours of a round."""
+        """Sends `message` to this step's neighbours, and sets the future `arrived` to their arrays.
+
+        `number` is the index of the bucket (group of parameters) that `message` holds. This
+        generator yields the MPI transfers that it has to wait for.
+        """
         posted = self._posted.pop((step, number), None)
         buffers, transfers = posted or self._receive(step, number)
         if step + 1 < self._steps and not self._rounds.is_mean(step + 1):
@@ -171,7 +190,11 @@ class Exchange:
     def _reduce(
         self, message: np.ndarray, combine: np.ufunc, tag: int, arrived: Arrived
     ) -> BucketProtocol:
-        """Reduces a bucket over all nodes in place, by a ring all-reduce."""
+        """Reduces the array `message` in place over all nodes, by a ring all-reduce with `combine`.
+
+        This generator yields the MPI transfers that it has to wait for, and finally passes the
+        result to the future `arrived`.
+        """
         n, rank = self.world.size, self.world.rank
         for sent, shard, is_reduced in ring_hops(message, rank, n):
             self._outgoing.append((sent, (rank + 1) % n, tag, 0))
@@ -182,7 +205,10 @@ class Exchange:
         arrived.set_result([message])
 
     def _receive(self, step: int, number: int) -> tuple[list[np.ndarray], list[Transfer]]:
-        """Posts the receives of a bucket for one step, and returns their buffers and transfers."""
+        """Starts receiving the neighbours' copies of parameter bucket `number` for a step.
+
+        Returns the receive buffers and the pending MPI transfers.
+        """
         buffers: list[np.ndarray] = []
         transfers = []
         for route in self._rounds.routes(step):

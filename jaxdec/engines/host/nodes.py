@@ -1,4 +1,8 @@
-"""The two ways in which the host engine computes a node's training step."""
+"""A node's training step on the host (MPI) engine, in two implementations.
+
+`BucketedNode` updates and sends one group of parameters at a time. `StagedNode` runs any step by
+splitting it at its collectives.
+"""
 
 import contextlib
 import dataclasses
@@ -27,13 +31,15 @@ from jaxdec.training.tasks.objective import WEIGHT
 
 
 class BucketedNode:
-    """Updates and sends the model bucket by bucket, which keeps the link busy between steps.
+    """Trains a node by updating and sending one bucket (group of parameters) at a time.
+
+    Each bucket is sent as soon as it is updated, which keeps the network busy between steps.
 
     This needs a built-in algorithm that treats each array separately, and a single device.
 
     Attributes:
-      rounds: The node's senders and receivers, for its `Exchange`.
-      like: The shapes of its messages, for its `Exchange`.
+      rounds: The neighbours that this node sends to and receives from in each gossip round.
+      like: For each bucket, an array with the shape and dtype of the data to receive.
     """
 
     def __init__(self, run: Run, rank: int, model: Model):
@@ -64,10 +70,13 @@ class BucketedNode:
 
 
 class StagedNode:
-    """Runs the step of the spmd engine as a `stages.Program`. It has the methods of `BucketedNode`.
+    """Trains a node by splitting its step into compiled stages, with MPI collectives in between.
 
-    This works for any optimizer and any number of devices. With local steps, each delayed exchange
-    runs in a background thread from the step that starts it to the one that applies it.
+    It runs the same step function as the spmd engine, and has the same methods as `BucketedNode`.
+
+    This works for any optimizer and any number of devices. If a run with local steps applies the
+    result of a model exchange some steps later, the exchange runs in a background thread in the
+    meantime.
     """
 
     like: tuple[np.ndarray, ...] = ()
@@ -139,7 +148,11 @@ class StagedNode:
         return new, metrics
 
     def _start_exchange(self, step: int) -> None:
-        """Starts the delayed exchange that begins at the end of a step, if there is one."""
+        """Starts a background model exchange if one is scheduled for the end of `step`.
+
+        This only happens in runs with local steps that apply the result `config.outer.delay` steps
+        later.
+        """
         settings = self._run.settings
         if self._delayed is None or (sync := self._delayed.started(step)) is None:
             return
@@ -163,7 +176,11 @@ class StagedNode:
         )
 
     def _call(self, key: Hashable, lane: int, f: Callable[..., Any], *args: PyTree) -> Any:
-        """Calls a per-node function, which is traced once per key. It may donate `args[0]`."""
+        """Calls `f(*args)` for this node, and performs the collectives in `f` over MPI.
+
+        The traced program is cached under `key`, and may donate `args[0]`. Calls that run at the
+        same time need different `lane` numbers, which keep their MPI messages apart.
+        """
         with contextlib.nullcontext() if self._mesh is None else jax.set_mesh(self._mesh):
             if (key, lane) not in self._programs:
                 axes = [(AXIS, self._run.settings.nodes)]

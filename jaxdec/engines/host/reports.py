@@ -1,4 +1,7 @@
-"""Logs, evaluates and saves a run of the host engine, in the background if it has local steps."""
+"""Logging, evaluation and checkpointing for the host (MPI) engine.
+
+In a run that takes several local steps between exchanges, they happen in a background thread.
+"""
 
 import collections
 import copy
@@ -23,12 +26,14 @@ class _StoppedError(Exception):
 
 
 class Reports:
-    """A context manager around the training loop, which ends it if a callback stops the run.
+    """Logs, evaluates and saves during training, as a context manager around the training loop.
 
-    A report needs all processes, and an evaluation sends two models per process. With local steps
-    that would outweigh training's own communication, so a thread reports on copies of the state
-    while training continues. A node with several devices always waits for its reports, because two
-    threads cannot safely launch collectives on them.
+    It exits the loop if a callback stops the run.
+
+    These tasks involve all processes, and in an evaluation each process sends twice the size of the
+    model. A run with local steps communicates less than that for training, so it does the tasks in
+    a background thread, on copies of the state. If a node has several devices, training pauses
+    instead, because two threads cannot safely launch collectives on the same devices.
     """
 
     def __init__(self, session: RunContext, reporter: Reporter, exchange: Exchange):
@@ -54,7 +59,10 @@ class Reports:
         return True
 
     def after_step(self, node: Node, metrics: dict[str, jax.Array], sent: float) -> None:
-        """Counts a step that sent `sent` bytes on average, and reports it if anything is due."""
+        """Records a finished training step, and logs, evaluates or saves if that is due.
+
+        `sent` is the mean number of bytes that a node sends per step.
+        """
         reporter = self._reporter
         jax.block_until_ready(self._metrics[-1:])  # At most two steps are in flight.
         self._metrics.append(metrics)
@@ -79,7 +87,11 @@ class Reports:
             raise self._error
 
     def _copy_state(self, node: Node, stops: bool) -> TrainState | None:
-        """Returns a copy of the state if a background report or an elastic run needs one."""
+        """Returns a copy of the node's state in host memory, or None if no copy is needed now.
+
+        Copies are needed to evaluate or save in the background, and to roll back after a process
+        dies. `stops` says whether the run ends early at this step.
+        """
         step, due, snapshots = self._reporter.step, self._reporter.due, self._session.snapshots
         is_kept = stops or due.saves or due.evaluates
         is_stale = step - self._snapshot_at >= self._snapshot_every
@@ -99,7 +111,12 @@ class Reports:
         sent: float,
         stops: bool,
     ) -> None:
-        """Queues a report, with a view of the reporter that stays at the current step."""
+        """Schedules the logging, evaluation and saving of this step on the background thread.
+
+        The thread gets a copy of the `Reporter`, whose step counter stays fixed while training
+        continues. `sent` is the mean number of bytes that a node sends per step, and `stops` says
+        whether the run is interrupted at this step.
+        """
         view = copy.copy(self._reporter)
         view.clock = copy.copy(view.clock)
         if view.due.logs:
@@ -135,7 +152,11 @@ class Reports:
         return any(asked)
 
     def _keep(self, reporter: Reporter, state: TrainState | None, sent: float, stops: bool) -> None:
-        """Saves and evaluates the state, and raises if the run ends early."""
+        """Saves and evaluates `state` if due, and raises an exception to end the run if it stops.
+
+        `sent` is the mean number of bytes that a node sends per step, and `stops` says whether the
+        run is interrupted at this step.
+        """
         if state is not None:
             reporter.keep(state, sent, stops)
         if stops or reporter.is_stopped or reporter.step == self._session.run.settings.steps:

@@ -8,7 +8,7 @@ from jaxdec.topology import Topology
 
 
 class Route(NamedTuple):
-    """A node's sender and receivers in one exchange of a gossip round."""
+    """The node to receive from and the nodes to send to, in one transfer of a gossip round."""
 
     tag: int  # The index of the exchange within its round.
     source: int | None  # None if the node receives nothing.
@@ -18,7 +18,7 @@ class Route(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Rounds:
-    """The routes and weights of a node in the rounds of a topology.
+    """Looks up a node's senders, receivers and mixing weights in each gossip round of a topology.
 
     >>> import jaxdec
     >>> rounds = Rounds(jaxdec.topology.one_peer_exponential(4), node=0)
@@ -40,7 +40,7 @@ class Rounds:
         return not self.is_mean(step) and any(route.targets for route in self.routes(step))
 
     def routes(self, step: int) -> list[Route]:
-        """Returns the node's route in each exchange of a step's round."""
+        """Returns this node's sender, receivers and weight for each transfer in a step's gossip."""
         found = []
         exchanges = self.topology.rounds[step % self.topology.period]
         for tag, (source, weight) in enumerate(exchanges):

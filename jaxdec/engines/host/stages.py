@@ -31,14 +31,14 @@ _LAUNCH = threading.Lock()
 
 
 class _InFlight(NamedTuple):
-    """The result of a collective that has started."""
+    """A placeholder for the result of a collective that has started but may not have finished."""
 
     bucket: Callable[[], list[jax.Array]]  # Waits for the message, and returns its arrays.
     position: int
 
 
 class _Stage(NamedTuple):
-    """A part of a jaxpr, as a function from the values of some variables to those of others."""
+    """A group of jaxpr equations, as a function together with its input and output variables."""
 
     function: Callable[..., Sequence[Any]]
     inputs: list[Any]
@@ -47,13 +47,16 @@ class _Stage(NamedTuple):
 
 
 class Program:
-    """A callable that evaluates a per-node jaxpr. All processes must call it in the same order.
+    """Evaluates one node's jaxpr in this process, and performs its collectives over MPI.
+
+    All processes must call their programs in the same order.
 
     Args:
       closed: A jaxpr whose collectives use the axis "node".
-      exchange: Carries the collectives.
+      exchange: The communication thread that performs the collectives.
       donated: The number of leading arguments whose memory may be reused.
-      lane: Programs that run at the same time in different threads need different lanes.
+      lane: A number that keeps this program's MPI messages apart from others. Programs that run at
+        the same time in different threads need different lanes.
 
     Raises:
       ConfigError: The jaxpr has a collective that is not supported, or one inside a loop.
@@ -111,7 +114,10 @@ class Program:
         return _distinct(list(map(read, jaxpr.outvars)))
 
     def _collective(self, group: list[core.JaxprEqn]) -> Callable[..., Sequence[Any]]:
-        """Returns a function that starts equal collectives, given all their operands."""
+        """Returns a function that starts the collectives in `group` over MPI, given their operands.
+
+        `group` holds jaxpr equations with the same operation, such as several `psum`s.
+        """
         name, params, exchange = group[0].primitive.name, group[0].params, self._exchange
         if name == "axis_index":
             return lambda: [np.int32(exchange.world.rank)] * len(group)
@@ -130,8 +136,9 @@ class Program:
             branches = [Program(branch, exchange, lane=self._lane) for branch in params["branches"]]
             return lambda index, *args: _copies(branches[int(index)](*args))
         raise ConfigError(
-            f"config.engine='host' cannot communicate through {name}; use gossip, ppermute, psum, "
-            "pmean, pmax or pmin outside of loops, or set config.engine='spmd'"
+            f"config.engine='host' cannot communicate through {name}, which the training step uses "
+            "across nodes; use only gossip, ppermute, psum, pmean, pmax or pmin, outside of "
+            "loops, or set config.engine='spmd'"
         )
 
 
@@ -141,18 +148,21 @@ def _launch(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def _copies(tree: PyTree) -> PyTree:
-    """Copies the results of a nested program, which may be arguments that get donated later."""
+    """Copies the outputs of a nested jaxpr, since they may alias inputs that are donated later."""
     return jax.tree.map(jnp.copy, tree)
 
 
 def _distinct(results: list[Any]) -> list[Any]:
-    """Copies repeated results, because the next step can donate an array only once."""
+    """Copies any array that occurs twice in `results`, since a buffer can be donated only once."""
     first: dict[int, int] = {}
     return [x if first.setdefault(id(x), i) == i else jnp.copy(x) for i, x in enumerate(results)]
 
 
 def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: Any) -> list[Any]:
-    """Starts sending operands in buckets. The results will have the operands' shardings."""
+    """Packs `operands` into flat buffers, and starts the collective `send` on each buffer.
+
+    Returns one placeholder per operand for its result, which will have the operand's sharding.
+    """
 
     def unpack(wait: Callable[[], np.ndarray], likes: list[Any]) -> list[jax.Array]:
         parts = np.split(wait(), np.cumsum([like.size for like in likes])[:-1])
@@ -173,7 +183,7 @@ def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: An
 
 
 def _communicates(equation: core.JaxprEqn) -> bool:
-    """Returns whether an equation uses the node axis, and so cannot be compiled."""
+    """Returns whether a jaxpr equation uses the axis "node", and so must run outside `jax.jit`."""
     return AXIS in axis_names(equation) or any(map(_communicates, inner_of(equation)))
 
 
@@ -182,7 +192,10 @@ def _sends(equation: core.JaxprEqn) -> bool:
 
 
 def _schedule(equations: Sequence[core.JaxprEqn]) -> list[list[core.JaxprEqn]]:
-    """Groups equations into stages, each of local equations or of equal collectives."""
+    """Orders jaxpr equations into groups that run one after another.
+
+    A group holds either computations without communication, or collectives of the same kind.
+    """
     depths: dict[Any, int] = {}  # The number of consecutive collectives that a value depends on.
     levels = collections.defaultdict(list)
     for each in equations:
@@ -208,7 +221,11 @@ def _schedule(equations: Sequence[core.JaxprEqn]) -> list[list[core.JaxprEqn]]:
 
 
 def _reusable(inputs: list[Any], outputs: list[Any], kept: Collection[Any]) -> set[Any]:
-    """Returns inputs that are not `kept`, at most one for each output of the same type."""
+    """Returns the input variables whose buffers can be donated to hold the outputs.
+
+    Variables in `kept` are still needed and are never donated. At most one input is chosen for each
+    output, and must have that output's shape and dtype.
+    """
     free = collections.Counter((v.aval.shape, v.aval.dtype) for v in outputs)
     reused = set()
     for v in inputs:

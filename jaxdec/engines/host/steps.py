@@ -1,4 +1,4 @@
-"""The optimizer step of one node: gossip that overlaps the gradient, or all-reduce."""
+"""One node's optimizer step, with all-reduce or with gossip during the gradient computation."""
 
 import dataclasses
 import functools
@@ -44,7 +44,10 @@ class Stepper(Protocol):
         """Starts the communication for the first step."""
 
     def take(self, step: int, gradients: PyTree, weight: ArrayLike = 1.0) -> None:
-        """Applies the gradients of `params`. `weight` is the batch's weight in an all-reduce."""
+        """Takes one optimizer step with `gradients`, which were computed at `self.params`.
+
+        If gradients are averaged over nodes, `weight` is this node's weight in that average.
+        """
 
 
 def _delivered(run: Run, delta: PyTree = None) -> Delivered:
@@ -58,10 +61,14 @@ def _clipping(norm: float) -> Callable[[PyTree], PyTree]:
 
 
 class GossipStepper:
-    """Takes gossip steps X⁺ = W X + u(G; W X), sending X while the gradient G is computed.
+    """Takes gossip steps, and sends the parameters while their gradient is being computed.
 
-    Each bucket is updated and sent again as soon as the neighbours' copies have arrived, which
-    keeps the link busy. Gradients are clipped beforehand, by their norm over all buckets.
+    A step is X ← W X + u(G; W X), with parameters X, mixing matrix W, gradient G, and the
+    optimizer's update u.
+
+    Each bucket (group of parameters) is updated and sent again as soon as the neighbours' copies
+    have arrived, which keeps the link busy. Gradients are clipped beforehand, by their norm over
+    all buckets.
 
     Args:
       run: A run whose gossip does not depend on the current gradient.
@@ -113,7 +120,7 @@ class GossipStepper:
 
     @property
     def like(self) -> list[np.ndarray]:
-        """Arrays of the shapes and dtypes of the neighbours' messages."""
+        """Templates for the receive buffers, one for each group of parameters that is sent."""
         if self._compressor is None:
             return self._rows
         return [self._compressor.longest(row) for row in self._rows]
@@ -165,7 +172,11 @@ class GossipStepper:
         self._arrived.append(self._exchange.start(step, number, message))
 
     def _make_message(self, part: PyTree, step: Any, number: int, is_mean: bool) -> list[jax.Array]:
-        """Encodes a bucket's leaves. For a global average, decodes them again to be summed."""
+        """Encodes `part`, the parameters in bucket `number`, in the wire format for sending.
+
+        If the step takes a global average (`is_mean`), the arrays are decoded again, so that an
+        all-reduce can sum the rounded values.
+        """
         key = jax.random.fold_in(jax.random.key(self._settings.seed), step)
         shared = jax.random.fold_in(key, self._settings.nodes)
         leaves = jax.tree.leaves(part)
@@ -186,7 +197,21 @@ class GossipStepper:
         weights: tuple[Weight, ...] | None,
         is_mean: bool,
     ) -> tuple[list[jax.Array], list[jax.Array]]:
-        """Updates a bucket, and returns its new leaves and its message for the next step."""
+        """Applies gossip and the optimizer update to bucket `number`, one group of the parameters.
+
+        Args:
+          gradient: The gradient of the bucket's parameters.
+          old: The bucket's optimizer state and parameters, flattened.
+          own: The encoded parameters that this node sent.
+          theirs: The encoded parameters received from each neighbour, or the sum over all nodes.
+          step: The current step.
+          number: The index of the bucket.
+          weights: The neighbours' mixing weights, or None if this step takes a global average.
+          is_mean: Whether the next step takes a global average.
+
+        Returns:
+          The updated version of `old`, and the encoded parameters to send in the next step.
+        """
         state, part = self._structures[number].unflatten(old)
         leaves = jax.tree.leaves(part)
         structure: Any = jax.tree.structure(part)
@@ -251,7 +276,7 @@ class AllReduceStepper:
 def stepper(
     run: Run, node: int, params: PyTree, opt_state: PyTree
 ) -> tuple[AllReduceStepper | GossipStepper, Rounds]:
-    """Returns the stepper for a run's algorithm on one node, and that node's rounds."""
+    """Returns the `Stepper` that applies a node's updates, and the node's neighbours per round."""
     if run.settings.algorithm.name == "allreduce":
         complete = topology.complete(run.settings.nodes)
         return AllReduceStepper(run, params, opt_state), Rounds(complete, node)

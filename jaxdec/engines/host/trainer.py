@@ -15,7 +15,7 @@ from jaxdec.training.run_context import RunContext
 
 
 def train(session: RunContext, world: World) -> dict[str, Any]:
-    """Trains this process's node, and returns the measurements for the summary."""
+    """Trains this process's node, and returns throughput and traffic figures for the summary."""
     run, steps, snapshots = session.run, session.run.settings.steps, session.snapshots
     reporter = Reporter(session)
     start, (gossip_bytes, other_bytes) = reporter.step, _bytes_sent(run)
@@ -44,7 +44,10 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
 
 
 def _make_node(session: RunContext, rank: int, step: int) -> Node:
-    """Returns the node, which takes over the memory of the session's state."""
+    """Creates the object that trains this process's node, starting from `session.state`.
+
+    The device arrays of `session.state` are deleted, so that the model is not held twice.
+    """
     run, model = session.run, take_model(session.state)
     if session.snapshots is not None:
         session.snapshots.states[step] = host_state(model, step, copy=True)
@@ -52,7 +55,10 @@ def _make_node(session: RunContext, rank: int, step: int) -> Node:
 
 
 def _bytes_sent(run: Run) -> tuple[float, float]:
-    """Returns the mean bytes that a node sends per step: (compressible gossip, all others)."""
+    """Returns the mean bytes that a node sends per step, as (for gossip, for global averages).
+
+    They are counted separately because only gossip can be compressed losslessly.
+    """
     phases = range(run.topology.period) if run.settings.is_bucketed else run.phases
     by_phase = {phase: run.bytes_sent(phase) for phase in set(phases)}
     sent = [0.0, 0.0]

@@ -26,7 +26,7 @@ class NodeCheckpoints(Checkpoints):
 
     Args:
       world: The MPI processes.
-      disks: Their copies of the workdir.
+      disks: Tracks which of the processes share a file system for the workdir.
       folder: The workdir.
       start: The step at which training starts. Unfinished checkpoints from there on are removed.
       is_saved: Whether the workdir has a complete checkpoint of that step.
@@ -48,7 +48,11 @@ class NodeCheckpoints(Checkpoints):
         return self._resumed if self._saving is None else self._saving
 
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
-        """Starts saving a state whose node axis has length 1. See `Checkpoints.save`."""
+        """Starts saving this process's node in the background.
+
+        `state` has a leading node axis of length 1. `window` holds the training metrics that are
+        not logged yet, and `dtypes` the dtypes in which the model uses its parameters.
+        """
         if step == self._resumed:
             return
         self._write_manifest(step)
@@ -76,7 +80,10 @@ class NodeCheckpoints(Checkpoints):
 
 
 def _remove(workdir: storage.Path, first: int, *, manifests: bool) -> None:
-    """Removes either the saves or the manifests of all nodes on this disk, from a step on."""
+    """Deletes the per-node checkpoints of step `first` and later from this host's workdir.
+
+    With `manifests`, it deletes their manifest and checksum files instead of their arrays.
+    """
     with as_checkpoint_error(f"removing unfinished checkpoints in {workdir}"):
         for part in per_node.list_parts(workdir):
             folder = per_node.folder_of(workdir, part.node)
@@ -89,7 +96,9 @@ def _remove(workdir: storage.Path, first: int, *, manifests: bool) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class SavedNodes:
-    """A checkpoint of either layout, whose nodes may be on different disks.
+    """Reads a checkpoint whose nodes may have been saved on the disks of different hosts.
+
+    The nodes may be stacked in one Orbax checkpoint, or each may have its own.
 
     All processes must call its methods together.
 
@@ -97,8 +106,8 @@ class SavedNodes:
       world: The MPI processes.
       workdir: The workdir.
       step: The step of the checkpoint.
-      locations: For each saved node: the node folder that holds it, or None if all nodes are
-        stacked in one checkpoint; and the ranks that can read it.
+      locations: For each saved node, a pair (index of its folder, ranks that can read it). The
+        index is None if all nodes are stacked in one checkpoint.
     """
 
     world: World
@@ -122,8 +131,9 @@ class SavedNodes:
 
         Args:
           like: A `TrainState`, or a dict of some of its fields, with a node axis.
-          sources: The saved node that each rank gets. If it is on another disk, a process on that
-            disk sends it. If None, all ranks get the mean.
+          sources: For each rank, the index of the saved node to load. If a rank cannot see that
+            node's files, a process that can see them sends the arrays. If None, all ranks get the
+            mean.
 
         Raises:
           CheckpointError: The checkpoint is damaged, or does not match `like`.
@@ -163,7 +173,7 @@ class SavedNodes:
         return sums
 
     def _open(self, node: int) -> tuple[stored.StoredState, int]:
-        """Returns the local checkpoint that holds a node, and the node's row in it."""
+        """Opens the checkpoint that holds `node`. Returns it and the node's leading-axis index."""
         part = self.locations[node][0]
         folder = self.workdir if part is None else per_node.folder_of(self.workdir, part)
         return stored.StoredState(self.workdir, self.step, [folder]), node if part is None else 0
@@ -178,10 +188,13 @@ class SavedNodes:
 
 
 def find_latest(world: World, workdir: storage.Path, *, strict: bool = True) -> SavedNodes | None:
-    """Returns the newest checkpoint that is complete on all disks together, if there is one.
+    """Returns the newest checkpoint for which every node's files are visible to some process.
+
+    Returns None if there is no such checkpoint.
 
     Raises:
-      CheckpointError: `strict` is set, and a newer one has parts on a disk that no process sees.
+      CheckpointError: `strict` is set, and a newer checkpoint has files on a disk that no process
+        sees.
     """
     parts = retried(f"listing {workdir}", lambda: per_node.list_parts(workdir))
     stacked = max(stored.stacked_steps(workdir), default=-1)

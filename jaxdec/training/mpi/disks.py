@@ -13,11 +13,13 @@ T = TypeVar("T")
 
 
 class Disks:
-    """The copies of a workdir: one on a shared file system, or one for each separate disk.
+    """Finds out which MPI processes share a file system, and picks one writer on each.
+
+    Hosts without a shared file system each have their own copy of the workdir.
 
     Attributes:
       world: The MPI processes.
-      token: A random name for this start of the job, equal on all processes.
+      token: A random ID for this launch of the job, equal on all processes.
       is_owner: Whether this process is the lowest rank on its disk. Owners write the files that
         belong to no node, such as config.json.
 
@@ -44,9 +46,10 @@ class Disks:
                 markers[-1].unlink()
 
     def on_each(self, f: Callable[[], T], error: type[Exception]) -> T | None:
-        """Calls `f` once per disk, and returns the first result that is not None on all processes.
+        """Calls `f` on one process of each file system that holds a copy of the workdir.
 
-        If any call raises `error`, all processes do.
+        All processes get the same return value: the first result of `f` that is not None. If any
+        call raises an exception of type `error`, all processes raise it.
         """
         value, message = None, None
         try:

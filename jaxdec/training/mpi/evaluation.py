@@ -17,7 +17,7 @@ from jaxdec.training.placement import REPLICATED
 
 
 class MpiEvaluation(Evaluation):
-    """An `Evaluation` that all members of `world` call together, each with only its own node.
+    """An `Evaluation` that all MPI processes call together, each with only its own node's model.
 
     The arrays have a node axis of length 1. The mean model comes from a ring all-reduce, so the
     memory and traffic of a process do not grow with the number of nodes.
@@ -36,7 +36,10 @@ class MpiEvaluation(Evaluation):
         return params, self.recalibrate(params, statistics)
 
     def _host_mean(self, params: PyTree, statistics: PyTree) -> PyTree:
-        """Averages over the processes, and keeps the result for as long as `params` exist."""
+        """Returns the mean of the parameters and statistics over all processes, in host memory.
+
+        The result is cached until `params` is garbage collected.
+        """
         first = jax.tree.leaves(params)[0]
         if id(first) not in self._means:
             self._means[id(first)] = _average(self._world, (params, statistics))
@@ -84,7 +87,7 @@ class MpiEvaluation(Evaluation):
 
 
 def _average(world: World, tree: PyTree) -> PyTree:
-    """Returns `nodes.mean` over all processes of arrays with a node axis of length 1."""
+    """Averages a pytree over all MPI processes, and drops its leading node axis of length 1."""
     leaves, structure = jax.tree.flatten(jax.device_get(tree))
     floats = {i: x for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.inexact)}
     sums = {

@@ -23,10 +23,10 @@ T = TypeVar("T")
 
 @dataclasses.dataclass
 class Snapshots:
-    """The states that this process can return to.
+    """Recent copies of this process's training state, to roll back to if another process dies.
 
     Attributes:
-      states: This process's node in host memory, by step.
+      states: The copies in host memory, keyed by step.
       lost: The number of processes that have died.
     """
 
@@ -36,7 +36,11 @@ class Snapshots:
     _callbacks: CallbackRunner | None = None
 
     def carry_over(self, step: int, log: RunLog, callbacks: CallbackRunner | None) -> None:
-        """Passes on the metrics up to `step` and the best model, for a run without a workdir."""
+        """Preserves the metrics and the best model when training restarts after a process died.
+
+        The metrics up to `step` are copied into the new `log`, and the best model into the new
+        `callbacks`. This is only needed if there is no workdir to read them from.
+        """
         if self._log is not None:
             log.history = [record for record in self._log.history if record["step"] <= step]
         if self._callbacks is not None and callbacks is not None:
@@ -44,13 +48,13 @@ class Snapshots:
         self._log, self._callbacks = log, callbacks
 
     def confirm(self, step: int) -> None:
-        """Drops the snapshots that are obsolete once all processes have reached `step`."""
+        """Frees the state copies that no rollback needs once all processes are at `step`."""
         for earlier in [at for at in sorted(self.states) if at <= step][:-1]:
             del self.states[earlier]
 
 
 def obstacle(run: Run, world: World) -> str | None:
-    """Returns the reason why a run could not continue without a dead worker, if there is one."""
+    """Explains why a run could not continue if one worker died, or returns None if it could."""
     if not world.survives_failures:
         return "mpirun was started without --with-ft ulfm"
     if run.draws_in_order:
@@ -66,8 +70,8 @@ def obstacle(run: Run, world: World) -> str | None:
 def train_with_survivors(world: World, train: Callable[[Snapshots], T]) -> T:
     """Calls `train` until it completes without a process dying, and returns its result.
 
-    Between two calls, `world` shrinks to the survivors. `train` must start from the snapshot that
-    it is given, if there is one.
+    Between two calls, `world` shrinks to the survivors. `train` receives a `Snapshots` object, and
+    must resume from the training state in that object, if it holds one.
 
     Raises:
       PeerLostError: A process is unreachable but not known to be dead.

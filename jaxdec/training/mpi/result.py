@@ -26,9 +26,11 @@ def collect_result(
     records: list[dict[str, Any]],
     summary: dict[str, Any],
 ) -> Result:
-    """Returns the result in host memory, with the leader's metrics. All processes must call this.
+    """Returns a finished run's `Result` in host memory. All MPI processes must call this.
 
-    With a workdir, it holds the mean model and this process's node. Otherwise it holds all nodes.
+    `source` is the workdir, or an in-memory checkpoint. With a workdir, only the mean model and
+    this process's model are loaded. Otherwise, the result holds the models of all nodes. Every
+    process gets the metrics (`records` and `summary`) of the lowest surviving rank.
     """
     records, summary = world.broadcast(lambda: (records, summary))
     if isinstance(source, InMemory):

@@ -1,4 +1,4 @@
-"""Chooses the state from which an MPI process starts, without building any other node."""
+"""Restores or initializes the training state of the one node that an MPI process trains."""
 
 from collections.abc import Callable
 from typing import Any
@@ -24,13 +24,16 @@ def starting_state(
     source: SavedNodes | None,
     note: Callable[[str], None],
 ) -> tuple[TrainState, Window]:
-    """Returns this process's node, with a node axis of length 1, and the unlogged metrics.
+    """Returns this process's starting state, and any restored metrics that are not logged yet.
 
-    The first of `snapshots`, `own` and `source` that has a state is used, or else the initial one.
+    The state has a leading node axis of length 1.
+
+    The first of `snapshots`, `own` and `source` that has a state is used, and if none has, the
+    model is newly initialized.
 
     Args:
       run: The run.
-      snapshots: The state from before other processes died.
+      snapshots: An in-memory copy of the state, if the run is recovering from a dead process.
       own: The newest checkpoint of the run.
       source: The checkpoint that `config.restore` names.
       note: Logs a message.
@@ -58,7 +61,7 @@ def starting_state(
 
 
 def share_records(disks: Disks, folder: storage.Path) -> None:
-    """Copies the longest metrics.jsonl to the disks that lack some of its records."""
+    """Gives every host's copy of the workdir the longest metrics.jsonl that any of them has."""
     path = folder / "metrics.jsonl"
     own = (workdir.read_if_exists(path) or b"").decode(errors="replace") if disks.is_owner else ""
     size = disks.world.reduce(len(own), max)
