@@ -147,10 +147,15 @@ def _as_topology(graph: Any) -> Topology:
             return topology.from_networkx(graph)
         return topology.from_matrices(graph.toarray() if scipy.sparse.issparse(graph) else graph)
     except (TypeError, ValueError) as error:
-        shown = " ".join(reprlib.repr(graph).split())
         raise ConfigError(
-            f"topology={shown}: {error}; pass a name, a Topology, a NetworkX graph or a matrix"
+            f"topology={_short(graph)}: {error}; pass a name, a Topology, a NetworkX graph or a "
+            "mixing matrix"
         ) from error
+
+
+def _short(value: object) -> str:
+    """Abbreviates a value to fit into a one-line error message."""
+    return " ".join(reprlib.repr(value).split())
 
 
 def _plain(value: Any) -> Any:
@@ -176,7 +181,7 @@ def make_config(
     for name, value in _plain(fields).items():
         if name not in config or name in REPLACED:
             raise ConfigError(
-                f"{name}={value!r} is not an option of fit; {_remedy(config, name, value)}"
+                f"{name}={_short(value)} is not an option of fit; {_remedy(config, name, value)}"
             )
         if not isinstance(config[name], ConfigDict):
             value = {name: value}
