@@ -32,6 +32,7 @@ CHUNK_BYTES = 1 << 26  # The largest MPI message. MPI's own limit is 2 GiB.
 FIRST_TAG = 2  # Smaller tags are reserved for control messages.
 _JSON_TAG, _ARRAY_TAG = range(FIRST_TAG)
 MIN_SLEEP, MAX_SLEEP = 1e-4, 1e-3  # Seconds between two polls.
+IDLE_SLEEP = 0.02  # The longest sleep if no transfer is in progress.
 HEARTBEAT_SECONDS = 0.5
 TIMEOUT_SECONDS = 10.0
 
@@ -188,11 +189,13 @@ class Transport:
 
     def wait(self, condition: Callable[[], T | None]) -> T:
         """Polls until `condition` returns a true value, and returns that value."""
-        sleep = 0.0
+        sleep, began = 0.0, time.monotonic()
         while not (result := condition()):
             time.sleep(sleep)
-            sleep = min(max(2 * sleep, MIN_SLEEP), MAX_SLEEP)
             self.poll()
+            sleep = min(max(2 * sleep, MIN_SLEEP), MAX_SLEEP)
+            if not (self._sends or self._receives):  # A long wait should not keep a core busy.
+                sleep = min(max(sleep, (time.monotonic() - began) / 25), IDLE_SLEEP)
         return result
 
     def flush(self) -> None:

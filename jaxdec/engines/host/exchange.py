@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from jaxdec.distributed.transport import FIRST_TAG, MAX_SLEEP, MIN_SLEEP, Transfer
+from jaxdec.distributed.transport import FIRST_TAG, IDLE_SLEEP, MAX_SLEEP, MIN_SLEEP, Transfer
 from jaxdec.distributed.world import World, ring_hops
 from jaxdec.engines.host.rounds import Rounds
 
@@ -144,7 +144,7 @@ class Exchange:
             if self._error is not None:
                 raise self._error
             sleep = MIN_SLEEP if self._advance() else min(2 * sleep, MAX_SLEEP)
-            self._wake.wait(sleep)
+            self._wake.wait(sleep if self._active or self._sending else IDLE_SLEEP)
             self._wake.clear()
         self._transport.flush()
 
