@@ -17,7 +17,7 @@
 # # Benchmark your own algorithm
 #
 # This notebook defines a method, checks it against its update rule, and compares it with standard
-# methods on the least-squares problem of jaxdec's benchmark.
+# methods on a least-squares problem with non-IID data.
 
 # %%
 SOURCE = "jaxdec"  # @param {type:"string"}
@@ -94,6 +94,3 @@ study.plot(x="bytes")
 
 # %% [markdown]
 # A second round reduces the bias of DSGD for twice the bytes, but does not remove it.
-#
-# In a checkout of jaxdec, `experiments.benchmark.run.measure("Fashion-MNIST", "gossip_twice", 0.2)`
-# tunes and runs the method exactly like those on the benchmark page, starting from the rate 0.2.

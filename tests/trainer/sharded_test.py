@@ -1,7 +1,10 @@
 """Sharded models: builders, Flax annotations, optimizer states and evaluation."""
 
 import functools
+import os
 import shutil
+import subprocess
+import sys
 
 import equinox as eqx
 import flax.linen as nn
@@ -9,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import orbax.checkpoint as ocp
 import pytest
 from flax import nnx
 from jax import P
@@ -19,6 +23,7 @@ from jaxdec.models.pure import arrays
 from jaxdec.training import arguments, eval_batches
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing.migration import named_leaves
+from tests import ROOT, runs
 
 X = np.random.default_rng(0).normal(size=(43, 24)).astype("f")
 INIT = nn.initializers.lecun_normal()
@@ -197,3 +202,34 @@ def test_the_default_test_batch_shrinks_to_the_training_microbatch(monkeypatch):
     )
     assert max(others) <= step
     assert make_run(Linen(), eval_batch=30).eval_rows == 30
+
+
+JOB = """
+import jax, numpy as np, optax, jaxdec
+
+result = jaxdec.fit(
+    lambda: {"w": jax.numpy.zeros((2, 2)), "scale": jax.numpy.ones((2, 2))},
+    lambda model, x: (model["w"] * model["scale"]).sum() * x.mean(),
+    train=jaxdec.each_node(lambda i: np.full(2, i + 1, "f")), test=np.ones(5, "f"),
+    trainable={"w": True, "scale": False}, optimizer=optax.sgd(1.0),
+    nodes=2, mesh={"model": 2}, batch_size=4, steps=1, workdir="run",
+)
+assert list(result._nodes.held) == [jax.process_index()]
+if jax.process_index() == 1:  # None of this may wait for the other process.
+    assert [result.node(i)["w"].mean() for i in range(2)] == [-1, -2]
+    np.testing.assert_raises_regex(ValueError, "only process 0", result.export, "other")
+else:
+    result.export("model")
+"""
+
+
+@pytest.mark.slow
+def test_a_process_holds_its_own_node_and_reads_the_others_alone(tmp_path):
+    (tmp_path / "job.py").write_text(JOB)
+    launch = [sys.executable, "-m", "jaxdec.cli", "launch", "--processes=2", "--devices=2"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    subprocess.run(
+        [*launch, "job.py"], cwd=tmp_path, env=environment, check=True, timeout=runs.HANGS
+    )
+    exported = ocp.StandardCheckpointer().restore(tmp_path / "model")
+    np.testing.assert_equal(exported, {"w": np.full((2, 2), -1.5), "scale": np.ones((2, 2))})

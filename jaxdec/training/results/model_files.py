@@ -17,9 +17,14 @@ from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 
 
 def check_destination(out: storage.Path) -> None:
-    """Raises a `ConfigError` if `out` exists, or its format needs a package that is missing."""
+    """Raises a `ConfigError` if `out` exists, or this process cannot write its format."""
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; choose another path")
+    if out.suffix != ".safetensors" and jax.process_index() != 0:
+        raise ConfigError(
+            f"only process 0 can write {out} with Orbax; call export under "
+            "`if jax.process_index() == 0`"
+        )
     if out.suffix == ".safetensors" and importlib.util.find_spec("safetensors") is None:
         raise ConfigError(f"writing {out} needs safetensors: pip install 'jaxdec[safetensors]'")
 
@@ -39,8 +44,7 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
             arrays = jax.tree.map(_as_numpy, arrays)
         elif fits_on_device:
             arrays = jax.device_put(arrays)
-        me = jax.process_index()
-        alone = ocp.options.MultiprocessingOptions(primary_host=me, active_processes={me})
+        alone = ocp.options.MultiprocessingOptions(active_processes={0})
         with ocp.StandardCheckpointer(multiprocessing_options=alone) as checkpointer:
             checkpointer.save(
                 storage.absolute(out), {"value": arrays} if is_array(arrays) else arrays

@@ -98,7 +98,7 @@ class Result:
     def export(self, path: storage.PathLike) -> None:
         """Saves the mean model with its statistics and frozen parameters, for use without jaxdec.
 
-        In a multi-process job, call this on one process only.
+        In a multi-process job, call this on process 0 only.
 
         Args:
           path: A new file ending in ".safetensors", or else a new folder for an Orbax checkpoint.
