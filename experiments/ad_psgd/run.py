@@ -63,10 +63,6 @@ STRICT = METHODS["AD-PSGD"] | {"asynchronous.mode": "strict"}
 WORKERS, EPOCHS, EPOCH_STEPS = 16, 4, 1_281_167 // (16 * 32)
 SLOW = (2, 10, 100)
 SIZES = (1, 2, 4, 8, 16, 32, 64, 128)
-PUBLISHED = {
-    "AD-PSGD": ("1.22", "1.28", "1.33", "1.33"),
-    "all-reduce or D-PSGD": ("1.47", "2.6", "11.51", "100.4"),
-}
 # The learning rates of the training runs, which have eight workers.
 RATES = (0.01, 0.03, 0.1, 0.3)
 CONDITIONS = {"equal speed": {}, "one 10× slow": {"clock.preset": "slow_worker_10x"}}
@@ -262,11 +258,6 @@ def _slow_table(results: Results, what: str) -> str:
         [method, *_growth(results, method, conditions)]
         for method in ("AD-PSGD", "AD-PSGD, strict", "all-reduce", "D-PSGD", "parameter server")
     ]
-    if what == "worker":
-        for method, times in PUBLISHED.items():
-            growth = 100 * (float(times[-1]) / float(times[0]) - 1)
-            label = f"*{method}: published (quoted from memory; compare the trend only)*"
-            rows.append([label, *times, f"{growth:+.1f} %"])
     return markdown(["method", "none", *(f"{x}×" for x in SLOW), "growth to 100×"], rows)
 
 
