@@ -144,7 +144,8 @@ def make_mesh(
     """Creates a device mesh for `on_mesh`.
 
     The mesh may span hosts and TPU slices. The axes "local", "data" and "model" stay within one
-    host if they fit, and otherwise within one slice if they fit.
+    host if they fit. On TPUs, where a slice can span several hosts, axes that are too large for one
+    host stay within one slice if possible.
 
     Args:
       node: The number of nodes, or of hosts if `local` is greater than 1.
@@ -154,7 +155,8 @@ def make_mesh(
       devices: At least node × local × data × model devices. The default is `jax.devices()`.
 
     Returns:
-      A mesh with the axis "node", followed by those of "local", "data" and "model" that exceed 1.
+      A mesh with the axis "node", followed by those of "local", "data" and "model" whose size
+      exceeds 1.
 
     Raises:
       ValueError: If there are too few devices.

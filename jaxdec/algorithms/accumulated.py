@@ -1,4 +1,4 @@
-"""Adam whose moments accumulate over a window of steps."""
+"""A variant of Adam that updates its stored moments from the mean gradient of several steps."""
 
 from typing import NamedTuple
 

@@ -1,4 +1,4 @@
-"""Decentralized AdamW, plain and with accumulated moments."""
+"""Decentralized AdamW, and a variant that updates its stored moments only every few steps."""
 
 import optax
 

@@ -81,16 +81,17 @@ def stepped(
 ) -> optax.GradientTransformationExtraArgs:
     """Builds an optax transform from an algorithm's step function.
 
-    The transform counts steps, evaluates the learning rate schedule, chooses the gossip round, and
+    The transform counts steps, evaluates the learning rate schedule, chooses the mixing matrix, and
     casts gradients to the dtypes of the parameters.
 
     Args:
       name: The algorithm's name, for error messages.
       init_fn: Maps parameters to the algorithm's initial state.
-      step_fn: Maps (gradients, state, parameters, learning rate, phase, key) to (updates, state).
+      step_fn: Maps (gradients, state, parameters, learning rate, step number, PRNG key) to
+        (updates, state).
       learning_rate: The learning rate γ, a number or an optax schedule.
-      explicit_phase: Whether the `phase` (step number) passed to `update` always selects the gossip
-        round. If False, the transform uses its own step count inside `optax.MultiSteps`.
+      explicit_phase: Whether the `phase` (step number) passed to `update` always selects the mixing
+        matrix. If False, the transform uses its own step count inside `optax.MultiSteps`.
     """
 
     def init(params: optax.Params) -> SteppedState:
@@ -120,7 +121,7 @@ def stepped(
 def compressor(
     algorithm: str, gossip: Gossip, consensus_rate: float, name: str | None, keep: float | None
 ) -> wire.Format:
-    """Validates the arguments of a compressed algorithm and returns its compressor.
+    """Validates the arguments of an algorithm that compresses messages, and returns the compressor.
 
     `name` selects the compressor, and `keep` is the fraction of entries to send. `consensus_rate`
     is the gossip step size. `algorithm` names the caller in error messages.

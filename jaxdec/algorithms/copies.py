@@ -88,7 +88,7 @@ def mix(
     """Gossips the copies of the parameters in an optimizer state, and returns the new state.
 
     `copies` maps the leaf index of each copy in `state` to the index of its parameter leaf. `phase`
-    is the step number, which selects the gossip round.
+    is the step number, which selects the mixing matrix.
     """
     if not copies:
         return state

@@ -17,12 +17,13 @@ def decentralize(
 
     Let u(G; X) be the update of `inner` for gradients G at parameters X, and W the mixing matrix.
 
-    - "awc", adapt while communicating: X⁺ = W X + u(G; W X). The exchange is independent of the
-      gradient and overlaps with its computation; decoupled decay acts on the mixed parameters.
+    - "awc", adapt while communicating: X⁺ = W X + u(G; W X). Gossip does not depend on the
+      gradient, and overlaps with its computation. Decoupled weight decay acts on W X.
     - "atc", adapt, then combine: X⁺ = W (X + u(G; X)).
 
     `update` raises ValueError if `inner` recomputes parameters from their initial values. It also
-    does so if the graph is time-varying, `phase` is omitted, and `inner` has no step counter.
+    does so if the graph is time-varying, the step number `phase` is omitted, and `inner` has no
+    step counter.
 
     Args:
       inner: An optax optimizer. Its state stays local to each node, except that evolving copies of

@@ -28,7 +28,7 @@ def local_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of `dmsgd`: m ← β m; X⁺ = W (X − m).
 
     The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
-    mixing matrix.
+    mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
     """
     del mu
     eye = _eye(W)
@@ -39,7 +39,7 @@ def awc_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of `awc_dmsgd`: m ← β m; X⁺ = W X − m.
 
     The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
-    mixing matrix.
+    mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
     """
     del mu
     eye = _eye(W)
@@ -50,7 +50,7 @@ def averaged_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of `da_dmsgd`: m ← W β m; X⁺ = W (X − m).
 
     The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
-    mixing matrix.
+    mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
     """
     del mu
     return np.block([[W, -beta * W @ W], [0 * W, beta * W]])
@@ -60,7 +60,7 @@ def quasi_global(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of `qg_dmsgd`: X⁺ = W (X − β m); m ← μ m + (1 − μ)(X − X⁺).
 
     The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
-    mixing matrix.
+    mixing matrix, β (`beta`) the momentum coefficient, and μ (`mu`) the decay rate of m.
     """
     eye = _eye(W)
     return np.block(
@@ -72,7 +72,7 @@ def d2(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the matrix that advances the D² algorithm (`d2_dmsgd`) by a step with zero gradient.
 
     The step is X⁺ = W (2X − X₋), where W is the mixing matrix, and X₋, X and X⁺ are the previous,
-    current and next parameters.
+    current and next parameters. The momentum coefficients `beta` and `mu` are unused.
     """
     del beta, mu
     eye = _eye(W)
@@ -83,6 +83,7 @@ def exact_diffusion(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the matrix that advances exact diffusion by one step with zero gradient.
 
     Exact diffusion is the D² algorithm (see `d2`) with the mixing matrix W replaced by (I + W)/2.
+    The momentum coefficients `beta` and `mu` are unused.
     """
     return d2((_eye(W) + W) / 2, beta, mu)
 
@@ -91,7 +92,8 @@ def momentum_tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the matrix that advances momentum tracking by one step with zero gradient.
 
     The step is m ← β m; X⁺ = W X − m + c; c ← W (c − m) + m. W is the mixing matrix, X holds the
-    parameters, m is the momentum, and c corrects m towards the mean momentum of all nodes.
+    parameters, m is the momentum, and c corrects m towards the mean momentum of all nodes. β
+    (`beta`) is the momentum coefficient, and `mu` is unused.
     """
     del mu
     eye, zero = _eye(W), 0 * W
@@ -102,7 +104,7 @@ def tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of gradient tracking: y ← W y; X⁺ = W (X − y).
 
     The matrix advances the parameters X and the estimate y of the mean gradient by one step with
-    zero gradient. W is the mixing matrix.
+    zero gradient. W is the mixing matrix. The momentum coefficients `beta` and `mu` are unused.
     """
     return averaged_momentum(W, 1.0, mu)
 
@@ -111,7 +113,7 @@ def decentlam(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of DecentLaM: v ← β v + X − W X; X⁺ = X − v.
 
     The matrix advances the parameters X and the momentum v by one step with zero gradient. W is the
-    mixing matrix.
+    mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
     """
     del mu
     eye = _eye(W)
@@ -122,7 +124,7 @@ def decentlam_nesterov(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of Nesterov DecentLaM: v ← β v + X − W X; X⁺ = W X − β v.
 
     The matrix advances the parameters X and the momentum v by one step with zero gradient. W is the
-    mixing matrix.
+    mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
     """
     del mu
     eye = _eye(W)

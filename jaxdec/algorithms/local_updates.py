@@ -18,9 +18,10 @@ from jaxdec.xla import dispatch, replicated
 
 
 class Sync(NamedTuple):
-    """Identifies one synchronization between nodes: which parameters are sent, in which round.
+    """Identifies one synchronization of a group of parameters between nodes.
 
     The parameters are divided into groups, called fragments, that are synchronized separately.
+    `fragment` is the group's index, and `round` counts its earlier synchronizations.
     """
 
     fragment: int
@@ -67,8 +68,8 @@ class SyncSchedule:
     def finished(self, step: int) -> Sync | None:
         """Returns the exchange of parameters whose result is applied in `step`, or None.
 
-        In the first `delay` steps, the result may have a negative `round`. Such an exchange would
-        have started before step 0, and has no effect.
+        In the first `delay` steps, the returned exchange may have a negative sequence number (its
+        field `round`). Such an exchange would have started before step 0, and has no effect.
         """
         return self.started(step - self.delay)
 
@@ -97,7 +98,8 @@ class SyncSchedule:
         result covers `every * len(rounds)` steps, after which the pattern repeats.
 
         Args:
-          rounds: For each gossip round in the graph's period, the index of the first equal round.
+          rounds: For each mixing matrix in the topology's repeating sequence, the index of the
+            first matrix that equals it.
         """
         first: dict[object, int] = {}
         phases = []
@@ -167,7 +169,7 @@ class LocalSteps:
         """Synchronizes one group of parameters between nodes by a step of the outer optimizer.
 
         The outer gradient is the group's value after the previous outer step (`state.anchor`) minus
-        its value after the local steps (`state.snapshot`). `round_` selects the gossip round. No
+        its value after the local steps (`state.snapshot`). `round_` selects the mixing matrix. No
         other method communicates.
 
         Returns:
@@ -232,7 +234,8 @@ class LocalSteps:
         """Returns the earliest step that runs the same code as `step`, to avoid recompilation.
 
         It also tells the enclosing `simulate` or `on_mesh` which steps can share a compiled
-        program. If the outer optimizer is not periodic, `step` is returned unchanged.
+        program. If the outer optimizer's code does not repeat after a fixed number of outer steps,
+        `step` is returned unchanged.
         """
         example = state._replace(snapshot=state.anchor)
         rounds = dispatch.period_of(lambda round_: self.exchange(example, round_, key))
@@ -254,9 +257,9 @@ def local_steps(
     """Creates an optimizer that communicates only once per `every` steps.
 
     Each node keeps a second copy z of its parameters x, called the anchor. After `every` steps of
-    `inner`, `outer` updates z with z − x as the gradient, and x is set to the new z. The graph
-    advances by one round per exchange. With Nesterov momentum on the complete graph, this is
-    DiLoCo.
+    `inner`, `outer` updates z with z − x as the gradient, and x is set to the new z. Nodes
+    communicate only in this outer step, called an exchange. Each exchange uses the topology's next
+    mixing matrix. With Nesterov momentum on the complete graph, this is DiLoCo.
 
     Pass the step number to `update` as `phase`. With a Python int, the steps between exchanges
     contain no collective, and `simulate` and `on_mesh` compile them only once. Without `phase`, the
@@ -304,8 +307,8 @@ def local_steps(
     def update(*args: Any, **kwargs: Any) -> tuple[optax.Updates, LocalStepsState]:
         if stack_inspection.completed_steps() is not None:
             raise ValueError(
-                "optax.MultiSteps around local_steps would discard exchanges; move it inside, as "
-                "in local_steps(optax.MultiSteps(inner, k), outer, every=k * steps)"
+                "optax.MultiSteps around local_steps would discard outer steps; move it inside, "
+                "as in local_steps(optax.MultiSteps(inner, k), outer, every=k * steps)"
             )
         return local.update(*args, **kwargs)
 

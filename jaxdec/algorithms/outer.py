@@ -1,9 +1,9 @@
 """Outer optimizers, which combine the nodes' models after a series of local steps.
 
-Pass one to `local_steps`. In each exchange, a node sends one model to each neighbour.
+Pass one to `local_steps`. In each outer step, a node sends one model to each neighbour.
 
 In the formulas, z is a node's parameters after the previous outer step, x its parameters after the
-local steps, d = z − x the outer gradient, and W the mixing matrix of the exchange.
+local steps, d = z − x the outer gradient, and W the mixing matrix of the outer step.
 """
 
 from collections.abc import Callable

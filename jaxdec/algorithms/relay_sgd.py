@@ -111,10 +111,10 @@ def relay_sgd(
 def _weights(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
     """Returns two arrays of weights with which RelaySGD combines the models that a node receives.
 
-    A gossip round consists of several exchanges, each of which delivers at most one model to a
-    node. Entry [s, r, i] of the first array is the weight of the model from exchange r in the
-    message that node i sends in exchange s. Entry [r, i] of the second array is the weight of that
-    model in node i's new parameters.
+    A gossip step consists of several `ppermute` calls, each of which delivers at most one model to
+    a node. Consider the model that node i receives in call r. Entry [s, r, i] of the first array is
+    its weight in the message that node i sends in call s. Entry [r, i] of the second array is its
+    weight in node i's new parameters.
     """
     if not trees.is_tree(topology):
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Selects the gossip round for an optimizer update."""
+"""Selects which mixing matrix of a time-varying topology an optimizer update uses."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ COUNTING = (
 def round_of(
     gossip: Gossip, phase: int | jax.Array | None, state: optax.OptState
 ) -> int | jax.Array:
-    """Returns the step number that selects the gossip round of an update.
+    """Returns the step number that selects the mixing matrix for an optimizer update.
 
     This is `phase` if given, and otherwise the step count in `state`. An enclosing
     `optax.MultiSteps` keeps only every k-th update, so its own count takes precedence unless
@@ -58,9 +58,9 @@ def round_of(
     steps = _steps(state)
     if steps is None:
         raise ValueError(
-            f"update needs a step number, because {gossip.topology.name} has {rounds} rounds; "
-            "call update(..., phase=step), or give the optimizer a schedule, whose state "
-            "counts steps: learning_rate=optax.constant_schedule(0.1)"
+            f"update needs a step number, because {gossip.topology.name} has {rounds} "
+            "mixing matrices; call update(..., phase=step), or give the optimizer a schedule, "
+            "whose state counts steps: learning_rate=optax.constant_schedule(0.1)"
         )
     return replicated.assume_equal(steps)
 

@@ -49,7 +49,8 @@ def sgp(
       An optax transform, whose `update` must be called inside a per-node function.
 
     Raises:
-      ValueError: If a hyperparameter is out of range, or an unbalanced graph has a `wire_dtype`.
+      ValueError: If a hyperparameter is out of range, or `gossip` has a `wire_dtype` and its mixing
+        matrices are not doubly stochastic.
 
     Examples:
       >>> import jax.numpy as jnp, jaxdec

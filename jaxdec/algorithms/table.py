@@ -47,7 +47,8 @@ class Row(NamedTuple):
       has_exact_means: Whether the topology must include periodic global averages.
       nesterov: The replacement for `zero_gradient` with `nesterov=True`, if the algorithm has that
         option.
-      depends_on_members: Whether its state holds sums over nodes, which a lost node invalidates.
+      depends_on_members: Whether its state holds sums over nodes, which become wrong if a node
+        leaves the run.
       push_sum: Whether it accepts mixing matrices that are only column-stochastic.
       needs_tree: Whether the graph must be a static undirected tree.
     """
@@ -256,7 +257,7 @@ def bytes_sent(
       name: A key of `NAMES`.
       gossip: The gossip operator.
       params: One node's parameters.
-      phase: The step number, which selects the gossip round.
+      phase: The step number, which selects the mixing matrix.
       compressor: The name of the compressor, for `choco` and `deep_squeeze`.
       keep: The fraction of entries that the compressor sends.
 

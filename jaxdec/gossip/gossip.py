@@ -44,7 +44,7 @@ class Gossip:
     nodes that nearly agree, so rounding errors do not make the mean drift.
 
     A global average (`topology.complete`, or the averaging steps of `topology.with_mean`) runs as
-    one `psum` instead of n − 1 exchanges. It preserves the mean up to float32 rounding.
+    one `psum` instead of one `ppermute` per peer. It preserves the mean up to float32 rounding.
 
     Args:
       topology: The communication graph over all replicas.
@@ -118,9 +118,10 @@ class Gossip:
 
         Args:
           tree: This node's pytree of floating-point arrays.
-          phase: The step number, which selects the round of the topology. A Python int compiles
-            only that round. A traced integer, which must be equal on all nodes, compiles all rounds
-            into a `lax.switch`, which cannot overlap with computation.
+          phase: The step number, which selects one of the topology's mixing matrices. With a Python
+            int, only the communication for that matrix is compiled. A traced integer must be equal
+            on all nodes. It selects the matrix with a `lax.switch`, which cannot overlap with
+            computation.
           key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
 
         Returns:
@@ -134,7 +135,7 @@ class Gossip:
             # `optax.inject_hyperparams` calls every callable with the step count, as a schedule.
             if isinstance(tree, jax.Array) and jnp.issubdtype(tree.dtype, jnp.integer):
                 return self
-            raise TypeError("gossip(tree) needs a phase; call gossip(tree, phase=step)")
+            raise TypeError("gossip(tree) needs the step number; call gossip(tree, phase=step)")
         self._check_key(key)
         self._check_tree(tree)
         return self._select_round(self.round, phase, tree, key)
@@ -153,7 +154,7 @@ class Gossip:
 
         Args:
           tree: This node's pytree of floating-point arrays.
-          phase: The step number, which selects the round of the topology.
+          phase: The step number, which selects the topology's mixing matrix.
           key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
           piece: A pair (i, n). Every leaf is split into n chunks, and only chunk i is averaged.
 
@@ -194,12 +195,12 @@ class Gossip:
     ) -> tuple[PyTree, PyTree]:
         """Runs one gossip round with compressed messages.
 
-        This method ignores `wire_dtype` and does not support `local_axis`. A global average takes n
-        − 1 exchanges, because compressed messages cannot be summed by `psum`.
+        This method ignores `wire_dtype` and does not support `local_axis`. A global average over n
+        nodes takes n − 1 `ppermute` calls, because compressed messages cannot be summed by `psum`.
 
         Args:
           tree: This node's pytree of floating-point arrays.
-          phase: The step number, which selects the round of the topology.
+          phase: The step number, which selects the topology's mixing matrix.
           compressor: The compression operator q, a format from `jaxdec.wire`.
           key: A PRNG key for a randomized compressor, equal on all nodes and new in every call.
 
@@ -237,7 +238,7 @@ class Gossip:
 
         Args:
           tree: One node's arrays, or their shapes and dtypes.
-          phase: The step number, which selects the round of the topology.
+          phase: The step number, which selects the topology's mixing matrix.
           compressor: The compressor, if the round is run by the method `compressed`.
 
         Returns:
@@ -332,7 +333,8 @@ class Gossip:
     ) -> PyTree:
         """Calls `round_(phase, *operands)` with the step number `phase` as a Python int.
 
-        If `phase` is traced, a `lax.switch` chooses among the gossip rounds of the topology.
+        If `phase` is traced, a `lax.switch` chooses among the calls for the topology's different
+        mixing matrices.
         """
         topology = self.topology
         distinct = topology.distinct_phases
@@ -349,7 +351,10 @@ class Gossip:
         return lax.switch(jnp.asarray(index)[phase % topology.period], branches, *operands)
 
     def _mix_hierarchical(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
-        """Averages `x` within the host, gossips one shard per replica, and gathers the result.
+        """Runs hierarchical gossip on the array `x`, for hosts that hold several model replicas.
+
+        The replicas of a host average `x` by reduce-scatter, which leaves each with one shard. Each
+        replica gossips its shard with other hosts, and an all-gather then joins the shards.
 
         `links` holds the senders and mixing weights of the gossip round.
         """

@@ -17,8 +17,9 @@ from jaxdec.topology.core import Round
 def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
     """Sends an array between nodes according to a full or partial permutation.
 
-    On a mesh, nothing is sent to an idle node. `vmap` supports only full permutations, so there the
-    idle nodes are paired up and discard what they receive, including any NaN.
+    A node without a sender is called idle. On a device mesh, nothing is sent to it. `vmap` supports
+    only full permutations, so under `vmap` the idle nodes are paired up and discard what they
+    receive, including any NaN.
 
     Args:
       x: This node's array.
@@ -108,7 +109,10 @@ Links = list[Link] | None  # The exchanges of a round. None stands for a global 
 
 
 def links_of(exchanges: Round, axis_name: str) -> list[Link]:
-    """Returns a `Link`, with this node's mixing weight, for each exchange of a round."""
+    """Returns the senders and this node's mixing weight for each `ppermute` of a gossip step.
+
+    `exchanges` holds one pair (senders, weights of all nodes) per `ppermute`.
+    """
     found = []
     for source, weight in exchanges:
         mine: float | jax.Array = (
@@ -167,8 +171,8 @@ def difference(
 
     Args:
       own: This node's decoded message q_i, in float32 or wider.
-      received: For each exchange, the neighbour's decoded message q_j, this node's weight w_j, and
-        the weights of all nodes as Python numbers (`Exchange.weight`).
+      received: One tuple per received message. It holds the neighbour's decoded message q_j, this
+        node's weight w_j, and the weights of all nodes as Python numbers (`Exchange.weight`).
       is_lossy: Whether the wire format loses precision. If so, each term is rounded in a way that
         preserves the mean over nodes. See `Gossip`.
     """

@@ -14,8 +14,8 @@ class Delivered(Gossip):
     That result, `delta`, is the weighted average over the node and its neighbours minus the node's
     own value.
 
-    This object names no node axes, so the `allreduce` optimizer treats gradients as already
-    averaged.
+    Its list of mesh axes to average over (`axes`) is empty, so the `allreduce` optimizer treats
+    gradients as already averaged.
     """
 
     delta: PyTree = None

@@ -31,7 +31,7 @@ def completed_steps() -> jax.Array | None:
 
 
 def check_none_skips(axes: Collection[str]) -> None:
-    """Checks that no enclosing wrapper can skip this call on only some of the nodes.
+    """Checks that no enclosing wrapper or branch can make only some nodes skip a gossip step.
 
     Args:
       axes: The names of the node axes.

@@ -2,8 +2,8 @@
 
 q(x) denotes the value of x after encoding and decoding. The wire formats of `Gossip` round every
 entry. The compressors of `choco` and `deep_squeeze` may also drop entries. A message is a single
-array, so an exchange needs one `ppermute` per leaf. All nodes use the same PRNG key, so equal
-arrays produce equal messages.
+array, so sending a model to one neighbour needs one `ppermute` per leaf. All nodes use the same
+PRNG key, so equal arrays produce equal messages.
 """
 
 import dataclasses

@@ -3,10 +3,10 @@
 Start it like the run itself, for example: jaxdec launch --processes=2 --devices=4 check
 --config=quickstart
 
-It runs every gossip exchange of the topology and an all-reduce, checks their results against NumPy,
-and times them. Then it times each link between two processes, and training steps with and without
-gossip. It writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and 2 if the config
-cannot run.
+It runs every `ppermute` that the topology's gossip uses and an all-reduce, checks their results
+against NumPy, and times them. Then it times each link between two processes, and training steps
+with and without gossip. It writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and
+2 if the config cannot run.
 
 --sizes=64,1024,16384,65536 lists the message sizes in KiB. --repeats=10 sets the number of timings
 per size, of which the fastest is used. --steps=20 sets the number of training steps to time. A link
@@ -58,7 +58,9 @@ def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
 def links(
     found: Sequence[tuple[int, ...]], process_of: Sequence[int]
 ) -> dict[tuple[int, int], tuple[int, ...]]:
-    """Returns a permutation that tests each link, keyed by (sending process, receiving process).
+    """Returns, for each pair of communicating processes, a permutation that tests only their link.
+
+    The keys are (sending process, receiving process).
 
     Each result is one of the permutations in `found`, reduced to the messages that cross the link.
     The one with the most such messages is chosen. Entry i of a permutation is the node from which
@@ -282,7 +284,9 @@ def main(_: Sequence[str]) -> None:
     given = flags.FLAGS
     with command.connected("spmd"):
         if not given.sizes or not all(size.isdecimal() and int(size) for size in given.sizes):
-            raise ConfigError(f"--sizes={','.join(given.sizes)} must list KiB, such as 64,1024")
+            raise ConfigError(
+                f"--sizes={','.join(given.sizes)} must list message sizes in KiB, such as 64,1024"
+            )
         sizes = [1024 * int(size) for size in given.sizes]
         code = check(command.CONFIG.value, sizes, given.repeats, given.steps, given.slow)
     sys.exit(code)

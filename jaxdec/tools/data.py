@@ -48,13 +48,15 @@ PREPARABLE: dict[str, Preparable] = {
 def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> Table:
     """Prepares a dataset if necessary, and returns a table of its splits."""
     if name == "digits":
-        raise DataError("digits comes with jaxdec; there is nothing to prepare")
+        raise DataError("the dataset digits comes with jaxdec; there is nothing to prepare")
     if name == token_files.NAME:
-        raise DataError(f"tokens needs {token_files.NEEDS}")
+        raise DataError(
+            f"there is nothing to prepare; the dataset tokens needs {token_files.NEEDS}"
+        )
     if name not in PREPARABLE:
         raise DataError(f"{name!r} is unknown; {errors.suggestion(name, PREPARABLE)}")
     if source is not None and not source.expanduser().exists():
-        raise DataError(f"--source={source} does not exist")
+        raise DataError(f"--source={source} does not exist; check the path")
     module = PREPARABLE[name]
     storage.local_path(data_dir, "--data_dir")
     if name == "stdlib" and source is not None:

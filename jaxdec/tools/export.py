@@ -1,7 +1,8 @@
 """Write a run's mean model to Orbax or safetensors: jaxdec export WORKDIR OUT.
 
-If a config file with task(config) defined the run, this executes its Python source, which is stored
-in the workdir's config.json. Export only workdirs that you trust.
+A config file can define its own model in a function task(config). For such a run, exporting
+executes that file's Python source, which is stored in the workdir's config.json. Export only
+workdirs that you trust.
 """
 
 import argparse

@@ -106,7 +106,10 @@ class Replay:
         return True
 
     def _ended(self, exchange: int) -> None:
-        """Notes that a worker finished an exchange, and frees the sent models once both have."""
+        """Records that one of the two workers of a pairwise average has completed it.
+
+        Once both have, the copies of the models that they sent each other are freed.
+        """
         if exchange in self._half_ended:
             del self._sent[exchange]
         self._half_ended ^= {exchange}
@@ -185,10 +188,10 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
 
 
 def _end(events: Sequence[Event], cut: int) -> int:
-    """Returns how many of a worker's events to replay to reach the "cut" event numbered `cut`.
+    """Returns how many of a worker's `events` to replay to reach one of its model copies.
 
-    A "cut" event records that the worker copied its model for a checkpoint or an evaluation. The
-    count includes that event.
+    A worker copies its model for each checkpoint or evaluation, and logs this as a numbered event.
+    `cut` is the number of the wanted copy. The count includes the event of that copy.
     """
     return next(
         i + 1 for i, event in enumerate(events) if event.kind == "cut" and event.number == cut

@@ -57,7 +57,7 @@ def read(path: str) -> list[tuple[Overrides, ConfigDict]]:
         raise ConfigError(str(error)) from error
     spec = importlib.util.spec_from_file_location("swept", path)
     if spec is None or spec.loader is None:
-        raise ConfigError(f"--config={path} is not a Python file")
+        raise ConfigError(f"--config={path} is not a Python file; pass a path that ends in .py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     if not hasattr(module, "sweep"):

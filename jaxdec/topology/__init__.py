@@ -51,7 +51,8 @@ def _from_matrices_by_name(n: int, matrices: Any) -> Topology:
     topology = from_matrices(matrices)
     if topology.n != n:
         raise ValueError(
-            f"topology from_matrices: matrices={matrices!r} are for n={topology.n} nodes, not {n}"
+            f"topology from_matrices: matrices={matrices!r} are for n={topology.n} nodes, not {n}; "
+            "use matrices with one row per node"
         )
     return topology
 

@@ -103,7 +103,7 @@ def _numbers(path: pathlib.Path, square: bool) -> np.ndarray:
     while body and not _VALUE.search(body[0][1]):
         _, heading = body.pop(0)
     if not body:
-        raise ValueError(f"{path} holds no numbers")
+        raise ValueError(f"{path} holds no numbers; write one row of numbers per line")
     separator = _separator(path, body)
     grid = [_cells(line, separator) for _, line in body]
     if square:
@@ -119,7 +119,7 @@ def _numbers(path: pathlib.Path, square: bool) -> np.ndarray:
         if len(cells) != len(rows[0]):
             raise ValueError(
                 f"{path}, line {number} has {len(cells)} numbers, but the first row has "
-                f"{len(rows[0])}"
+                f"{len(rows[0])}; give all rows the same length"
             )
     return np.array(rows)
 

@@ -66,7 +66,10 @@ def _factors(n: int, largest: int) -> list[int]:
 
 
 def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[Edges]:
-    """Returns rounds that average `nodes` exactly, along one axis of a grid per round.
+    """Returns a sequence of gossip steps after which all `nodes` hold their exact mean.
+
+    The nodes are arranged in a multi-dimensional grid, and each step averages along one grid axis.
+    A node has at most `k` neighbours per step.
 
     The number of nodes must have no prime factor above k + 1.
     """
@@ -98,8 +101,9 @@ def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
     Write the number of nodes in base k + 1, as Σ_l a_l (k+1)^{p_l} with digits a_l and decreasing
     powers p_l. This splits the nodes into groups V_l, each of a_l blocks of size (k+1)^{p_l}.
     First, every group averages internally. Then, for each l, every node of the later groups
-    exchanges with one node in each block of V_l. The weights give each block, and the remaining
-    nodes, the global mean. Finally, each block averages internally.
+    exchanges with one node in each block of V_l. The weights are chosen so that the mean of each
+    block then equals the global mean, as does the mean over the later groups. Finally, each block
+    averages internally.
     """
     parts: list[tuple[list[int], int]] = []
     start, left = 0, len(nodes)
@@ -131,7 +135,7 @@ def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
 
 
 def _in_parallel(schedules: Sequence[list[Edges]]) -> list[Edges]:
-    """Merges schedules with disjoint edges so that they run in parallel, round by round."""
+    """Merges gossip schedules that share no edges. Step t of the result runs step t of each."""
     length = max(map(len, schedules))
     return [
         {edge: w for rounds in schedules if r < len(rounds) for edge, w in rounds[r].items()}

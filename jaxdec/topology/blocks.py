@@ -26,7 +26,9 @@ class Edges(NamedTuple):
 
 
 def edges(topology: Topology, phase: int) -> Edges:
-    """Returns the nonzero entries of a round's mixing matrix, with the diagonal, sorted by row.
+    """Returns the nonzero entries of the topology's mixing matrix number `phase`, sorted by row.
+
+    The diagonal is included.
 
     Examples:
       >>> import jaxdec
@@ -46,7 +48,7 @@ def edges(topology: Topology, phase: int) -> Edges:
 
 
 def width(topology: Topology) -> int:
-    """Returns the smallest cyclic shift of the node indices that leaves every round unchanged.
+    """Returns the smallest cyclic shift of the node indices that changes no mixing matrix.
 
     Examples:
       >>> import jaxdec
@@ -69,7 +71,10 @@ def width(topology: Topology) -> int:
 
 
 def are_equal(one: Edges, other: Edges, tolerance: float) -> bool:
-    """Returns whether two rounds have the same edges, and the same weights within `tolerance`."""
+    """Returns whether two sparse mixing matrices have the same edges and weights.
+
+    The weights may differ by up to `tolerance`.
+    """
     return (
         np.array_equal(one.receiver, other.receiver)
         and np.array_equal(one.source, other.source)
@@ -81,8 +86,8 @@ def blocks(topology: Topology, width: int) -> np.ndarray:
     """Block-diagonalizes each mixing matrix of a topology by a Fourier transform over the nodes.
 
     `width` is a cyclic shift of the node indices that leaves the graph unchanged. The result has
-    the shape [blocks, period, b, b], where the block size b divides `width`. The mean over nodes
-    corresponds to the constant vector of block 0.
+    the shape [blocks, period, b, b], where the block size b divides `width`. Block 0 belongs to
+    frequency zero. Its all-ones vector represents the state in which all nodes agree.
     """
     n = topology.n
     rows = np.zeros((1, topology.period, width, n))

@@ -36,11 +36,12 @@ Round = tuple[Exchange, ...]
 
 @dataclasses.dataclass(frozen=True)
 class Topology:
-    """A periodic sequence of mixing matrices W_0, W_1, …, stored as rounds of exchanges.
+    """A repeating sequence of mixing matrices W_0, W_1, …, stored as the messages that nodes send.
 
-    At step t, node i replaces its model x_i by Σ_j W_t[i, j] x_j. A round lists the exchanges that
-    deliver the x_j, and the self-weight W_t[i, i] is one minus their weights. A phase is the index
-    of a round within the period.
+    At step t, node i replaces its model x_i by Σ_j W_t[i, j] x_j. Each matrix is stored as a
+    "round", which is a tuple of `Exchange` objects. An `Exchange` is one `ppermute`, in which each
+    node sends to at most one other. The self-weight W_t[i, i] is one minus the weights of the
+    models that node i receives. A "phase" is the index of a matrix in the sequence.
 
     Args:
       name: A name for logs and plots, usually the constructor with its arguments.
@@ -89,7 +90,9 @@ class Topology:
         if self.n < 1:
             raise ValueError(f"topology {self.name}: n={self.n} must be at least 1")
         if not self.rounds:
-            raise ValueError(f"topology {self.name}: it has no rounds; period must be at least 1")
+            raise ValueError(
+                f"topology {self.name}: it has no mixing matrices; period must be at least 1"
+            )
         for phase, exchanges in enumerate(self.rounds):
             _check_round(
                 exchanges,
@@ -100,13 +103,13 @@ class Topology:
         for phase in self.means:
             if np.abs(self.matrix(phase) - 1 / self.n).max() > TOLERANCE:
                 raise ValueError(
-                    f"topology {self.name}: phase {phase} is marked as a global average, but "
-                    "its weights are not 1/n; remove it from means"
+                    f"topology {self.name}: matrix {phase} is marked as a global average, but "
+                    "its weights are not 1/n; remove its index from the argument means"
                 )
 
     @property
     def period(self) -> int:
-        """The number of steps after which the rounds repeat."""
+        """The number of steps after which the mixing matrices repeat."""
         return len(self.rounds)
 
     def matrix(self, step: int) -> np.ndarray:
@@ -127,16 +130,16 @@ class Topology:
         )
 
     def is_mean(self, phase: int) -> bool:
-        """Returns whether the gossip round with index `phase` is marked as a global average."""
+        """Returns whether mixing matrix number `phase` is marked as an average over all nodes."""
         return phase % self.period in self.means
 
     def messages(self, phase: int) -> int:
-        """Returns the total number of messages that the nodes send in a round."""
+        """Returns the total number of messages that nodes send for mixing matrix number `phase`."""
         exchanges = self.rounds[phase % self.period]
         return sum(s != i for exchange in exchanges for i, s in enumerate(exchange.source))
 
     def phase(self, step: int) -> int:
-        """Returns the index of the first gossip round in the period that equals that of `step`.
+        """Returns the earliest step that uses the same mixing matrix as `step`.
 
         Steps with the same result can share a compiled training step.
 
@@ -150,9 +153,9 @@ class Topology:
 
     @property
     def distinct_phases(self) -> tuple[int, ...]:
-        """The index at which each distinct gossip round first occurs in the period.
+        """For each distinct mixing matrix of the topology, the first step that uses it.
 
-        A run compiles one training step for each of these rounds.
+        A run compiles one training step for each of these matrices.
         """
         return tuple(sorted(set(self._first_phases)))
 
@@ -187,7 +190,10 @@ def _check_round(exchanges: Round, n: int, by_sender: bool, where: str) -> None:
             )
         senders = source[source != receiver]
         if len(np.unique(senders)) != len(senders):
-            raise ValueError(f"{where}: source={source_} makes a node send twice in one exchange")
+            raise ValueError(
+                f"{where}: source={source_} makes a node send twice in one Exchange, which is a "
+                "single ppermute; move the second message to another Exchange"
+            )
         sent = np.where(source == receiver, 0.0, weight)
         total += np.bincount(source, sent, n) if by_sender else sent
     if np.any(total > 1 + TOLERANCE):
@@ -198,12 +204,18 @@ def _check_round(exchanges: Round, n: int, by_sender: bool, where: str) -> None:
 
 
 def offsets_round(n: int, offsets: Iterable[int], weight: float) -> Round:
-    """Returns a round in which node i receives from node (i − o) mod n for each offset o."""
+    """Returns a gossip step in which node i receives from node (i − o) mod n for each offset o.
+
+    Every received model has the mixing weight `weight`.
+    """
     return tuple(Exchange(tuple((i - offset) % n for i in range(n)), weight) for offset in offsets)
 
 
 def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -> Round:
-    """Returns a round in which the nodes of each pair average, and all other nodes are idle."""
+    """Returns a gossip step in which the nodes of each pair average, and all others are idle.
+
+    `weight` is the mixing weight that a node gives to its partner.
+    """
     source = list(range(n))
     for i, j in pairs:
         source[i], source[j] = j, i
@@ -264,13 +276,17 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
         if matrix.shape != (n, n):
             raise ValueError(f"matrix {phase} has shape {matrix.shape}; expected ({n}, {n})")
         if not np.all(np.isfinite(matrix)) or matrix.min() < -GIVEN_TOLERANCE:
-            raise ValueError(f"matrix {phase} has a negative or non-finite weight {matrix.min()}")
+            raise ValueError(
+                f"matrix {phase} has a negative or non-finite weight {matrix.min()}; "
+                "use mixing weights from 0 to 1"
+            )
         sums = matrix.sum(axis=1)
         row = np.abs(sums - 1).argmax()
         off = abs(sums[row] - 1)
         if off > GIVEN_TOLERANCE and off > _rounding(matrix):
             raise ValueError(
-                f"matrix {phase} is not stochastic: row {row} sums to {sums[row]}, not 1"
+                f"matrix {phase} is not stochastic: row {row} sums to {sums[row]}, not 1; "
+                "divide each row by its sum"
             )
         rounds.append(exchanges_of(_repaired(matrix)))
     return tuple(rounds)
@@ -297,10 +313,10 @@ def _repaired(matrix: np.ndarray) -> np.ndarray:
 
 
 def exchanges_of(matrix: np.ndarray) -> Round:
-    """Splits a mixing matrix into exchanges, in each of which a node has one sender at most.
+    """Splits the messages that a mixing matrix requires into sets that each fit one `ppermute`.
 
-    A node also sends at most once per exchange. The method is bipartite edge colouring, with
-    König's alternating paths.
+    Within a set, each node sends at most once and receives at most once. The method is bipartite
+    edge colouring, with König's alternating paths.
     """
     n = len(matrix)
     support = (np.abs(matrix) > 1e-15) & ~np.eye(n, dtype=bool)

@@ -83,9 +83,9 @@ def random_directed(n: int, probability: float | None = None, seed: int = 0) -> 
 def drop_links(topology: Topology, probability: float, period: int = 8, seed: int = 0) -> Topology:
     """Removes links at random from each round, to model an unreliable network.
 
-    The mixing weight of a failed link is added to the sender's self-weight. In a symmetric round, a
-    link fails in both directions, so the matrix stays doubly stochastic. A directed round becomes
-    only column-stochastic, and then needs stochastic gradient push (`sgp`).
+    The mixing weight of a failed link is added to the sender's self-weight. If a mixing matrix is
+    symmetric, a link fails in both directions, so the matrix stays doubly stochastic. An asymmetric
+    matrix becomes only column-stochastic, and then needs stochastic gradient push (`sgp`).
 
     Args:
       topology: The graph without failures.

@@ -36,7 +36,8 @@ def on_disagreement(topology: Topology, step: Step) -> Period:
     Args:
       topology: The communication graph.
       step: Maps a mixing matrix W to the algorithm's block transition matrix. Each block must be a
-        polynomial in W of degree at most two, so that three evaluations determine it.
+        polynomial in W of degree at most two. Its coefficients are found by calling `step` three
+        times.
     """
     at_zero, at_one, at_minus = step(np.array([0.0, 1.0, -1.0])[:, None, None])
     linear, quadratic = (at_one - at_minus) / 2, (at_one + at_minus) / 2 - at_zero
@@ -57,7 +58,7 @@ def on_disagreement(topology: Topology, step: Step) -> Period:
 
 
 def _mixing(topology: Topology, phase: int) -> Callable[[np.ndarray], np.ndarray]:
-    """Returns a function that applies the mixing matrix of round `phase` to a stack of arrays.
+    """Returns a function that applies mixing matrix number `phase` to a stack of arrays.
 
     The arrays must have zero mean over nodes.
     """

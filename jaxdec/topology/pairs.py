@@ -1,6 +1,7 @@
 """Bipartite graphs for asynchronous averaging.
 
-Active workers send requests and passive workers answer them, which rules out deadlock.
+Workers on one side of the graph only request averages, and workers on the other side only answer.
+This rules out deadlock.
 """
 
 import dataclasses
@@ -84,7 +85,8 @@ def _join(graph: "networkx.Graph", active: list[int], passive: list[int]) -> Non
 def pairs(topology: Topology) -> Pairs:
     """Splits a topology's nodes into those that request averages and those that answer.
 
-    The result is a bipartite graph with the edges of all rounds. Node 0 is on the requesting side.
+    The result is a bipartite graph with every edge that the topology uses at any step. Node 0 is on
+    the requesting side.
 
     Raises:
       ValueError: If the graph has only one node, is not connected, or is not bipartite.

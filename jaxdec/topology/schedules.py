@@ -192,9 +192,9 @@ def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
 
 
 def _flatten(outer: Topology, phase: int, local: int) -> Round:
-    """Expands a round between hosts into the equivalent exchanges between their replicas.
+    """Converts one gossip step between hosts into the equivalent messages between their replicas.
 
-    `outer` is the topology between hosts, `phase` the index of its gossip round, and `local` the
+    `outer` is the topology between hosts, `phase` the index of its mixing matrix, and `local` the
     number of replicas per host.
     """
 
@@ -309,11 +309,13 @@ def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Pa
 
     Args:
       matrices: An [n, n] array or DataFrame, a sequence of them, or the path of a .npy, .mat or
-        text file. Rows must be non-negative and sum to one, within 1e-6 or the error of rounding
-        all weights to two or more digits. Diagonal entries are adjusted to make the sums exact.
+        text file. Rows must be non-negative and sum to one, to within 1e-6. If all weights are
+        rounded to two or more digits, such as 0.33, that rounding error is accepted too. Diagonal
+        entries are adjusted to make the sums exact.
 
     Returns:
-      A topology that cycles through the matrices, with the fewest possible exchanges per round.
+      A topology that cycles through the matrices, with the fewest possible `ppermute` calls per
+      step.
 
     Raises:
       ValueError: If the file cannot be read, or a matrix is not square and row-stochastic.

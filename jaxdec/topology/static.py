@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 def at_least(name: str, value: int, least: int, field: str = "n") -> None:
-    """Raises ValueError if an argument of the topology `name` is less than `least`."""
+    """Raises ValueError if `value` is less than `least`.
+
+    The message names the topology (`name`) and its argument (`field`).
+    """
     if value < least:
         raise ValueError(f"topology {name}: {field}={value} must be at least {least}")
 

@@ -75,11 +75,13 @@ INTERLEAVE_ARGS: dict[str, dict[str, Any]] = {
 
 
 def buckets(platform: str, exchanges: int) -> int:
-    """Returns the number of flat buckets in which to send a model, or 0 for no packing.
+    """Returns the number of flat arrays (buckets) into which a model is packed for sending.
+
+    A result of 0 means that each parameter array is sent separately.
 
     Args:
       platform: "cpu", "gpu" or "tpu".
-      exchanges: The largest number of exchanges (`ppermute` calls per array) in any gossip round.
+      exchanges: The largest number of `ppermute` calls per array in any one gossip step.
 
     Examples:
       >>> from jaxdec.xla.compiler import buckets
@@ -93,11 +95,12 @@ def buckets(platform: str, exchanges: int) -> int:
 def parts(platform: str, exchanges: int, size: float) -> int:
     """Returns the number of consecutive transfers in which gossip should send a model.
 
-    This applies when gossip overlaps with the gradient computation.
+    Each transfer carries a part of the model. The result is meant for steps in which gossip
+    overlaps with the gradient computation.
 
     Args:
       platform: "cpu", "gpu" or "tpu".
-      exchanges: The largest number of exchanges (`ppermute` calls per array) in any gossip round.
+      exchanges: The largest number of `ppermute` calls per array in any one gossip step.
       size: The bytes of parameters per device.
 
     Examples:
@@ -113,12 +116,13 @@ def parts(platform: str, exchanges: int, size: float) -> int:
 def in_groups(rounds: Iterable[Iterable[Sequence[int]]]) -> bool:
     """Returns whether XLA can safely use one communicator per group of exchanging devices.
 
-    An exchange is one `ppermute`, and a group is a set of devices that its transfers connect. Every
-    device must take part in every exchange. If two exchanges of a gossip round have one group in
-    common, all of their groups must be the same. Otherwise XLA deadlocks (openxla/xla#44530).
+    Each `ppermute` divides the devices into groups that are connected by its transfers. Two
+    conditions must hold. First, every device takes part in every `ppermute`. Second, any two
+    `ppermute` calls of one gossip step have either all their groups in common or none. Otherwise
+    XLA deadlocks (openxla/xla#44530).
 
     Args:
-      rounds: For each exchange of each round, the device from which each device receives.
+      rounds: Device i receives from device `rounds[t][k][i]` in `ppermute` k of gossip step t.
 
     Examples:
       >>> from jaxdec.xla.compiler import in_groups

@@ -11,9 +11,10 @@ from jax.sharding import AxisType
 def arrange(devices: Sequence[jax.Device], shape: Sequence[int]) -> np.ndarray:
     """Arranges devices so that the trailing mesh axes use the fastest links.
 
-    XLA treats every GPU or CPU host as a slice of its own, and `jax.make_mesh` accepts only one
-    slice. Here the slices follow each other along the first axis. The devices that share an index
-    on that axis are on one host if they fit, and otherwise in one slice if they fit.
+    Unlike `jax.make_mesh`, this function accepts devices from several TPU slices, or from several
+    GPU or CPU hosts. These slices or hosts follow each other along the first mesh axis. Devices
+    that share an index on that axis are placed on one host if they fit. On TPUs, where a slice can
+    span several hosts, a group that is too large for one host is kept in one slice if possible.
 
     Args:
       devices: At least as many devices as the mesh needs.
@@ -53,7 +54,7 @@ def _order_slice(devices: list[jax.Device], inner: Sequence[int]) -> np.ndarray:
 
 
 def _stays_on_hosts(devices: np.ndarray, size: int) -> bool:
-    """Returns whether each run of `size` devices belongs to a single process."""
+    """Returns whether each block of `size` consecutive devices belongs to a single process."""
     processes = np.reshape([device.process_index for device in devices], (-1, size))
     return bool(np.all(processes == processes[:, :1]))
 

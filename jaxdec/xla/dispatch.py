@@ -1,4 +1,4 @@
-"""Calls compiled per-node functions, with one executable per distinct gossip round."""
+"""Calls jitted per-node functions, compiling once for each mixing matrix of the topology."""
 
 import contextlib
 import dataclasses
@@ -18,7 +18,7 @@ from jaxdec.xla.compiler import Options
 
 
 class Schedule(Protocol):
-    """The part of `Topology` that tells which steps have the same gossip round."""
+    """The methods of `Topology` that tell which training steps use the same mixing matrix."""
 
     @property
     def period(self) -> int: ...
@@ -51,9 +51,9 @@ _used_topologies: ContextVar[list[Schedule] | None] = ContextVar("used_topologie
 
 
 def record_topology(topology: Schedule) -> None:
-    """Records that the function being traced selects a gossip round of `topology` by step number.
+    """Records that the function being traced picks a mixing matrix of `topology` by step number.
 
-    Steps that select the same round can then share one compiled program.
+    Steps that pick the same matrix can then share one compiled program.
     """
     used = _used_topologies.get()
     if used is not None and topology not in used:
@@ -93,10 +93,10 @@ def period_of(f: Callable[[int], Any]) -> int | None:
 
 
 class Lifted:
-    """A jitted function with a static `phase` keyword, which may be the step number.
+    """A jitted function that takes the training step number as an optional static keyword, `phase`.
 
-    Steps that select the same gossip round share one executable, provided that the function uses
-    `phase` for nothing else.
+    A new step number need not cause a recompilation. Steps with the same mixing matrix share one
+    executable, provided that the function uses `phase` only to select that matrix.
 
     Args:
       lifted: The function, which takes arrays with a leading node axis.
@@ -180,7 +180,7 @@ class Lifted:
         return tuple(topology.phase(phase) for topology in self._topologies)
 
     def _canonical_phase(self, phase: int, args: Any, kwargs: dict[str, Any]) -> int:
-        """Returns an already compiled step number that runs the same code as step `phase`.
+        """Returns the number of a step whose compiled program can be reused for step `phase`.
 
         If there is none, `phase` itself is returned.
         """
@@ -192,9 +192,9 @@ class Lifted:
     def _phase_only_selects_rounds(
         self, first: int, phase: int, args: Any, kwargs: dict[str, Any]
     ) -> bool:
-        """Returns whether the function uses the step number only to select gossip rounds.
+        """Returns whether the function uses the step number only to select mixing matrices.
 
-        `first` and `phase` are two step numbers that select the same rounds. The function must
+        `first` and `phase` are two step numbers that select the same matrices. The function must
         lower to the same code for both, and may use the step number only modulo the period of a
         topology.
         """

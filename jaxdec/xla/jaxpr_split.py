@@ -20,7 +20,8 @@ class Halves(NamedTuple):
 
     Attributes:
       alone: The local stage, which each node runs by itself to compute intermediate values. Its
-        inputs are the node index, once per `axis_index` call, and then the arguments that it uses.
+        first `indices` inputs all receive the node's index. The remaining inputs are the original
+        arguments that it uses.
       indices: The number of `axis_index` calls in the original function.
       takes: For each original argument, whether the local stage uses it.
       together: The joint stage, which all nodes run together. It maps the intermediate values and
@@ -114,10 +115,11 @@ def _sub_jaxpr(
 
 
 def _before_min_cut(equations: Sequence[core.JaxprEqn], needed: set[Any]) -> list[core.JaxprEqn]:
-    """Returns the equations on the source side of a minimum cut of the dataflow graph.
+    """Splits `equations` in two where the fewest bytes cross, and returns the earlier part.
 
-    The cut separates matrix products and convolutions from the users of the variables in `needed`.
-    The capacity of an edge is the size of its array.
+    The earlier part contains all matrix products and convolutions. The variables in `needed` must
+    be available in the later part. The split is a minimum cut of the dataflow graph, in which the
+    capacity of an edge is the size of its array.
     """
     from scipy.sparse import csgraph, csr_array  # Slow to import.
 

@@ -33,7 +33,8 @@ def work_of(equation: core.JaxprEqn, flops_a_byte: float = 0) -> float:
 
     Args:
       equation: A jaxpr equation. Nested equations are included.
-      flops_a_byte: The minimum cost per byte read or written, to model memory-bound products.
+      flops_a_byte: A product counts as at least this many FLOPs per byte that it reads or writes.
+        This models products that are limited by memory bandwidth.
     """
     name, params = equation.primitive.name, equation.params
     operands: list[Any] = [v.aval for v in equation.invars]

@@ -38,10 +38,11 @@ def interleave_collectives(
 
     Args:
       step: A per-node function of arrays. Its keyword arguments are static.
-      edge: The share of computation for the first and for the last stage of a three-stage chain,
-        for use when those two stages have faster links than the middle one. An extra barrier
-        halfway through the computation keeps XLA from postponing all gradients until the middle
-        stage ends. If None, shares are proportional to the bytes sent.
+      edge: The fraction of the computation that overlaps with the first stage of a three-stage
+        chain. The last stage gets the same fraction. Use it when these two stages have faster links
+        than the middle one. It also adds a barrier halfway through the computation, so that XLA
+        cannot postpone all gradients until the middle stage ends. If None, each stage's fraction is
+        proportional to the bytes that it sends.
       prepares_again: Whether to recompute cheap inputs, such as slices and casts, for each stage
         instead of keeping them in memory.
     """
@@ -132,8 +133,8 @@ def _evaluate(
     def run_after(held: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> None:
         """Puts an optimization barrier on the variables `held`, and then evaluates `equations`.
 
-        With `prepares_again`, their cheap inputs, such as slices and casts, are recomputed after
-        the barrier instead of being kept in memory.
+        If the enclosing function's option `prepares_again` is set, the equations' cheap inputs,
+        such as slices and casts, are recomputed after the barrier instead of being kept in memory.
         """
         preparing = _ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
@@ -260,8 +261,9 @@ class _BarrierPositions:
         Returns the index of the equation that follows the barrier, and the variables to pass
         through the barrier.
 
-        Between two matrix products, the position whose variables are smallest is chosen: for
-        example, the per-example losses rather than the logits.
+        All positions between two matrix products have the same FLOP count. Several of them are
+        tried, and the one that passes the fewest bytes through the barrier is chosen. For example,
+        per-example losses are preferred to logits.
         """
         first = int(np.argmin(np.abs(self.done - work)))
         if first == 0:
@@ -301,7 +303,10 @@ class _BarrierPositions:
         return [v for i, v in enumerate(made) if frontier >> i & 1]
 
     def _union(self, bits: dict[Any, int], i: int) -> int:
-        """Returns the bitwise OR of the masks in `bits` over the inputs of equation `i`."""
+        """Returns the bitwise OR of the masks in `bits` over the inputs of equation `i`.
+
+        `bits` maps jaxpr variables to integer bit masks.
+        """
         found = 0
         for v in self._inputs[i]:
             found |= bits.get(v, 0)
@@ -321,8 +326,9 @@ def _starts(
     follows.
 
     If `edge` is given, the first and the last stage each overlap with that fraction of `work`.
-    Otherwise the computation is divided in proportion to the bytes that each stage sends, and the
-    last stage gets at least half of its proportion of `work`.
+    Otherwise the computation is divided in proportion to the bytes that each stage sends. The
+    optimizer update counts towards the last stage's share, but a last stage that sends a fraction p
+    of the bytes still overlaps with at least p/2 of `work`.
     """
     if edge is not None:
         return [0.0, *(work * np.linspace(1 - edge, edge, len(stages) - 1)[::-1]).tolist()]

@@ -52,7 +52,10 @@ def call(
 
 @jax.jit
 def assume_equal(count: jax.Array) -> jax.Array:
-    """Marks a step count as equal on all nodes, although each node stores its own copy."""
+    """Marks a step count as equal on all nodes, although each node stores its own copy.
+
+    The check for collectives that only some nodes would reach then accepts branches on `count`.
+    """
     return jax.lax.optimization_barrier(count)  # JAX would bypass a jitted identity.
 
 

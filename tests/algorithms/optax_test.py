@@ -70,7 +70,9 @@ def test_nnx_optimizer_advances_the_round():
 def test_missing_phase_without_a_step_counter_is_rejected():
     tx = jaxdec.algorithms.dsgd(CHANGING, 0.1)
     step = execution_modes.lift(lambda x: tx.update(x, tx.init(x), x)[0], "simulate", N)
-    with pytest.raises(ValueError, match=r"needs a step number, .* has 3 rounds; call update"):
+    with pytest.raises(
+        ValueError, match=r"needs a step number, .* has 3 mixing matrices; call update"
+    ):
         step(np.arange(N, dtype=np.float32))
 
 

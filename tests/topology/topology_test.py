@@ -247,7 +247,7 @@ def test_topologies_are_immutable_and_hashable():
             "already has a global average",
         ),
         (lambda: topologies.lazy(topologies.with_mean(topologies.ring(4), 2)), "with_mean"),
-        (lambda: topologies.Topology("none", 2, ()), "no rounds"),
+        (lambda: topologies.Topology("none", 2, ()), "no mixing matrices"),
         (
             lambda: topologies.Topology("twice", 3, ((topologies.Exchange((0, 0, 0), 0.5),),)),
             "send twice",

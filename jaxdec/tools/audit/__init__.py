@@ -64,14 +64,16 @@ class Audit:
     Attributes:
       target: the platform that was compiled for.
       options: the XLA options, which are the same as in training.
-      phases: the compiled step for each distinct gossip round.
-      least_host_bytes: for each round, a lower bound on the bytes that the busiest host sends.
+      phases: one compiled training step for each distinct mixing matrix of the topology, keyed by
+        the first step number that uses it.
+      least_host_bytes: for each entry of `phases`, a lower bound on the bytes that the busiest host
+        sends.
       allreduce: the same step with all-reduce instead of gossip. None if the comparison was
         skipped, or if the config already uses all-reduce.
       memory: the peak memory of initialization, the step and evaluation, or None if only the step
         was compiled.
-      cycle: the key in `phases` of each step in one period of the communication schedule. If nodes
-        take local steps between exchanges, those steps share one key.
+      cycle: for each step of the repeating communication schedule, the key of its program in
+        `phases`. Steps without communication share one key.
     """
 
     target: Target
@@ -86,7 +88,8 @@ class Audit:
     def per_step(self) -> dict[str, float] | None:
         """The predicted step time, wait for gossip and bytes sent per host, averaged over steps.
 
-        It is None if only some of the gossip rounds were compiled.
+        Each mixing matrix of the topology has its own compiled step. The value is None if the audit
+        compiled only some of them.
         """
         if set(self.cycle) != set(self.phases):
             return None
@@ -106,14 +109,14 @@ def audit(
     compares: bool = True,
     all_stages: bool = False,
 ) -> Audit:
-    """Compiles and analyzes the training step for each distinct gossip round.
+    """Compiles and analyzes the training step for each distinct mixing matrix of the topology.
 
     If batches have several shapes, the one with the longest sequences is used.
 
     Args:
       config: a complete config.
       target: the platform, from `targets.find`.
-      phases: the rounds to compile; None means all.
+      phases: the step numbers to compile. None compiles every distinct step.
       compares: whether to also compile an all-reduce baseline.
       all_stages: whether to also compile initialization and evaluation, and report their memory.
 
@@ -189,7 +192,7 @@ def _allreduce(config: ConfigDict) -> ConfigDict:
 
 
 def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compiled]:
-    """Compiles and analyzes the training step for each (run, gossip round index) in `steps`.
+    """Compiles and analyzes the training step for each (run, step number) in `steps`.
 
     The compilations run in parallel, since each mostly uses one core.
     """
@@ -242,14 +245,14 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
 
 
 def least_messages(topology: Topology, phase: int, hosts: tuple[int, ...]) -> int:
-    """Returns a lower bound on the number of models that the busiest host sends in a round.
+    """Returns a lower bound on the number of models that the busiest host sends in a step.
 
     Let W[a, b] be the block of the mixing matrix with the weights that the nodes of host a give to
     the nodes of host b. Host b must send host a at least rank(W[a, b]) model-sized messages.
 
     Args:
       topology: the communication topology.
-      phase: the index of the round.
+      phase: the index of the step's mixing matrix in the topology.
       hosts: the host of each node.
 
     >>> import jaxdec

@@ -114,7 +114,7 @@ class Module:
         if "is_scheduled=true" not in head:
             raise ValueError(
                 f"the HLO header lacks is_scheduled=true, so this is "
-                f"not the text of a scheduled module: {head[:60]!r}"
+                f"not the text of a scheduled module: {head[:60]!r}; pass compiled.as_text()"
             )
         self.computations: dict[str, dict[str, Instruction]] = {}
         self.entry = ""
@@ -186,7 +186,10 @@ class Module:
 
     @_reporting_truncation()
     def bytes_read(self, computation: str, instruction: Instruction) -> int:
-        """Returns the bytes read, not counting what a slice skips or what is updated in place."""
+        """Returns the bytes that an HLO instruction reads from its operands.
+
+        Elements that a slice skips are not counted, nor is a buffer that is updated in place.
+        """
         lines = self.computations[computation]
         sizes = [_bytes(lines[name].result) for name in instruction.operands]
         match instruction.opcode:
@@ -238,7 +241,10 @@ class Module:
                 return _bytes(instruction.result)
 
     def _bytes_made(self, computation: str, name: str) -> int:
-        """Returns the bytes that a fusion writes for the value `name`, excluding reused inputs."""
+        """Returns the bytes that a fused HLO computation writes to produce its value `name`.
+
+        Input buffers that become part of the output without being copied are not counted.
+        """
         lines = self.computations[computation]
         each = lines[name]
         match each.opcode:

@@ -75,7 +75,11 @@ def _counts(transfers: list[Transfer]) -> dict[str, int]:
 
 
 def tables(audit: Audit) -> list[Table]:
-    """Returns the tables to print. Each gossip round has a row, as has the all-reduce baseline."""
+    """Returns the tables of predictions that `jaxdec audit` prints.
+
+    There is a row for each distinct mixing matrix of the topology, and one for the all-reduce
+    baseline.
+    """
     sent = titled(
         f"{audit.target.name}: collectives, as the compiler scheduled them",
         "overlap: the fraction of matmul FLOPs scheduled while gossip is in flight; exposed: "
@@ -148,7 +152,10 @@ def _groups(audit: Audit) -> str:
 
 
 def timeline(audit: Audit) -> Figure:
-    """Plots predicted computation and communication over time, for up to four gossip rounds."""
+    """Plots the predicted computation and communication within a training step over time.
+
+    One step is shown for each distinct mixing matrix of the topology, up to four.
+    """
     shown = list(audit.phases.items())[:4]
     figure = Figure(figsize=(9, 1.2 + 1.3 * len(shown)), layout="constrained")
     panels = figure.subplots(len(shown), 1, squeeze=False, sharex=True)[:, 0]

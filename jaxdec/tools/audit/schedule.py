@@ -29,7 +29,8 @@ class Transfer:
       kind: one of `hlo.COLLECTIVES`.
       axes: the mesh axes over which it runs.
       bytes: the size of its operands on one device.
-      device_bytes: the bytes that one device sends, assuming a ring algorithm for groups.
+      device_bytes: the bytes that one device sends, assuming that collectives such as all-reduce
+        use a ring algorithm.
       host_bytes: the bytes that the busiest host sends to other hosts.
       start: index of the operation that starts it.
       done: index of the operation that waits for it; equal to `start` if it is synchronous.

@@ -73,7 +73,10 @@ class Chip:
 
     @property
     def leaving_rate(self) -> float:
-        """The bandwidth between hosts in bytes/s: per host, or on TPUs per link."""
+        """The bandwidth between hosts in bytes/s.
+
+        On TPUs it is that of one link between chips. Otherwise it is the total for one host.
+        """
         return self.network_rate or self.link_rate
 
     def leaving_at(self, rate: float) -> "Chip":

@@ -136,7 +136,10 @@ class Comparison:
 
     @property
     def _scores(self) -> list[str]:
-        """The names of the metrics to tabulate: all test metrics, or else the training loss."""
+        """The names of the metrics to tabulate: all test metrics.
+
+        If there are none, the training loss is used.
+        """
         tests = [name for name in self._metrics if name.startswith("eval/")]
         return tests or [name for name in self._metrics if name == "train/loss"]
 

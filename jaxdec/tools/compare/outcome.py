@@ -45,7 +45,10 @@ class Outcome:
 
 
 def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:
-    """Returns the runs to average: the finished ones, or else those that are still training."""
+    """Returns the finished runs, whose metrics are to be averaged over seeds.
+
+    If none has finished, returns the runs that have recorded metrics and have not diverged.
+    """
     finished = [each for each in outcomes if each.summary]
     return finished or [each for each in outcomes if each.history and not each.diverged]
 

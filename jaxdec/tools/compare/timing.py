@@ -53,7 +53,10 @@ def predict(
 
 
 def _measured(run: Outcome) -> float:
-    """Returns the measured seconds per step, divided by the node count if nodes were simulated."""
+    """Returns the measured seconds that one node needs for a training step.
+
+    If all nodes were simulated on one device, this is the step time divided by their number.
+    """
     sharing = run.config.nodes if run.summary["lift"] == "simulate" else 1
     speed = run.summary["steps_per_second"] * sharing
     return 1 / speed if speed else np.inf

@@ -17,7 +17,9 @@ def train(
     optimizer: batched.AtRate,
     after_step: Callable[[int], bool],
 ) -> list[dict[str, float] | TrainingDivergedError]:
-    """Trains runs that are at the same step until each has finished, stopped or diverged.
+    """Trains several runs in lockstep until each has finished, stopped or diverged.
+
+    All runs must start from the same step number.
 
     Args:
       contexts: Each run's training state, log and checkpoints.

@@ -31,7 +31,10 @@ def run_path(variant: str, seed: int, rate: float | None) -> str:
 
 
 def index_entry(path: str, outcome: Outcome) -> dict[str, Any]:
-    """Returns a run's entry in comparison.json: its folder, learning rate and divergence error."""
+    """Returns a run's entry in comparison.json.
+
+    The entry holds the run's folder, its learning rate, and the error message if it diverged.
+    """
     return {"folder": path, "learning_rate": outcome.learning_rate, "diverged": outcome.diverged}
 
 

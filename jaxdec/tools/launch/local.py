@@ -114,7 +114,7 @@ class Launcher:
 
 
 def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None) -> int:
-    """Runs the processes of an MPI engine on this machine, and returns mpirun's exit code.
+    """Runs `command` as MPI processes on this machine, and returns mpirun's exit code.
 
     Raises:
       ConfigError: Open MPI is not installed.

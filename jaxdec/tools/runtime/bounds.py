@@ -10,18 +10,17 @@ from jaxdec.topology import Topology
 def least_seconds(work: Work, network: Network, topology: Topology, overlap: str) -> float:
     """Returns a lower bound on the mean step time in seconds, ignoring latency.
 
-    Let x be the mean gradient time, u the update time, and c a node's transfer time in one round.
-    With means taken over rounds, the bound for each overlap mode is:
+    Let x be the mean gradient time, u the update time, and c a node's transfer time in one step.
+    With means taken over the topology's mixing matrices, the bound for each value of `overlap` is:
 
     - "previous": max(x + u, mean c).
     - "step": mean max(x, c) + u.
     - "backward": mean max(x + c/B, m + c) + u, where the first of B buckets is ready at time m.
     - "none": x + mean c + u.
 
-    c is taken at the node that sends for longest, or for "none" at the node that sends for the
-    shortest time. In the last two modes a global average waits for all nodes, so x is then the
-    slowest node's time. The bound is tight if gradient times are constant and all rounds send the
-    same amount.
+    For "none", c is the shortest transfer time of any node, and otherwise the longest. For
+    "backward" and "none", a global average waits for all nodes, so x is then the slowest node's
+    time. The bound is tight if gradient times are constant and all steps send the same amount.
 
     Args:
       work: one node's compute times and message size per step.

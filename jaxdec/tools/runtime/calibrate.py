@@ -78,8 +78,9 @@ def of_processes(
       world: the MPI processes.
       run: the run to measure, for `run.config.steps` steps.
       bandwidth: the nominal bandwidth of a NIC in bytes/s.
-      least: a function from the step number to a minimum gradient time in seconds. It applies only
-        to algorithms that are updated bucket by bucket.
+      least: a function from the step number to a minimum gradient time in seconds. A faster process
+        sleeps for the remainder. It is used only if the algorithm updates and sends the parameters
+        in separate groups (buckets).
     """
     if run.settings.is_bucketed:
         steps = host.Engine(world, run).time_steps(WARM, least)[:2]

@@ -115,7 +115,7 @@ class Engine:
 
 
 def time_messages(world: World, graph: Topology, size: int, repeats: int) -> np.ndarray:
-    """Times `repeats` model exchanges, and returns the seconds that each took on this process.
+    """Times sending a model to the neighbours, and returns this process's seconds per repetition.
 
     Args:
       world: the MPI processes.

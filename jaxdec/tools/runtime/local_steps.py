@@ -21,16 +21,18 @@ def step_seconds(
 ) -> np.ndarray:
     """Returns the mean step time of each Monte Carlo simulation of training with local steps.
 
-    If the model is exchanged in several parts, they are assumed to have equal sizes. Applying an
-    exchange takes no time. The steps until the next transfer starts or is awaited are timed by one
-    random sample, scaled to the mean and variance of their sum.
+    An exchange is a synchronization of the nodes' parameters. If the model is exchanged in several
+    parts, they are assumed to have equal sizes. Applying the received values takes no time.
+    Consecutive steps without communication are not sampled one by one. Their total time is one
+    random sample with the mean and variance of their sum.
 
     Args:
       work: one node's compute times and message size.
       network: the network between the nodes.
-      topology: the topology, which advances by one round per exchange.
-      overlap: which of the `sync.delay` steps between starting and applying an exchange run during
-        its transfer: all for "previous", the last for "step", and otherwise none.
+      topology: the topology. Each exchange uses its next mixing matrix.
+      overlap: how much computation overlaps with a transfer, whose result is applied after
+        `sync.delay` steps. With "previous", all these steps overlap with it. With "step", only the
+        last one does. With any other value, none does.
       sync: the schedule of the exchanges.
       draws: the number of Monte Carlo runs.
     """

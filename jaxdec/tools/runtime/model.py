@@ -56,7 +56,7 @@ class Work:
     wire: float = 1.0
 
     def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[Round]:
-        """Returns a timing model for each gossip round in one period of the topology.
+        """Returns a model of the transfer times for each mixing matrix of the topology.
 
         Each message carries 1/`parts` of the parameters.
         """

@@ -20,7 +20,8 @@ class Link:
       latency: seconds per message.
       permute: the efficiency of point-to-point messages, as a fraction of `bandwidth`.
       all_reduce: the efficiency of all-reduce.
-      all_reduce_latency: the latency of each all-reduce round; None uses `latency`.
+      all_reduce_latency: the latency of each of the sequential messages in an all-reduce; None uses
+        `latency`.
     """
 
     bandwidth: float
@@ -31,7 +32,7 @@ class Link:
 
     @property
     def round_latency(self) -> float:
-        """The latency of one round of an all-reduce, in seconds."""
+        """The latency of each of the sequential messages in an all-reduce, in seconds."""
         return self.latency if self.all_reduce_latency is None else self.all_reduce_latency
 
     def seconds(self, size: float) -> float:
@@ -109,11 +110,12 @@ class Round:
     """Models the transfers of one gossip round on a network.
 
     Messages that a NIC sends together finish together, and later ones queue behind them. Incoming
-    messages also queue at a node that receives more messages than any of its senders sends.
+    messages queue only where the receiver is the bottleneck, as at the centre of a star. That is
+    the case if a node receives more messages than any one of its neighbours sends.
 
     Args:
       topology: the communication topology.
-      phase: the index of the round.
+      phase: the index of the mixing matrix in the topology.
       network: the network between the nodes.
       size: the size of each message in bytes.
     """
@@ -240,8 +242,10 @@ class Round:
     ) -> np.ndarray:
         """Returns the time at which each node finishes a round of hierarchical gossip.
 
-        The round is a reduce-scatter within each host, the exchange `outer` between hosts, and an
-        all-gather within each host. The other arguments are those of `transfer`.
+        The round is a reduce-scatter within each host, gossip between hosts (timed by `outer`), and
+        an all-gather within each host. `ready` holds the time at which each node can send, and
+        `free` the time at which each link is next idle. If `meets` is set, a transfer starts only
+        when both sides are ready.
         """
         devices, link = self._network.devices, self._network.within
         share = (devices - 1) / devices * self._size / (link.bandwidth * link.all_reduce)
@@ -251,7 +255,7 @@ class Round:
 
 
 class _Exchange(NamedTuple):
-    """One permutation of a gossip round, as arrays with one entry per node."""
+    """The senders and receivers of one `ppermute`, as arrays with one entry per node."""
 
     source: np.ndarray
     receives: np.ndarray
@@ -267,5 +271,8 @@ class _Exchange(NamedTuple):
         return cls(sources, receives, hosts[sources] == hosts, target)
 
     def of_targets(self, ready: np.ndarray) -> np.ndarray:
-        """Given the time at which each node is ready, returns that of the node it sends to."""
+        """Returns, for each node, the time at which the receiver of its message is ready.
+
+        `ready[i]` is the time at which node i is ready.
+        """
         return ready[self.target]

@@ -50,11 +50,11 @@ class Option:
       speedup: the speed-up over all-reduce as (median, low, high). The range covers sampling noise
         and calibration error.
       nic_bytes: the bytes sent per NIC and step.
-      left: the factor by which one exchange shrinks the consensus distance, averaged over a period;
-        0 for a global average.
-      problem: the reason why the config's algorithm cannot use it, or None.
+      left: the factor by which one gossip step shrinks the consensus distance, averaged over the
+        topology's period. It is 0 for a global average.
+      problem: the reason why the config's algorithm cannot use this candidate, or None.
       is_own: whether this is the config's topology.
-      local_steps: the number of steps between exchanges.
+      local_steps: the number of training steps per gossip step.
     """
 
     name: str
@@ -68,7 +68,7 @@ class Option:
 
 
 class Load(NamedTuple):
-    """The communication pattern of a config's algorithm."""
+    """The size of the messages that a config's algorithm sends, and when it sends them."""
 
     name: str
     waits: bool  # whether messages depend on the current gradient
@@ -224,9 +224,10 @@ def options(
 def _shortest_intervals(
     work: Work, network: Network, graph: Topology, overlap: str, load: Load
 ) -> Iterator[tuple[str | None, float, SyncSchedule]]:
-    """Finds, per message dtype, the fewest local steps at which waits for gossip are negligible.
+    """Finds how many local steps between gossip steps make the wait for messages negligible.
 
-    Yields (dtype, message size relative to the model, schedule of exchanges).
+    The smallest such number is sought for each dtype in which messages can be sent. Yields (dtype,
+    message size relative to the model, schedule of exchanges).
 
     A dtype is skipped if a more precise one needs no more local steps. The delay between starting
     and applying an exchange is scaled in proportion to the number of local steps.
@@ -302,7 +303,10 @@ def _errors(profile: Profile, network: Network) -> Iterator[Network]:
 
 
 def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
-    """Yields the config's topology, then each distinct one in `GRAPHS` that supports `nodes`."""
+    """Yields the topologies that `jaxdec plan` compares, starting with the config's own.
+
+    The others are the candidates in `GRAPHS` that support this number of nodes, without duplicates.
+    """
     config = config.copy_and_resolve_references()
     config.nodes = nodes
     try:

@@ -74,7 +74,8 @@ def numbers(given: Sequence[str]) -> list[int]:
 def hidden(path: pathlib.Path) -> float:
     """Reads the fraction of a step's FLOPs that overlap gossip from `jaxdec audit --json` output.
 
-    Returns the smallest fraction among the gossip rounds.
+    The file has one fraction for each distinct mixing matrix of the topology. The smallest is
+    returned.
 
     Raises:
       ConfigError: the file was not written by `jaxdec audit`.

@@ -270,7 +270,10 @@ def _check(profile: Profile, where: str) -> None:
     if compute.distribution == "exponential" and compute.std > 1:
         raise ConfigError(f"{where}compute.std={compute.std} must be at most 1 for 'exponential'")
     if devices % nics:
-        raise ConfigError(f"{where}nics={nics} must divide devices={devices}")
+        raise ConfigError(
+            f"{where}nics={nics} must divide devices={devices}, because the devices of a host "
+            "share its network interfaces evenly"
+        )
     if devices > 1 and profile.inside is None:
         raise ConfigError(
             f"{where}inside is missing, but hosts have devices={devices}; set inside.bandwidth "

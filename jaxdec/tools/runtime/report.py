@@ -95,7 +95,10 @@ def _config_topology_note(found: Sequence[Option]) -> str:
 
 
 def warnings(profile: Profile, nodes: Sequence[int]) -> list[str]:
-    """Returns warnings if the node count, model size or bandwidth is far from what was measured."""
+    """Returns warnings if predictions extrapolate far beyond what `jaxdec calibrate` measured.
+
+    The node count, the model size and the bandwidth are checked.
+    """
     calibration = profile.calibration
     if calibration is None:
         return ["the profile was written by hand, so these predictions are not calibrated"]
@@ -136,6 +139,9 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
     """Plots a topology's predicted speed-up over all-reduce as a contour map.
 
     The axes are the network bandwidth and the relative standard deviation of the gradient time.
+    `profile` holds the cluster's compute times and link speeds. `overlap` names the way in which
+    transfers overlap with computation, and `load` describes the size and timing of the algorithm's
+    messages.
     """
     work, network = (
         dataclasses.replace(profile.work, wire=load.wire if load else 1.0),

@@ -152,10 +152,10 @@ class AdPsgd(Asynchronous):
     """Simulates AD-PSGD workers, which compute gradients and average models concurrently.
 
     Each gradient is computed at the model as it was read, and applied to the model as it is when
-    the computation ends. Workers are either active (they initiate exchanges) or passive (they
-    answer). After each gradient, an active worker requests an exchange with a random neighbour, one
-    exchange at a time. A passive worker serves requests in order, and the two models are sent
-    simultaneously.
+    the computation ends. Workers are either active (they initiate exchanges, in which two workers
+    average their models) or passive (they answer). After each gradient, an active worker requests
+    an exchange with a random neighbour, one exchange at a time. A passive worker serves requests in
+    order, and the two models are sent simultaneously.
 
     Args:
       cluster: the simulated cluster.
@@ -163,8 +163,9 @@ class AdPsgd(Asynchronous):
       gradient: computes a worker's gradient.
       total: the total number of gradients, over all workers.
       asks: the passive neighbours of each active worker.
-      mode: "delta" applies gradients during an exchange. "strict" delays them until it ends; for an
-        active worker, the exchange starts with its request.
+      mode: how to handle a gradient that becomes ready during an exchange. "delta" applies it at
+        once, and "strict" waits until the exchange ends. An active worker's exchange begins when it
+        sends its request.
       seed: the seed for choosing neighbours.
 
     Attributes:

@@ -218,7 +218,11 @@ class NicQueues:
         )
 
     def _finish_time(self, host: int, begin: float, seconds: float) -> float:
-        """Returns when a transfer that nominally takes `seconds` ends, given any slowdowns."""
+        """Returns the end time of a transfer that starts at `begin` on the NIC of `host`.
+
+        The transfer takes `seconds` at full speed, and longer on a slow link or with background
+        traffic.
+        """
         left = seconds * (self._slow_link if host == 0 else 1.0)
         if not self._share:
             return begin + left

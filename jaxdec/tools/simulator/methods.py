@@ -44,8 +44,8 @@ class Method:
       cluster: the simulated cluster.
       events: the gradients in the order in which they are applied. Iterating runs the simulation.
       state: returns the current state of all workers, or of the parameter server.
-      asks: for each AD-PSGD worker that initiates exchanges, the neighbours that it can choose
-        from. It is empty for other methods.
+      asks: for each AD-PSGD worker that initiates pairwise averages, the neighbours that it can
+        choose from. It is empty for other methods.
     """
 
     cluster: Cluster
@@ -55,11 +55,18 @@ class Method:
 
     @property
     def mixing(self) -> np.ndarray | None:
-        """The mean mixing matrix [n, n] for AD-PSGD, and None for other methods."""
+        """The [n, n] mixing matrix averaged over AD-PSGD's pairwise averages so far.
+
+        It is None for other training methods.
+        """
         return mixing(self.events.meetings) if isinstance(self.events, AdPsgd) else None
 
     def summary(self) -> dict[str, Any]:
-        """Returns the bytes sent and, for AD-PSGD, the exchange count and spectral gaps."""
+        """Returns the communication statistics of the simulation, such as the bytes sent.
+
+        For AD-PSGD, they include the number of pairwise averages and the spectral gap of the mean
+        mixing matrix, both as observed and as expected for equally fast workers.
+        """
         found: dict[str, Any] = {"bytes_sent": self.cluster.network.sent}
         if isinstance(self.events, AdPsgd):
             found["exchanges"] = int(self.events.meetings.sum()) // 2

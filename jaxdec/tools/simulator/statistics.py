@@ -78,9 +78,9 @@ def gap(matrix: np.ndarray) -> float:
 
 
 def odds(asks: Mapping[int, tuple[int, ...]], workers: int) -> np.ndarray:
-    """Returns the probability that an exchange is between workers i and j, as a symmetric matrix.
+    """Returns a symmetric matrix of the probability that a pairwise average is between i and j.
 
-    `asks` maps each worker that initiates exchanges to the neighbours that it picks from uniformly.
+    `asks` maps each worker that initiates averages to the neighbours that it picks from uniformly.
     All these workers are assumed to be equally fast.
 
     The spectral gap of the mean mixing matrix is then half the second smallest eigenvalue of the
