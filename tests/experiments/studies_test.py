@@ -42,6 +42,12 @@ def test_tables_of_throughput_are_the_results(module):
         assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
 
 
+def test_the_memory_of_an_mpi_process_is_as_reported():
+    readme = (FOLDER / "memory" / "README.md").read_text()
+    for title, table in importlib.import_module("experiments.memory.mpi").tables().items():
+        assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
+
+
 @pytest.mark.parametrize("name", RUN)
 def test_plots_are_drawn_from_the_results(name):
     if hasattr(MODULES[name], "plot"):
