@@ -267,12 +267,13 @@ class OpenRun:
     `summary` and `records` are filled in when that context manager exits.
 
     Attributes:
-      run: The run, with the frozen parameters of its workdir.
+      run: The run. Its frozen parameters are those saved in the workdir, if any.
       summary: The summary, which is empty until the run has finished.
       records: The logged metrics.
       checkpoints: The run's checkpoints.
       folder: The workdir, if there is one.
-      context: The inputs for an engine, or None if the run had already finished.
+      context: The starting state and output writers for the training loop, or None if the run had
+        already finished.
       measured: The throughput and traffic figures that the training loop returned. Setting them
         marks the run as finished.
     """
@@ -321,7 +322,11 @@ def open_run(
     callbacks: Sequence[Callback] = (),
     snapshots: recovery.Snapshots | None = None,
 ) -> Iterator[OpenRun]:
-    """Checks and locks a run's workdir, and yields the run in its initial or resumed state."""
+    """Checks and locks a run's workdir, and yields the run in its initial or resumed state.
+
+    `world` holds the MPI processes, if any. `snapshots` holds in-memory copies of the training
+    state, from which the run continues after a process has died.
+    """
     config, console = run.config, _console(world)
     _check(config, world, folder)
     saved = source = None
@@ -376,9 +381,10 @@ def _start(
 ) -> _Start:
     """Returns the starting state, any restored metrics not yet logged, and a checkpoint writer.
 
-    The state comes from the first of these that exists: `snapshots` (in-memory copies kept in case
-    a process dies), the run's newest checkpoint (`saved`, under MPI), and `source` (the checkpoint
-    that `config.restore` names). Otherwise, it is newly initialized.
+    After a process has died, the state comes from the in-memory copies in `snapshots`. Otherwise it
+    comes from the run's newest checkpoint, which MPI runs pass as `saved`. A run without a
+    checkpoint starts from `source`, the checkpoint that `config.restore` names, or else from a
+    newly initialized model.
     """
     world, console = run.world, _console(run.world)
     config = run.config

@@ -61,7 +61,7 @@ NOT_IDS = {
     "gzip": (gzip.compress(NARROW.tobytes()), 65536, "is an archive"),
     "truncated": (llmc(NARROW)[:-2], 50257, "header for 601 tokens, followed by 1,200 bytes"),
     "wide": (WIDE.astype("<u4").tobytes(), 65536, "wider than 16 bits"),
-    "wrapped": (WIDE[:600].astype("<u2").tobytes(), 128256, "does not fit uint16"),
+    "wrapped": (WIDE[:600].astype("<u2").tobytes(), 128256, "2-byte ids are too small"),
 }
 
 

@@ -91,8 +91,9 @@ def make_gradient_beside(
     """Returns a function that computes a classifier's gradient while it gossips the parameters.
 
     The function maps `(params, statistics, batch, key, mix)` to `((loss, accuracy, gradient),
-    statistics, mixed_params)`, where `mix` performs the gossip. `spread` transforms the microbatch
-    loop so that its collectives are interleaved with its computation.
+    statistics, mixed_params)`, where `mix` performs the gossip. The batch is split into
+    `accumulate` microbatches. `spread` is a function that rewrites the loop over them, so that
+    communication alternates with computation.
     """
     gradient = step.make_gradient(
         objective_of(apply, label_smoothing, dtypes), accumulate=accumulate, interleave=spread
@@ -135,8 +136,9 @@ def make_node_step_beside(
 ) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
     """Returns one node's training step, in which gossip overlaps the gradient computation.
 
-    `on_mixed` says whether the update needs only the parameters after gossip. `spread` transforms
-    the microbatch loop so that its collectives are interleaved with its computation.
+    Set `on_mixed` if the optimizer reads only the parameters as they are after gossip, so that the
+    earlier values can be freed. `spread` transforms the microbatch loop so that its collectives are
+    interleaved with its computation.
     """
     node_step = step.make_node_step(
         objective_of(model.apply, label_smoothing, model.dtypes),
@@ -150,7 +152,7 @@ def make_node_step_beside(
 
 
 def _of_labels(node_step: step.NodeStep, state: TrainState, batch: Batch, *, phase: int) -> Any:
-    """Runs a step for a model without frozen parameters."""
+    """Calls the training step `node_step`, passing an empty dict as its frozen parameters."""
     return node_step(state, batch, {}, phase=phase)
 
 

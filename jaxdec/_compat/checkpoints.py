@@ -31,7 +31,11 @@ def open_latest(
 
 
 def read_nodes(folder: storage.Path) -> tuple[int, Flat, Flat]:
-    """Returns the newest checkpoint's step, and its stacked parameters and statistics by path."""
+    """Reads the newest checkpoint in the workdir `folder`.
+
+    Returns its step, and its parameters and batch statistics keyed by pytree path. Each array has a
+    leading node axis.
+    """
     saved = stored.latest(folder)
     saved.verify(models_only=True)
     params, statistics = jax.tree.map(lambda x: np.stack(list(x.rows())), model_arrays(saved))

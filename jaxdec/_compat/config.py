@@ -32,7 +32,7 @@ def make_gossip(
 
 
 def overlaps_gradient(config: ConfigDict, topology: Topology, platform: str) -> bool:
-    """Returns whether the step mixes the parameters in place while it computes the gradient."""
+    """Returns whether the training step gossips the parameters during the gradient computation."""
     return communication.overlaps_gradient(resolve(config, topology), platform)
 
 
@@ -44,7 +44,10 @@ def compiler_options(
 
 
 def make_specs(config: ConfigDict, model: nnx.Module, params: PyTree) -> PyTree:
-    """Returns PartitionSpecs that shard `params` over the mesh axis "model", or None without it."""
+    """Returns PartitionSpecs that shard `params` over the mesh axis "model".
+
+    Returns None if the run does not shard its model.
+    """
     return build.parameter_specs(_resolve(config), model, params)
 
 
@@ -88,7 +91,7 @@ def waits_for_gradient(config: ConfigDict) -> bool:
 
 
 def phases(config: ConfigDict, topology: Topology) -> tuple[int, ...]:
-    """Returns the index of the gossip round for each step of one repeating cycle of training."""
+    """Returns, for each step of the topology's repeating schedule, its mixing matrix's index."""
     return resolve(config, topology).phases
 
 

@@ -34,9 +34,10 @@ def _current_paths(module: str) -> list[str]:
 
 @functools.cache
 def _former_attributes() -> dict[str, dict[str, str]]:
-    """Returns {module: {old attribute name: its key in the table `MOVED` or `RENAMED`}}.
+    """Lists the attributes that each module had in earlier versions and no longer defines.
 
-    These are the attributes that each module had in earlier versions and no longer defines.
+    Returns {module: {old attribute name: key}}. The key finds the attribute's new location in the
+    lookup table `MOVED` or `RENAMED`.
     """
     attributes: dict[str, dict[str, str]] = {}
     for key in (*MOVED, *RENAMED):

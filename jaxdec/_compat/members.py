@@ -71,7 +71,10 @@ def add_aliases(module: types.ModuleType) -> None:
 
 
 class _Alias:
-    """A descriptor that forwards an old attribute name to the new one, or to an adapter."""
+    """A descriptor that keeps a class attribute's old name working.
+
+    It forwards to the renamed attribute, or to a function that implements the old interface.
+    """
 
     def __init__(self, current: str):
         self._current = current
@@ -88,7 +91,10 @@ class _Alias:
 
 
 def _with_keywords(function: Callable[..., Any], aliases: dict[str, str]) -> Callable[..., Any]:
-    """Returns a version of `function` that also accepts the old keywords."""
+    """Returns a version of `function` that also accepts the old keywords.
+
+    `aliases` maps each old keyword name to the current one.
+    """
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:

@@ -33,7 +33,7 @@ is_whole = property(lambda world: not world.transport.lost)
 
 
 class Heartbeat(NamedTuple):
-    """The content of a heartbeat: the seconds that the sender's exchanges usually take."""
+    """A heartbeat message. It holds the seconds that its sender usually needs to swap models."""
 
     usual: float
 
@@ -146,9 +146,10 @@ def meet(self: Exchange, value: Any, decide: Callable[[list[Any]], T]) -> T:
 
 
 def alike(self: World, f: Callable[[], tuple[T, dict[str, Any]]]) -> T:
-    """Calls `f`, which returns (result, description), on every rank and returns the result.
+    """Calls `f` on every MPI rank, and checks that all ranks have built the same thing.
 
-    Raises `ConfigError` if the descriptions differ between ranks.
+    `f` returns an object and a dict that describes it. The object is returned, and `ConfigError` is
+    raised if the dicts differ between ranks.
     """
     report: dict[str, Any] = {}
     try:

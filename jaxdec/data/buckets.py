@@ -25,19 +25,21 @@ class BucketedNodeBatches:
     pairs are bucketed by the length of their longer sentence, with boundaries that minimize
     padding. In each step all nodes use the same bucket, and therefore the same entry of `shapes`.
 
-    An epoch has `steps_per_epoch` steps in random order. Each bucket gets the number of steps that
-    the average node needs to cover it, rounded up. Within a bucket, a node cycles through its own
-    examples and reshuffles after each pass; a batch may span two passes. A node sees each example
-    about once per epoch, or more often if it holds few examples of that bucket.
+    An epoch has `steps_per_epoch` steps in random order. Each bucket gets as many of these steps as
+    an average node needs to see all its examples in that bucket, rounded up. Within a bucket, a
+    node cycles through its own examples and reshuffles after each pass; a batch may span two
+    passes. A node sees each example about once per epoch, or more often if it holds few examples of
+    that bucket.
 
     Args:
       examples: the training split.
       parts: one array of example indices per node.
-      tokens: the token budget of one node's batch: rows times the padded length of the longer side.
+      tokens: the token budget of one node's batch: the number of pairs times the padded source or
+        target length, whichever is longer.
       seed: the shuffle seed.
       steps: the number of batches.
       buckets: the maximum number of batch shapes. The training step is compiled once for each
-        combination of batch shape and gossip round.
+        combination of batch shape and mixing matrix.
       nodes: the nodes to make batches for; None means all.
       accumulate: the number of microbatches. The number of rows is a multiple of it.
 

@@ -89,7 +89,7 @@ class Batches(Protocol):
     def distinct_shapes(self) -> int:
         """The number of batch shapes.
 
-        The training step is compiled once for each combination of batch shape and gossip round.
+        The training step is compiled once for each combination of batch shape and mixing matrix.
         """
         ...
 

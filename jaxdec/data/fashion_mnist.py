@@ -107,7 +107,8 @@ def download(folder: pathlib.Path) -> None:
                 (folder / f"{name}.gz").write_bytes(response.read())
         except OSError as error:
             raise DataError(
-                f"fashion_mnist: {URL}/{name}.gz did not download ({error}); it needs {NEEDS}"
+                f"fashion_mnist: {URL}/{name}.gz did not download ({error}); the dataset needs "
+                f"{NEEDS}"
             ) from error
         read_idx(folder / f"{name}.gz")
 

@@ -114,17 +114,17 @@ class Normalizer:
         return converted
 
     def set_columns_read(self, columns_read: ColumnsRead) -> None:
-        """Sets the function that tells which columns of a batch the loss reads.
+        """Registers `columns_read`, a function that lists the batch columns that the loss uses.
 
-        The check that those columns fit 32-bit integers needs this function, so any batches that
-        were waiting for the check are checked now.
+        Integers in those columns must fit 32 bits. Batches that were read before this call could
+        not be checked for that, so they are checked now.
         """
         self._columns_read = columns_read
         while self._unchecked:
             self.check_integers(*self._unchecked.pop(0))
 
     def check_integers(self, batch: PyTree, name: str) -> PyTree:
-        """Returns a batch unchanged, after checking that no column used by the loss overflows.
+        """Checks that the integers that the loss reads fit 32 bits, and returns `batch` unchanged.
 
         Raises:
           ConfigError: the loss reads a column with an integer that does not fit 32 bits.
@@ -207,8 +207,8 @@ def _to_array(x: Any, path: str) -> np.ndarray | None:
         array = np.asarray(x)
     except ValueError as error:
         raise ConfigError(
-            f"{path} has rows of different shapes; pad them, or use an iterator of batches that "
-            "each have one length"
+            f"{path} has rows of different shapes; pad them, or use an iterator of batches in "
+            "which the rows of each batch have the same shape"
         ) from error
     if array.dtype == object and array.ndim and not isinstance(x, list):
         return _to_array(array.tolist(), path)  # pandas stores lists and arrays as objects

@@ -57,7 +57,10 @@ def dirichlet(groups: np.ndarray, nodes: int, seed: int, alpha: float) -> list[n
     True
     """
     if not 0 < alpha < float("inf"):
-        raise ValueError(f"data.alpha={alpha} must be positive and finite; for no skew use iid")
+        raise ValueError(
+            f"data.alpha={alpha} must be positive and finite; for an unskewed split, use "
+            "data.partition='iid'"
+        )
     rng = np.random.default_rng(seed)
     for _ in range(1000):
         parts: list[list[np.ndarray]] = [[] for _ in range(nodes)]
@@ -138,5 +141,7 @@ def split(
         raise ValueError(f"data.partition={name!r} with data.alpha={alpha}: {remedy}")
     fields = {} if alpha is None else {"alpha": alpha}
     if nodes > len(groups):
-        raise ValueError(f"nodes={nodes} is more than the {len(groups)} training examples")
+        raise ValueError(
+            f"nodes={nodes} is more than the {len(groups)} training examples; use fewer nodes"
+        )
     return NAMES[name](groups, nodes, seed, **fields)

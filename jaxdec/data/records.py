@@ -49,8 +49,8 @@ class Records:
         info = builder.info
         if info.file_format != tfds.core.FileFormat.ARRAY_RECORD:
             raise DataError(
-                f"data.name={name!r} is in {folder} as {info.file_format.value}, which has no "
-                f"random access; prepare it in a folder other than {data_dir}"
+                f"data.name={name!r} is stored in {folder} in the format {info.file_format.value}, "
+                f"which has no random access; prepare it in a folder other than {data_dir}"
             )
         if split not in info.splits:
             raise self._damaged(f"it has no split {split}")

@@ -71,8 +71,9 @@ class OwnBatches:
             if len({_signature(batch) for batch in unstacked}) > 1:
                 shapes = sorted(set(map(format_shapes, unstacked)))
                 raise ConfigError(
-                    f"train=each_node(...) has batches of {' and of '.join(shapes)} at "
-                    f"step {step}; pad them to one shape, or use one iterator for all nodes"
+                    f"train=each_node(...) has batches of {' and of '.join(shapes)} at step "
+                    f"{step}, but all nodes need the same shapes; pad them to one shape, or use "
+                    "one iterator for all nodes"
                 )
             yield jax.tree.map(lambda *x: np.concatenate(x), *batches)
 
@@ -132,10 +133,10 @@ class UserData:
         return self.test_sets.get("")
 
     def add_test(self, test: Any, train_batch: Batch | None = None, name: str = "") -> None:
-        """Adds `test` as a test set called `name`.
+        """Adds the evaluation data `test` under the name `name`.
 
-        If `test` is a mapping that shares no key with the sample training batch `train_batch`, it
-        is read as {name: test set}, and each of its entries is added.
+        A dict can hold either the columns of one test set or several named test sets. It is taken
+        as several sets if none of its keys is a column of the training batch `train_batch`.
         """
         if train_batch is not None and _is_named_sets(test, train_batch):
             for key, each in test.items():
@@ -156,7 +157,10 @@ class UserData:
         return found
 
     def source_of(self, node: int, batch_size: int) -> Any:
-        """Returns the examples or the `Stream` that `node` reads; `batch_size` is per node."""
+        """Returns the training data of `node`, as indexable examples or as a stream of batches.
+
+        `batch_size` is the number of examples in one node's batch.
+        """
         if not isinstance(self._source, EachNode):
             return self._stream or self.train
         known = self._own.get(node)
@@ -235,7 +239,10 @@ def _is_named_sets(test: Any, train_batch: Batch) -> bool:
 def _read_test(
     source: Iterable[Any], most: int | None, normalizer: Normalizer, name: str
 ) -> list[Batch]:
-    """Reads the batches of a test iterator, up to `most` examples, for all evaluations to use."""
+    """Reads up to `most` examples from a test iterator into a list of batches.
+
+    Every evaluation then reuses that list.
+    """
     batches: list[Batch] = []
     count, size, rows = 0, 0, None
     for given in source:

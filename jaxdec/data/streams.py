@@ -133,8 +133,8 @@ class StreamBatches:
       total: the total number of nodes.
       nodes: the nodes to make batches for.
       steps: number of batches.
-      shares: the number of equal pieces into which a node's batch must divide, which is the number
-        of microbatches times the number of devices per node.
+      shares: a node's batch size must be a multiple of this. It is the number of microbatches times
+        the number of devices per node.
       full: whether to pad short batches to the full size by repeating examples.
     """
 

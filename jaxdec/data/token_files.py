@@ -67,7 +67,8 @@ def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
     """Returns the token files of one dataset split, trying each of its alternative `names`.
 
     A split called NAME is stored as NAME.bin, or in shards such as fineweb_NAME_000001.bin. If no
-    file matches, the result is the nonexistent NAME.bin for the first name.
+    file matches, the result holds the path NAME.bin for the first of `names`, so that the caller
+    can report that file as missing.
     """
     paths = sorted(folder.glob("[!.]*"))
     shard = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"
@@ -92,7 +93,7 @@ def _windows(paths: list[pathlib.Path], vocabulary: int, context: int) -> Window
 def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
     """Memory-maps the token ids in a file of any supported format."""
     if not path.is_file():
-        raise DataError(f"data.name={NAME!r}: {path} does not exist; it needs {NEEDS}")
+        raise DataError(f"data.name={NAME!r}: {path} does not exist; this dataset needs {NEEDS}")
     with open(path, "rb") as file:
         head = file.read(_HEAD)
     if not head:
@@ -131,8 +132,8 @@ def _llmc(path: pathlib.Path, count: int) -> np.ndarray:
     if count > 0 and size in (2 * count, 4 * count):
         return np.memmap(path, f"<u{size // count}", mode="r", offset=_LLMC_HEADER_BYTES)
     raise DataError(
-        f"{path} has an llm.c header for {count:,} tokens, followed by {max(size, 0):,} bytes; "
-        "copy or write it again"
+        f"{path} has an llm.c header for {count:,} tokens, followed by {max(size, 0):,} bytes, "
+        "which does not match that count; copy or write it again"
     )
 
 
@@ -148,8 +149,8 @@ def _raw_wide(path: pathlib.Path, vocabulary: int) -> np.ndarray:
             if tokens[:_CHUNK].max() < max(vocabulary, _PLAUSIBLE_IDS):
                 return tokens
     raise DataError(
-        f"{path} does not hold little-endian ids of 4 or 8 bytes, and data.vocabulary={vocabulary} "
-        "does not fit uint16; write the ids as uint32, or with numpy.save"
+        f"{path} does not hold little-endian ids of 4 or 8 bytes, and 2-byte ids are too small for "
+        f"data.vocabulary={vocabulary}; write the ids as uint32, or with numpy.save"
     )
 
 

@@ -104,7 +104,10 @@ def prepare(
     except ValueError as error:
         raise DataError(str(error)) from error
     if len(pairs) < 10:
-        raise DataError(f"{path} holds {len(pairs)} sentence pairs; at least 10 are needed")
+        raise DataError(
+            f"{path} holds {len(pairs)} sentence pairs; at least 10 are needed, so pass the "
+            "complete dictionary as --source=FILE"
+        )
     about = {"source_sha256": hashlib.sha256(path.read_bytes()).hexdigest()}
     return translation.write(NAME, data_dir, LANGUAGES, divided(pairs), vocabulary, about)
 

@@ -94,7 +94,8 @@ class Watch:
       peers: The processes to monitor. Process 0 monitors all others, and they monitor process 0.
       seconds: The heartbeat timeout.
       end: Called with the reason when a peer is lost. By default, the process exits with code 1.
-      main: Monitors the training thread. If None, hung collectives are not detected.
+      main: An object that measures how long the training thread has been blocked. If None, hung
+        collectives are not detected.
       leads: Whether this is process 0.
 
     Attributes:
@@ -322,7 +323,11 @@ def _accept_peers(
     deadline: float,
     opened: contextlib.ExitStack,
 ) -> list[Peer]:
-    """Waits for the other processes, and rejects any with a wrong job size or index."""
+    """Accepts a connection from each other process of the job, and returns the connections.
+
+    This runs on process 0. It rejects a process that reports an invalid index, or a process count
+    other than `processes`.
+    """
     found: dict[int, Peer] = {}
     hint = "check that it runs with the same --coordinator, or raise --connect_timeout"
     with (

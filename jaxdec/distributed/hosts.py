@@ -154,7 +154,10 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
 
 
 def _own_address() -> str:
-    """Returns the address that Gloo listens on, or "" if the hostname does not resolve."""
+    """Returns this host's address for JAX's CPU collectives (Gloo).
+
+    The address is looked up from the hostname, and is "" if that lookup fails.
+    """
     try:
         return str(socket.getaddrinfo(socket.gethostname(), None)[0][4][0])
     except OSError:

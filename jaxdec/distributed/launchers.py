@@ -114,7 +114,7 @@ def several_processes(environment: Mapping[str, str]) -> str | None:
 
 
 def lacks_coordinator(environment: Mapping[str, str]) -> bool:
-    """Returns whether mpirun started processes that do not know where process 0 is."""
+    """Returns whether mpirun started several processes without the address of process 0."""
     job = _open_mpi(environment)
     if job is None or job.processes == 1:
         return False
@@ -138,7 +138,7 @@ def free_port() -> int:
 
 
 def check_mpirun(given: Job, environment: Mapping[str, str], engine: str) -> None:
-    """Checks that a multi-process job of an MPI engine was started by mpirun.
+    """Checks that mpirun started the job's processes, as the "host" and "async" engines require.
 
     Raises:
       HostsError: Another launcher started the processes, so each would train alone.

@@ -63,7 +63,8 @@ def ask_launcher_for_mpi(engine: str) -> None:
 
     This does nothing if the process was not started by `jaxdec launch`.
 
-    Only the program itself knows its engine, and MPI cannot be added to running processes.
+    The launcher cannot know in advance that the user's script selects an `engine` that needs MPI. A
+    restart is needed because running processes cannot join an MPI job.
     """
     if (request := os.environ.get(launchers.ENGINE_REQUEST)) is not None:
         pathlib.Path(request, engine).touch()
@@ -78,7 +79,10 @@ def _connect_tpu_pod(timeout: float) -> None:
     except (ValueError, RuntimeError) as error:
         reason = " ".join(str(error).split())
         if isinstance(error, RuntimeError) and not hosts.is_too_late(error):
-            raise PeerTimeoutError(f"the hosts of the TPU pod did not connect: {reason}") from error
+            raise PeerTimeoutError(
+                f"the hosts of the TPU pod did not connect: {reason}; check that the same command "
+                "runs on every host"
+            ) from error
         if jax.process_count() > 1:
             raise HostsError(
                 f"JAX could not connect the {jax.process_count()} hosts of the TPU pod ({reason}); "

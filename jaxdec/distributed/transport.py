@@ -5,8 +5,8 @@ that consist of JSON values and arrays. Nothing is pickled.
 
 Under `mpirun --with-ft ulfm`, MPI reports a dead process at once. A process that hangs is detected
 by its missing heartbeats, and the other processes on its host kill it so that mpirun can exit. If
-it is alone on its host, it exits when it wakes up. A lost process never rejoins a running job,
-because that would need MPI calls that block all the others.
+no other process on that host can kill it, it exits by itself once it runs again. A lost process
+never rejoins a running job, because that would need MPI calls that block all the others.
 """
 
 import collections
@@ -97,7 +97,7 @@ class Transport:
 
     @property
     def peers(self) -> list[int]:
-        """The ranks of the other processes that are not lost."""
+        """The ranks of the other processes, except those that have died or timed out."""
         return [rank for rank in range(self.size) if rank != self.rank and rank not in self.lost]
 
     def start_run(self) -> None:
@@ -122,7 +122,7 @@ class Transport:
         return self._start(self.comm.Irecv, parts, peer, tag, self._receives)
 
     def is_done(self, transfer: Transfer) -> bool:
-        """Returns whether a transfer is complete. One with a lost peer never completes."""
+        """Returns whether a send or receive has completed. It never does if the peer has died."""
         peer, requests = transfer
         with self._lock:
             while requests and peer not in self.lost and self.call(requests[0].Test, peer):
@@ -208,8 +208,9 @@ class Transport:
     def beat(self) -> None:
         """Sends a heartbeat if one is due, and drops the peers whose heartbeats are overdue.
 
-        An engine's communication thread calls this throughout training, also while it waits for
-        a peer. A process that hangs is therefore the only one that falls silent.
+        An engine's communication thread calls this throughout training, also while it waits for a
+        peer. Processes that are waiting for a hung peer thus keep sending heartbeats, and only the
+        hung one is dropped.
         """
         with self._lock:
             for peer in self.peers if self._heartbeat.beat() else ():
@@ -256,7 +257,7 @@ class Transport:
         return 0 < len(self.lost) <= self._control.Ack_failed()
 
     def drop(self, ranks: Iterable[int], reason: str) -> None:
-        """Marks processes as lost, and kills those that run on this host.
+        """Excludes the processes `ranks` from the run, and kills those of them on this host.
 
         Raises:
           LeftBehindError: This process is among them.

@@ -46,10 +46,11 @@ GRACE = 1.0  # Seconds before a peer's error is raised. This process may be abou
 def ring_hops(
     array: np.ndarray, position: int, size: int
 ) -> Iterator[tuple[np.ndarray, np.ndarray, bool]]:
-    """Yields the hops of a ring all-reduce of a flat array, for one position in the ring.
+    """Yields the steps that member `position` of a ring of `size` takes to all-reduce `array`.
 
-    A hop consists of the shard to send onward, the shard that arrives, and whether the arriving
-    values are reduced into it or replace it. All positions end with bitwise equal results.
+    Each step is a tuple: the slice of the flat `array` to send, the slice to update with the
+    received values, and whether to reduce them into that slice rather than overwrite it. All
+    members end with bitwise equal results.
     """
     shards = np.array_split(array, size)
     for hop in range(2 * (size - 1)):
@@ -129,7 +130,10 @@ class World:
     def start_run(self) -> None:
         """Waits for all processes, and isolates the next run from earlier runs' messages."""
         if self.transport.lost:
-            raise PeerLostError("an earlier run of this job lost a worker; start the job again")
+            raise PeerLostError(
+                "an earlier run of this job lost a worker, and MPI cannot replace that process; "
+                "start the job again"
+            )
         self.meet()
         self.transport.start_run()
 
@@ -232,7 +236,7 @@ class World:
             self.transport.flush()
 
     def leave(self) -> None:
-        """Finalizes MPI, unless a process was lost: MPI could wait for it forever."""
+        """Finalizes MPI, unless a process has died or timed out, in which case that could hang."""
         if not (self.transport.lost or self._former):
             from mpi4py import MPI
 

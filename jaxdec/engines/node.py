@@ -117,8 +117,9 @@ def replicate_outputs(tree: PyTree, each: int) -> PyTree:
 
     `each` is the number of devices per node.
 
-    Gradients are thereby averaged inside the gradient function. Later updates of the model, which
-    another thread may run at the same time, need no collectives.
+    The constraint makes the gradient function itself average the gradients over those devices.
+    Updating the model then needs no collectives, so another thread can safely do it at the same
+    time.
     """
     if each == 1:
         return tree

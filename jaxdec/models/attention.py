@@ -56,7 +56,11 @@ class CausalAttention(nnx.Module):
     def __call__(
         self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None = None
     ) -> jax.Array:
-        """Attends with queries [B, T, heads, D] to keys and values [B, T, kv_heads, D]."""
+        """Returns causal attention for queries `q`, keys `k` and values `v`.
+
+        `q` has shape [batch, length, heads, head size]. `k` and `v` may have fewer heads. `key` is
+        the PRNG key for dropout.
+        """
         batch, length, heads, head_size = q.shape
         if self.flash and cudnn_obstacle(q.dtype, head_size, self.drop.rate) is None:
             return attend_per_device(_with_cudnn, q, k, v)

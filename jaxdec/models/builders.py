@@ -1,4 +1,7 @@
-"""Supports models given as a function that builds them, so they can be initialized sharded."""
+"""Handles a model that is passed as a function that builds it.
+
+Such a model's parameters can be initialized directly in their shards.
+"""
 
 import dataclasses
 import functools

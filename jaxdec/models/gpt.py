@@ -147,7 +147,8 @@ class Gpt(nnx.Module):
         length = tokens_BxT.shape[1]
         if length > self.context:
             raise ValueError(
-                f"a sequence of {length} tokens does not fit input_shape=({self.context},)"
+                f"a sequence of {length} tokens does not fit input_shape=({self.context},); "
+                "shorten the sequence, or build the model with a longer input_shape"
             )
         key = attention.dropout_key(self.drop, rngs)
         keys = attention.split_key(key, self.layers + 1)
@@ -188,8 +189,8 @@ class Gpt(nnx.Module):
         for name, heads in (("heads", self.heads), ("kv_heads", self.kv_heads)):
             if heads % devices:
                 raise ValueError(
-                    f"{name}={heads} do not divide over {devices} devices; use a multiple of "
-                    f"{devices}, or style='fsdp'"
+                    f"{name}={heads} cannot be split evenly over {devices} devices; use a multiple "
+                    f"of {devices}, or style='fsdp'"
                 )
         rows = self.embed.num_embeddings
         if rows % devices:

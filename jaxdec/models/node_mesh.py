@@ -1,4 +1,4 @@
-"""Tells layers how their node's devices are arranged, since models are traced without a mesh."""
+"""Gives layers access to the device mesh, which is hidden from JAX while a model is traced."""
 
 import contextlib
 import contextvars

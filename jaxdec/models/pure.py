@@ -127,7 +127,7 @@ def _check(params: PyTree, name: str, trainable: Any) -> None:
         if not jnp.issubdtype(x.dtype, jnp.inexact):
             where = jax.tree_util.keystr(path, simple=True, separator=".").removesuffix(".value")
             raise ConfigError(
-                f"model={name} has a parameter of {x.dtype}, {where}, which has no gradient; make "
-                "it a float, or leave it out: trainable=lambda path, x: "
+                f"model={name} has a parameter of {x.dtype}, {where}, and that dtype has no "
+                "gradient; make it a float, or leave it out: trainable=lambda path, x: "
                 "jnp.issubdtype(x.dtype, jnp.floating)"
             )

@@ -29,7 +29,10 @@ class Residual(nnx.Module):
 
 
 class PadShortcut(nnx.Module):
-    """A shortcut that subsamples pixels and zero-pads channels (option A of He et al.)."""
+    """A parameter-free ResNet shortcut that subsamples pixels and zero-pads channels.
+
+    This is option A in the ResNet paper (He et al., arXiv 1512.03385).
+    """
 
     def __init__(self, new_channels: int, stride: int):
         self.new_channels = new_channels
@@ -94,10 +97,10 @@ class ResNet20(nnx.Module):
 class ResNet(nnx.Module):
     """ResNet-18, -34 or -50 (arXiv 1512.03385, table 1) with projection shortcuts.
 
-    The shortcuts are the paper's option B. Two details differ from the paper: a bottleneck block
-    strides in its 3×3 convolution ("v1.5"), and the last batch norm scale of each block starts at
-    zero, so that blocks start as the identity, which helps training with large batches (arXiv
-    1706.02677).
+    A shortcut uses a 1×1 convolution only where the shape changes (the paper's option B). Two
+    details differ from the paper: a bottleneck block strides in its 3×3 convolution ("v1.5"), and
+    the last batch norm scale of each block starts at zero, so that blocks start as the identity,
+    which helps training with large batches (arXiv 1706.02677).
 
     Args:
       input_shape: (H, W) or (H, W, C).

@@ -26,8 +26,9 @@ class Transformer(nnx.Module):
     hides the padding.
 
     With layers L, width D, mlp F and a vocabulary V there are VD + L(12D² + 4DF + 2F + 12D)
-    parameters: at V = 37,000 63,045,632 in the base model and 214,171,648 in the big one
-    (layers=6, heads=16, width=1024, mlp=4096), where the paper rounds to 65 and 213 million.
+    parameters. For a vocabulary of 37,000, that is 63,045,632 in the base model and 214,171,648 in
+    the big one (layers=6, heads=16, width=1024, mlp=4096), where the paper rounds to 65 and 213
+    million.
 
     Projections use Glorot uniform initialization, and the embedding N(0, 1/D).
 

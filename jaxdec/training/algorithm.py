@@ -50,7 +50,7 @@ class Algorithm:
         None means no conversion.
       extra_args: The keywords that the transform's `update` receives in addition to `phase` and
         `key`.
-      sync: When nodes exchange models, if they take several local steps between exchanges.
+      sync: The schedule of model exchanges, if nodes take several local steps between them.
       own_outer: A function from a `Gossip` to the user's outer optimizer, which is applied at those
         exchanges, or None for a built-in one.
     """
@@ -95,15 +95,18 @@ class Algorithm:
 
     @property
     def inner(self) -> "Algorithm":
-        """The optimizer that runs at every step, without the outer optimizer of local-step runs."""
+        """A copy of this algorithm with only the inner optimizer, which runs at every step.
+
+        It omits the outer optimizer, which combines the nodes every `config.local_steps` steps.
+        """
         return dataclasses.replace(self, sync=None, own_outer=None)
 
     @property
     def custom_outer(self) -> "Algorithm | None":
-        """The user's outer optimizer for a run with local steps, or None if there is none.
+        """The user's optimizer for combining the nodes' models after their local steps, or None.
 
-        It receives the parameters in the structure of the user's model only if the whole model is
-        exchanged at once, rather than one subset of the parameters at a time.
+        It normally receives the parameters in the pytree structure of the user's model. If the
+        parameters are synchronized in several groups, it gets jaxdec's internal structure instead.
         """
         if self.sync is None or self.own_outer is None:
             return None
@@ -128,7 +131,7 @@ class Algorithm:
         return {name: offered[name] for name in self.extra_args}
 
     def trace(self, gossip: Gossip, params: PyTree, phase: int) -> core.Jaxpr:
-        """Returns the jaxpr of one node's update."""
+        """Returns the jaxpr of one node's optimizer update. `phase` selects the mixing matrix."""
         tx = self(dataclasses.replace(gossip, specs=None))
 
         def update(params: PyTree) -> Any:
@@ -139,7 +142,10 @@ class Algorithm:
         return jax.make_jaxpr(update, axis_env=list(sizes))(params).jaxpr
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
-        """Returns the mean bytes that a node sends in a step that uses gossip round `phase`."""
+        """Returns the bytes that a node sends in one training step, averaged over nodes.
+
+        `phase` is the step's position in the repeating communication schedule.
+        """
         if self.sync is not None and self.sync.finished(phase) is None:
             return 0.0
         if self.own is not None or self.sync is not None:
@@ -163,7 +169,8 @@ def algorithm_for(
     """Returns a run's `Algorithm`, after finding out how its optimizer has to be called.
 
     `own` and `own_outer` create the user's optimizer and outer optimizer, and are None for built-in
-    ones. `sync` is the exchange schedule of a run with local steps.
+    ones. If nodes take several local steps without communicating, `sync` says at which steps the
+    outer optimizer combines their models.
 
     An optax transform declares neither the pytree structure nor the extra keywords that it expects,
     so its update is traced with each combination until one works.
@@ -301,10 +308,13 @@ def own_algorithm(
 def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
     """Returns the user's transform `factory(gossip)`, adapted to work with `optax.MultiSteps`.
 
-    `MultiSteps` applies only every k-th update, so gossip inside it must advance to the next round
-    once per applied update. If `MultiSteps` is the outermost transform, its step count is passed as
-    the round. If it is nested deeper, or if a wrapper may skip updates, the gossip instead inspects
-    the Python call stack to find out whether it runs inside such a wrapper.
+    `MultiSteps` applies only every k-th update, and a time-varying topology must move to its next
+    mixing matrix only then. If `MultiSteps` is the outermost transform, its count of applied
+    updates therefore selects the matrix.
+
+    That count is not used if `MultiSteps` is nested deeper, or may skip updates. In those cases,
+    and with `optax.apply_if_finite`, the gossip inspects the Python call stack to find out whether
+    it runs inside such a wrapper.
     """
     made = factory(gossip)
     accumulates = isinstance(getattr(made.update, "__self__", None), optax.MultiSteps)

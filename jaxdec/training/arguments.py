@@ -225,7 +225,11 @@ def make_config(
 
 
 def _is_registered(group: str, options: Any, optimizer: object) -> bool:
-    """Returns whether a group of options is for an algorithm or topology of the user's."""
+    """Returns whether `options` names an algorithm or topology that the user has registered.
+
+    `group` is the config section that `options` belongs to, such as "topology". If `options` has no
+    "name", `optimizer` is used as the name.
+    """
     registry = {"algorithm": table, "topology": topologies}.get(group)
     if registry is None:
         return False

@@ -46,7 +46,11 @@ def builtin_at_rate(run: Run) -> AtRate:
 
 
 def evaluations(runs: Sequence[Run]) -> list[Evaluation]:
-    """Returns each run's evaluator. They share one, unless evaluation depends on the seed."""
+    """Returns an evaluator for each run.
+
+    All runs share one evaluator, unless their frozen parameters differ or they recompute batch
+    statistics on their own training data.
+    """
     if _have_same_frozen(runs) and not runs[0].config.recalibrate_batches:
         return [runs[0].evaluation()] * len(runs)
     return [run.evaluation() for run in runs]
@@ -62,7 +66,7 @@ class BatchedRuns:
     """Trains several runs with one compiled step that takes seed and learning rate as arguments.
 
     Small models are batched with `jax.vmap` over runs. If a model is too large to vectorize even
-    over the nodes of one run, the runs take turns with the same executables.
+    over the nodes of one run, the same compiled step is called for one run after another.
 
     Args:
       runs: Simulated runs with the same model structure, loss and topology.

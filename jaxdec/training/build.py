@@ -73,7 +73,7 @@ class Run:
 
     @property
     def mesh_objective(self) -> MeshObjective:
-        """The model and loss as a pure function, for arrays sharded over a node's devices."""
+        """The model and loss as a pure function, adapted to inputs that are sharded on a mesh."""
         return MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
 
     @property
@@ -148,7 +148,10 @@ class Run:
 
     @property
     def hint(self) -> str | None:
-        """A warning if Adam's β₂ is too small for the batch size of a node, or else None."""
+        """A warning if Adam's second moment averages over too few examples per node, or None.
+
+        That happens if both β₂ and the batch size of a node are small.
+        """
         b2, nodes = self.config.algorithm.b2, self.settings.nodes
         if self.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
             return None
@@ -174,13 +177,17 @@ class Run:
         return self._sample_batches.distinct_shapes
 
     def abstract_batch(self, shape: int = 0) -> data.Batch:
-        """Returns `ShapeDtypeStruct`s for a training batch. `shape` indexes the batch shapes."""
+        """Returns `ShapeDtypeStruct`s for a training batch.
+
+        Batches may come in several shapes, and `shape` is the index of the one to describe.
+        """
         return self.placement.abstract_batch(self._sample_batches.abstract(shape))
 
     def lower(self, phase: int, shape: int = 0) -> jax.stages.Lowered:
-        """Lowers the training step that uses gossip round `phase`, for the run's devices.
+        """Lowers the jitted training step for the run's devices.
 
-        `shape` indexes the batch shapes, which for translation are sorted by sentence length.
+        `phase` is the step's position in the repeating communication schedule. `shape` is the index
+        of the batch shape. Only translation datasets have several, sorted by sentence length.
         """
         batch = self.abstract_batch(shape)
         return self.train_step().lower(self.abstract_state(), batch, phase=phase)
@@ -245,7 +252,10 @@ class Run:
         return 1 if self.gossip.specs is None else self.settings.mesh.model
 
     def bytes_sent(self, phase: int) -> float:
-        """Returns the mean bytes that a node sends in a step that uses gossip round `phase`."""
+        """Returns the bytes that a node sends in one training step, averaged over nodes.
+
+        `phase` is the step's position in the repeating communication schedule.
+        """
         return self.algorithm.bytes_sent(self.gossip, self.model.params, phase)
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
@@ -289,16 +299,22 @@ class Run:
 
     @property
     def executables(self) -> int:
-        """The number of compiled steps: one per distinct gossip round and batch shape."""
+        """How many versions of the training step are compiled.
+
+        Each combination of communication pattern and batch shape needs its own version.
+        """
         return len(set(self.phases)) * self.batch_shapes
 
     @property
     def first_steps(self) -> int:
-        """The number of initial steps that may compile, and that timing and profiling leave out."""
+        """The number of initial steps that may trigger compilation.
+
+        They are not timed or profiled.
+        """
         return max(len(self.phases), self.executables)
 
     def final_scores(self, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
-        """Returns the mean model's expensive metrics, such as BLEU, from the task's `scores`.
+        """Evaluates the mean model with `Task.scores`, which gives expensive metrics such as BLEU.
 
         They are computed only once, after training.
         """
@@ -353,9 +369,10 @@ class TrainStep:
 
     @property
     def note(self) -> str | None:
-        """A log line on whether nodes on one device run under `vmap` or in turn, or None.
+        """A log message that says how the nodes that share one device are run, or None.
 
-        It is only available after the first step.
+        They run either together under `vmap` or one after another. The message is only available
+        after the first step.
         """
         return self.lifted.note if isinstance(self.lifted, Simulated) else None
 
@@ -469,7 +486,10 @@ def _is_sharded(settings: Settings) -> bool:
 def parameter_specs(
     settings: Settings, model: Any, params: PyTree, annotations: dict[str, Annotation] | None = None
 ) -> PyTree:
-    """Returns PartitionSpecs that shard `params` over the mesh axis "model", or None without it."""
+    """Returns PartitionSpecs that shard `params` over the mesh axis "model".
+
+    Returns None if the run does not shard its model.
+    """
     mesh = settings.mesh
     if not _is_sharded(settings):
         return None

@@ -59,11 +59,12 @@ def make_gossip(
 
 
 def overlaps_gradient(settings: Settings, platform: str) -> bool:
-    """Returns whether the step mixes the parameters in place while it computes the gradient.
+    """Returns whether the training step gossips the parameters during the gradient computation.
 
-    This is done on platforms such as GPUs. With gradient accumulation in a loop, each iteration
-    sends one chunk of every parameter array, which is not possible if the arrays are sharded or
-    quantized to "int8".
+    This is done on platforms such as GPUs, and the mixed parameters overwrite the old ones. With
+    gradient accumulation in a loop, each iteration sends one chunk of every parameter array. Arrays
+    that are sharded or quantized to "int8" cannot be chunked, so with such a loop they make the
+    result False.
     """
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (
@@ -94,9 +95,9 @@ def compiler_options(settings: Settings, platform: str = "") -> compiler.Options
 
 
 def _max_exchanges(settings: Settings) -> int:
-    """Returns the largest number of neighbour transfers that a node needs in one gossip round.
+    """Returns the largest number of `ppermute`s that any gossip step needs for one array.
 
-    For hierarchical gossip, only the transfers between hosts count.
+    For hierarchical gossip, only those between hosts count.
     """
     topology = settings.topology
     if settings.mesh.local > 1 and topology.outer is not None:

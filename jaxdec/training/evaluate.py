@@ -61,7 +61,7 @@ class Evaluation:
             return objective(params, statistics, frozen, batch, key, train=False)[1]
 
         def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
-            """Computes test metrics with the axis "node" rebound to size 1.
+            """Computes one node's test metrics, with collectives over "node" limited to that node.
 
             Each node evaluates a different batch here, so collectives in the model must not combine
             values across nodes.
@@ -178,7 +178,7 @@ class Evaluation:
     ) -> list[dict[str, Any]]:
         """Returns the mean model's metrics on each batch in `group`.
 
-        On a mesh, the batches are evaluated in parallel, each on the devices of another node.
+        On a mesh, the batches are evaluated in parallel, each on the devices of a different node.
         """
         placement = self._placement
         if placement.mesh is None:

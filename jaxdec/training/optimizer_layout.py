@@ -39,7 +39,7 @@ class Layout:
         self._slots = dict(jax.tree.leaves_with_path(shown))
 
     def show(self, tree: PyTree) -> PyTree:
-        """Rearranges a pytree from jaxdec's internal parameter structure to the user's model's."""
+        """Converts parameters from jaxdec's internal pytree to the user's model structure."""
         leaves = jax.tree.leaves(tree)
         return self._shown.unflatten([leaves[slot.index] for slot in self._slots.values()])
 

@@ -86,7 +86,7 @@ class Placement:
 
     @functools.cached_property
     def own(self) -> tuple[int, ...]:
-        """The nodes that have a device in this process. The process loads their batches."""
+        """The indices of the nodes that run on this process's devices, whose batches it loads."""
         if self.mesh is None:
             return tuple(range(self.n))
         by_node = self.mesh.devices.reshape(self.n, -1)
@@ -192,7 +192,10 @@ class Placement:
         return np.concatenate([np.asarray(rows[node]) for node in self.own])
 
     def gather_own(self, rows: np.ndarray) -> np.ndarray:
-        """All-gathers `rows`, one per node of this process, into a host array [all nodes, ...]."""
+        """Gathers per-node values from all processes into a host array of shape [all nodes, ...].
+
+        `rows` has one entry for each node that this process trains.
+        """
         if len(self.own) == self.n:
             return rows
         pairs = multihost_utils.process_allgather((np.asarray(self.own), rows), tiled=True)

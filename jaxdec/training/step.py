@@ -47,7 +47,10 @@ class Overlapped:
     interleave: Interleave
 
     def mix(self, phase: int, key: jax.Array) -> Mix:
-        """Returns a function that mixes one chunk of the parameters, using gossip round `phase`."""
+        """Returns a function `(params, i, pieces)` that gossips one chunk of the parameters.
+
+        That is chunk `i` out of `pieces` chunks of each array. `phase` selects the mixing matrix.
+        """
         return lambda params, i, pieces: self.gossip.mixed(params, phase, key, (i, pieces))
 
     def exchanged(
@@ -76,8 +79,8 @@ def make_gradient(
     """Returns a function that computes one node's metrics and gradient on a batch.
 
     If that function is given a gossip function as its `mix` argument, it also gossips the
-    parameters, one chunk per microbatch. The parameters are first cast to their compute dtypes, so
-    the mixed ones can reuse their buffers.
+    parameters, one chunk per microbatch. The gradient uses a copy of the parameters in their
+    compute dtypes, so gossip can overwrite the originals.
 
     Args:
       objective: The model and its loss.
@@ -151,8 +154,9 @@ def _fold(
 ) -> Any:
     """Computes `carry = add(*x, *fixed, carry)` for each `x` along the leading axis of `xs`.
 
-    With `peels_ends`, the first and last iterations run outside the loop, because XLA cannot start
-    or finish a collective from outside a loop while that loop is running.
+    With `peels_ends`, the first and last iterations run outside the loop. XLA can then start or
+    finish the surrounding collectives during those two iterations, which it cannot do inside a
+    loop.
     """
 
     def at(index: int | slice) -> Any:
@@ -196,8 +200,9 @@ def _microbatch_gradient(
 ) -> tuple[tuple[Metrics, PyTree], PyTree]:
     """Returns a microbatch's (metrics, gradient) and the updated statistics.
 
-    If `total` is given, metrics and gradient are scaled by weight / `total`. The weight is what the
-    loss reports for this microbatch, such as its token count, or else 1.
+    `total` is the summed weight of all microbatches. If it is given, metrics and gradient are
+    scaled by this microbatch's weight / `total`. The weight is what the loss reports for this
+    microbatch, such as its token count, or else 1.
     """
 
     def loss_fn(params: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:

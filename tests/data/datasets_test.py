@@ -334,7 +334,7 @@ def test_another_format_is_refused_without_deleting_it(cifar, tmp_path):
     shutil.copytree(cifar[0], tmp_path, dirs_exist_ok=True)
     (path,) = (tmp_path / "cifar10").glob("*/dataset_info.json")
     path.write_text(path.read_text().replace("array_record", "tfrecord"))
-    with pytest.raises(data.DataError, match="as tfrecord, which has no random access"):
+    with pytest.raises(data.DataError, match="format tfrecord, which has no random access"):
         data.load("cifar10", tmp_path)
 
 
@@ -508,7 +508,11 @@ def test_token_files_are_read_in_place(absolute, tmp_path):
 @pytest.mark.parametrize(
     ("spoil", "fields", "message"),
     [
-        (lambda path: path.unlink(), {}, r"test.bin does not exist; it needs data.folder of"),
+        (
+            lambda path: path.unlink(),
+            {},
+            r"test.bin does not exist; this dataset needs data.folder of",
+        ),
         (lambda path: path.write_bytes(b"abc"), {}, "has 3 bytes, an odd number"),
         (lambda path: path.write_bytes(b""), {}, r"has 0 tokens, .*data.context \+ 1 = 10"),
         (lambda path: None, {"context": 100}, "has 100 tokens, .* = 101"),
@@ -517,7 +521,7 @@ def test_token_files_are_read_in_place(absolute, tmp_path):
             {},
             "has the token id 700, but data.vocabulary=500; set it to at least 701",
         ),
-        (lambda path: None, {"vocabulary": 70_000}, "data.vocabulary=70000 does not fit uint16"),
+        (lambda path: None, {"vocabulary": 70_000}, "too small for data.vocabulary=70000"),
         (lambda path: None, {"context": 0}, "data.context=0 must be at least 1"),
     ],
 )

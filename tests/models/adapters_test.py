@@ -172,7 +172,7 @@ def test_explicit_state_goes_through_the_loss(fields):
     [
         (Stateful(X, X), ({},), "never be updated; end the loss with: return loss, metrics, new_"),
         (Stateful(X, X), ({}, X[0]), r"state is \(2,\), but it was \(2, 2\)"),
-        (Stateful(X, X), ({"layer": {"mean": X}},), "return explicit state third"),
+        (Stateful(X, X), ({"layer": {"mean": X}},), "return any model state as a third value"),
         (X, ({}, X), "no explicit state.*Stateful"),
         (X, ({}, X, X), "returned 4 values"),
     ],

@@ -54,7 +54,7 @@ def test_a_padded_vocabulary_divides():
         (Mlp((4,), 3, hidden=(8,), rngs=nnx.Rngs(0)), "Mlp has no split_axes .*; use 'fsdp'"),
         (
             Gpt((8,), 16, layers=1, heads=2, width=16, rngs=nnx.Rngs(0)),
-            "heads=2 do not divide over 4 devices",
+            "heads=2 cannot be split evenly over 4 devices",
         ),
     ],
 )

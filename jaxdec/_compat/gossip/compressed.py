@@ -10,5 +10,8 @@ from jaxdec.gossip.gossip import Gossip
 def mix(
     gossip: Gossip, phase: int, tree: PyTree, key: jax.Array | None, compressor: wire.Format
 ) -> tuple[PyTree, PyTree]:
-    """Runs gossip round `phase` on `tree` with compressed messages. See `Gossip.compressed`."""
+    """Averages `tree` with the neighbours, compressing what is sent with `compressor`.
+
+    `phase` selects the mixing matrix of a time-varying topology. See `Gossip.compressed`.
+    """
     return gossip.compressed(tree, phase, compressor, key)

@@ -7,5 +7,5 @@ from jaxdec.gossip.permute import Links
 
 
 def mix(gossip: Gossip, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
-    """Returns `x` after one round of hierarchical gossip."""
+    """Returns `x` after averaging it within each host and gossiping it between hosts."""
     return gossip._mix_hierarchical(x, links, key)

@@ -9,5 +9,8 @@ from jaxdec.gossip.gossip import Gossip
 def mix(
     gossip: Gossip, phase: int, tree: PyTree, key: jax.Array | None, i: int | jax.Array, pieces: int
 ) -> PyTree:
-    """Applies gossip round `phase` to chunk `i` out of `pieces` chunks of each array in `tree`."""
+    """Splits each array of `tree` into `pieces` chunks, and gossips only chunk `i`.
+
+    `phase` selects the mixing matrix of a time-varying topology.
+    """
     return gossip.mixed(tree, phase, key, (i, pieces))

@@ -11,8 +11,9 @@ from jaxdec.gossip.gossip import Gossip
 def switch(
     gossip: Gossip, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
 ) -> PyTree:
-    """Calls `round_(phase, *operands)` with the gossip round index `phase` as a Python integer.
+    """Calls the function `round_(phase, *operands)` with `phase` as a Python integer.
 
-    A traced `phase` selects among the rounds with `lax.switch`.
+    `phase` selects the mixing matrix of a time-varying topology. If it is a traced value, the call
+    goes through `lax.switch`, with one branch per matrix.
     """
     return gossip._select_round(round_, phase, *operands)

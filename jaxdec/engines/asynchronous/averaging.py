@@ -1,4 +1,4 @@
-"""Averages the models of two workers, optionally through a lossy wire format."""
+"""Averages the models of two workers, which may be quantized for sending."""
 
 import dataclasses
 import functools
@@ -16,9 +16,10 @@ from jaxdec.gossip import wire
 class PairwiseAverage:
     """Averages two models x and y: x ← x + (q(y) − q(x))/2, and symmetrically for y.
 
-    q rounds to the wire format. Both workers use the same q(x) and q(y), so the sum of their models
-    is preserved, and the rounding error stays in each model for the next exchange. Without a wire
-    format, both get the bitwise same (x + y)/2.
+    q rounds a model to the wire format, which is the lower-precision dtype in which it is sent.
+    Both workers use the same q(x) and q(y), so the sum of their models is preserved, and the
+    rounding error stays in each model for the next exchange. Without a wire format, both get the
+    bitwise same (x + y)/2.
 
     Attributes:
       wire_dtype: One of `jaxdec.wire.DTYPES`, or None to send models unchanged.

@@ -44,7 +44,7 @@ def replica(
 
 
 def pairwise_average(settings: Settings) -> PairwiseAverage:
-    """Returns the rule that averages two models with the run's wire format."""
+    """Returns a `PairwiseAverage`, which averages two models sent in the run's `wire_dtype`."""
     return PairwiseAverage(settings.wire_dtype, settings.seed)
 
 
@@ -71,7 +71,8 @@ def make_update_fn(run: Run, *, donate: bool = False) -> Update:
 def batches(run: Run, worker: int, first: int) -> Iterator[data.Batch]:
     """Returns an iterator over a worker's training batches, starting at batch index `first`.
 
-    It has enough batches even if this worker ends up computing every gradient of the run.
+    Faster workers take a larger share of the run's batches, so the iterator is long enough for one
+    worker to do all the training.
     """
     every = run.node_batches([worker], run.settings.steps * run.settings.nodes)
     return (jax.tree.map(lambda x: x[0], batch) for batch in sources.drawn(every, first))
@@ -89,7 +90,10 @@ def model_bytes(run: Run) -> int:
 
 
 def compile_ahead(session: RunContext, replica: Replica, gradient_fn: GradientFn) -> None:
-    """Compiles a worker's functions before training, so that compilation delays no neighbour."""
+    """Compiles a worker's gradient, update and averaging functions before training starts.
+
+    Otherwise, its neighbours would have to wait while it compiles.
+    """
     _, grads, _ = gradient_fn(0, replica.model, first_batch(session.run), 0)
     replica.compile(grads)
 

@@ -41,9 +41,10 @@ def heartbeat_timeout(usual: float) -> float:
 class Counts(Iterator[int]):
     """Tracks how many gradients each worker has applied, as far as this process knows.
 
-    Neighbours share their counts in every exchange. A worker stops once the counts that it knows
-    add up to the run's target, `total`. These counts lag behind, so a run slightly exceeds the
-    target. The class implements `worker.Counter`.
+    Neighbours share their counts whenever they average their models. A worker stops once the counts
+    that it knows add up to `total`, the number of gradients to train for. Its counts of other
+    workers may be out of date, so a run applies slightly more than `total`. The class implements
+    `worker.Counter`.
     """
 
     def __init__(self, worker: int, total: int, first: Sequence[int]):
@@ -133,9 +134,10 @@ class MpiEndpoint:
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
         """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
 
-        Returns None if the peer declines. `exchange` is the ID of this exchange. `cut` is the ID of
-        the latest checkpoint or evaluation for which this worker has copied its model. It is sent
-        along so that both workers make their copies before the exchange, or both after it.
+        Returns None if the peer declines. `exchange` is the ID of this exchange. Each worker copies
+        its model for every checkpoint or evaluation, and `cut` is the sequence number of this
+        worker's latest copy. A worker whose number is behind makes its copy before averaging, so
+        that no checkpoint includes only one side of an average.
         """
 
         def take_reply() -> tuple[int, Any] | None:
@@ -160,11 +162,12 @@ class MpiEndpoint:
         self._transport.drop([peer], str(why))
 
     def accept(self, peer: int, exchange: int, params: PyTree, cut: int) -> PyTree:
-        """Accepts `peer`'s request to exchange models: sends `params`, and returns the peer's.
+        """Accepts `peer`'s request to average: sends `params`, and returns `peer`'s parameters.
 
-        `exchange` is the ID of the request. `cut` is the ID of the latest checkpoint or evaluation
-        for which this worker has copied its model. It is sent along so that both workers make their
-        copies before the exchange, or both after it.
+        `exchange` is the ID of the request. Each worker copies its model for every checkpoint or
+        evaluation, and `cut` is the sequence number of this worker's latest copy. A worker whose
+        number is behind makes its copy before averaging, so that no checkpoint includes only one
+        side of an average.
         """
         self._send_header(peer, REPLY, exchange, cut)
         return self._swap(peer, params)
@@ -238,10 +241,10 @@ class Request:
         self.exchange, self.cut = header.exchange, header.cut
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends this worker's `params` to the requesting neighbour, and returns the neighbour's.
+        """Sends `params` to the neighbour that asked to average, and returns its parameters.
 
-        `cut` is the ID of the latest checkpoint or evaluation for which this worker has copied its
-        model. It is sent along so that both workers make their copies before the exchange, or both
-        after it.
+        Each worker copies its model for every checkpoint or evaluation, and `cut` is the sequence
+        number of this worker's latest copy. A worker whose number is behind makes its copy before
+        averaging, so that no checkpoint includes only one side of an average.
         """
         return self._endpoint.accept(self._source, self.exchange, params, cut)

@@ -52,7 +52,8 @@ def train(session: RunContext, world: World) -> dict[str, Any] | None:
 class _DonatingReplica(Replica):
     """A `Replica` (a worker's model) whose updates donate the buffers of the optimizer state.
 
-    Its arrays are therefore copied to host memory when a checkpoint or evaluation needs them.
+    The next update would invalidate arrays that a checkpoint or evaluation still needs, so those
+    get a copy in host memory.
     """
 
     def compile(self, grads: PyTree) -> None:
@@ -96,9 +97,10 @@ class _Reporter(AsyncReporter):
         return lambda: self._evaluation.mean_model(state.params, state.statistics)
 
     def save_own(self, step: int, window: Window) -> None:
-        """Starts saving this process's model. All processes must call this.
+        """Starts saving the state of the node that this process trains, in the background.
 
-        `window` holds the run's gradient and exchange counters, which are saved with the model.
+        All processes must call this. `window` holds the counts of applied gradients and of pairwise
+        averages, which are saved too.
         """
         self._reporter.save(step, node.host_state(self.model, step), window)
 
@@ -230,11 +232,11 @@ class _Process:
             return self._commands[name](*args)
 
     def _snapshot(self, number: int) -> dict[int, Cut]:
-        """Copies this process's model for a checkpoint or evaluation, as all other processes do.
+        """Copies this process's model for a checkpoint or evaluation. All processes must call it.
 
-        `number` identifies this set of copies. The models stay on their processes. The lowest
-        surviving rank gets each worker's gradient count and event log, and the others get an empty
-        dict.
+        `number` is the sequence number of that checkpoint or evaluation. Each copy stays on its own
+        process. The lowest surviving rank returns each worker's gradient count and log of model
+        updates, keyed by worker. The other ranks return an empty dict.
         """
         parts, rank, empty = self._cuts.rest(), self._world.rank, node.Model(None, None, None)
         self._cuts.newest = number

@@ -96,10 +96,11 @@ class Cut(NamedTuple):
 
 @jax.jit
 def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
-    """Applies the result of an exchange without losing gradient updates made in the meantime.
+    """Applies a pairwise model average without losing gradient updates made in the meantime.
 
-    `snapshot` holds the parameters at the start of the exchange, and `mean` their average with the
-    neighbour's. The result is params + (mean − snapshot).
+    `params` are the current parameters. `snapshot` holds the earlier ones that were sent to the
+    neighbour, and `mean` is the average of `snapshot` and the neighbour's parameters. The result is
+    params + (mean − snapshot).
     """
     return jax.tree.map(lambda x, s, m: x + (m - s), params, snapshot, mean)
 
@@ -115,7 +116,7 @@ class Replica:
     """A thread-safe model and optimizer state that records every read and change.
 
     A gradient is applied to the current model, which may differ from the one that it was computed
-    for. An exchange takes this worker's parameters s, as they are when it starts, and a neighbour's
+    for. In an exchange, this worker sends its parameters s to a neighbour, receives the neighbour's
     parameters p, and computes m = (s + p)/2. If the model has changed to x meanwhile, it becomes x
     + (m − s), so gossip preserves the sum of all models.
 
@@ -218,12 +219,12 @@ class Replica:
     def join(self, joining: int, lent: ModelCopy) -> None:
         """Restarts from `lent`, a copy of another worker's model and optimizer state.
 
-        `joining` is the ID under which the restart is logged. If the other worker had already
-        captured its model for a checkpoint or evaluation, this call first waits until this worker
-        has done so too, which keeps the captured models consistent.
+        `joining` is the ID under which the restart is logged. A checkpoint or evaluation may be
+        collecting all workers' models at this time. If the other worker contributed its model
+        before making `lent`, this call waits until this worker has contributed too.
 
         Raises:
-          TimeoutError: This worker did not capture its model in time.
+          TimeoutError: This worker did not contribute its model in time.
         """
         with self._changed:
             if not self._changed.wait_for(lambda: self._cut >= lent.cut, PATIENCE):

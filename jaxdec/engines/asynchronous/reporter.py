@@ -233,7 +233,9 @@ def means(gradients: Sequence[Any], workers: int) -> dict[str, Any]:
 
 
 class Progress:
-    """Counts gradients, staleness and exchanges. The counts are saved with each checkpoint.
+    """Counts applied gradients, their staleness, and pairwise model averages.
+
+    The counts are saved with each checkpoint.
 
     Args:
       workers: The number of workers.
@@ -245,7 +247,8 @@ class Progress:
       gradients: The gradient count of each worker, as reported by the workers so far.
       at_cut: The gradient count of each worker when the models were last copied for a checkpoint or
         an evaluation.
-      averages: The number of averaging updates up to that time, two per exchange.
+      averages: The number of pairwise averages up to that time, counted once for each of the two
+        workers.
     """
 
     def __init__(self, workers: int, start: int, window: list[dict[str, list[float]]]):

@@ -21,11 +21,11 @@ class Request:
         self.sharding: Sharding | None = None  # Set by the worker that answers.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends this worker's `params` to the requesting neighbour, and returns the neighbour's.
+        """Sends `params` to the neighbour that asked to average, and returns its parameters.
 
-        `cut` is the ID of the latest checkpoint or evaluation for which this worker has copied its
-        model. It is sent along so that both workers make their copies before the exchange, or both
-        after it.
+        Each worker copies its model for every checkpoint or evaluation, and `cut` is the sequence
+        number of this worker's latest copy. A worker whose number is behind makes its copy before
+        averaging, so that no checkpoint includes only one side of an average.
         """
         self.answers.put((params, cut))
         return jax.device_put(self._params, self.sharding)
@@ -61,9 +61,10 @@ class Endpoint:
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int = 0) -> tuple[PyTree, int]:
         """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
 
-        `exchange` is the ID of this exchange. `cut` is the ID of the latest checkpoint or
-        evaluation for which this worker has copied its model. It is sent along so that both workers
-        make their copies before the exchange, or both after it.
+        `exchange` is the ID of this exchange. Each worker copies its model for every checkpoint or
+        evaluation, and `cut` is the sequence number of this worker's latest copy. A worker whose
+        number is behind makes its copy before averaging, so that no checkpoint includes only one
+        side of an average.
 
         Raises:
           PeerLostError: The worker did not answer in time.
@@ -91,7 +92,11 @@ class Endpoint:
         return found
 
     def give_up(self, peer: int, why: PeerLostError) -> None:
-        """Raises `why`, the timeout error for `peer`. An unresponsive thread indicates a bug."""
+        """Raises `why`, the error that reports that worker `peer` did not answer in time.
+
+        Training does not continue without `peer`, because a thread only stops answering if there is
+        a bug.
+        """
         raise why
 
 

@@ -88,7 +88,10 @@ def load(path: str | os.PathLike[str]) -> Trace:
             return Trace(head["config"], head["start"], head["taken"], events, marks, head["lost"])
     except Exception as error:  # zipfile and NumPy raise many different types.
         reason = " ".join(str(error).split())
-        raise ValueError(f"{path} is not a trace of an asynchronous run: {reason}") from error
+        raise ValueError(
+            f"{path} is not a trace of an asynchronous run: {reason}; pass one of the trace_N.npz "
+            "event logs in the run's workdir"
+        ) from error
 
 
 def config_of(trace: Trace) -> ConfigDict:

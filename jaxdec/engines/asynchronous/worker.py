@@ -30,11 +30,11 @@ class Request(Protocol):
     cut: int  # The number of the requester's latest global snapshot.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends this worker's `params` to the requesting neighbour, and returns the neighbour's.
+        """Sends `params` to the neighbour that asked to average, and returns its parameters.
 
-        `cut` is the ID of the latest checkpoint or evaluation for which this worker has copied its
-        model. It is sent along so that both workers make their copies before the exchange, or both
-        after it.
+        Each worker copies its model for every checkpoint or evaluation, and `cut` is the sequence
+        number of this worker's latest copy. A worker whose number is behind makes its copy before
+        averaging, so that no checkpoint includes only one side of an average.
 
         Raises:
           PeerLostError: The requester was lost before its model arrived.
@@ -54,9 +54,10 @@ class Endpoint(Protocol):
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
         """Asks the neighbour `peer` to exchange models, and sends it this worker's `params`.
 
-        `exchange` is the ID of this exchange. `cut` is the ID of the latest checkpoint or
-        evaluation for which this worker has copied its model. It is sent along so that both workers
-        make their copies before the exchange, or both after it.
+        `exchange` is the ID of this exchange. Each worker copies its model for every checkpoint or
+        evaluation, and `cut` is the sequence number of this worker's latest copy. A worker whose
+        number is behind makes its copy before averaging, so that no checkpoint includes only one
+        side of an average.
 
         Returns:
           The peer's parameters and its value of `cut`, or None if the peer declines.
@@ -144,11 +145,9 @@ class Tickets(Iterator[int]):
 class Cuts:
     """Collects a copy of every worker's model for a checkpoint or evaluation, during training.
 
-    Such a set of copies is called a snapshot, or a consistent cut.
-
-    A worker's communication thread contributes its model when it sees that a snapshot was
-    requested, or when it learns during an exchange that its neighbour has already contributed. A
-    snapshot therefore includes each exchange for both of its workers or for neither.
+    A worker contributes its copy when it sees the request. If it is about to average with a
+    neighbour that has already contributed, it contributes first. Each pairwise average is therefore
+    included in both workers' copies or in neither, so the copies form a consistent cut.
     """
 
     def __init__(self, group: Group):
@@ -187,7 +186,10 @@ class Cuts:
             return parts
 
     def rest(self) -> dict[int, Cut]:
-        """Returns the model copies that workers have supplied so far, even if some are missing."""
+        """Returns the model copies collected so far for the pending checkpoint or evaluation.
+
+        Some workers may not have supplied theirs yet.
+        """
         with self._lock:
             return self._parts
 
@@ -243,7 +245,10 @@ class Worker:
         self._cut = 0
 
     def compute(self, tickets: Counter) -> None:
-        """Computes and applies one gradient per item of `tickets`, the run's remaining work."""
+        """Computes and applies gradients until the iterator `tickets` is exhausted.
+
+        The worker takes one item from `tickets` for each gradient.
+        """
         try:
             self._compute(tickets)
         finally:

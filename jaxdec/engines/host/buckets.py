@@ -1,4 +1,7 @@
-"""Groups a model's arrays into buckets, which are sent in turn and updated as they arrive."""
+"""Groups a model's arrays into buckets, which are sent to the neighbours one after another.
+
+A node can update a bucket as soon as its neighbours' copies of that bucket have arrived.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -14,7 +17,9 @@ BYTES = 1 << 20  # A bucket is full at this size. Arrays are never split.
 
 
 def members(leaves: Sequence[Any], least: int = BYTES) -> list[tuple[int, ...]]:
-    """Groups adjacent leaves of one dtype until they reach `least` bytes. Returns their indices.
+    """Groups consecutive arrays of the same dtype, and returns the indices in each group.
+
+    A new group starts when the dtype changes, or when the current group has `least` bytes or more.
 
     >>> members([np.zeros(3), np.zeros(1), np.zeros(2), np.zeros(9, np.float32)], least=24)
     [(0,), (1, 2), (3,)]
@@ -29,7 +34,9 @@ def members(leaves: Sequence[Any], least: int = BYTES) -> list[tuple[int, ...]]:
 
 
 class Buckets:
-    """Splits pytrees into buckets. A bucket keeps the tree structure, with None for other leaves.
+    """Splits parameter pytrees into buckets, which are groups of arrays that are sent together.
+
+    Each bucket has the structure of the whole tree, with None for the leaves of other buckets.
 
     Args:
       params: The parameters of one node.
@@ -53,12 +60,12 @@ class Buckets:
         return self._structure.unflatten(leaves)
 
     def leaves(self, tree: PyTree) -> list[list[Any]]:
-        """Returns the leaves of a parameter-shaped tree, grouped by bucket."""
+        """Returns the leaves of a parameter-shaped tree, in the groups that are sent together."""
         leaves = jax.tree.leaves(tree)
         return [[leaves[number] for number in numbers] for numbers in self.members]
 
     def split(self, tree: PyTree) -> list[PyTree]:
-        """Splits a parameter-shaped tree into one tree per bucket."""
+        """Splits a parameter-shaped tree into one tree per group of arrays sent together."""
         leaves = jax.tree.leaves(tree)
         return [
             self._structure.unflatten(

@@ -1,7 +1,8 @@
 """Lossless compression of messages, for links that are slower than the compressor.
 
-A model's weights have similar magnitudes, so their exponents are redundant: about 15 % of the bytes
-of float32 and 31 % of bfloat16. Blosc's byte shuffle groups these bytes for its entropy coder.
+A model's weights have similar magnitudes, so their exponents compress well. This saves about 15 %
+of the bytes in float32 and 31 % in bfloat16. The Blosc library groups the exponent bytes together
+before it compresses them.
 """
 
 import numpy as np
@@ -58,6 +59,6 @@ class Compressor:
         return row
 
     def longest(self, row: np.ndarray) -> np.ndarray:
-        """Returns a buffer that can hold any compressed array of the size of `row`."""
+        """Returns a buffer large enough for the array `row` compressed, in the worst case."""
         overhead = self._blosc2.MAX_OVERHEAD * len(chunks(row, row.nbytes))
         return np.empty(row.nbytes + overhead, np.uint8)

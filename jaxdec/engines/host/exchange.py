@@ -33,7 +33,7 @@ class Exchange:
 
     Args:
       world: The MPI processes, all of which must enter the context.
-      rounds: This node's senders and receivers in each round.
+      rounds: The neighbours that this node receives from and sends to at each step.
       like: For each bucket, an array with the shape and dtype of its gossip messages.
       steps: The number of steps of the run. No receives are posted for later steps.
     """
@@ -64,17 +64,17 @@ class Exchange:
     def start(self, step: int, number: int, message: np.ndarray) -> Arrived:
         """Starts exchanging one bucket (a group of parameters) with the neighbours.
 
-        Start the buckets of a step in order, and each only after its exchange of the previous step
-        has finished.
+        Within a step, call this for the buckets in index order. A bucket's transfer from the
+        previous step must have finished first.
 
         Args:
-          step: The step, which selects the gossip round.
+          step: The step, which selects the mixing matrix.
           number: The index of the bucket.
           message: The flat array to send. The caller must not use it afterwards.
 
         Returns:
-          A future of the neighbours' messages, or of the sum over all nodes if the round is a
-          global average. The arrays are overwritten two steps later.
+          A future of the neighbours' messages, or of the sum over all nodes if this step averages
+          all nodes. The arrays are overwritten two steps later.
         """
         arrived: Arrived = Future()
         if self._rounds.is_mean(step):
@@ -149,7 +149,9 @@ class Exchange:
         self._transport.flush()
 
     def _advance(self) -> bool:
-        """Continues each exchange whose MPI transfers have finished, and starts queued sends.
+        """Resumes the gossip and all-reduce operations whose MPI transfers have finished.
+
+        It also starts any queued sends.
 
         Returns whether any progress was made.
         """

@@ -38,7 +38,7 @@ class BucketedNode:
     This needs a built-in algorithm that treats each array separately, and a single device.
 
     Attributes:
-      rounds: The neighbours that this node sends to and receives from in each gossip round.
+      rounds: The neighbours that this node sends to and receives from at each step.
       like: For each bucket, an array with the shape and dtype of the data to receive.
     """
 
@@ -57,7 +57,10 @@ class BucketedNode:
         return Model(self._stepper.params, self._stepper.opt_state, self._statistics)
 
     def begin(self, exchange: Exchange, step: int) -> None:
-        """Starts the communication for the first step."""
+        """Prepares to train from `step` on, and starts any transfers that this step needs.
+
+        `exchange` is the background thread that sends and receives arrays over MPI.
+        """
         self._stepper.begin(exchange, step)
 
     def step(self, step: int, batch: data.Batch) -> dict[str, jax.Array]:
@@ -74,9 +77,9 @@ class StagedNode:
 
     It runs the same step function as the spmd engine, and has the same methods as `BucketedNode`.
 
-    This works for any optimizer and any number of devices. If a run with local steps applies the
-    result of a model exchange some steps later, the exchange runs in a background thread in the
-    meantime.
+    This works for any optimizer and any number of devices. With `config.outer.delay`, nodes keep
+    training for some steps while their models are being synchronized, and a background thread does
+    that communication.
     """
 
     like: tuple[np.ndarray, ...] = ()
@@ -148,10 +151,10 @@ class StagedNode:
         return new, metrics
 
     def _start_exchange(self, step: int) -> None:
-        """Starts a background model exchange if one is scheduled for the end of `step`.
+        """Starts synchronizing the nodes' models in the background, if that is due after `step`.
 
-        This only happens in runs with local steps that apply the result `config.outer.delay` steps
-        later.
+        This is for runs that synchronize only every `config.local_steps` steps, and keep training
+        for `config.outer.delay` steps before they apply the result.
         """
         settings = self._run.settings
         if self._delayed is None or (sync := self._delayed.started(step)) is None:

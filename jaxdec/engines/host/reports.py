@@ -1,6 +1,6 @@
 """Logging, evaluation and checkpointing for the host (MPI) engine.
 
-In a run that takes several local steps between exchanges, they happen in a background thread.
+If the nodes synchronize their models only every few steps, these tasks run in a background thread.
 """
 
 import collections
@@ -30,10 +30,11 @@ class Reports:
 
     It exits the loop if a callback stops the run.
 
-    These tasks involve all processes, and in an evaluation each process sends twice the size of the
-    model. A run with local steps communicates less than that for training, so it does the tasks in
-    a background thread, on copies of the state. If a node has several devices, training pauses
-    instead, because two threads cannot safely launch collectives on the same devices.
+    These tasks involve all processes, and an evaluation makes each one send twice the model's size
+    in bytes. That would stall a run that saves traffic with `config.local_steps`, so such a run
+    does the tasks in a background thread, on copies of the state. The exception is a node with
+    several devices: it pauses training, because two threads cannot safely launch collectives on the
+    same devices.
     """
 
     def __init__(self, session: RunContext, reporter: Reporter, exchange: Exchange):
@@ -152,7 +153,7 @@ class Reports:
         return any(asked)
 
     def _keep(self, reporter: Reporter, state: TrainState | None, sent: float, stops: bool) -> None:
-        """Saves and evaluates `state` if due, and raises an exception to end the run if it stops.
+        """Saves and evaluates `state` if either is due. Raises an exception if the run must stop.
 
         `sent` is the mean number of bytes that a node sends per step, and `stops` says whether the
         run is interrupted at this step.

@@ -1,4 +1,4 @@
-"""The senders, receivers and mixing weights of one node in each round of a topology."""
+"""Looks up which neighbours a node sends to and receives from at each step, and their weights."""
 
 import dataclasses
 from typing import NamedTuple
@@ -8,7 +8,11 @@ from jaxdec.topology import Topology
 
 
 class Route(NamedTuple):
-    """The node to receive from and the nodes to send to, in one transfer of a gossip round."""
+    """One node's part in a transfer in which each node receives from at most one other.
+
+    It holds the node's source, its destinations and the mixing weight. A gossip step may need
+    several such transfers.
+    """
 
     tag: int  # The index of the exchange within its round.
     source: int | None  # None if the node receives nothing.
@@ -18,7 +22,7 @@ class Route(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Rounds:
-    """Looks up a node's senders, receivers and mixing weights in each gossip round of a topology.
+    """Looks up the neighbours that a node sends to and receives from at a step, and their weights.
 
     >>> import jaxdec
     >>> rounds = Rounds(jaxdec.topology.one_peer_exponential(4), node=0)
@@ -32,7 +36,7 @@ class Rounds:
     node: int
 
     def is_mean(self, step: int) -> bool:
-        """Returns whether a step's round is a global average."""
+        """Returns whether `step` averages the models of all nodes, rather than of neighbours."""
         return self.topology.is_mean(step)
 
     def has_receivers(self, step: int) -> bool:
@@ -40,7 +44,10 @@ class Rounds:
         return not self.is_mean(step) and any(route.targets for route in self.routes(step))
 
     def routes(self, step: int) -> list[Route]:
-        """Returns this node's sender, receivers and weight for each transfer in a step's gossip."""
+        """Returns this node's source, destinations and mixing weight for each transfer of `step`.
+
+        A gossip step is split into transfers in which each node receives from at most one other.
+        """
         found = []
         exchanges = self.topology.rounds[step % self.topology.period]
         for tag, (source, weight) in enumerate(exchanges):
@@ -51,7 +58,10 @@ class Rounds:
         return found
 
     def weights(self, step: int) -> tuple[Weight, ...] | None:
-        """Returns the weights of the models received in a step, or None for a global average."""
+        """Returns the mixing weight of each neighbour's model that this node receives at `step`.
+
+        Returns None if that step averages all nodes with an all-reduce.
+        """
         if self.is_mean(step):
             return None
         return tuple(route.weight for route in self.routes(step) if route.source is not None)

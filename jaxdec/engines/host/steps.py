@@ -41,7 +41,10 @@ class Stepper(Protocol):
         ...
 
     def begin(self, exchange: Exchange, step: int) -> None:
-        """Starts the communication for the first step."""
+        """Prepares to train from `step` on, and starts any transfers that this step needs.
+
+        `exchange` is the background thread that sends and receives arrays over MPI.
+        """
 
     def take(self, step: int, gradients: PyTree, weight: ArrayLike = 1.0) -> None:
         """Takes one optimizer step with `gradients`, which were computed at `self.params`.
@@ -172,7 +175,7 @@ class GossipStepper:
         self._arrived.append(self._exchange.start(step, number, message))
 
     def _make_message(self, part: PyTree, step: Any, number: int, is_mean: bool) -> list[jax.Array]:
-        """Encodes `part`, the parameters in bucket `number`, in the wire format for sending.
+        """Encodes `part`, the `number`-th group of parameters, in the dtype used for sending.
 
         If the step takes a global average (`is_mean`), the arrays are decoded again, so that an
         all-reduce can sum the rounded values.
@@ -276,7 +279,10 @@ class AllReduceStepper:
 def stepper(
     run: Run, node: int, params: PyTree, opt_state: PyTree
 ) -> tuple[AllReduceStepper | GossipStepper, Rounds]:
-    """Returns the `Stepper` that applies a node's updates, and the node's neighbours per round."""
+    """Returns the object that applies a node's optimizer updates, and its neighbour lookup.
+
+    The lookup gives the nodes that `node` sends to and receives from at each step.
+    """
     if run.settings.algorithm.name == "allreduce":
         complete = topology.complete(run.settings.nodes)
         return AllReduceStepper(run, params, opt_state), Rounds(complete, node)

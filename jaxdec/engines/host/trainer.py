@@ -55,9 +55,10 @@ def _make_node(session: RunContext, rank: int, step: int) -> Node:
 
 
 def _bytes_sent(run: Run) -> tuple[float, float]:
-    """Returns the mean bytes that a node sends per step, as (for gossip, for global averages).
+    """Returns two mean byte counts per node and step: sent by gossip, and sent by all-reduce.
 
-    They are counted separately because only gossip can be compressed losslessly.
+    They are counted separately because `config.wire_compression` compresses only the gossip
+    messages.
     """
     phases = range(run.topology.period) if run.settings.is_bucketed else run.phases
     by_phase = {phase: run.bytes_sent(phase) for phase in set(phases)}

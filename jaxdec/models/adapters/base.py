@@ -57,7 +57,7 @@ class Adapter(abc.ABC):
         """
 
     def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
-        """Returns the model's state `before`, updated with the `state` that the loss returned.
+        """Merges `state`, which the user's loss returned, into the previous model state `before`.
 
         `state` is None if the loss function returned no state.
 
@@ -66,8 +66,8 @@ class Adapter(abc.ABC):
         """
         if state is not None:
             raise ConfigError(
-                "loss returned a third value, but model has no explicit state; return (loss, "
-                "metrics), or pass jaxdec.Stateful(model, state)"
+                "loss returned a third value, but model has no explicit state for that value to "
+                "update; return (loss, metrics), or pass jaxdec.Stateful(model, state)"
             )
         return before
 

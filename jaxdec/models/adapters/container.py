@@ -18,7 +18,7 @@ class ContainerAdapter(Adapter):
     Attributes:
       modules: The adapter that rebuilds all the modules as one NNX graph, so that shared layers
         stay shared.
-      names: The array trees of that graph, with each array replaced by its dotted path.
+      names: The parameters and state of those modules, with each array replaced by its dotted path.
       rest: The adapter that rebuilds the surrounding pytree, with a placeholder for each module.
     """
 

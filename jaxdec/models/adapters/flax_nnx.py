@@ -142,11 +142,11 @@ def _sown_paths(model: Any, use: Use | None) -> set[Path]:
 def _pinned(
     model: Any, trained: Collection[Path], frozen: Collection[Path]
 ) -> Iterator[tuple[Path, str]]:
-    """Yields the layers that the user put in evaluation mode on purpose.
+    """Yields the layers that must stay in evaluation mode during training.
 
-    A model that is entirely in evaluation mode, such as one returned by an earlier run, is meant to
-    be trained. A layer stays in evaluation mode only if it is frozen, or if other layers of its
-    type are in training mode.
+    A layer that is in evaluation mode stays so if it is frozen, or if another layer of its type is
+    in training mode, which suggests a deliberate choice. The remaining layers are switched to
+    training mode, so that a model returned by an earlier run trains normally.
 
     `trained` and `frozen` hold parameter paths. Each layer is yielded as its path and the name of
     its mode flag, such as "deterministic".

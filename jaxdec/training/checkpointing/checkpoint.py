@@ -57,7 +57,7 @@ def check_locks(folder: storage.Path) -> None:
 
 
 class _Manager(ocp.CheckpointManager):
-    """Ends a multi-process run at once when a background write fails.
+    """An Orbax checkpoint manager that ends all processes as soon as a background write fails.
 
     Orbax would leave the failed process and the others at different barriers for twenty minutes
     before it raises the error, and it has no public hook for failures.
@@ -185,7 +185,10 @@ class Checkpoints:
         return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
 
     def num_nodes(self, step: int) -> int:
-        """Returns the number of nodes in a checkpoint. It can change if `config.elastic` is set."""
+        """Returns the number of nodes in the checkpoint of `step`.
+
+        With `config.elastic`, this number can differ between the checkpoints of one run.
+        """
         return jax.tree.leaves(self._metadata(step)["params"])[0].shape[0]
 
     def _metadata(self, step: int) -> Any:
@@ -218,7 +221,7 @@ class Checkpoints:
             checksums.verify(self.workdir, step)
             raise CheckpointError(
                 f"{self._folder / str(step)} was saved with a different model or optimizer: "
-                f"{difference}; use the original ones, or another workdir"
+                f"{difference}; use the original model and optimizer, or another workdir"
             )
         wanted = migration.named_leaves(jax.tree.map(_abstract, like))
         target = migration.map_named(wanted.get, host_arrays_like(self._metadata(step)))

@@ -104,7 +104,8 @@ def _record(workdir: storage.Path, step: int) -> storage.Path:
 def _is_own(writer: str) -> bool:
     """Returns whether this process handles the checksums of the files that process `writer` saved.
 
-    The writers are assigned to the current processes round-robin.
+    A checkpoint may have been saved by more processes than are running now, so the responsible
+    process is `writer` modulo the current process count.
     """
     return int(writer) % jax.process_count() == jax.process_index()
 

@@ -1,4 +1,4 @@
-"""Checks that a workdir is resumed with the model, loss, optimizer and data that began it."""
+"""Checks that a resumed run has the same model, loss, optimizer and data as when it started."""
 
 import importlib.metadata
 import json
@@ -36,11 +36,11 @@ _SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
 
 
 def check_or_record(run: Run, folder: storage.Path, world: World | None, *, finished: bool) -> None:
-    """Checks that a user's model, loss, optimizer and data match those that began the workdir.
+    """Checks that a resumed run has its original model, loss, optimizer and data.
 
-    They are compared with a summary saved in fingerprint.json. A workdir without a checkpoint
-    accepts any task, and the summary is then written unless the run has `finished`. All processes
-    must call this.
+    They are compared with a summary in the workdir's fingerprint.json. If there is no checkpoint
+    yet, nothing is compared, and the summary is written instead. It is never written for a run that
+    has already `finished`. All processes must call this.
 
     Raises:
       ConfigError: The task differs from the one that wrote the checkpoints.
@@ -118,9 +118,10 @@ def _warn(message: str) -> None:
 def _describe_data(
     run: Run, local: dict[str, Any], before: Fingerprint | None
 ) -> tuple[dict[str, Any], list[str]]:
-    """Returns summaries of this process's datasets `local`, and a list of changes to them.
+    """Summarizes the datasets in `local`, and lists how they have changed since the run began.
 
-    `before` is the content of fingerprint.json from when the run began, or None for a new run.
+    `local` holds this process's datasets by name. `before` is the content of fingerprint.json from
+    when the run began, or None for a new run.
     """
     described = {name: digests.describe(source) for name, source in local.items()}
     if before is None:
@@ -164,8 +165,8 @@ def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
     """Runs the loss and any user-defined optimizer on synthetic inputs, and returns the outputs.
 
     Comparing the outputs on resume reveals changed code. A built-in optimizer is skipped, because
-    the config describes it completely. The synthetic batch imitates the dataset `train`, or the
-    batch described in `before`, the record saved when the run began.
+    the config describes it completely. For a new run, the synthetic batch imitates the dataset
+    `train`. On resume, it is rebuilt from `before`, the summary saved when the run began.
     """
     config = run.config
     sample = digests.sample(train, 1 if before else _SAMPLED_EXAMPLES)

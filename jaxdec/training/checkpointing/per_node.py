@@ -74,7 +74,9 @@ def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
 
 
 def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -> None:
-    """Raises `CheckpointError` if a checkpoint after step `latest` is partly on another disk.
+    """Raises `CheckpointError` if this host cannot see all files of a recent checkpoint.
+
+    Only checkpoints after step `latest` are checked.
 
     `parts` lists the visible single-node checkpoints. Each node writes a manifest file before it
     saves, so a missing manifest indicates an unreachable disk. A save that was merely interrupted
@@ -93,11 +95,12 @@ def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -
 def complete_steps(workdir: storage.Path, latest: int = -1) -> dict[int, list[storage.Path]]:
     """Returns {step: each node's folder} for the checkpoints that all nodes finished saving.
 
-    `latest` is the step of the newest checkpoint that the caller has found elsewhere.
+    `latest` is the step of the newest checkpoint that the caller already knows of, such as one that
+    stores all nodes together.
 
     Raises:
-      CheckpointError: A checkpoint that is newer than all of those has files on another host's
-        disk.
+      CheckpointError: A checkpoint that is newer than both `latest` and the returned steps has
+        files on another host's disk.
     """
     visible = list_parts(workdir)
     steps = complete(visible)

@@ -51,7 +51,8 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
     saved = open_compatible(folder, f"config.restore={folder}", config, like)
     if saved.step >= config.steps:
         raise ConfigError(
-            f"config.restore={folder} is at step {saved.step} already; set config.steps above that"
+            f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
+            "step to train further"
         )
     return Source(folder, saved.step, saved.nodes)
 
@@ -65,7 +66,9 @@ def _check_rule(config: ConfigDict) -> None:
 
 
 def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
-    """Rejects a change of topology, which would invalidate CHOCO's running sums over neighbours.
+    """Rejects restoring a CHOCO-SGD run on a different topology.
+
+    Each node's state holds a sum over its neighbours, which would be wrong for other neighbours.
 
     `folder` is the workdir to restore from, and `theirs` is its number of nodes.
     """
@@ -156,7 +159,11 @@ def resume(
 def _resume_by_node(
     saved: StoredState, like: TrainState, run: Run, note: Callable[[str], None]
 ) -> tuple[TrainState, Window]:
-    """Resumes a checkpoint that has another number of nodes, or that MPI processes wrote."""
+    """Restores the checkpoint `saved` by reading its nodes' states one at a time.
+
+    This is needed if its node count differs from that of `run`, or if MPI processes each saved
+    their own node.
+    """
     config = run.config
     state, _ = _restore_resized(saved, like, config.nodes, config.restore_rule)
     note(describe_resume(config, saved.step, saved.nodes))
@@ -200,7 +207,9 @@ def load_resized(
 
 
 def source_nodes(before: int, n: int, rule: str) -> tuple[list[int] | None, str]:
-    """Chooses which of a checkpoint's `before` nodes each of `n` new nodes starts from.
+    """Chooses the saved node from which each node of a restored run starts.
+
+    The checkpoint has `before` nodes, and the restored run has `n`.
 
     Returns the list of saved node indices, and a log line that describes the choice. The list is
     None if `rule` makes all nodes start from the mean of the saved nodes.

@@ -47,7 +47,7 @@ def _create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, An
     elif found := [name for name in OUTPUTS if (workdir / name).exists()]:
         raise ConfigError(
             f"--workdir={workdir} holds {', '.join(found)} of an unknown run, without its "
-            "config.json; use another --workdir"
+            "config.json, so that run cannot be resumed; use another --workdir"
         )
     else:
         write_json(path, serialization.to_json(config))
@@ -75,9 +75,9 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
 
 
 def _size_fields(stored: dict[str, Any], config: ConfigDict) -> dict[str, Any]:
-    """Returns the fields of a `stored` config to update when its run resumes at another size.
+    """Returns the config fields to overwrite when a run resumes with another number of nodes.
 
-    The new node count and batch size come from `config`.
+    `stored` is the saved config. The new node count and batch size come from `config`.
     """
     mesh = stored["mesh"] | {"node": config.mesh.node}
     return {"nodes": config.nodes, "batch_size": config.batch_size, "mesh": mesh, "elastic": True}
@@ -162,7 +162,7 @@ def _json(path: storage.Path) -> dict[str, Any]:
         raise FileNotFoundError(f"{path} does not exist")
     content = json.loads(stored)
     if not isinstance(content, dict):
-        raise OSError(f"{path.name} is not a config")
+        raise OSError(f"{path.name} is not a config, because it does not hold a JSON object")
     return content
 
 

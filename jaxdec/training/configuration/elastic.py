@@ -1,4 +1,4 @@
-"""Adapts a config with `elastic=True` to the size of the job that runs it."""
+"""Sets a config's node count from the available processes or devices, if `elastic=True`."""
 
 import jax
 from ml_collections import ConfigDict

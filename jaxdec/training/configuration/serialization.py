@@ -127,10 +127,10 @@ def complete(config: ConfigDict) -> None:
 
 
 def identity(config: ConfigDict) -> Fields:
-    """Returns the fields that identify a run, in a form that is stable across versions.
+    """Returns the config fields that identify a run, in a form that is stable across versions.
 
-    A field that a later jaxdec version added is left out while it has the value that reproduces the
-    behaviour from before it existed.
+    Fields that newer jaxdec versions added are included only if they are set to change the earlier
+    behaviour. The same run therefore keeps its identity after an upgrade.
     """
     before = _before()
     fields = _flat(json.loads(config.to_json()))

@@ -126,9 +126,10 @@ class Settings:
 
     @property
     def phases(self) -> tuple[int, ...]:
-        """The static `phase` argument of the training step, for each step of one repeating cycle.
+        """The values that the training step's static argument `phase` cycles through.
 
-        The phase selects the gossip round. The step is compiled once for each distinct value.
+        `phase` selects how a step communicates, such as which mixing matrix it uses. The step is
+        compiled once for each distinct value.
         """
         rounds = tuple(map(self.topology.phase, range(self.topology.period)))
         if self.sync is not None:
@@ -203,7 +204,10 @@ def resolve_mesh(config: ConfigDict) -> MeshSettings:
 
 
 def resolve_data(config: ConfigDict, settings: Settings, *, abstract: bool = False) -> BuiltinData:
-    """Opens and partitions a config's built-in dataset, or only its shapes if `abstract`."""
+    """Opens a config's built-in dataset, and partitions it over the nodes.
+
+    With `abstract`, a placeholder with the dataset's shapes is used, and no files are read.
+    """
     dataset = factories.make_dataset(config, abstract=abstract)
     parts = factories.make_partition(config, dataset)
     return BuiltinData(dataset, parts, settings.batches(dataset, parts).distinct_shapes)

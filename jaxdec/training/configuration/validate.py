@@ -269,7 +269,8 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
             if outer[field] != default:
                 raise ConfigError(
                     f"config.outer.{field}={outer[field]!r} only applies to local steps; set "
-                    "config.local_steps to the number of steps between exchanges"
+                    "config.local_steps to the number of steps that each node takes between model "
+                    "exchanges"
                 )
         return
     named = f"config.local_steps={config.local_steps}"
@@ -292,7 +293,11 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
 
 
 def _check_unbalanced_graph(settings: Settings) -> None:
-    """Checks that a column-stochastic graph is used with push-sum, or by the user's own code."""
+    """Rejects a mixing matrix that is only column-stochastic, unless the run can handle it.
+
+    That takes a push-sum algorithm or a user-defined optimizer, on the "spmd" engine and without
+    local steps.
+    """
     if not (settings.topology.column_stochastic and settings.algorithm.gossips):
         return
     is_supported = settings.algorithm.name in (*algorithms.having(push_sum=True), factories.OWN)
@@ -308,9 +313,9 @@ def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
     if rounds * shapes > limit:
         batches = f", times {shapes} batch shapes" if shapes > 1 else ""
         raise ConfigError(
-            f"{settings.topology.name} has {rounds} distinct rounds{batches}, which needs more "
-            f"compiled steps than config.max_executables={limit}; use a topology with a shorter "
-            f"period, or set config.max_executables={rounds * shapes}"
+            f"{settings.topology.name} has {rounds} distinct mixing matrices{batches}, which needs "
+            f"more compiled steps than config.max_executables={limit}; use a topology with a "
+            f"shorter period, or set config.max_executables={rounds * shapes}"
         )
 
 
@@ -437,7 +442,10 @@ def _check_stability(config: ConfigDict, settings: Settings) -> None:
 
 
 def outer_instability(outer: ConfigDict, topology: Topology) -> str | None:
-    """Explains why an outer optimizer is unstable on a topology, or returns None if it is not."""
+    """Explains why the optimizer `outer` is unstable on a topology, or returns None if stable.
+
+    `outer` is the optimizer that combines the nodes' models after their local steps.
+    """
     try:
         analysis.check_outer(outer.name, topology, outer.learning_rate, outer.momentum)
     except ValueError as error:

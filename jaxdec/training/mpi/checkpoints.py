@@ -22,7 +22,9 @@ from jaxdec.training.state import TrainState
 
 
 class NodeCheckpoints(Checkpoints):
-    """Saves this process's node in the background. All processes must make the same calls.
+    """Saves the state of this process's node in the background.
+
+    All processes must call the same methods in the same order.
 
     Args:
       world: The MPI processes.
@@ -48,7 +50,7 @@ class NodeCheckpoints(Checkpoints):
         return self._resumed if self._saving is None else self._saving
 
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
-        """Starts saving this process's node in the background.
+        """Starts saving the state of the node that this process trains, in the background.
 
         `state` has a leading node axis of length 1. `window` holds the training metrics that are
         not logged yet, and `dtypes` the dtypes in which the model uses its parameters.

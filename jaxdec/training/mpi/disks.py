@@ -1,4 +1,4 @@
-"""Finds out which MPI processes see the same folder under the workdir's path."""
+"""Finds out which MPI processes share the workdir, and which have a separate copy on their host."""
 
 import contextlib
 import secrets

@@ -1,7 +1,7 @@
-"""Continues an elastic run of the host engine with the survivors when processes die.
+"""Continues a synchronous MPI run on the surviving processes when others die (`elastic=True`).
 
-A death interrupts the survivors at different points of different steps. Each therefore keeps recent
-snapshots of its node in host memory, and all return to the newest one that was reported.
+The survivors may be at different steps when a process dies. Each therefore keeps recent copies of
+its training state in host memory, so that all can roll back to the same recent step.
 """
 
 import dataclasses
@@ -48,7 +48,10 @@ class Snapshots:
         self._log, self._callbacks = log, callbacks
 
     def confirm(self, step: int) -> None:
-        """Frees the state copies that no rollback needs once all processes are at `step`."""
+        """Records that all processes have reached `step`, and frees older copies of the state.
+
+        The newest copy at or before `step` is kept, to roll back to if a process dies.
+        """
         for earlier in [at for at in sorted(self.states) if at <= step][:-1]:
             del self.states[earlier]
 

@@ -52,7 +52,10 @@ def _from_memory(run: Run, world: World, memory: InMemory) -> tuple[PyTree, PyTr
 def _from_workdir(run: Run, world: World, folder: storage.Path) -> tuple[PyTree, PyTree]:
     saved = find_latest(world, folder)
     if saved is None:
-        raise CheckpointError(f"the checkpoints of {folder} were deleted; use another workdir")
+        raise CheckpointError(
+            f"the checkpoints of {folder} were deleted, so the trained model cannot be loaded; "
+            "train again in another workdir"
+        )
     like = run.placement.abstract({"params": run.model.params, "statistics": run.model.statistics})
 
     def model(arrays: dict[str, np.ndarray]) -> tuple[PyTree, PyTree]:

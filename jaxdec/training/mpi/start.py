@@ -61,7 +61,10 @@ def starting_state(
 
 
 def share_records(disks: Disks, folder: storage.Path) -> None:
-    """Gives every host's copy of the workdir the longest metrics.jsonl that any of them has."""
+    """Copies the longest metrics.jsonl to every host that has its own copy of the workdir.
+
+    The hosts then resume with the same, most complete, history of metrics.
+    """
     path = folder / "metrics.jsonl"
     own = (workdir.read_if_exists(path) or b"").decode(errors="replace") if disks.is_owner else ""
     size = disks.world.reduce(len(own), max)

@@ -191,7 +191,10 @@ def means_by_worker(
 
 
 def diverged(what: str, whose: str, when: str) -> TrainingDivergedError:
-    """Returns the error for a loss or gradient norm that is not finite."""
+    """Returns the error for a loss or gradient norm that is not finite.
+
+    `what` names the quantity, `whose` the node or worker, and `when` the step.
+    """
     return TrainingDivergedError(
         f"the {what.replace('_', ' ')} of {whose} is not finite at {when}; lower the "
         "learning rate, or warm up for longer; earlier checkpoints are kept"

@@ -29,7 +29,7 @@ class NotebookFigure(Figure):
 
 
 def plot_topology(topology: Topology) -> Figure:
-    """Draws each distinct round of a topology as a graph, with arrows on asymmetric edges.
+    """Draws one graph per distinct mixing matrix of a topology, with arrows on asymmetric edges.
 
     >>> import jaxdec
     >>> len(plot_topology(jaxdec.topology.one_peer_exponential(8)).axes)

@@ -100,7 +100,7 @@ class Reporter:
             self._run_callbacks(state)
 
     def catch_up(self, sent: float) -> None:
-        """Evaluates the resumed state, if the run stopped between saving and evaluating it.
+        """Runs the evaluation that a resumed run missed, if it was stopped right after a save.
 
         The callbacks of that step run again, because they may not have finished either. `sent` is
         the number of bytes that a node has sent so far.

@@ -70,8 +70,9 @@ def make_result(
 def _mean_model(run: Run, saved: stored.StoredState, arrays: PyTree) -> tuple[PyTree, PyTree]:
     """Returns the parameters and batch statistics of the mean model of the checkpoint `saved`.
 
-    The mean is computed on the devices, so that each process reads only its own shards. If the node
-    count has changed, it is computed on the host from `arrays`, the checkpoint's lazy arrays.
+    The mean is computed on the devices, so that each process reads only its own shards. If the
+    checkpoint and `run` differ in node count, the mean is computed on the host instead. It then
+    uses `arrays`, which are handles that read the saved arrays on demand.
     """
     if saved.nodes != run.settings.nodes:  # A finished elastic run, opened by another job.
         params, statistics = jax.tree.map(mean_of, arrays)

@@ -121,7 +121,8 @@ def _split_as_saved(
     if statistics and config.recalibrate_batches:
         raise ConfigError(
             f"workdir={folder} has recalibrate_batches={config.recalibrate_batches}, which needs "
-            "the training data; repeat the jaxdec.fit(...) call to get the finished result"
+            "the training data to recompute the mean model's batch statistics; repeat the "
+            "jaxdec.fit(...) call to get the finished result"
         )
     trained, dtypes = migration.named_leaves(params), saved.log().get("dtypes", {})
 

@@ -57,8 +57,8 @@ class Objective:
     def at_step(self, frozen: PyTree, step: Any) -> PyTree:
         """Bundles `step` with the frozen parameters, if the loss takes the step number.
 
-        Pass the result as the `frozen` argument when calling this objective. Otherwise, the loss
-        receives step 0.
+        Pass the result as the `frozen` argument when calling this objective. If you pass the plain
+        frozen parameters instead, the loss receives step 0.
         """
         return _AtStep(frozen, step) if self.takes_step else frozen
 
@@ -221,7 +221,7 @@ def _traced(
         return made
 
     def unplaced(x: Any) -> Any:
-        """Copies `x` to the host if the user sharded it on a mesh, or if placement is deferred."""
+        """Copies the array `x` to host memory if it is sharded on a mesh, or `lazy` is set."""
         if not isinstance(x, jax.Array) or is_key(x):
             return x
         return to_host(x) if lazy or isinstance(x.sharding, jax.NamedSharding) else x
@@ -297,8 +297,9 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
         for what, x in {"its value": value, **every}.items():
             if isinstance(x, Mapping):
                 raise ConfigError(
-                    f"loss={name} returned a dict as {what}; use a flat dict of scalar metrics, "
-                    "and return explicit state third: return loss, metrics, new_state"
+                    f"loss={name} returned a dict as {what}, where a scalar is needed; use a flat "
+                    "dict of scalar metrics without nested dicts, and return any model state as a "
+                    "third value: return loss, metrics, new_state"
                 )
             if jnp.shape(x) != ():
                 raise ConfigError(

@@ -83,7 +83,8 @@ class Task:
 def record_file(config: ConfigDict, path: str) -> None:
     """Stores a config file's path and source in `config.task` if the file defines `task`.
 
-    If it only registers algorithms or topologies, only the source is stored.
+    If the file defines no `task` but registers custom algorithms or topologies, its source is
+    stored without the path.
 
     Args:
       config: The config that the file's `get_config` returned.
@@ -161,7 +162,8 @@ def announce_stored_code(config: ConfigDict, origin: object) -> None:
 def label(fields: dict[str, Any]) -> str | None:
     """Returns an identifier for a saved task: its file name and a hash of its code.
 
-    The hash ignores comments, and also `get_config` and `sweep`, whose effects are in the config.
+    The hash ignores comments. It also ignores the file's functions `get_config` and `sweep`,
+    because the values that they set are saved in the config anyway.
 
     Examples:
       >>> label({"file": "a/mine.py", "source": "def task(config): ...  # one"})
