@@ -1,7 +1,7 @@
 """Replay an asynchronous run, and check that it reproduces the recorded models bitwise.
 
 Run: jaxdec replay TRACE, where TRACE is a trace_*.npz file in a workdir, which records the order of
-  each worker's gradient updates and pairwise averages. The exit code is 1 if the models differ.
+each worker's gradient updates and pairwise averages. The exit code is 1 if the models differ.
 """
 
 import sys
