@@ -369,10 +369,10 @@ class TrainStep:
 
     @property
     def note(self) -> str | None:
-        """A log message that says how the nodes that share one device are run, or None.
+        """A log message on the concurrency and memory use of nodes that share one device.
 
-        They run either together under `vmap` or one after another. The message is only available
-        after the first step.
+        It is None before the first step, and unless the nodes are computed separately rather than
+        in one compiled program.
         """
         return self.lifted.note if isinstance(self.lifted, Simulated) else None
 

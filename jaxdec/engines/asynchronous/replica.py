@@ -117,8 +117,8 @@ class Replica:
 
     A gradient is applied to the current model, which may differ from the one that it was computed
     for. In an exchange, this worker sends its parameters s to a neighbour, receives the neighbour's
-    parameters p, and computes m = (s + p)/2. If the model has changed to x meanwhile, it becomes x
-    + (m − s), so gossip preserves the sum of all models.
+    parameters p, and computes m = (s + p)/2. If gradient updates have changed the model to x
+    meanwhile, it becomes x + (m − s), so gossip preserves the sum of all models.
 
     Args:
       model: The initial model, on the worker's devices.

@@ -303,8 +303,9 @@ def _check_unbalanced_graph(settings: Settings) -> None:
     is_supported = settings.algorithm.name in (*algorithms.having(push_sum=True), factories.OWN)
     if not is_supported or settings.engine != "spmd" or settings.sync is not None:
         raise ConfigError(
-            f"config.topology={settings.topology.name} is only column-stochastic; use a doubly "
-            "stochastic graph, or the algorithm 'sgp' with config.engine='spmd' and no local steps"
+            f"config.topology={settings.topology.name} is only column-stochastic, so plain gossip "
+            "would not converge to the mean; use a doubly stochastic graph, or the push-sum "
+            "algorithm 'sgp' with config.engine='spmd' and no local steps"
         )
 
 

@@ -17,7 +17,11 @@ from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 
 
 def check_destination(out: storage.Path) -> None:
-    """Raises a `ConfigError` if `out` exists, or this process cannot write its format."""
+    """Raises a `ConfigError` if this process cannot export a model to the path `out`.
+
+    The path must not exist yet. A ".safetensors" file needs the safetensors package, and an Orbax
+    checkpoint can only be written by process 0.
+    """
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; choose another path")
     if out.suffix != ".safetensors" and jax.process_index() != 0:

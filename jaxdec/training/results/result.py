@@ -104,7 +104,8 @@ class Result:
           path: A new file ending in ".safetensors", or else a new folder for an Orbax checkpoint.
 
         Raises:
-          ConfigError: `path` exists, or safetensors is not installed.
+          ConfigError: `path` exists, safetensors is not installed, or a process other than process
+            0 tries to write an Orbax checkpoint.
           CheckpointError: `path` cannot be written.
         """
         out = storage.path(path, "path")
