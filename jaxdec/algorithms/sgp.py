@@ -42,7 +42,7 @@ def sgp(
         `jaxdec.topology.column_stochastic`.
       learning_rate: The learning rate γ, a number or an optax schedule.
       momentum: The momentum coefficient β, in [0, 1).
-      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      weight_decay: The L2 coefficient λ. The term λ Z is added to the gradient.
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:

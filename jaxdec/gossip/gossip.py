@@ -205,7 +205,8 @@ class Gossip:
           key: A PRNG key for a randomized compressor, equal on all nodes and new in every call.
 
         Returns:
-          The trees q(x) and W q(x) − q(x), in float32 or wider.
+          The trees q(x) and W q(x) − q(x), in float32 or wider, where x is `tree` and W is the
+          mixing matrix.
 
         Raises:
           TypeError: If a leaf is not floating-point.

@@ -28,7 +28,9 @@ def is_faster(topology: Topology) -> bool:
 
 
 def on_disagreement(topology: Topology, step: Step) -> Period:
-    """Returns a function that applies one period of an algorithm to deviations from the mean.
+    """Returns a function that advances the nodes' deviations from the mean at zero gradient.
+
+    One call runs the algorithm through the topology's whole sequence of mixing matrices.
 
     The function takes and returns arrays of shape [state variables, nodes, vectors]. The state
     variables are the parameters and optimizer buffers, and the last axis is a batch axis.
