@@ -21,7 +21,7 @@ from jaxdec.tools.compare import together, workdirs
 from jaxdec.tools.compare.comparison import Comparison
 from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.tools.compare.variants import VALIDATION, Variant, replayable
-from jaxdec.training import arguments, batched
+from jaxdec.training import arguments, batched, lifecycle
 from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.workdir import write_json
@@ -192,7 +192,7 @@ def _train_alone(variant: Variant, trial: _Trial, root: storage.Path | None) -> 
         run = request.build(world)
         try:
             opened = trainer.train_run(run, trial.folder(root), world, request.callbacks)
-            trial.finish(run, trainer.result_of(opened, world))
+            trial.finish(run, lifecycle.result_of(opened, world))
         except TrainingDivergedError as error:
             trial.finish(run, error)
     trainer.release_memory()
@@ -214,7 +214,7 @@ def _train_batch(
         runs = []
         for trial in trials:
             request = variant.request(trial.seed, trial.rate)
-            opening = trainer.open_run(
+            opening = lifecycle.open_run(
                 request.build(None), trial.folder(root), None, request.callbacks
             )
             runs.append(stack.enter_context(opening))
@@ -243,7 +243,7 @@ def _train_batch(
         bar.advance(end - bar.completed)
     for trial, opened in zip(trials, runs, strict=True):
         if opened.summary:
-            trial.finish(opened.run, trainer.result_of(opened, None))
+            trial.finish(opened.run, lifecycle.result_of(opened, None))
 
 
 def _choose_rate(name: str, trials: Sequence[_Trial], study: Comparison) -> Sequence[_Trial]:

@@ -33,3 +33,10 @@ def read(folder: storage.Path) -> Best | None:
         return None if content is None else Best(**serialization.msgpack_restore(content))
     except (TypeError, ValueError) as error:
         raise CheckpointError(f"{folder / FILE} is damaged ({error}); remove it") from error
+
+
+def remove(folder: storage.Path) -> None:
+    """Deletes a model that an earlier attempt kept before it was killed without a checkpoint."""
+    with as_checkpoint_error(f"removing {folder / FILE}"):
+        if (folder / FILE).exists():
+            (folder / FILE).unlink()

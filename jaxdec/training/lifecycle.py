@@ -1,0 +1,289 @@
+"""Prepares a run's workdir and state before training, and collects its outputs afterwards."""
+
+import contextlib
+import dataclasses
+import functools
+import importlib.util
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+from ml_collections import ConfigDict
+from rich.console import Console
+
+from jaxdec import storage
+from jaxdec.distributed import hosts
+from jaxdec.distributed.world import World
+from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.models.gpt import Gpt
+from jaxdec.training.build import Run
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.checkpointing import best, fingerprint, frozen, restore, stored, workdir
+from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window, check_locks
+from jaxdec.training.mpi import recovery
+from jaxdec.training.mpi import result as mpi_result
+from jaxdec.training.mpi.checkpoints import NodeCheckpoints, SavedNodes, find_latest
+from jaxdec.training.mpi.disks import Disks
+from jaxdec.training.mpi.start import share_records, starting_state
+from jaxdec.training.reporting.callback_runner import CallbackRunner
+from jaxdec.training.reporting.console import screen
+from jaxdec.training.reporting.metrics import RunLog, read_records, with_null
+from jaxdec.training.results.collect import collect_result
+from jaxdec.training.results.result import Result, with_best
+from jaxdec.training.run_context import (
+    RunContext,
+    Sigterm,
+    Trace,
+    deferred_interrupt,
+    no_gc_of_existing_objects,
+    wandb_board,
+)
+from jaxdec.training.state import TrainState
+
+
+@dataclasses.dataclass
+class OpenRun:
+    """A run whose workdir has been prepared for training, as yielded by `open_run`.
+
+    `summary` and `records` are filled in when that context manager exits.
+
+    Attributes:
+      run: The run. Its frozen parameters are those saved in the workdir, if any.
+      summary: The summary, which is empty until the run has finished.
+      records: The logged metrics.
+      checkpoints: The run's checkpoints.
+      folder: The workdir, if there is one.
+      context: The starting state and output writers for the training loop, or None if the run had
+        already finished.
+      measured: The throughput and traffic figures that the training loop returned. Setting them
+        marks the run as finished.
+    """
+
+    run: Run
+    summary: dict[str, Any]
+    records: list[dict[str, Any]]
+    checkpoints: Checkpoints | InMemory
+    folder: storage.Path | None
+    context: RunContext | None = None
+    measured: dict[str, Any] | None = None
+
+
+def console_for(world: World | None) -> Console:
+    is_first = jax.process_index() == 0 if world is None else world.rank == world.members[0]
+    return screen(quiet=not is_first)
+
+
+@contextlib.contextmanager
+def open_run(
+    run: Run,
+    folder: storage.Path | None,
+    world: World | None,
+    callbacks: Sequence[Callback] = (),
+    snapshots: recovery.Snapshots | None = None,
+) -> Iterator[OpenRun]:
+    """Checks and locks a run's workdir, and yields the run in its initial or resumed state.
+
+    `world` holds the MPI processes, if any. `snapshots` holds in-memory copies of the training
+    state, from which the run continues after a process has died.
+    """
+    config, console = run.config, console_for(world)
+    _check(config, folder)
+    saved = source = None
+    if world is not None and folder is not None:
+        saved = find_latest(world, folder, strict=not (snapshots and snapshots.states))
+    # Once a run has its own checkpoint, the source of `config.restore` may have been deleted.
+    if config.restore is not None and not (saved if world else folder and stored.steps(folder)):
+        source = restore.locate_source(config, run.abstract_state())
+        run = frozen.restored(run, source.folder)
+    if folder is None:
+        start = _start(run, None, None, saved, source, snapshots)
+        yield from _running(run, None, start, not console.quiet, callbacks, snapshots)
+        return
+    disks = None if world is None else Disks(world, folder)
+    on_each_disk = hosts.on_process_0 if disks is None else disks.on_each
+    finished = on_each_disk(lambda: workdir.create_or_resume(folder, config), ConfigError)
+    workdir.check_shared(folder)
+    if finished is not None:
+        fingerprint.check_or_record(run, folder, world, finished=True)
+        console.print(f"the run in {folder} has already finished; nothing to do", soft_wrap=True)
+        run, checkpoints = frozen.restored(run, folder), Checkpoints(folder, read_only=True)
+        yield OpenRun(run, finished, read_records(folder), checkpoints, folder)
+        return
+    on_each_disk(lambda: check_locks(folder), ConfigError)
+    is_owner = not console.quiet if disks is None else disks.is_owner
+    with workdir.locked(folder) if is_owner else contextlib.nullcontext():
+        if not (snapshots and snapshots.states):
+            fingerprint.check_or_record(run, folder, world, finished=False)
+        on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
+        if disks is None:
+            frozen.save(run, folder)
+        else:
+            disks.on_each(lambda: frozen.save(run, folder), CheckpointError)
+            share_records(disks, folder)
+        run = frozen.restored(run, folder)
+        start = _start(run, folder, disks, saved, source, snapshots)
+        # Of asynchronous workers, only the leader knows all metrics.
+        writes = not console.quiet if run.settings.engine == "async" else is_owner
+        yield from _running(run, folder, start, writes, callbacks, snapshots)
+
+
+_Start = tuple[TrainState, Window, Checkpoints | InMemory]
+
+
+def _start(
+    run: Run,
+    folder: storage.Path | None,
+    disks: Disks | None,
+    saved: SavedNodes | None,
+    source: restore.Source | None,
+    snapshots: recovery.Snapshots | None,
+) -> _Start:
+    """Returns the starting state, any restored metrics not yet logged, and a checkpoint writer.
+
+    After a process has died, the state comes from the in-memory copies in `snapshots`. Otherwise it
+    comes from the run's newest checkpoint, which MPI runs pass as `saved`. A run without a
+    checkpoint starts from `source`, the checkpoint that `config.restore` names, or else from a
+    newly initialized model.
+    """
+    world, console = run.world, console_for(run.world)
+    config = run.config
+    note = functools.partial(console.print, soft_wrap=True)
+    placed = {"simulate": "simulated", "mesh": "on a mesh"}[run.settings.lift]
+    placed = placed if config.engine == "spmd" else f"engine {config.engine}"
+    graph = f" on {run.topology.name}" if run.settings.algorithm.gossips else ""
+    note(
+        f"{config.algorithm.name}{graph}: {config.nodes} nodes, {placed}, "
+        f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
+        + ("" if folder is None else f" → {folder}")
+    )
+    if sync := run.settings.sync:
+        note(
+            f"{sync.every} local steps per exchange: outer optimizer {config.outer.name}, "
+            f"delay={sync.delay}, fragments={sync.fragments}"
+        )
+    if isinstance(run.task.model, Gpt):
+        note(run.task.model.describe_attention())
+    if hint := run.hint:
+        note(hint)
+    if world is not None:
+        other = None if source is None else find_latest(world, source.folder)
+        state, window = starting_state(run, snapshots, saved, other, note)
+        if disks is None or folder is None:
+            return state, window, InMemory()
+        step = int(state.step)
+        is_saved = saved is not None and saved.step == step
+        return state, window, NodeCheckpoints(world, disks, folder, step, is_saved)
+    checkpoints, like = InMemory() if folder is None else Checkpoints(folder), run.abstract_state()
+    # A bucket has no lock that would keep other processes out.
+    is_alone = jax.process_count() == 1 and not storage.is_remote(folder or "")
+    if resumed := restore.resume(checkpoints, like, note, is_alone=is_alone, run=run):
+        return *resumed, checkpoints
+    if source is None:
+        return run.initial_state(), [], checkpoints
+    state, how = restore.load_resized(source, like, run.placement, config.restore_rule)
+    note(f"starting at step {source.step} from {source.folder}: {how}")
+    return state, [], checkpoints
+
+
+def _running(
+    run: Run,
+    folder: storage.Path | None,
+    started: _Start,
+    writes: bool,
+    callbacks: Sequence[Callback],
+    snapshots: recovery.Snapshots | None,
+) -> Iterator[OpenRun]:
+    """Opens the logs and yields an `OpenRun`, which the caller then trains.
+
+    `started` holds the starting state, its pending metrics and the checkpoint writer. If `writes`
+    is true, this process writes the logs and, after training, the summary and plots.
+    """
+    config, world, console = run.config, run.world, console_for(run.world)
+    state, window, checkpoints = started
+    start = int(state.step)
+    if start and run.draws_in_order:
+        skipped = f"skipping the first {start} batches of train, which were already used"
+        console.print(skipped, soft_wrap=True)
+    if start == 0 and writes and folder is not None:
+        best.remove(folder)
+    board = None
+    if config.wandb is not None and folder is not None and not console.quiet:
+        board = wandb_board(config.wandb, folder, config.to_dict())
+    with (
+        Sigterm() as terminated,
+        contextlib.nullcontext() if folder is None else deferred_interrupt(terminated),
+        checkpoints,
+        Trace(folder, start + run.first_steps, config.profile_steps) as trace,
+        RunLog(folder, config.steps, console, start, board, quiet=not writes) as log,
+        no_gc_of_existing_objects(),
+    ):
+        runner = CallbackRunner(callbacks, run, folder, log) if callbacks else None
+        if snapshots is not None and folder is None:
+            snapshots.carry_over(start, log, runner)
+        context = RunContext(
+            run, folder, state, window, checkpoints, log, trace, terminated, runner, snapshots
+        )
+        opened = OpenRun(run, {}, [], checkpoints, folder, context)
+        yield opened
+    opened.records = log.history
+    if opened.measured is None:
+        return
+    opened.summary = _summary(run, opened.measured, log, 1 if world is None else world.size)
+    if folder is not None and not log.quiet:
+        from jaxdec.training.reporting import plots
+
+        plots.save_run(folder / "plots", run.topology, log.history)
+        workdir.write_json(folder / "summary.json", with_null(opened.summary))
+
+
+def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> dict[str, Any]:
+    config = run.config
+    return {
+        "algorithm": config.algorithm.name,
+        "topology": config.topology.name,
+        "nodes": config.nodes,
+        "lift": run.settings.lift,
+        "steps": log.history[-1]["step"],  # A callback may have stopped the run early.
+        "seed": config.seed,
+        **measured,
+        "examples_per_second": measured["steps_per_second"] * config.batch_size,
+        **log.last_evaluation(),
+        "executables": run.executables,
+        "processes": max(jax.process_count(), workers),
+        "device": jax.devices()[0].device_kind,
+        "jax": jax.__version__,
+    }
+
+
+def _check(config: ConfigDict, folder: storage.Path | None) -> None:
+    if config.wandb is not None and importlib.util.find_spec("wandb") is None:
+        raise ConfigError(
+            f"config.wandb={config.wandb!r} needs the package wandb: pip install 'jaxdec[wandb]'; "
+            "or leave the field None"
+        )
+    for field in ("wandb", "profile_steps"):
+        if config[field] and folder is None:
+            raise ConfigError(f"config.{field}={config[field]!r} needs a workdir; pass one")
+
+
+def result_of(trained: OpenRun, world: World | None) -> Result:
+    """Returns the result of a finished run, on every process."""
+    if world is None:
+        result = collect_result(trained.run, trained.checkpoints, trained.records, trained.summary)
+        return with_best(result, _kept_model(trained))
+    source = trained.checkpoints if trained.folder is None else trained.folder
+    assert not isinstance(source, Checkpoints)
+    result = mpi_result.collect_result(trained.run, world, source, trained.records, trained.summary)
+    kept = world.broadcast(lambda: _kept_model(trained))
+    return with_best(result, None if kept is None else best.Best(*kept))
+
+
+def _kept_model(trained: OpenRun) -> best.Best | None:
+    """Returns the mean model that a callback such as `KeepBest` selected, or None.
+
+    It is read from the workdir if the run has one, and otherwise from memory.
+    """
+    if trained.folder is not None:
+        return best.read(trained.folder)
+    assert trained.context is not None
+    return None if trained.context.callbacks is None else trained.context.callbacks.best
