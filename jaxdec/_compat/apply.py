@@ -65,7 +65,10 @@ def make_gradient(
     accumulate: int = 1,
     unrolled_ends: bool = False,
 ) -> Callable[..., Any]:
-    """Returns `(params, statistics, batch, key) -> ((loss, accuracy, gradient), statistics)`.
+    """Returns a function that computes the cross-entropy gradient of the classifier `apply`.
+
+    It maps `(params, statistics, batch, key)` to `((loss, accuracy, gradient), statistics)`, where
+    `statistics` are the model's batch statistics.
 
     See `step.make_gradient` for the options.
     """
@@ -136,9 +139,10 @@ def make_node_step_beside(
 ) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
     """Returns one node's training step, in which gossip overlaps the gradient computation.
 
-    Set `on_mixed` if the optimizer reads only the parameters as they are after gossip, so that the
-    earlier values can be freed. `spread` transforms the microbatch loop so that its collectives are
-    interleaved with its computation.
+    `on_mixed=True` declares that the optimizer needs only the averaged parameters, so the
+    parameters from before gossip can be freed. Each batch is split into `accumulate` microbatches.
+    `spread` is a function that rewrites the loop over them, so that communication alternates with
+    computation.
     """
     node_step = step.make_node_step(
         objective_of(model.apply, label_smoothing, model.dtypes),

@@ -21,10 +21,10 @@ Flat = dict[tuple[str, ...], np.ndarray]
 def open_latest(
     folder: storage.Path, named: str, config: ConfigDict, like: TrainState
 ) -> tuple[Checkpoints, int]:
-    """Returns a workdir's read-only `Checkpoints` and the step of the newest checkpoint.
+    """Opens the checkpoints in the run directory `folder` for reading.
 
-    That checkpoint must match the shapes of the state `like`. `named` is how error messages refer
-    to the workdir.
+    Returns a `Checkpoints` object and the step of the newest checkpoint, whose shapes must match
+    those of the template state `like`. `named` is the directory's name in error messages.
     """
     step = restore.open_compatible(folder, named, config, like).step
     return Checkpoints(folder, read_only=True), step
@@ -86,7 +86,10 @@ def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:
 
 
 def _of_nodes(state: TrainState, n: int) -> TrainState:
-    """Returns host placeholders with the shapes and dtypes of `state` for `n` nodes."""
+    """Returns a template of `state` in which the leading node axis has length `n`.
+
+    Its arrays are NumPy zeros with the original dtypes.
+    """
 
     def leaf(x: jax.Array) -> Any:
         return np.broadcast_to(np.zeros([], x.dtype), (n, *x.shape[1:]))

@@ -71,7 +71,7 @@ def batch_shapes(config: ConfigDict, *, abstract: bool = False) -> int:
 
 
 def lift_of(config: ConfigDict) -> str:
-    """Returns "mesh" if the nodes are spread over a device mesh, and otherwise "simulate"."""
+    """Returns "mesh" if the nodes run on a device mesh, or "simulate" if they share one device."""
     return _resolve(config).lift
 
 
@@ -91,7 +91,7 @@ def waits_for_gradient(config: ConfigDict) -> bool:
 
 
 def phases(config: ConfigDict, topology: Topology) -> tuple[int, ...]:
-    """Returns, for each step of the topology's repeating schedule, its mixing matrix's index."""
+    """Returns the index of the mixing matrix for each step in one period of `topology`."""
     return resolve(config, topology).phases
 
 

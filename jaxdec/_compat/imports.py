@@ -23,7 +23,10 @@ def install() -> None:
 
 
 def _current_paths(module: str) -> list[str]:
-    """Returns the modules that now hold the contents of `module`."""
+    """Returns the current import paths for `module`, a module name from any jaxdec version.
+
+    There are several paths if the module has since been split.
+    """
     package, *parts = module.split(".")
     for end in range(len(parts), 0, -1):
         if (moved := MOVED.get(".".join(parts[:end]))) is not None:
@@ -50,7 +53,10 @@ def _former_attributes() -> dict[str, dict[str, str]]:
 
 
 def _former_attribute(module: str, name: str) -> Any:
-    """The `__getattr__` of a module whose attributes have moved or been renamed."""
+    """Returns the object that earlier jaxdec versions provided as `name` in `module`.
+
+    This serves as the module's `__getattr__`, so that moved or renamed attributes keep working.
+    """
     key = _former_attributes().get(module, {}).get(name)
     if key in RENAMED:
         path, _, name = RENAMED[key].rpartition(".")
@@ -69,7 +75,7 @@ def _add_former_attributes(module: types.ModuleType) -> None:
 
 
 class _CurrentLoader(SourceFileLoader):
-    """Loads a current module and adds the names that it used to have."""
+    """Imports a jaxdec module, and adds aliases for the names it defined in earlier versions."""
 
     def exec_module(self, module: types.ModuleType) -> None:
         super().exec_module(module)
@@ -78,14 +84,14 @@ class _CurrentLoader(SourceFileLoader):
 
 
 class _SplitLoader(Loader):
-    """Loads a former module whose contents are now in several modules."""
+    """Makes an old jaxdec module importable after it has been split into several modules."""
 
     def exec_module(self, module: types.ModuleType) -> None:
         _add_former_attributes(module)
 
 
 class _MovedLoader(Loader):
-    """Loads a former module as an alias of the current one."""
+    """Makes the old import path of a moved jaxdec module an alias of its new path."""
 
     def __init__(self, current: ModuleSpec):
         self._current = current
@@ -94,7 +100,7 @@ class _MovedLoader(Loader):
         sys.modules[module.__name__] = importlib.import_module(self._current.name)
 
     def get_code(self, fullname: str) -> types.CodeType | None:
-        """Returns the code that `python -m` runs."""
+        """Returns the code object of a moved module, so that `python -m` accepts its old name."""
         assert isinstance(self._current.loader, SourceFileLoader)
         return self._current.loader.get_code(self._current.name)
 

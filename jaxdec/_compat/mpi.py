@@ -92,11 +92,14 @@ class Messages:
         self.transport.flush()
 
     def send(self, worker: int, tag: int, content: Any) -> None:
-        """Sends a message with a tag."""
+        """Starts sending `content` to the MPI process `worker`, labelled with the integer `tag`."""
         self.transport.post(worker, str(tag), content)
 
     def receive(self, tag: int, source: int | None = None) -> tuple[int, Any] | None:
-        """Returns the oldest (sender, message) with a tag, or None."""
+        """Pops the oldest received message that is labelled `tag`, and returns (sender, message).
+
+        Returns None if there is no such message.
+        """
         self.transport.poll()
         return self.transport.take(str(tag), source)
 
@@ -105,7 +108,7 @@ class Messages:
         return (self.transport.call(lambda: [call()]) or [gone])[0]
 
     def lose(self, workers: Collection[int], why: str) -> None:
-        """Tells all processes that `workers` are lost, for the reason `why`.
+        """Tells all processes that `workers` have died or timed out, with `why` as the reason.
 
         All workers known to be lost are then removed from this process's communication graph.
         """

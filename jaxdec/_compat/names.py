@@ -1,4 +1,7 @@
-"""Where the modules and names of earlier versions are now. Paths are relative to `jaxdec`."""
+"""Tables that map the module paths and names of earlier jaxdec versions to the current ones.
+
+Paths are relative to the package `jaxdec`.
+"""
 
 # Old module: current module, or several if it was split. An entry also covers submodules, so a new
 # package cannot reuse the name of a module that has moved.

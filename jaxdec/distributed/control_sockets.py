@@ -128,7 +128,7 @@ class Watch:
         self._thread.start()
 
     def step(self, step: int) -> None:
-        """Sets the step that this process reports in its heartbeats."""
+        """Sets the training step number that this process reports in its heartbeats."""
         self._step = step
 
     @property
@@ -137,7 +137,10 @@ class Watch:
         return self._failure is not None
 
     def stop(self, failure: str | None = None) -> None:
-        """Stops the thread, and tells the peers that this process is done, or why it failed."""
+        """Stops the heartbeat thread, and tells the other processes that this one is ending.
+
+        `failure` is the error message to send them, or None if this process ends normally.
+        """
         self._stopped.set()
         self._thread.join()
         for peer in self._peers:

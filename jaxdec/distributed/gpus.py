@@ -64,8 +64,9 @@ def claim(views: Sequence[View], process: int, limit: int | None = None) -> None
 def isolation_warning(views: Sequence[View]) -> str | None:
     """Returns a warning if several processes on a host appear to share a GPU, or else None.
 
-    `views` lists the GPUs that each process can see. With Slurm's --gpus-per-task, each process has
-    a different GPU, but all those GPUs have the same index, so the warning is returned then too.
+    `views` lists the GPUs that each process can see. Slurm's --gpus-per-task also triggers the
+    warning: it gives each process a different GPU, but under the same device index, so the GPUs
+    look identical.
     """
     for each in views:
         if 0 < len(each.visible) < views.count(each):

@@ -30,5 +30,8 @@ class Heartbeat:
         return True
 
     def is_overdue(self, heard: float, timeout: float) -> bool:
-        """Returns whether a peer last heard at the monotonic time `heard` has timed out."""
+        """Returns whether a peer has been silent for more than `timeout` seconds.
+
+        `heard` is the value of `time.monotonic()` when the peer's last message arrived.
+        """
         return self._sent - max(heard, self._listening_since) > timeout

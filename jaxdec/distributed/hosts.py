@@ -168,8 +168,8 @@ def _own_address() -> str:
 def watching(seconds: float) -> Iterator[None]:
     """Monitors the other processes for the duration of the `with` block.
 
-    This process exits if another one sends no heartbeat for `seconds`, or if that process's program
-    ended more than `seconds` ago.
+    This process exits if another process sends no heartbeat for `seconds` seconds. It also exits if
+    it is still inside the block that long after another process has finished its program.
     """
     if _watch is None or not seconds > 0:  # Validating the config reports a wrong value.
         yield
@@ -197,7 +197,10 @@ def barrier() -> None:
 
 
 def report_step(step: int) -> None:
-    """Records this process's step, which the others report if this process is lost."""
+    """Records the training step that this process has reached.
+
+    If this process dies or hangs, the other processes name that step in their error messages.
+    """
     if _watch is not None:
         _watch.step(step)
 

@@ -22,7 +22,11 @@ ENGINES = ("spmd", "async", "host")
 
 @dataclasses.dataclass(frozen=True)
 class Job:
-    """Describes a job and this process's index in it. Unknown fields are None."""
+    """The connection settings of a multi-process job, as seen by one of its processes.
+
+    They include the coordinator's address, the number of processes and this process's index.
+    Unknown fields are None.
+    """
 
     coordinator: str | None = None  # HOST:PORT of process 0
     processes: int | None = None
@@ -97,7 +101,10 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
 
 
 def is_launched(environment: Mapping[str, str]) -> bool:
-    """Returns whether a launcher started this process, even as the only one of its job."""
+    """Returns whether a launcher, such as mpirun or srun, started this process.
+
+    The result is True even if the launcher started no other process.
+    """
     return any(name in environment for name in (PROCESSES, SIZE, SLURM_TASKS, POD_INDEX))
 
 
@@ -114,7 +121,7 @@ def several_processes(environment: Mapping[str, str]) -> str | None:
 
 
 def lacks_coordinator(environment: Mapping[str, str]) -> bool:
-    """Returns whether mpirun started several processes without the address of process 0."""
+    """Returns whether mpirun started several processes but gave them no coordinator address."""
     job = _open_mpi(environment)
     if job is None or job.processes == 1:
         return False
@@ -122,7 +129,7 @@ def lacks_coordinator(environment: Mapping[str, str]) -> bool:
 
 
 def check_kubernetes(environment: Mapping[str, str]) -> None:
-    """Raises `HostsError` in a pod of an Indexed Job that does not know the size of its job."""
+    """Raises `HostsError` in a pod of a Kubernetes Indexed Job with no process count set."""
     if POD_INDEX in environment and PROCESSES not in environment:
         raise HostsError(
             f"{POD_INDEX}={environment[POD_INDEX]} is set but {PROCESSES} is not; set it to the "

@@ -1,4 +1,7 @@
-"""`jaxdec.initialize`: keeps a user's script connected to its job until the script exits."""
+"""Implements `jaxdec.initialize`, which connects the processes that run a user's script.
+
+They stay connected until the script exits.
+"""
 
 import atexit
 import contextlib
@@ -24,7 +27,10 @@ IDLE_WATCHDOG_SECONDS = 600.0
 
 
 class _Connection:
-    """Closes a job's connection when the interpreter exits, and sets the exit code."""
+    """Disconnects this process from the job's other processes when Python exits.
+
+    It also sets the exit code of this process.
+    """
 
     def __init__(self, engine: str):
         self.engine = engine
@@ -179,7 +185,12 @@ def _check_engine(engine: str) -> None:
 
 
 def _check_unconnected(engine: str) -> None:
-    """Warns or raises if this process belongs to a job but `initialize` was not called."""
+    """Reports a missing call of `jaxdec.initialize` in a job with several processes.
+
+    Raises `HostsError` if JAX already sees several hosts, as on a TPU pod. Warns if only the
+    environment variables show several processes, each of which would then train alone. `engine` is
+    named in the suggested call.
+    """
     remedy = f"call {_line(engine)} at the top of the script"
     if jax.process_count() > 1:
         raise HostsError(f"the {jax.process_count()} hosts of this pod are not connected; {remedy}")

@@ -16,7 +16,10 @@ from jaxdec.errors import RETRY
 
 @contextlib.contextmanager
 def handled(number: int, handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
-    """Sets a signal handler inside the block. Python allows that on the main thread only."""
+    """Installs `handler` for the signal `number` for the duration of the `with` block.
+
+    Python allows signal handlers to be installed only from the main thread.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -161,14 +161,18 @@ class Transport:
             self.post(peer, channel, message)
 
     def take(self, channel: str, source: int | None = None) -> tuple[int, Any] | None:
-        """Removes and returns a channel's oldest (sender, message), or None if there is none."""
+        """Pops the oldest control message from the receive queue named `channel`.
+
+        Returns (sender's rank, message), or None if there is no message. If `source` is given, only
+        messages from that rank are considered.
+        """
         with self._lock:
             messages = self._inbox.get((self._run, channel), [])
             matches = (i for i, (sender, _) in enumerate(messages) if source in (None, sender))
             return next(map(messages.pop, matches), None)
 
     def poll(self) -> None:
-        """Advances the sends, receives control messages, and notices dead processes.
+        """Lets MPI progress on pending sends, receives control messages, and detects dead peers.
 
         Raises:
           LeftBehindError: The other processes consider this one lost.
@@ -199,7 +203,7 @@ class Transport:
         return result
 
     def flush(self) -> None:
-        """Waits up to a second for the sends to complete."""
+        """Waits up to one second for this process's pending MPI sends to complete."""
         deadline = time.monotonic() + 1.0
         self.wait(
             lambda: time.monotonic() > deadline or all(x.peer in self.lost for x in self._sends)
@@ -249,10 +253,10 @@ class Transport:
         return self._control.Shrink()
 
     def are_lost_dead(self) -> bool:
-        """Returns whether MPI has confirmed the death of every process that is marked as lost.
+        """Returns whether MPI has confirmed that all processes excluded from the run are dead.
 
-        A process that has only stopped sending heartbeats is not confirmed dead. The result is
-        False if no process is lost.
+        A process that was excluded for missing heartbeats may still be alive. The result is False
+        if no process has been excluded.
         """
         return 0 < len(self.lost) <= self._control.Ack_failed()
 
@@ -293,7 +297,7 @@ class Transport:
             return None
 
     def _drop_dead(self, *ranks: int) -> None:
-        """Marks `ranks`, and all processes that MPI knows to have died, as lost."""
+        """Excludes from the run the processes in `ranks`, and all others that MPI reports dead."""
         if self._survives_failures and self._control.Ack_failed():
             dead, everyone = self._control.Get_failed(), self._control.Get_group()
             ranks += tuple(dead.Translate_ranks(None, everyone))

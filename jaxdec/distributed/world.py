@@ -46,7 +46,9 @@ GRACE = 1.0  # Seconds before a peer's error is raised. This process may be abou
 def ring_hops(
     array: np.ndarray, position: int, size: int
 ) -> Iterator[tuple[np.ndarray, np.ndarray, bool]]:
-    """Yields the steps that member `position` of a ring of `size` takes to all-reduce `array`.
+    """Yields the steps that one process takes in a ring all-reduce of `array`.
+
+    The ring has `size` members, and this process is at index `position`.
 
     Each step is a tuple: the slice of the flat `array` to send, the slice to update with the
     received values, and whether to reduce them into that slice rather than overwrite it. All
@@ -128,7 +130,10 @@ class World:
             self.members, self._channel, self._failed = before
 
     def start_run(self) -> None:
-        """Waits for all processes, and isolates the next run from earlier runs' messages."""
+        """Waits until all processes are ready to start a new training run.
+
+        Messages left over from earlier training runs will not be delivered in the new one.
+        """
         if self.transport.lost:
             raise PeerLostError(
                 "an earlier run of this job lost a worker, and MPI cannot replace that process; "
@@ -229,7 +234,7 @@ class World:
                 )
 
     def report_failure(self, code: int, error: BaseException) -> None:
-        """Tells the other processes that this one is exiting with an exit code and an error."""
+        """Tells the other processes that this one has failed with `error` and exit code `code`."""
         reason = " ".join(str(error).split())[:300] or type(error).__name__
         with contextlib.suppress(LeftBehindError):
             self.transport.post_to_peers("failed", (code, reason))

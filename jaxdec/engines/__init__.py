@@ -16,7 +16,9 @@ Train = Callable[[RunContext, World | None], dict[str, Any] | None]
 
 
 def find(config: ConfigDict, world: World | None) -> Train:
-    """Imports the engine that a config selects, and returns its `train` function.
+    """Imports the training loop that `config.engine` selects, and returns its `train` function.
+
+    `world` holds the job's MPI processes, or is None if the job does not use MPI.
 
     Raises:
       ConfigError: The engine needs MPI processes, and `world` is None.

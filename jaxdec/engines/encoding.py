@@ -30,7 +30,7 @@ def decode(form: Format, leaf: jax.Array, message: jax.Array) -> jax.Array:
 def mixing_delta(
     form: Format, weights: Sequence[Weight], leaf: jax.Array, own: jax.Array, *others: jax.Array
 ) -> jax.Array:
-    """Returns the change that one gossip round makes to the parameter array `leaf`.
+    """Returns the change that averaging with the neighbours makes to the parameter array `leaf`.
 
     `own` is that array encoded in the wire format `form`. `others` are the neighbours' encoded
     arrays, and `weights` are their mixing weights.

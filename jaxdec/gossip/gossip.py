@@ -1,4 +1,4 @@
-"""Runs the communication rounds of a topology with `jax.lax.ppermute`.
+"""Averages values between neighbouring nodes of a graph, using `jax.lax.ppermute`.
 
 The code is written for one node. It runs under `jax.vmap(axis_name=...)`, which simulates all nodes
 on one device, and under `jax.shard_map`, which gives each node its own devices.
@@ -106,7 +106,11 @@ class Gossip:
 
     @property
     def between(self) -> Topology:
-        """The topology between hosts for hierarchical gossip, and otherwise between nodes."""
+        """The communication graph over which gossip messages are sent.
+
+        In hierarchical gossip, where each host first averages its own replicas, this is the graph
+        between hosts. Otherwise, it is the graph between all nodes.
+        """
         between = self.topology if self.local_axis is None else self.topology.outer
         assert between is not None
         return between
@@ -177,8 +181,9 @@ class Gossip:
         self._check_tree(tree)
         if piece[1] > 1 and not self.cuts_leaves:
             raise ValueError(
-                f"piece={piece} splits leaves into chunks, which is not supported with specs "
-                "or wire_dtype='int8'; use piece=(0, 1)"
+                f"piece={piece} asks to average only one chunk of each array, which is not "
+                "supported if the model is sharded (Gossip(specs=...)) or wire_dtype='int8'; "
+                "omit the argument `piece` to average whole arrays"
             )
 
         def round_(phase: int, tree: PyTree) -> PyTree:
@@ -266,12 +271,18 @@ class Gossip:
 
     @property
     def cuts_leaves(self) -> bool:
-        """Whether leaves may be split into chunks or packed into buckets for sending."""
+        """Whether arrays may be split into chunks, or concatenated, for sending.
+
+        This is False if the model is sharded or is quantized to int8.
+        """
         return self.specs is None and not self.is_int8
 
     @property
     def by_shards(self) -> bool:
-        """Whether each shard of a leaf must be processed on the device that holds it."""
+        """Whether gossip runs separately on each device's shard of the model.
+
+        This is the case for a sharded model with hierarchical gossip or int8 quantization.
+        """
         return self.specs is not None and (self.local_axis is not None or self.is_int8)
 
     def format(self, dtype: DTypeLike) -> wire.Floating | wire.Int8:
@@ -297,9 +308,10 @@ class Gossip:
         return (by_shard(leaves, self.specs, self.specs) if self.by_shards else leaves)(tree, key)
 
     def links(self, phase: int) -> Links:
-        """Returns the senders and this node's mixing weights in the gossip round of step `phase`.
+        """Returns whom each node receives from at step `phase`, and with which mixing weights.
 
-        There is one `Link` per `ppermute`. The result is None if the round is a global average.
+        The result has one `Link` for each `ppermute` call of that step. It is None if the step
+        averages over all nodes with an all-reduce.
         """
         if self.between.is_mean(phase):
             return None

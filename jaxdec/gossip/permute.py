@@ -69,7 +69,11 @@ def receives(source: tuple[int, ...], axis_name: str) -> jax.Array | None:
 
 
 def select_received(arrived: jax.Array, x: jax.Array, hears: jax.Array | None) -> jax.Array:
-    """Returns `arrived` if this node received a message (`hears`), and otherwise its own `x`."""
+    """Returns the received array `arrived`, or this node's own array `x` if it received nothing.
+
+    `hears` is a boolean that says whether this node received an array. None means that all nodes
+    did.
+    """
     return arrived if hears is None else lax.select(hears, arrived, x)
 
 

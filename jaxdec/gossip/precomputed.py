@@ -1,4 +1,4 @@
-"""A replacement for `Gossip` when the communication has already happened."""
+"""A stand-in for `Gossip`, for callers that have already averaged with the neighbours."""
 
 import dataclasses
 
@@ -11,8 +11,9 @@ from jaxdec.gossip.gossip import Gossip, PyTree
 class Delivered(Gossip):
     """A stand-in for `Gossip` that returns a precomputed result instead of communicating.
 
-    That result, `delta`, is the weighted average over the node and its neighbours minus the node's
-    own value.
+    Every call returns the attribute `delta`: the change that averaging with the neighbours makes to
+    this node's values. The property `axes` lists no mesh axes, so the `allreduce` optimizer does
+    not communicate either, and treats its gradients as already averaged.
 
     Its list of mesh axes to average over (`axes`) is empty, so the `allreduce` optimizer treats
     gradients as already averaged.

@@ -51,9 +51,10 @@ _used_topologies: ContextVar[list[Schedule] | None] = ContextVar("used_topologie
 
 
 def record_topology(topology: Schedule) -> None:
-    """Records that the function being traced picks a mixing matrix of `topology` by step number.
+    """Notes that the function being traced gossips over the graph `topology`.
 
-    Steps that pick the same matrix can then share one compiled program.
+    The code that compiles the function uses this to find the training steps that have the same
+    mixing matrix, so that those steps can share one compiled program.
     """
     used = _used_topologies.get()
     if used is not None and topology not in used:
@@ -74,9 +75,10 @@ def recording(topologies: list[Schedule] | None) -> Iterator[None]:
 
 
 def is_recording() -> bool:
-    """Returns whether the topologies used by the code being traced are currently being collected.
+    """Returns whether a `recording` block is active, which notes the graphs that gossip uses.
 
-    `simulate` and `on_mesh` collect them to find the steps that can share a compiled program.
+    `simulate` and `on_mesh` trace functions inside such a block. From the graphs, they find the
+    training steps that have the same mixing matrix and can share a compiled program.
     """
     return _used_topologies.get() is not None
 
@@ -194,9 +196,9 @@ class Lifted:
     ) -> bool:
         """Returns whether the function uses the step number only to select mixing matrices.
 
-        `first` and `phase` are two step numbers that select the same matrices. The function must
-        lower to the same code for both, and may use the step number only modulo the period of a
-        topology.
+        `first` and `phase` are two step numbers that have the same mixing matrices. The result is
+        True if the function, called with `args` and `kwargs`, lowers to the same code for both, and
+        uses the step number only modulo the period of a time-varying topology.
         """
         self._watched = watched = _RecordingInt(phase)
         try:

@@ -25,7 +25,10 @@ def dce_jaxpr(
 
 
 def replace_jaxpr(jaxpr: core.Jaxpr, **fields: Any) -> core.Jaxpr:
-    """Returns a copy with the given fields, and without the old argument and result names."""
+    """Returns a copy of `jaxpr` in which the attributes given in `fields` are replaced.
+
+    The argument and result names in its debug information are cleared, as they may no longer match.
+    """
     return jaxpr.replace(**fields, debug_info=jaxpr.debug_info.with_unknown_names())
 
 

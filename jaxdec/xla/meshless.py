@@ -1,4 +1,4 @@
-"""Traces single-device code without showing it the mesh on which it runs."""
+"""Hides the device mesh from code that was written for one device, while JAX traces it."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,8 +10,8 @@ from jax.extend import core
 def call(f: Callable[..., Any], *args: Any) -> Any:
     """Returns `f(*args)`, traced as if there were no mesh. Axis names stay available.
 
-    Libraries behave differently inside `shard_map`. Flax looks for the axes of partitioning
-    annotations in the mesh, and Equinox rejects a constant as the new value of a state.
+    This avoids two problems inside `shard_map`. Flax would look up the axis names of a model's
+    partitioning annotations in the mesh. Equinox would refuse to set a layer's state to a constant.
     """
     if jax.sharding.get_abstract_mesh().empty:
         return f(*args)

@@ -133,8 +133,8 @@ def _evaluate(
     def run_after(held: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> None:
         """Puts an optimization barrier on the variables `held`, and then evaluates `equations`.
 
-        If the enclosing function's option `prepares_again` is set, the equations' cheap inputs,
-        such as slices and casts, are recomputed after the barrier instead of being kept in memory.
+        If `interleave_collectives` was called with `prepares_again=True`, cheap inputs of the
+        equations, such as slices and casts, are recomputed after the barrier to save memory.
         """
         preparing = _ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
@@ -277,10 +277,11 @@ class _BarrierPositions:
         return end, frontier
 
     def _frontier(self, end: int) -> list[Any]:
-        """Returns a small set of floating-point variables for a barrier before equation `end`.
+        """Chooses the variables to pass through an optimization barrier before equation `end`.
 
-        Together they depend on all earlier matrix products, and later products depend on them. The
-        set is kept small because a barrier forces its operands to be stored in memory.
+        The barrier should make the later matrix products wait for all earlier ones. The chosen
+        floating-point variables therefore depend on the earlier products and feed the later ones.
+        Few are chosen, because a barrier forces its operands to be stored in memory.
         """
         made = [
             v

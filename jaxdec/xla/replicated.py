@@ -54,7 +54,8 @@ def call(
 def assume_equal(count: jax.Array) -> jax.Array:
     """Marks a step count as equal on all nodes, although each node stores its own copy.
 
-    The check for collectives that only some nodes would reach then accepts branches on `count`.
+    jaxdec rejects a collective inside a branch whose condition may differ between nodes, because it
+    could deadlock. A condition computed from the returned value passes that check.
     """
     return jax.lax.optimization_barrier(count)  # JAX would bypass a jitted identity.
 

@@ -7,7 +7,10 @@ from jaxdec.gossip.gossip import Gossip, _missing_key_message
 
 
 def check_tree(gossip: Gossip, tree: PyTree) -> None:
-    """Checks the dtypes of the leaves and the size of the node axis."""
+    """Checks that `gossip` can average `tree`.
+
+    All leaves must be floating-point, and the number of nodes must match the topology of `gossip`.
+    """
     gossip._check_tree(tree)
 
 

@@ -38,7 +38,8 @@ class PairwiseAverage:
     def message(self, params: PyTree, exchange: int) -> PyTree:
         """Returns `params` encoded in the wire format, ready to be sent to a neighbour.
 
-        `exchange` is the ID of the exchange, from which the key for stochastic rounding is derived.
+        `exchange` is an integer that identifies this averaging of two workers' models. The PRNG key
+        for stochastic rounding is derived from it.
         """
         if self.wire_dtype is None:
             return params
@@ -94,7 +95,10 @@ PLAIN = PairwiseAverage()  # Sends models unchanged.
 
 @jax.jit
 def midpoint(own: PyTree, other: PyTree) -> PyTree:
-    """Returns (own + other) / 2, which is bitwise the same on both workers of an exchange."""
+    """Returns the mean of this worker's parameters, `own`, and a neighbour's, `other`.
+
+    The neighbour gets bitwise the same result, although its arguments are swapped.
+    """
     return jax.tree.map(lambda x, y: (x + y) / 2, own, other)
 
 

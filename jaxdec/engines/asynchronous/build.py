@@ -85,7 +85,7 @@ def first_batch(run: Run) -> data.Batch:
 
 
 def model_bytes(run: Run) -> int:
-    """Returns the bytes that are sent for one model."""
+    """Returns the number of bytes that a worker sends to transfer its model to one neighbour."""
     return pairwise_average(run.settings).nbytes(run.model.params)
 
 
@@ -111,9 +111,9 @@ def make_worker(
 ) -> Worker:
     """Creates the `Worker` with index `number`, using the run's training data and seed.
 
-    Worker 0 is slowed down by `config.asynchronous.slow_factor` to emulate a straggler. `cuts`
-    collects copies of the workers' models for checkpoints and evaluations. `Worker` describes the
-    other arguments.
+    Worker 0 is slowed down by `config.asynchronous.slow_factor` to emulate a straggler. The
+    argument `cuts` is the object that collects the workers' models for checkpoints and evaluations.
+    See the attributes of `Worker` for the other arguments.
     """
     settings = session.run.settings
     first = replica.gradients

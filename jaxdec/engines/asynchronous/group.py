@@ -46,7 +46,10 @@ class Group:
         return self._pairs.asks.get(worker, ())
 
     def neighbours(self, worker: int) -> tuple[int, ...]:
-        """Returns all neighbours of `worker`, whichever side initiates their exchanges."""
+        """Returns the indices of all workers with which `worker` can average its model.
+
+        This includes both the neighbours that it sends requests to and those that it answers.
+        """
         asking = (i for i, others in self._pairs.asks.items() if worker in others)
         return self.asks(worker) or tuple(asking)
 

@@ -28,7 +28,9 @@ MIN_TIMEOUT, MAX_TIMEOUT = 3.0, 60.0  # but within these limits, in seconds.
 
 
 def heartbeat_timeout(usual: float) -> float:
-    """Returns how long a process may be silent if its exchanges usually take `usual` seconds.
+    """Returns the seconds without a heartbeat after which a process is considered dead.
+
+    `usual` is the typical number of seconds that the process needs to swap models with a neighbour.
 
     A process sends no heartbeat while it copies a model, so larger models need longer timeouts.
 
@@ -70,7 +72,10 @@ class Counts(Iterator[int]):
         return self.applied
 
     def merge(self, others: Sequence[int]) -> None:
-        """Updates each other worker's gradient count if `others`, from a peer, has a higher one."""
+        """Updates this process's record of how many gradients each other worker has applied.
+
+        `others` holds a neighbour's counts, one per worker. The higher of the two counts is kept.
+        """
         for worker, count in enumerate(others):
             if worker != self._worker:
                 self._known[worker] = max(self._known[worker], count)
@@ -132,12 +137,14 @@ class MpiEndpoint:
         return 2 * MAX_SLEEP
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
-        """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
+        """Sends `params` to the neighbour `peer`, and returns its parameters and its `cut`.
 
-        Returns None if the peer declines. `exchange` is the ID of this exchange. Each worker copies
-        its model for every checkpoint or evaluation, and `cut` is the sequence number of this
-        worker's latest copy. A worker whose number is behind makes its copy before averaging, so
-        that no checkpoint includes only one side of an average.
+        Returns None if the peer declines. `exchange` is the ID of this exchange.
+
+        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
+        its model. If one of the two workers has a lower number, it makes the missing copy before
+        they average. A checkpoint thus never holds one model from before the averaging and the
+        other from after it.
         """
 
         def take_reply() -> tuple[int, Any] | None:
@@ -164,10 +171,12 @@ class MpiEndpoint:
     def accept(self, peer: int, exchange: int, params: PyTree, cut: int) -> PyTree:
         """Accepts `peer`'s request to average: sends `params`, and returns `peer`'s parameters.
 
-        `exchange` is the ID of the request. Each worker copies its model for every checkpoint or
-        evaluation, and `cut` is the sequence number of this worker's latest copy. A worker whose
-        number is behind makes its copy before averaging, so that no checkpoint includes only one
-        side of an average.
+        `exchange` is the ID of the request.
+
+        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
+        its model. If one of the two workers has a lower number, it makes the missing copy before
+        they average. A checkpoint thus never holds one model from before the averaging and the
+        other from after it.
         """
         self._send_header(peer, REPLY, exchange, cut)
         return self._swap(peer, params)
@@ -222,7 +231,10 @@ class MpiEndpoint:
         return other
 
     def _wait(self, condition: Callable[[], T | None], peer: int | None = None) -> T:
-        """Sends heartbeats until `condition` returns a true value or `peer` is lost."""
+        """Waits until `condition()` returns a true value, and sends heartbeats meanwhile.
+
+        Returns that value. Raises `PeerLostError` if the worker `peer` dies or times out first.
+        """
 
         def checked() -> T | None:
             self._transport.beat()
@@ -243,8 +255,9 @@ class Request:
     def answer(self, params: PyTree, cut: int) -> PyTree:
         """Sends `params` to the neighbour that asked to average, and returns its parameters.
 
-        Each worker copies its model for every checkpoint or evaluation, and `cut` is the sequence
-        number of this worker's latest copy. A worker whose number is behind makes its copy before
-        averaging, so that no checkpoint includes only one side of an average.
+        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
+        its model. If one of the two workers has a lower number, it makes the missing copy before
+        they average. A checkpoint thus never holds one model from before the averaging and the
+        other from after it.
         """
         return self._endpoint.accept(self._source, self.exchange, params, cut)

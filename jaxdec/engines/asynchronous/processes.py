@@ -52,8 +52,8 @@ def train(session: RunContext, world: World) -> dict[str, Any] | None:
 class _DonatingReplica(Replica):
     """A `Replica` (a worker's model) whose updates donate the buffers of the optimizer state.
 
-    The next update would invalidate arrays that a checkpoint or evaluation still needs, so those
-    get a copy in host memory.
+    Each update invalidates the previous optimizer state. Checkpoints and evaluations therefore
+    receive a copy of the model in host memory.
     """
 
     def compile(self, grads: PyTree) -> None:
@@ -99,8 +99,8 @@ class _Reporter(AsyncReporter):
     def save_own(self, step: int, window: Window) -> None:
         """Starts saving the state of the node that this process trains, in the background.
 
-        All processes must call this. `window` holds the counts of applied gradients and of pairwise
-        averages, which are saved too.
+        All processes must call this. `window` holds progress counters that are saved with the
+        state, such as the number of gradients that each worker has applied.
         """
         self._reporter.save(step, node.host_state(self.model, step), window)
 
@@ -186,7 +186,11 @@ class _Process:
         return self._measured
 
     def _watch(self) -> None:
-        """Handles control messages. The lowest surviving rank also logs, evaluates and saves."""
+        """Handles the pending control messages from other MPI processes during training.
+
+        On the live process with the lowest rank, it also writes logs, evaluates the models and
+        saves a checkpoint when these tasks are due.
+        """
         self._handle_messages()
         if self._session.terminated.is_set() or self._reporter.stopped_at is not None:
             self._counts.close()
@@ -261,8 +265,8 @@ class _Process:
     def _wait_for_worker(self, condition: Callable[[], bool]) -> None:
         """Waits until the worker's communication thread has made `condition()` true.
 
-        If the thread fails first, this raises `RuntimeError`, but the user sees the thread's
-        original exception.
+        Raises `RuntimeError` if that thread fails first. The run then reports the exception that
+        ended the thread, rather than this `RuntimeError`.
         """
         self._transport.wait(lambda: condition() or self._worker.disconnected.is_set())
         if not condition():

@@ -59,11 +59,11 @@ class Events(Sequence[Event]):
         self.times.append(time.monotonic())
 
     def since(self, first: int) -> "Events":
-        """Returns the events from index `first` on."""
+        """Returns the entries from index `first` on in this log of model reads and updates."""
         return Events(*(each[first:] for each in self.columns))
 
     def extend(self, others: "Events") -> None:
-        """Appends the events of another sequence."""
+        """Appends all entries of `others`, another log of model reads and updates, to this log."""
         for own, more in zip(self.columns, others.columns, strict=True):
             own.extend(more)
 
@@ -168,11 +168,17 @@ class Replica:
         jax.block_until_ready((updated, mean, self._pairing.is_finite(params, sent)))
 
     def like_sent(self) -> PyTree:
-        """Returns the parameters encoded for sending, as a template for receiving a neighbour's."""
+        """Returns this worker's parameters, encoded in the dtype in which they are sent.
+
+        The result gives the shapes and dtypes of the buffers that receive a neighbour's model.
+        """
         return self._pairing.message(self.model.params, 0)
 
     def read(self, number: int) -> Model:
-        """Returns the current model, and logs that the worker's `number`-th gradient uses it."""
+        """Returns the current model, so that the worker can compute its next gradient.
+
+        The read is logged for replay together with `number`, the index of that gradient.
+        """
         with self._changed:
             self.events.add("read", number)
             return self._model
@@ -210,7 +216,7 @@ class Replica:
     def lend(self, joining: int) -> ModelCopy:
         """Returns a copy of this worker's model, from which a failed neighbour can restart.
 
-        `joining` is the ID under which the restart is logged for replay.
+        `joining` is an integer that identifies the restart in the run's event log.
         """
         with self._changed:
             self.events.add("lend", joining)
@@ -219,9 +225,11 @@ class Replica:
     def join(self, joining: int, lent: ModelCopy) -> None:
         """Restarts from `lent`, a copy of another worker's model and optimizer state.
 
-        `joining` is the ID under which the restart is logged. A checkpoint or evaluation may be
-        collecting all workers' models at this time. If the other worker contributed its model
-        before making `lent`, this call waits until this worker has contributed too.
+        `joining` is an integer that identifies the restart in the run's event log.
+
+        A checkpoint or evaluation may be collecting all workers' models at this time, and must not
+        include state from after the collection. If `lent` was copied after the other worker's model
+        was collected, this call therefore waits until this worker's model has been collected too.
 
         Raises:
           TimeoutError: This worker did not contribute its model in time.

@@ -1,4 +1,7 @@
-"""Writes an asynchronous run's metrics, evaluations, checkpoints and event log for replay."""
+"""Writes the metrics, evaluation results and checkpoints of an asynchronous run.
+
+It also writes a log of all model updates, from which the run can be replayed.
+"""
 
 import queue
 import time
@@ -148,7 +151,10 @@ class AsyncReporter:
         self._window, self._lap = [], now
 
     def report(self, parts: Mapping[int, Cut]) -> None:
-        """Saves and evaluates `parts`, a copy of each worker's model, if either action is due."""
+        """Saves a checkpoint of the workers' models if one is due, and evaluates them if due.
+
+        `parts` maps each worker's index to a copy of its model.
+        """
         self._add(parts)
         step = self.progress.total // self._n
         if step >= self._config.steps:
@@ -185,7 +191,10 @@ class AsyncReporter:
                 self._session.log.note(f"a callback stopped the run at step {step}")
 
     def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> Callable[[], PyTree]:
-        """Evaluates the workers' models in `parts`. Returns a function that computes their mean."""
+        """Evaluates the workers' models, and returns a function that computes the mean model.
+
+        `parts` maps each worker's index to a copy of its model at `step`.
+        """
         state = node.stacked([part.model for part in parts.values()], step)
         self._reporter.evaluate(step, state, self._sent())
         return lambda: self._evaluation.mean_model(state.params, state.statistics)
@@ -287,12 +296,16 @@ class Progress:
         ]
 
     def staleness(self) -> dict[str, float]:
-        """Returns the mean and maximum staleness, for the summary."""
+        """Returns the mean and maximum staleness of the gradients applied so far, as a dict."""
         count, total, most = self._staleness
         return {"staleness_mean": total / max(count, 1), "staleness_max": most}
 
     def saved(self) -> list[dict[str, list[float]]]:
-        """Returns the gradient, staleness and averaging counters to store in a checkpoint."""
+        """Returns the progress counters to store in a checkpoint.
+
+        They hold the number of gradients that each worker has applied, statistics of the gradients'
+        staleness, and the number of pairwise model averages.
+        """
         return [
             {
                 "gradients": list(self.at_cut),

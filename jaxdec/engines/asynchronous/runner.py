@@ -1,4 +1,4 @@
-"""Runs the workers' threads until all gradients of a run are applied."""
+"""Runs the workers' threads until they have made the requested number of gradient updates."""
 
 import threading
 from collections.abc import Callable, Sequence

@@ -12,13 +12,16 @@ from jaxdec import nodes
 def on(device: jax.Device) -> Sharding:
     """Returns the sharding that places an array on `device`.
 
-    It is read from an array, which avoids using a class name that JAX has deprecated.
+    The sharding is taken from an array on that device, because constructing it directly would need
+    a class name that JAX has deprecated.
     """
     return jax.device_put(np.zeros(()), device).sharding
 
 
 def worker_shardings(devices: Sequence[jax.Device], each: int = 1) -> list[Sharding]:
-    """Assigns `each` devices to every worker, and returns one replicated sharding per worker.
+    """Divides `devices` among the workers, and returns one replicated sharding per worker.
+
+    The argument `each` is the number of devices per worker. Leftover devices are not used.
 
     >>> [len(sharding.device_set) for sharding in worker_shardings(jax.devices()[:5], 2)]
     [2, 2]

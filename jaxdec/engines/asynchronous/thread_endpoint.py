@@ -23,9 +23,10 @@ class Request:
     def answer(self, params: PyTree, cut: int) -> PyTree:
         """Sends `params` to the neighbour that asked to average, and returns its parameters.
 
-        Each worker copies its model for every checkpoint or evaluation, and `cut` is the sequence
-        number of this worker's latest copy. A worker whose number is behind makes its copy before
-        averaging, so that no checkpoint includes only one side of an average.
+        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
+        its model. If one of the two workers has a lower number, it makes the missing copy before
+        they average. A checkpoint thus never holds one model from before the averaging and the
+        other from after it.
         """
         self.answers.put((params, cut))
         return jax.device_put(self._params, self.sharding)
@@ -59,12 +60,14 @@ class Endpoint:
         return POLL
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int = 0) -> tuple[PyTree, int]:
-        """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
+        """Sends `params` to the neighbour `peer`, and returns its parameters and its `cut`.
 
-        `exchange` is the ID of this exchange. Each worker copies its model for every checkpoint or
-        evaluation, and `cut` is the sequence number of this worker's latest copy. A worker whose
-        number is behind makes its copy before averaging, so that no checkpoint includes only one
-        side of an average.
+        `exchange` is the ID of this exchange.
+
+        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
+        its model. If one of the two workers has a lower number, it makes the missing copy before
+        they average. A checkpoint thus never holds one model from before the averaging and the
+        other from after it.
 
         Raises:
           PeerLostError: The worker did not answer in time.
@@ -101,9 +104,10 @@ class Endpoint:
 
 
 def connect(workers: int, shardings: Sequence[Sharding], deadline: float) -> list[Endpoint]:
-    """Creates the queue-based connections between `workers` threads, one `Endpoint` for each.
+    """Returns one `Endpoint` per worker thread, through which it swaps models with the others.
 
-    `shardings` are assigned to the workers round-robin. `deadline` is the reply timeout in seconds.
+    `workers` is the number of workers. `shardings` say where received models are placed, and are
+    assigned to the workers round-robin. `deadline` is the reply timeout in seconds.
     """
     inboxes: list[queue.SimpleQueue[Request]] = [queue.SimpleQueue() for _ in range(workers)]
     return [Endpoint(i, inboxes, shardings[i % len(shardings)], deadline) for i in range(workers)]

@@ -32,9 +32,10 @@ class Request(Protocol):
     def answer(self, params: PyTree, cut: int) -> PyTree:
         """Sends `params` to the neighbour that asked to average, and returns its parameters.
 
-        Each worker copies its model for every checkpoint or evaluation, and `cut` is the sequence
-        number of this worker's latest copy. A worker whose number is behind makes its copy before
-        averaging, so that no checkpoint includes only one side of an average.
+        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
+        its model. If one of the two workers has a lower number, it makes the missing copy before
+        they average. A checkpoint thus never holds one model from before the averaging and the
+        other from after it.
 
         Raises:
           PeerLostError: The requester was lost before its model arrived.
@@ -54,10 +55,12 @@ class Endpoint(Protocol):
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
         """Asks the neighbour `peer` to exchange models, and sends it this worker's `params`.
 
-        `exchange` is the ID of this exchange. Each worker copies its model for every checkpoint or
-        evaluation, and `cut` is the sequence number of this worker's latest copy. A worker whose
-        number is behind makes its copy before averaging, so that no checkpoint includes only one
-        side of an average.
+        `exchange` is the ID of this exchange.
+
+        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
+        its model. If one of the two workers has a lower number, it makes the missing copy before
+        they average. A checkpoint thus never holds one model from before the averaging and the
+        other from after it.
 
         Returns:
           The peer's parameters and its value of `cut`, or None if the peer declines.

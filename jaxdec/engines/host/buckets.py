@@ -60,7 +60,10 @@ class Buckets:
         return self._structure.unflatten(leaves)
 
     def leaves(self, tree: PyTree) -> list[list[Any]]:
-        """Returns the leaves of a parameter-shaped tree, in the groups that are sent together."""
+        """Returns the leaves of `tree`, grouped into buckets of arrays that are sent together.
+
+        `tree` must have the same structure as the model's parameters.
+        """
         leaves = jax.tree.leaves(tree)
         return [[leaves[number] for number in numbers] for numbers in self.members]
 
@@ -93,7 +96,9 @@ class Buckets:
 
 
 def join(parts: Sequence[PyTree]) -> PyTree:
-    """Merges pytrees of one structure, each of which has None for the leaves that others hold.
+    """Merges several partial pytrees into one complete pytree.
+
+    All trees in `parts` have the same structure, with None in place of their missing leaves.
 
     >>> join([{"a": 1, "b": None}, {"a": None, "b": 2}])
     {'a': 1, 'b': 2}

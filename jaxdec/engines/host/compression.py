@@ -50,7 +50,10 @@ class Compressor:
         return np.frombuffer(frames[0] if len(frames) == 1 else b"".join(frames), np.uint8)
 
     def restore(self, message: np.ndarray, like: np.ndarray) -> np.ndarray:
-        """Decompresses a message to an array like `like`. Trailing bytes are ignored."""
+        """Decompresses the bytes in `message` into an array with the shape and dtype of `like`.
+
+        Any bytes after the end of the compressed data are ignored.
+        """
         row = np.empty_like(like)
         for chunk in chunks(row, row.nbytes) if row.size else ():
             self._blosc2.decompress2(message, dst=chunk)
@@ -59,6 +62,9 @@ class Compressor:
         return row
 
     def longest(self, row: np.ndarray) -> np.ndarray:
-        """Returns a buffer large enough for the array `row` compressed, in the worst case."""
+        """Returns a buffer that can hold the compressed form of the array `row`.
+
+        The buffer is large enough even if the data turns out to be incompressible.
+        """
         overhead = self._blosc2.MAX_OVERHEAD * len(chunks(row, row.nbytes))
         return np.empty(row.nbytes + overhead, np.uint8)

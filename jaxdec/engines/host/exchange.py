@@ -127,7 +127,9 @@ class Exchange:
         self._wake.set()
 
     def get(self, arrived: "Future[T]") -> T:
-        """Waits for a future that `start` returned, and returns its result.
+        """Waits for arrays from other nodes, and returns them.
+
+        `arrived` is the future that the method `start` returned when the transfer began.
 
         Raises:
           PeerLostError: A process is lost.

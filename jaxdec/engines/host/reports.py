@@ -90,8 +90,8 @@ class Reports:
     def _copy_state(self, node: Node, stops: bool) -> TrainState | None:
         """Returns a copy of the node's state in host memory, or None if no copy is needed now.
 
-        Copies are needed to evaluate or save in the background, and to roll back after a process
-        dies. `stops` says whether the run ends early at this step.
+        A copy is needed for background evaluations and checkpoints, and for rolling training back
+        after a process dies. `stops` is True if the run ends early at this step.
         """
         step, due, snapshots = self._reporter.step, self._reporter.due, self._session.snapshots
         is_kept = stops or due.saves or due.evaluates
@@ -143,7 +143,10 @@ class Reports:
             done.result()
 
     def _record(self, reporter: Reporter, metrics: list[dict[str, jax.Array]]) -> bool:
-        """Logs the metrics of all nodes if due, and returns whether any process asks to stop."""
+        """Gathers the training metrics of all nodes, and logs them if a log entry is due.
+
+        Returns whether any process has been asked to terminate, for example by SIGTERM.
+        """
         own = jax.tree.map(float, metrics), self._session.terminated.is_set()
         by_node, asked = zip(*self._exchange.world.all_gather(own), strict=True)
         if self._session.snapshots is not None:

@@ -8,10 +8,11 @@ from jaxdec.topology import Topology
 
 
 class Route(NamedTuple):
-    """One node's part in a transfer in which each node receives from at most one other.
+    """Describes whom one node receives a model from, and sends its own to, in one transfer.
 
-    It holds the node's source, its destinations and the mixing weight. A gossip step may need
-    several such transfers.
+    A gossip step is split into transfers in which each node receives at most one model. `source` is
+    the node to receive from, or None, and `targets` are the nodes to send to. `weight` is the
+    pair (all nodes' mixing weights, this node's weight). `tag` is the transfer's index in the step.
     """
 
     tag: int  # The index of the exchange within its round.

@@ -148,7 +148,11 @@ def _launch(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def _copies(tree: PyTree) -> PyTree:
-    """Copies the outputs of a nested jaxpr, since they may alias inputs that are donated later."""
+    """Returns a copy of every array in `tree`, which holds the outputs of a nested jaxpr.
+
+    An output may share its buffer with an input, and would become invalid if that input were
+    donated later.
+    """
     return jax.tree.map(jnp.copy, tree)
 
 

@@ -1,4 +1,8 @@
-"""One node's optimizer step, with all-reduce or with gossip during the gradient computation."""
+"""Optimizer steps for one node that communicates over MPI.
+
+One variant averages gradients by all-reduce. The other gossips the parameters while the gradient is
+being computed.
+"""
 
 import dataclasses
 import functools
@@ -279,9 +283,10 @@ class AllReduceStepper:
 def stepper(
     run: Run, node: int, params: PyTree, opt_state: PyTree
 ) -> tuple[AllReduceStepper | GossipStepper, Rounds]:
-    """Returns the object that applies a node's optimizer updates, and its neighbour lookup.
+    """Creates the two objects that the node with index `node` needs to take optimizer steps.
 
-    The lookup gives the nodes that `node` sends to and receives from at each step.
+    The first holds `params` and `opt_state`, and applies updates to them. The second, a `Rounds`,
+    tells which neighbours the node sends to and receives from at each step.
     """
     if run.settings.algorithm.name == "allreduce":
         complete = topology.complete(run.settings.nodes)

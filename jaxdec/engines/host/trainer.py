@@ -55,7 +55,7 @@ def _make_node(session: RunContext, rank: int, step: int) -> Node:
 
 
 def _bytes_sent(run: Run) -> tuple[float, float]:
-    """Returns two mean byte counts per node and step: sent by gossip, and sent by all-reduce.
+    """Returns the mean bytes that a node sends per step, as (gossip bytes, all-reduce bytes).
 
     They are counted separately because `config.wire_compression` compresses only the gossip
     messages.
