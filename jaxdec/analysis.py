@@ -112,7 +112,9 @@ def _step(algorithm: str, nesterov: bool) -> Step:
 def _bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:
     """Binds the momentum coefficients of `step`, leaving a function of the mixing matrix.
 
-    `step(W, beta, mu)` returns an algorithm's transition matrix. `mu` defaults to `beta`.
+    `step(W, beta, mu)` returns the matrix that advances an algorithm by one step, for the mixing
+    matrix W and the momentum `beta`. `mu` is the decay rate of quasi-global momentum, and defaults
+    to `beta`.
     """
     return lambda W: step(W, beta, beta if mu is None else mu)
 

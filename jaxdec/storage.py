@@ -59,7 +59,7 @@ def path(value: PathLike, field: str = "--workdir") -> Path:
 
 
 def local_path(value: PathLike, field: str) -> pathlib.Path:
-    """Returns a local path, for a field that does not support buckets.
+    """Converts `value` to a local path, for an option (`field`) that accepts no gs:// URL.
 
     Raises:
       ConfigError: The value is a URL.
@@ -105,11 +105,11 @@ def write_atomically(target: Path, content: bytes) -> None:
 
 
 class Mirror:
-    """A local folder whose files are uploaded to a destination, for writers that need a disk.
+    """A local folder whose files, such as logs, are copied to a Cloud Storage bucket.
 
     Objects in a bucket cannot be appended to. Changed files are therefore uploaded whole: in the
-    background every `UPLOAD_SECONDS`, and when the `with` block ends. A local destination is
-    written directly.
+    background every `UPLOAD_SECONDS`, and when the `with` block ends. If the destination is a local
+    folder instead of a bucket, files are written there directly.
 
     Attributes:
       folder: The local folder to write to.

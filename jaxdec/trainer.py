@@ -172,8 +172,9 @@ def fit(
 def release_memory() -> None:
     """Runs the garbage collector to free the model and data of a finished run.
 
-    Compiled functions hold them in reference cycles. Python would rarely collect these by itself,
-    because it does not count the memory of arrays.
+    Compiled functions keep the model and data alive through reference cycles. Automatic garbage
+    collection would free them late, because it is triggered by object counts and not by array
+    sizes.
     """
     gc.collect()
 

@@ -57,7 +57,10 @@ class SyncSchedule:
 
     @functools.cached_property
     def offsets(self) -> tuple[int, ...]:
-        """For each group of parameters, the step after which nodes first start to exchange it."""
+        """The step at which each group of parameters is first sent to other nodes.
+
+        The groups are sent at different steps to spread out the traffic.
+        """
         return tuple((i + 1) * self.every // self.fragments - 1 for i in range(self.fragments))
 
     def started(self, step: int) -> Sync | None:
@@ -233,9 +236,9 @@ class LocalSteps:
     def _share_executables(self, step: int, state: FragmentState, key: jax.Array | None) -> int:
         """Returns the earliest step that runs the same code as `step`, to avoid recompilation.
 
-        It also tells the enclosing `simulate` or `on_mesh` which steps can share a compiled
-        program. If the outer optimizer's code does not repeat after a fixed number of outer steps,
-        `step` is returned unchanged.
+        If `nodes.simulate` or `nodes.on_mesh` is tracing this call, it is told which steps can
+        share a compiled program. Sharing requires the communication between nodes to repeat with a
+        fixed period. If it does not, `step` is returned unchanged.
         """
         example = state._replace(snapshot=state.anchor)
         rounds = dispatch.period_of(lambda round_: self.exchange(example, round_, key))
@@ -320,7 +323,10 @@ def _add_fragment(tree: PyTree, fragment: PyTree) -> PyTree:
 
 
 def _run_if(condition: bool | jax.Array, f: Callable[..., Any], i: int, *operands: Any) -> Any:
-    """Returns `f(i, *operands)` if a static or traced condition holds, and else the operands."""
+    """Returns `f(i, *operands)` if `condition` is true, and otherwise `operands` unchanged.
+
+    `condition` may be a Python bool or a traced value.
+    """
     if isinstance(condition, jax.Array):
         return jax.lax.cond(condition, functools.partial(f, i), lambda *same: same, *operands)
     return f(i, *operands) if condition else operands

@@ -116,10 +116,10 @@ class Indexed:
         return self._normalizer.check_integers(batch, self._name)
 
     def warn_if_misread(self, batch_size: int) -> None:
-        """Warns if the source's first item suggests that the user's data will be misinterpreted.
+        """Warns if the first item of the user's dataset does not look like a single example.
 
-        Each item is read as one example. The warning is given if the item looks like a whole batch,
-        or is a list `[x, y]`, which would be stacked into one array instead of giving two columns.
+        There are two such cases. The item may look like a whole batch. Or it may be a list `[x,
+        y]`, which would be stacked into one array instead of being read as an input and a label.
         """
         item = self.source[0]
         example = self._normalizer.example(item, self._name)

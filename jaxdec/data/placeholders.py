@@ -49,7 +49,7 @@ class PairsOutline:
     spread: float  # the standard deviation of the log of the source length
 
     def dataset(self) -> PairsDataset:
-        """Returns a dataset whose tokens are all zero. The lengths are deterministic."""
+        """Returns a placeholder dataset with all-zero tokens and reproducible sentence lengths."""
         rng = np.random.default_rng(0)
         train, test = (self._pairs(count, rng) for count in (self.train, self.test))
         return PairsDataset(train, test, input_shape=train.shape, classes=self.vocabulary)

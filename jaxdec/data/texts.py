@@ -51,7 +51,7 @@ def sections(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarra
 
 
 def _suffix(path: pathlib.Path) -> str:
-    """Returns the extension of a file, not counting that of its compression."""
+    """Returns a file's extension, ignoring a compression suffix: ".txt" for "a.txt.gz"."""
     return (path.with_suffix("") if path.suffix in text_files.COMPRESSED else path).suffix.lower()
 
 

@@ -53,7 +53,10 @@ def load(data_dir: pathlib.Path, folder: str, vocabulary: int, context: int = 10
 
 
 def files(data_dir: pathlib.Path, folder: str) -> tuple[pathlib.Path, ...]:
-    """Returns the files of the training split, then those of the test split; they may not exist."""
+    """Returns the paths of the training token files, followed by those of the test token files.
+
+    If a split has no files, the result contains the path at which one was expected.
+    """
     train, test = _splits(data_dir, folder)
     return (*train, *test)
 

@@ -1,4 +1,8 @@
-"""Gives layers access to the device mesh, which is hidden from JAX while a model is traced."""
+"""Lets layers look up the device mesh while a model is traced.
+
+jaxdec unsets JAX's current mesh during tracing, so that models can be written as for one device.
+Layers that do need the mesh, for example to gather sharded parameters, get it from this module.
+"""
 
 import contextlib
 import contextvars
@@ -46,7 +50,7 @@ def recorded(*, fsdp: bool) -> Iterator[None]:
 
 
 def gather(params: PyTree) -> PyTree:
-    """Returns parameters replicated across the node's devices under FSDP, or else unchanged."""
+    """All-gathers `params` over a node's devices if FSDP is in use, and otherwise returns them."""
     mesh, fsdp = _layout()
     if not fsdp:
         return params

@@ -58,13 +58,13 @@ def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
 def links(
     found: Sequence[tuple[int, ...]], process_of: Sequence[int]
 ) -> dict[tuple[int, int], tuple[int, ...]]:
-    """Returns, for each pair of communicating processes, a permutation that tests only their link.
+    """Returns one `ppermute` pattern for each link between processes, to time that link alone.
 
-    The keys are (sending process, receiving process).
+    A pattern is a permutation whose entry i is the node from which node i receives. `found` holds
+    the patterns that gossip uses, and `process_of[i]` is the process that runs node i.
 
-    Each result is one of the permutations in `found`, reduced to the messages that cross the link.
-    The one with the most such messages is chosen. Entry i of a permutation is the node from which
-    node i receives, and `process_of[i]` is the process that runs node i.
+    For each link, the pattern that sends the most messages over it is chosen, and its other
+    messages are removed. The result is keyed by (sending process, receiving process).
 
     >>> links([(3, 0, 1, 2)], process_of=[0, 0, 1, 1])
     {(0, 0): (0, 0, 2, 3), (0, 1): (0, 1, 1, 3), (1, 0): (3, 1, 2, 3), (1, 1): (0, 1, 2, 2)}

@@ -116,10 +116,10 @@ class Replay:
 
 
 def marks_of(trace: Trace, until: int | None) -> list[Mark]:
-    """Returns the model checksums that a run recorded in `trace`, up to step `until`.
+    """Returns the model checksums in `trace`, the event log of an asynchronous run.
 
-    `until` is the step of the checkpoint from which the run was later resumed. If it is None, all
-    checksums are returned.
+    If the run was later resumed from a checkpoint, `until` is that checkpoint's step, and later
+    checksums are left out. If `until` is None, all checksums are returned.
     """
     if until is None:
         return trace.marks
@@ -188,10 +188,10 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
 
 
 def _end(events: Sequence[Event], cut: int) -> int:
-    """Returns how many of a worker's `events` to replay to reach one of its model copies.
+    """Counts a worker's `events` up to and including the one that took model snapshot `cut`.
 
-    A worker copies its model for each checkpoint or evaluation, and logs this as a numbered event.
-    `cut` is the number of the wanted copy. The count includes the event of that copy.
+    A snapshot is a copy of the worker's model, taken for a checkpoint or evaluation. Snapshots are
+    numbered, and `cut` is such a number.
     """
     return next(
         i + 1 for i, event in enumerate(events) if event.kind == "cut" and event.number == cut
@@ -199,7 +199,7 @@ def _end(events: Sequence[Event], cut: int) -> int:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Replays an asynchronous run through the trace file in `argv[1]`, and returns an exit code.
+    """Replays an asynchronous run to the end of the event log `argv[1]`, and returns an exit code.
 
     The code is 0 if the replayed models equal the recorded ones, 1 if not, and 2 on bad input.
     """

@@ -107,8 +107,9 @@ def configured(
 def groups(runs: Sequence[tuple[Overrides, ConfigDict]], most: int) -> list[list[int]]:
     """Groups the indices of runs that differ only in seed and learning rate.
 
-    A group has at most `most` runs. If batch shapes vary, as in translation, they also depend on
-    the seed, so different seeds are not grouped.
+    A group has at most `most` runs. Runs in a group need the same batch shape at every step. For
+    datasets such as translation, that shape depends on the seed, so only runs with equal seeds are
+    grouped.
 
     >>> from configs import quickstart
     >>> def run(**overrides):

@@ -1,4 +1,4 @@
-"""Tables that fit 80 columns without breaking names."""
+"""Console tables that fit a width of 80 characters without wrapping the names in their cells."""
 
 from rich import box
 from rich.table import Table

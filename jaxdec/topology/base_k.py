@@ -135,7 +135,10 @@ def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
 
 
 def _in_parallel(schedules: Sequence[list[Edges]]) -> list[Edges]:
-    """Merges gossip schedules that share no edges. Step t of the result runs step t of each."""
+    """Merges several sequences of gossip steps into one sequence that runs them simultaneously.
+
+    Step t of the result combines step t of every sequence. The sequences must share no edges.
+    """
     length = max(map(len, schedules))
     return [
         {edge: w for rounds in schedules if r < len(rounds) for edge, w in rounds[r].items()}

@@ -1,4 +1,4 @@
-"""The `Topology` class, and the conversion of mixing matrices into rounds of messages."""
+"""The `Topology` class, and the decomposition of mixing matrices into `ppermute` calls."""
 
 import dataclasses
 import functools
@@ -293,9 +293,10 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
 
 
 def _rounding(matrix: np.ndarray) -> float:
-    """Returns how far the rounding of a mixing matrix's weights could move a row sum from one.
+    """Returns the tolerance for checking that the rows of a mixing matrix sum to one.
 
-    The result is 0 unless the weights appear to be rounded to between 2 and 7 decimal places.
+    If the weights appear to be rounded to between 2 and 7 decimal places, this is the largest error
+    that the rounding could cause in a row sum. Otherwise it is 0.
     """
     for digits in range(1, 8):
         if np.allclose(matrix, np.round(matrix, digits), rtol=1e-7, atol=0):  # float32 precision

@@ -1,4 +1,4 @@
-"""Column-stochastic graphs for push-sum, and unreliable links."""
+"""Builds column-stochastic topologies for push-sum, and topologies whose links fail at random."""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""Trees, which RelaySGD needs. With Metropolis weights, other algorithms can use them too."""
+"""Tree topologies, which the RelaySGD algorithm requires.
+
+Their mixing matrices have Metropolis weights, so other algorithms can use them too.
+"""
 
 import numpy as np
 

@@ -1,1 +1,1 @@
-"""The parts of a training run that all engines share."""
+"""Training code that all execution engines share, such as set-up, evaluation and checkpoints."""

@@ -105,8 +105,9 @@ class Algorithm:
     def custom_outer(self) -> "Algorithm | None":
         """The user's optimizer for combining the nodes' models after their local steps, or None.
 
-        It normally receives the parameters in the pytree structure of the user's model. If the
-        parameters are synchronized in several groups, it gets jaxdec's internal structure instead.
+        By default, this optimizer receives the parameters in the pytree structure of the user's
+        model. If the parameters are split into groups that are sent at different steps, it receives
+        them in the structure in which jaxdec stores them.
         """
         if self.sync is None or self.own_outer is None:
             return None
@@ -219,9 +220,10 @@ def algorithm_for(
 
 
 def _reject_local_steps(state: optax.OptState) -> None:
-    """Raises `ConfigError` if a user's optimizer `state` comes from `algorithms.local_steps`.
+    """Raises `ConfigError` if the user wrapped their optimizer in `algorithms.local_steps`.
 
-    The trainer would not know at which steps such an optimizer communicates.
+    The wrapper is detected from the optimizer's `state`. It communicates only every few steps, and
+    the trainer would not know which steps those are.
     """
 
     def is_local_steps(x: Any) -> bool:
@@ -308,13 +310,13 @@ def own_algorithm(
 def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
     """Returns the user's transform `factory(gossip)`, adapted to work with `optax.MultiSteps`.
 
-    `MultiSteps` applies only every k-th update, and a time-varying topology must move to its next
-    mixing matrix only then. If `MultiSteps` is the outermost transform, its count of applied
-    updates therefore selects the matrix.
+    `MultiSteps` applies only every k-th update and discards the others. A time-varying topology
+    must move to its next mixing matrix only when an update is applied.
 
-    That count is not used if `MultiSteps` is nested deeper, or may skip updates. In those cases,
-    and with `optax.apply_if_finite`, the gossip inspects the Python call stack to find out whether
-    it runs inside such a wrapper.
+    If `MultiSteps` is the outermost transform, its count of applied updates selects the matrix.
+    This does not work if it is nested in another transform, if it is configured to skip updates, or
+    with `optax.apply_if_finite`. In those cases, the gossip operator detects the optax wrapper by
+    inspecting the Python call stack.
     """
     made = factory(gossip)
     accumulates = isinstance(getattr(made.update, "__self__", None), optax.MultiSteps)

@@ -1,4 +1,4 @@
-"""Converts the arguments of `fit` and `compare` to a config and a task."""
+"""Converts the arguments of `fit` and `compare` to a config and a task (model, loss and data)."""
 
 import contextlib
 import dataclasses
@@ -57,7 +57,10 @@ class Request:
     outer: Factory | None = None
 
     def build(self, world: World | None) -> Run:
-        """Builds the run for the current job. All of its processes must call this."""
+        """Builds the training run that these `fit` arguments describe.
+
+        `world` holds the MPI processes, or is None without MPI. All processes must call this.
+        """
         batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
         config = elastic.fit_to_job(self.config, world)
         if self.epochs is not None:
@@ -175,7 +178,11 @@ def _plain(value: Any) -> Any:
 def make_config(
     optimizer: Optimizer | str | None, fields: Mapping[str, Any]
 ) -> tuple[ConfigDict, Factory | None]:
-    """Converts the arguments of `fit` to a config and, for a custom optimizer, its factory."""
+    """Converts the arguments of `fit` to a pair (config, optimizer factory).
+
+    `fields` holds the keyword arguments that set config fields. The factory creates the user's
+    `optimizer`, and is None for a built-in algorithm.
+    """
     config, own = default_config(), None
     config.lock().task.file = OBJECTS
     for name, value in _plain(fields).items():

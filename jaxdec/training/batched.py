@@ -40,7 +40,7 @@ def can_batch(run: Run) -> bool:
 
 
 def builtin_at_rate(run: Run) -> AtRate:
-    """Returns a function that creates the run's built-in optimizer for a peak learning rate."""
+    """Returns a function that builds the run's built-in optimizer from a peak learning rate."""
     shape = factories.make_schedule(run.config, peak=1.0)
     return lambda rate: run.algorithm(run.gossip, lambda step: rate * shape(step))
 
@@ -57,7 +57,10 @@ def evaluations(runs: Sequence[Run]) -> list[Evaluation]:
 
 
 def _have_same_frozen(runs: Sequence[Run]) -> bool:
-    """Returns whether all runs have equal frozen parameters, which different seeds may prevent."""
+    """Returns whether all runs have the same values for their frozen (untrained) parameters.
+
+    The values can differ if the runs initialized their models with different seeds.
+    """
     leaves = zip(*(jax.tree.leaves(run.model.frozen) for run in runs), strict=True)
     return all(x is first or (x == first).all() for first, *others in leaves for x in others)
 
@@ -121,7 +124,10 @@ class BatchedRuns:
         self._own: Any = _stack(own) if self._is_vmapped else jax.device_put(own)
 
     def step(self, batches: Sequence[data.Batch], phase: int) -> dict[str, jax.Array]:
-        """Trains each run on its batch, and returns the metrics with shape [runs, nodes]."""
+        """Trains each run on its batch, and returns the metrics with shape [runs, nodes].
+
+        `phase` selects the step's mixing matrix.
+        """
         if self._is_vmapped:
             batch = jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
             arguments = self._states, batch, self._frozen[0], self._own

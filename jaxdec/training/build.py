@@ -148,9 +148,10 @@ class Run:
 
     @property
     def hint(self) -> str | None:
-        """A warning if Adam's second moment averages over too few examples per node, or None.
+        """A warning that Adam's second-moment estimate may be too noisy, or None.
 
-        That happens if both β₂ and the batch size of a node are small.
+        Each node averages squared gradients over about 1 / (1 − β₂) of its own batches. The warning
+        is given if those batches hold too few labels in total.
         """
         b2, nodes = self.config.algorithm.b2, self.settings.nodes
         if self.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
@@ -193,9 +194,10 @@ class Run:
         return self.train_step().lower(self.abstract_state(), batch, phase=phase)
 
     def lower_initialization(self) -> dict[str, jax.stages.Lowered]:
-        """Lowers the jitted functions that create the initial training state, keyed by name.
+        """Lowers the jitted functions that create the initial training state.
 
-        Weights that already exist are only copied to the devices, so they need no such function.
+        Returns {name: lowered function}. If the model's weights are already initialized, they are
+        simply copied to the devices, and the result has no function for them.
         """
         model, placement, lowered = self.model, self.placement, {}
         if model.initialize is not None:
@@ -369,10 +371,10 @@ class TrainStep:
 
     @property
     def note(self) -> str | None:
-        """A log message on the concurrency and memory use of nodes that share one device.
+        """A log message on how many simulated nodes run at once, and how much memory they use.
 
-        It is None before the first step, and unless the nodes are computed separately rather than
-        in one compiled program.
+        It applies only if nodes share one device and each is computed by a separate call.
+        Otherwise, and before the first step, it is None.
         """
         return self.lifted.note if isinstance(self.lifted, Simulated) else None
 
@@ -471,7 +473,10 @@ def build(
 
 
 def model_of(config: ConfigDict) -> tuple[str, Pure]:
-    """Returns (model name, model) for a config. A built-in model has shapes instead of weights."""
+    """Returns (model name, model) for a config.
+
+    A built-in model is not initialized: its weights are placeholders with only a shape and dtype.
+    """
     settings = resolve(config, isolated(config.nodes))  # The model does not depend on the graph.
     builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
     task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
@@ -509,7 +514,11 @@ def _task_and_data(
     abstract: bool,
     lazy: bool = False,
 ) -> tuple[Task, data.Dataset | sources.UserData, Sequence[np.ndarray]]:
-    """Returns a run's task, its dataset, and the indices of each node's training examples."""
+    """Returns (task, dataset, indices of each node's training examples) for a run.
+
+    A task bundles the model, loss and data. With `abstract`, a built-in model has only shapes
+    instead of weights. With `lazy`, its weights are initialized later.
+    """
     if task is None and builtin is not None:
         task = make_task(config, builtin.dataset, abstract=abstract, lazy=lazy)
         return task, builtin.dataset, builtin.parts
@@ -533,8 +542,8 @@ def _objective(
     """Returns the task and its `Objective`, which is the model and loss as a pure function.
 
     If `task.model` is a function that builds a model, the returned task holds the built model.
-    `parts` lists each node's example indices, and the batch shapes are taken from `nodes`. With
-    `lazy`, no parameters are placed on devices yet.
+    `parts` lists each node's example indices, and `nodes` lists the nodes whose data is read to
+    find the batch shapes. With `lazy`, no parameters are placed on devices yet.
     """
     batch = settings.batches(dataset, parts, nodes).abstract()
     if isinstance(dataset, sources.UserData):
@@ -576,7 +585,7 @@ def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placemen
 
 
 def _check_options(text: str, placement: Placement) -> None:
-    """Validates compiler options by compiling a trivial function, since only XLA knows them."""
+    """Checks that XLA accepts the compiler options in `text`, by compiling a trivial function."""
     number = placement.abstract(np.zeros([], np.float32))
     try:
         placement.lift(lambda x: x, donate_argnums=()).lower(number).compile()

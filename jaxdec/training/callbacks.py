@@ -1,4 +1,4 @@
-"""Callbacks, which run after each evaluation, and the built-in ones."""
+"""The interface for callbacks that run after each evaluation, `EarlyStopping` and `KeepBest`."""
 
 import dataclasses
 import functools

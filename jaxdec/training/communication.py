@@ -1,4 +1,8 @@
-"""Chooses how a run's gossip is chunked, overlapped and compiled on each platform."""
+"""Chooses a run's gossip settings for CPUs, GPUs or TPUs.
+
+They cover the splitting of messages into chunks, the overlap of communication with the gradient
+computation, and XLA's compiler options.
+"""
 
 import math
 
@@ -61,10 +65,11 @@ def make_gossip(
 def overlaps_gradient(settings: Settings, platform: str) -> bool:
     """Returns whether the training step gossips the parameters during the gradient computation.
 
-    This is done on platforms such as GPUs, and the mixed parameters overwrite the old ones. With
-    gradient accumulation in a loop, each iteration sends one chunk of every parameter array. Arrays
-    that are sharded or quantized to "int8" cannot be chunked, so with such a loop they make the
-    result False.
+    This is done on platforms such as GPUs, and the result of gossip overwrites the parameters.
+
+    If gradients are accumulated in a loop over microbatches, each iteration must send one chunk of
+    every parameter array. That is impossible if the parameters are sharded or are sent as "int8",
+    so this function then returns False.
     """
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (

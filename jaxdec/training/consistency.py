@@ -85,7 +85,9 @@ def build_alike(config: ConfigDict, world: World | None = None) -> Run:
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:
-    """Compares the descriptions of the run that all processes have sent.
+    """Checks that all processes are about to train the same run.
+
+    `everyone` holds one description per process, with items such as its config and data hashes.
 
     Raises:
       ConfigError: The descriptions differ, or one of them reports an error.

@@ -29,9 +29,9 @@ def steps_for(
     """
 
     def count(source: Any, rows: float) -> float:
-        """Returns the number of examples in `source`.
+        """Returns the number of examples in the data `source`.
 
-        If it yields batches, each counts as `rows`.
+        If `source` yields batches, each batch is assumed to hold `rows` examples.
         """
         if (indexed := examples(source, "train", Normalizer(lambda _: None))) is not None:
             return len(indexed)

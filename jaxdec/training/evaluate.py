@@ -191,7 +191,11 @@ class Evaluation:
     def _weighted_means(
         self, scores: list[dict[str, jax.Array]], rows: list[int]
     ) -> dict[str, np.ndarray]:
-        """Returns each metric's weighted mean over batches."""
+        """Averages each metric over the test batches.
+
+        `scores` holds each batch's metrics, and `rows` its number of examples. A batch is weighted
+        by that number, unless the loss reports a metric named "weight" to use instead.
+        """
         every = [
             {name: self._placement.fetch(x).astype(np.float64) for name, x in each.items()}
             for each in scores

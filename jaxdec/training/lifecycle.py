@@ -69,6 +69,7 @@ class OpenRun:
 
 
 def console_for(world: World | None) -> Console:
+    """Returns a console that prints only on the first process. `world` is None without MPI."""
     is_first = jax.process_index() == 0 if world is None else world.rank == world.members[0]
     return screen(quiet=not is_first)
 
@@ -140,10 +141,12 @@ def _start(
 ) -> _Start:
     """Returns the starting state, any restored metrics not yet logged, and a checkpoint writer.
 
-    After a process has died, the state comes from the in-memory copies in `snapshots`. Otherwise it
-    comes from the run's newest checkpoint, which MPI runs pass as `saved`. A run without a
-    checkpoint starts from `source`, the checkpoint that `config.restore` names, or else from a
-    newly initialized model.
+    The state comes from the first of these that is available:
+
+    1. `snapshots`: in-memory copies of the state, used after another process has died.
+    2. This run's newest checkpoint. Under MPI, the caller provides it in `saved`.
+    3. `source`: the checkpoint of another run, named by `config.restore`.
+    4. A newly initialized model.
     """
     world, console = run.world, console_for(run.world)
     config = run.config
@@ -193,10 +196,11 @@ def _running(
     callbacks: Sequence[Callback],
     snapshots: recovery.Snapshots | None,
 ) -> Iterator[OpenRun]:
-    """Opens the logs and yields an `OpenRun`, which the caller then trains.
+    """Opens a run's logs, and yields the run, ready for the caller to train.
 
-    `started` holds the starting state, its pending metrics and the checkpoint writer. If `writes`
-    is true, this process writes the logs and, after training, the summary and plots.
+    `started` is a tuple of the starting state, the restored metrics that are not yet logged, and
+    the checkpoint writer. If `writes` is true, this process writes the logs and, after training,
+    the summary and plots.
     """
     config, world, console = run.config, run.world, console_for(run.world)
     state, window, checkpoints = started

@@ -78,7 +78,11 @@ class Layout:
         return optax.GradientTransformationExtraArgs(init, update)
 
     def _flat(self, state: optax.OptState) -> dict[str, Any]:
-        """Flattens an optimizer state to a dict. Per-parameter keys end in the parameter's name."""
+        """Flattens an optimizer state to {dotted path: array}.
+
+        If an array belongs to one parameter, as an Adam moment does, its key ends with that
+        parameter's name.
+        """
         flat = {}
         for path, x in jax.tree.leaves_with_path(state):
             start = next((i for i in range(len(path) + 1) if path[i:] in self._slots), None)

@@ -1,4 +1,4 @@
-"""Services for a running engine: compilation cache, signal handling, profiling and W&B logging."""
+"""Helpers for the training loop: compilation cache, signal handling, profiling and W&B logging."""
 
 import contextlib
 import dataclasses

@@ -23,7 +23,10 @@ class TrainState:
 
     @property
     def node_weights(self) -> jax.Array | None:
-        """Each node's weight in the mean model, or None if they are equal."""
+        """Each node's push-sum weight, to be used when averaging the nodes' models.
+
+        It is None if the optimizer does not use push-sum, in which case all nodes count equally.
+        """
         return push_weights(self.opt_state)
 
 

@@ -56,10 +56,10 @@ class Overlapped:
     def exchanged(
         self, params: PyTree, mixed: PyTree
     ) -> tuple[PyTree, optax.GradientTransformationExtraArgs]:
-        """Returns the parameters to update and the optax transform to use, once gossip is done.
+        """Prepares the optimizer update for a step whose gossip has already run.
 
-        `params` and `mixed` are the parameters before and after gossip. The transform uses this
-        result instead of communicating again.
+        `params` and `mixed` are the parameters before and after gossip. Returns the parameters to
+        pass to the optimizer, and an optax transform that reuses `mixed` instead of communicating.
         """
         if self.replaces_params:
             params, delta = mixed, jax.tree.map(jnp.zeros_like, mixed)

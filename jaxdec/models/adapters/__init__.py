@@ -1,1 +1,1 @@
-"""One adapter per framework, which splits a model into arrays and rebuilds it from them."""
+"""Adapters that split a model into arrays and rebuild it, for frameworks such as Flax NNX."""

@@ -86,10 +86,11 @@ class Audit:
 
     @property
     def per_step(self) -> dict[str, float] | None:
-        """The predicted step time, wait for gossip and bytes sent per host, averaged over steps.
+        """Predictions for an average training step: its duration, waiting time and traffic.
 
-        Each mixing matrix of the topology has its own compiled step. The value is None if the audit
-        compiled only some of them.
+        The waiting time is the time blocked on gossip, and the traffic is in bytes sent per host.
+        The average needs a compiled step for every mixing matrix of the topology, so the value is
+        None if only some were compiled.
         """
         if set(self.cycle) != set(self.phases):
             return None

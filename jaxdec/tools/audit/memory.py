@@ -49,13 +49,12 @@ def summarize(
     steps: Sequence[Buffers],
     evaluation: Sequence[Buffers],
 ) -> Memory:
-    """Returns the peak memory per device in each stage: initialization, step and evaluation.
+    """Returns the peak memory per device during initialization, training and evaluation.
 
-    The last three arguments hold the compiler's buffer sizes for each executable of a stage. These
-    executables run one after another.
-
-    The whole training state is counted in every stage. During evaluation, so are the outputs of all
-    its executables, such as the mean model.
+    `initialization`, `steps` and `evaluation` list the buffer sizes that XLA reports for each
+    compiled program of that stage. The programs run one at a time. Every peak includes the whole
+    training state. The peak of evaluation also includes the outputs of all evaluation programs,
+    such as the mean model.
     """
     state = max(step["argument"] for step in steps)
 

@@ -122,7 +122,7 @@ def tables(audit: Audit) -> list[Table]:
 
 
 def _mean(audit: Audit) -> str:
-    """Returns a table caption with the mean time, wait for gossip and traffic of a step."""
+    """Returns a caption with a step's mean duration, time blocked on gossip, and bytes sent."""
     if (mean := audit.per_step) is None:
         return ""
     sending = sum(bool(audit.phases[phase].schedule.gossip) for phase in audit.cycle)

@@ -1,4 +1,7 @@
-"""Extracts the schedule of a compiled step, and predicts its duration with a roofline model."""
+"""Predicts the duration of a compiled training step with a roofline model.
+
+The order of the step's computations and collectives is read from its HLO.
+"""
 
 import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,7 +26,7 @@ _FREE = frozenset(
 
 @dataclasses.dataclass(frozen=True)
 class Transfer:
-    """A collective of the step.
+    """One collective operation, such as an all-reduce, in a compiled training step.
 
     Attributes:
       kind: one of `hlo.COLLECTIVES`.
@@ -59,7 +62,11 @@ class Operation(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Schedule:
-    """A step's operations in order. Starting or awaiting a transfer is a zero-cost operation."""
+    """The operations of a compiled training step, in execution order.
+
+    The start of a collective and the wait for its result are each listed as an operation with no
+    compute cost.
+    """
 
     operations: Sequence[Operation]
     transfers: Sequence[Transfer]
@@ -103,7 +110,7 @@ class Schedule:
 
 
 def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int]) -> Schedule:
-    """Extracts the schedule of a compiled step.
+    """Lists the computations and collectives of a compiled training step in execution order.
 
     Args:
       module: the parsed HLO of the step.
@@ -244,7 +251,7 @@ class Prediction(NamedTuple):
 
 
 def predict(schedule: Schedule, chip: Chip) -> Prediction:
-    """Predicts the timing of a schedule on a chip.
+    """Predicts how long the operations of a compiled training step (`schedule`) take on `chip`.
 
     Operations run in sequence, each limited by either peak FLOP/s or memory bandwidth. Transfers
     run concurrently with them, take latency + bytes / bandwidth, and queue on each link.

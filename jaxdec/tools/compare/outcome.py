@@ -45,9 +45,10 @@ class Outcome:
 
 
 def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:
-    """Returns the finished runs, whose metrics are to be averaged over seeds.
+    """Selects the runs whose metrics are averaged over seeds.
 
-    If none has finished, returns the runs that have recorded metrics and have not diverged.
+    These are the finished runs. If none has finished, they are the runs that have logged some
+    metrics and have not diverged.
     """
     finished = [each for each in outcomes if each.summary]
     return finished or [each for each in outcomes if each.history and not each.diverged]

@@ -45,7 +45,7 @@ def train(
         return {i: x for i, x in enumerate(reporters) if i not in diverged and not x.is_stopped}
 
     def record() -> None:
-        """Passes the buffered training metrics to each run's reporter, and notes diverged runs."""
+        """Logs each run's buffered training metrics if due, and marks the runs that diverged."""
         steps = jax.tree.map(np.asarray, pending)
         pending.clear()
         for reporter in reporters:

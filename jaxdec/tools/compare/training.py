@@ -166,7 +166,8 @@ def _train_variant(
 ) -> list[_Trial]:
     """Trains one compared configuration with every combination of seed and learning rate.
 
-    `example` is one of these runs, already built. It determines how many can be batched together.
+    Each combination is one run. `example` is one such run, already built. Its model size and node
+    count determine how many runs are trained at once.
     """
     trials = [
         _Trial(seed, rate, workdirs.run_path(str(name), seed, rate))

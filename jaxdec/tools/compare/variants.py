@@ -101,7 +101,10 @@ def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _rewound(data: Any) -> Any:
-    """Returns `data` with each caching iterator replaced by a copy at its first batch."""
+    """Returns a version of the dataset `data` whose iterators start again at their first batch.
+
+    This applies to iterators that were wrapped with `itertools.tee`. Other data is unchanged.
+    """
     if isinstance(data, EachNode):
         return EachNode(lambda node: _rewound(data.load(node)))
     if type(data) is dict:

@@ -1,4 +1,4 @@
-"""Fits link parameters and the distribution of gradient times to measurements."""
+"""Estimates network latency, bandwidth and the distribution of compute times from measurements."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -81,7 +81,10 @@ def line(points: Sequence[Point]) -> Line:
 
 
 def link(points: Sequence[Point], bandwidth: float | None = None) -> tuple[Link, dict[str, Line]]:
-    """Returns a link fitted to timed transfers, and the fit for each kind of transfer.
+    """Estimates the latency and bandwidth of a network link from timed transfers.
+
+    Returns the resulting `Link`, and a dict with the linear fits of time against message size for
+    "permute" (point-to-point) and "all_reduce" transfers.
 
     Args:
       points: timings of both permutes and all-reduces.
@@ -101,7 +104,9 @@ def link(points: Sequence[Point], bandwidth: float | None = None) -> tuple[Link,
 
 
 def compute(seconds: np.ndarray) -> tuple[Compute, float]:
-    """Returns a distribution fitted to gradient times, and the relative error of its mean.
+    """Fits a probability distribution to the measured durations of gradient computations.
+
+    Returns the distribution, and the relative standard error of its mean.
 
     Args:
       seconds: the measured times, [nodes, steps].

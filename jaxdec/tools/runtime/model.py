@@ -56,9 +56,9 @@ class Work:
     wire: float = 1.0
 
     def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[Round]:
-        """Returns a model of the transfer times for each mixing matrix of the topology.
+        """Returns one `Round` per mixing matrix, which predicts how long its messages take.
 
-        Each message carries 1/`parts` of the parameters.
+        The parameters are sent in `parts` messages of equal size.
         """
         shares = [1.0 if topology.is_mean(phase) else self.wire for phase in range(topology.period)]
         return [
@@ -68,10 +68,10 @@ class Work:
 
 
 def made(part: int, parts: int, forward: float = FORWARD) -> float:
-    """Returns when the backward pass has produced gradient bucket number `part` out of `parts`.
+    """Returns the fraction of the gradient computation after which bucket `part` is ready.
 
-    The result and `forward`, the duration of the forward pass, are fractions of the time for both
-    passes.
+    The backward pass produces the gradient in `parts` buckets, one after another. `forward` is the
+    fraction of the computation that the forward pass takes.
 
     >>> [round(made(part, 2), 2) for part in (0, 1)]
     [0.67, 1.0]

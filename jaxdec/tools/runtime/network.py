@@ -41,7 +41,11 @@ class Link:
 
 
 class Cost(NamedTuple):
-    """The time for which a transfer occupies its link, and the latency after that, in seconds."""
+    """The two parts of a network transfer's duration, in seconds.
+
+    The transfer first occupies the link while its bytes are sent. It then arrives after a latency,
+    during which the link is free.
+    """
 
     busy: float
     latency: float

@@ -155,7 +155,8 @@ def options(
     def spread(graph: Topology, overlap: str, work: Work, sync: SyncSchedule | None) -> np.ndarray:
         """Returns predicted step times at three network speeds, with shape [3, Monte Carlo runs].
 
-        The rows use the measured speed, and speeds two standard errors slower and faster.
+        Row 0 uses the measured network speed. Rows 1 and 2 use a slower and a faster network, each
+        two standard errors away from the measurement.
         """
         return np.stack(
             [
@@ -224,13 +225,14 @@ def options(
 def _shortest_intervals(
     work: Work, network: Network, graph: Topology, overlap: str, load: Load
 ) -> Iterator[tuple[str | None, float, SyncSchedule]]:
-    """Finds how many local steps between gossip steps make the wait for messages negligible.
+    """Finds the fewest local steps between gossip steps that make waiting for messages negligible.
 
-    The smallest such number is sought for each dtype in which messages can be sent. Yields (dtype,
-    message size relative to the model, schedule of exchanges).
+    The search is repeated for each dtype in which messages can be sent. For each, it yields (dtype,
+    message size relative to the model, `SyncSchedule` with that number of local steps). A less
+    precise dtype is yielded only if it needs fewer local steps than the more precise ones.
 
-    A dtype is skipped if a more precise one needs no more local steps. The delay between starting
-    and applying an exchange is scaled in proportion to the number of local steps.
+    If the result of gossip is applied several steps late, that delay is scaled in proportion to the
+    number of local steps.
     """
     own, shortest, smallest = load.sync, math.inf, math.inf
     assert own is not None

@@ -1,4 +1,4 @@
-"""Times gradients on a device of a mesh, and messages between its devices."""
+"""Measures the duration of gradient computations and of transfers between JAX devices."""
 
 import time
 from collections.abc import Callable

@@ -1,6 +1,7 @@
-"""A discrete-event simulation of AD-PSGD.
+"""A discrete-event simulation of asynchronous decentralized SGD (AD-PSGD).
 
-This module decides when each event happens. `Replica` applies the events to the models.
+This module decides when each gradient update and pairwise average happens. The class `Replica`
+performs these operations on a worker's model.
 """
 
 import dataclasses
@@ -31,7 +32,7 @@ class Applied(NamedTuple):
 
 
 class TimingOnlyReplica(Replica):
-    """A replica without a model, for simulations that only measure time."""
+    """A stand-in for a worker's model and optimizer, for simulations that only measure time."""
 
     def __init__(self) -> None:
         super().__init__(Model((), (), ()), lambda grads, opt_state, params, step: (params, ()))
@@ -103,10 +104,12 @@ class Asynchronous:
     def apply(
         self, read: "Read", replica: Replica, number: int | None = None, averages: int = 0
     ) -> None:
-        """Computes the gradient at `read.model`, a possibly stale model, and updates `replica`.
+        """Computes a worker's gradient, and applies it to the model in `replica`.
 
-        `number` overrides the gradient's sequence number. `averages` is the worker's current count
-        of pairwise averages, which is used to measure staleness.
+        The gradient is taken at `read.model`, the possibly stale copy that the worker read when it
+        began the computation. `number` is the gradient's sequence number, by default `read.number`.
+        `averages` counts the pairwise model averages that the worker has completed so far, and is
+        used to measure staleness.
         """
         metrics, grads, statistics = self._gradient(read.worker, read.model, read.number)
         step = read.ticket // self.cluster.workers
@@ -120,7 +123,8 @@ class Asynchronous:
 class Read(NamedTuple):
     """A gradient computation in progress, with the model that the worker read at its start.
 
-    It also holds the counts of updates and averages at that time, to measure staleness.
+    To measure staleness, it also records how many gradient updates and pairwise model averages had
+    happened by then.
     """
 
     worker: int

@@ -1,6 +1,7 @@
-"""The baselines of AD-PSGD on a virtual clock: parameter server, all-reduce, D-PSGD.
+"""Simulates the methods that asynchronous gossip (AD-PSGD) is compared with, on a virtual clock.
 
-For all-reduce and D-PSGD, this module only computes timing; the usual compiled step trains them.
+They are a parameter server, all-reduce SGD and synchronous gossip (D-PSGD). For the last two, this
+module computes only when each step ends. Their models are updated by the ordinary training step.
 """
 
 import math

@@ -55,9 +55,10 @@ class Method:
 
     @property
     def mixing(self) -> np.ndarray | None:
-        """The [n, n] mixing matrix averaged over AD-PSGD's pairwise averages so far.
+        """The [n, n] mean of the mixing matrices that the simulation has applied so far.
 
-        It is None for other training methods.
+        In AD-PSGD, each average between two workers applies one such matrix. For other training
+        methods, the value is None.
         """
         return mixing(self.events.meetings) if isinstance(self.events, AdPsgd) else None
 

@@ -78,7 +78,7 @@ def gap(matrix: np.ndarray) -> float:
 
 
 def odds(asks: Mapping[int, tuple[int, ...]], workers: int) -> np.ndarray:
-    """Returns a symmetric matrix of the probability that a pairwise average is between i and j.
+    """Returns a symmetric matrix with the probability that workers i and j are next to average.
 
     `asks` maps each worker that initiates averages to the neighbours that it picks from uniformly.
     All these workers are assumed to be equally fast.

@@ -1,4 +1,4 @@
-"""Stores the mean model that a callback has chosen to keep."""
+"""Saves and loads the best model so far, as selected by a callback such as `KeepBest`."""
 
 from typing import NamedTuple
 
@@ -36,7 +36,10 @@ def read(folder: storage.Path) -> Best | None:
 
 
 def remove(folder: storage.Path) -> None:
-    """Deletes a model that an earlier attempt kept before it was killed without a checkpoint."""
+    """Deletes the best model that a callback such as `KeepBest` saved in the workdir, if any.
+
+    This is needed when a run starts over because it was killed before its first checkpoint.
+    """
     with as_checkpoint_error(f"removing {folder / FILE}"):
         if (folder / FILE).exists():
             (folder / FILE).unlink()

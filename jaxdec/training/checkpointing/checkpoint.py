@@ -59,8 +59,9 @@ def check_locks(folder: storage.Path) -> None:
 class _Manager(ocp.CheckpointManager):
     """An Orbax checkpoint manager that ends all processes as soon as a background write fails.
 
-    Orbax would leave the failed process and the others at different barriers for twenty minutes
-    before it raises the error, and it has no public hook for failures.
+    With Orbax's own manager, the processes would hang for twenty minutes before the error is
+    raised, because the failed one waits at a different barrier than the others. A subclass is
+    needed because Orbax has no public hook for failures.
     """
 
     def _wait_for_checkpointers(self) -> None:
@@ -345,7 +346,10 @@ def shapes(state: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
 
 
 def host_arrays_like(tree: Any) -> Any:
-    """Returns placeholders, which take no memory, that make Orbax restore NumPy arrays."""
+    """Returns a tree of placeholders that tells Orbax to restore each leaf as a NumPy array.
+
+    The placeholders have the shapes and dtypes of `tree`, but take no memory.
+    """
     return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)
 
 

@@ -39,8 +39,8 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
     """Checks that a resumed run has its original model, loss, optimizer and data.
 
     They are compared with a summary in the workdir's fingerprint.json. If there is no checkpoint
-    yet, nothing is compared, and the summary is written instead. It is never written for a run that
-    has already `finished`. All processes must call this.
+    yet, nothing is compared, and the summary is written instead. If `finished` is true, training
+    has already ended, and the summary is never written. All processes must call this.
 
     Raises:
       ConfigError: The task differs from the one that wrote the checkpoints.

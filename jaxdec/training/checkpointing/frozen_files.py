@@ -33,6 +33,9 @@ def open_frozen(folder: storage.Path) -> Any:
 
 
 def stacked_frozen(folder: storage.Path, nodes: int) -> dict[str, np.ndarray]:
-    """Returns a run's frozen parameters by name, broadcast over a leading axis of nodes."""
+    """Returns the frozen parameters saved in the workdir `folder`, keyed by name.
+
+    Each array is repeated along a new leading axis of length `nodes`.
+    """
     arrays = migration.named_leaves(read_frozen(folder))
     return {name: np.broadcast_to(x, (nodes, *x.shape)) for name, x in arrays.items()}

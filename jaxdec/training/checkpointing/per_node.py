@@ -19,7 +19,7 @@ FOLDER = "nodes"
 
 
 class Manifest(NamedTuple):
-    """Describes a checkpoint that several processes write together."""
+    """Records which nodes take part in a checkpoint for which each node saves its own files."""
 
     nodes: int  # The number of nodes in the run.
     members: list[int]  # The nodes that take part. Lost asynchronous workers do not.
@@ -58,10 +58,11 @@ def list_parts(workdir: storage.Path) -> list[Part]:
 
 
 def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
-    """Groups single-node checkpoints by step, for the steps that all live nodes finished saving.
+    """Finds the steps at which every live node finished saving its own checkpoint.
 
-    Returns {step: one entry of `parts` per node}. A node that had died before the save is
-    represented by the checkpoint of the first surviving node.
+    Each entry of `parts` describes one node's checkpoint at one step. The result maps each such
+    step to a list with one entry per node. A node that died before the save has no checkpoint, so
+    the entry of the first surviving node is used in its place.
     """
     finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
     steps = {}

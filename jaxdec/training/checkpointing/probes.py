@@ -158,9 +158,10 @@ def _weights(like: PyTree, shards: int = 1) -> PyTree:
 
 
 def _masses(tree: PyTree) -> jax.Array:
-    """Summarizes each leaf x as [Σ|x|, Σ max(2x, −x)], for comparing pytrees approximately.
+    """Reduces each leaf x to two numbers, so that pytrees can be compared approximately.
 
-    No terms can cancel in either sum, and the second one also detects flipped signs.
+    The numbers are Σ|x| and Σ max(2x, −x). All terms are non-negative, so they cannot cancel. The
+    second sum counts positive entries twice, so it also detects flipped signs.
     """
     leaves = [x.real.astype(jnp.float32) for x in jax.tree.leaves(tree)]
     return jnp.array([[abs(x).sum(), jnp.maximum(2 * x, -x).sum()] for x in leaves])

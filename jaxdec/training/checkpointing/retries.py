@@ -18,7 +18,9 @@ _CORRUPTION = ("DATA_LOSS", "NOT_FOUND", "OUT_OF_RANGE")
 
 
 def retried(action: str, read: Callable[[], T]) -> T:
-    """Calls `read`, and again after a pause if it fails, as network file systems sometimes do.
+    """Returns `read()`, and retries after a pause if it fails.
+
+    Reads from network file systems sometimes fail temporarily.
 
     Raises:
       CheckpointError: The last attempt failed too. The message starts with `action`.

@@ -106,7 +106,8 @@ def mean_of(x: StoredArray | np.ndarray, index: Index = ()) -> np.ndarray:
 def open_tree(folders: Sequence[storage.Path]) -> PyTree:
     """Opens a checkpoint as a pytree of arrays that are read on demand.
 
-    If there are several `folders`, each holds one node, and they are joined along the leading axis.
+    If there are several `folders`, each holds the checkpoint of one node, and their arrays are
+    concatenated along the leading axis.
     """
     first = storage.absolute(folders[0])
     metadata = retried(

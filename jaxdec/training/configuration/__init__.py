@@ -1,1 +1,1 @@
-"""Config fields, their validation, and the objects that they describe."""
+"""Defines and validates config fields, and builds objects such as the topology from them."""

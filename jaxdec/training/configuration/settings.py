@@ -1,4 +1,4 @@
-"""Resolves a config into the typed objects that validation, `build` and the engines read."""
+"""Converts a config to typed `Settings`, which hold objects such as the run's topology."""
 
 import dataclasses
 import math
@@ -73,7 +73,10 @@ class AlgorithmSettings:
 
     @property
     def waits_for_gradient(self) -> bool:
-        """Whether there is gossip that cannot start until the gradient is computed."""
+        """Whether the algorithm gossips values that depend on the current step's gradient.
+
+        If so, gossip cannot start until that gradient is computed.
+        """
         if self.is_custom:
             return self.name == factories.OWN or self.order == "atc"
         return self.gossips and algorithms.waits_for_gradient(self.name, self.order)
@@ -90,10 +93,11 @@ class AsyncSettings:
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """The typed values and objects derived from a config, named after their config fields.
+    """Typed values and objects, such as the topology, that are derived from a config.
 
-    `lift` is either "mesh" (nodes on separate devices) or "simulate" (all on one device). The
-    config's "auto" has already been replaced by one of these.
+    Attributes have the names of the corresponding config fields. `lift` says where the nodes run:
+    on separate devices ("mesh") or all on one device ("simulate"). If `config.lift` is "auto", the
+    attribute holds the mode that was chosen.
     """
 
     engine: str

@@ -47,7 +47,10 @@ def _reporting_missing_fields() -> Iterator[None]:
 
 
 def check_data(config: ConfigDict, dataset: UserData) -> None:
-    """Raises a `ConfigError` if the config needs a feature that the user's data lacks."""
+    """Raises a `ConfigError` if a config option cannot be used with the user's dataset.
+
+    For example, non-IID partitioning needs class labels.
+    """
     if config.data.validation_split is not None:
         raise ConfigError(
             f"config.data.validation_split={config.data.validation_split} only applies to "
@@ -293,10 +296,10 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
 
 
 def _check_unbalanced_graph(settings: Settings) -> None:
-    """Rejects a mixing matrix that is only column-stochastic, unless the run can handle it.
+    """Rejects a mixing matrix whose columns sum to one but whose rows do not, if unsupported.
 
-    That takes a push-sum algorithm or a user-defined optimizer, on the "spmd" engine and without
-    local steps.
+    Such a matrix is supported only if the run uses the "spmd" engine, takes no local steps, and has
+    either a push-sum algorithm or a user-defined optimizer.
     """
     if not (settings.topology.column_stochastic and settings.algorithm.gossips):
         return

@@ -155,7 +155,10 @@ class SavedNodes:
         return arrays
 
     def _mean(self, like: PyTree) -> dict[str, np.ndarray]:
-        """Averages floats over the saved nodes, and takes counters and PRNG keys from node 0."""
+        """Averages the checkpoint's floating-point arrays over its nodes.
+
+        Counters and PRNG keys cannot be averaged, so they are taken from node 0.
+        """
         sums: dict[str, np.ndarray] = {}
         for node, (_, readers) in enumerate(self.locations):
             if readers[node % len(readers)] == self.world.rank:

@@ -12,7 +12,7 @@ _IS_SILENCED = contextvars.ContextVar("is_silenced", default=False)
 
 @contextlib.contextmanager
 def silenced(enabled: bool = True) -> Iterator[None]:
-    """Hides the output of the consoles that are created inside the context."""
+    """If `enabled`, consoles that `screen` creates inside the `with` block print nothing."""
     token = _IS_SILENCED.set(enabled)
     try:
         yield

@@ -29,9 +29,10 @@ SHOWN_SCORES = 3  # The progress bar shows at most this many test metrics.
 
 
 class StepClock:
-    """Measures steps per second, excluding compilation and pauses.
+    """Measures training steps per second, excluding pauses and the first `skip` steps.
 
-    If the run ends within the first `skip` steps, compilation is included.
+    Those steps are excluded because they may trigger compilation. If the run has no later steps,
+    they are used after all, and the measured time includes compilation.
 
     Args:
       skip: The number of initial steps that may compile.
@@ -164,7 +165,9 @@ def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
 def means_by_worker(
     workers: Sequence[int], metrics: Sequence[Mapping[str, Any]], count: int
 ) -> dict[str, Any]:
-    """Averages metrics overall and per worker. A worker without gradients gets None.
+    """Averages the metrics of gradient computations, both over all workers and for each worker.
+
+    The mean of a worker that computed no gradient is None.
 
     Args:
       workers: The worker that computed each gradient.
@@ -398,7 +401,7 @@ def read_records(folder: storage.Path) -> list[dict[str, Any]]:
 
 
 def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]]:
-    """Regroups records by metric.
+    """Converts log records, each a dict of one step's metrics, to {metric: {step: value}}.
 
     >>> history_of([{"step": 10, "train/loss": 2.0}, {"step": 20, "train/loss": 1.0}])
     {'train/loss': {10: 2.0, 20: 1.0}}

@@ -100,10 +100,11 @@ class Reporter:
             self._run_callbacks(state)
 
     def catch_up(self, sent: float) -> None:
-        """Runs the evaluation that a resumed run missed, if it was stopped right after a save.
+        """Runs an evaluation that was missed because the run was interrupted.
 
-        The callbacks of that step run again, because they may not have finished either. `sent` is
-        the number of bytes that a node has sent so far.
+        This happens if the run stopped after saving a step's checkpoint but before evaluating that
+        step. The step's callbacks run again too, because they may not have finished. `sent` is the
+        number of bytes that a node has sent so far.
         """
         session = self._session
         if (

@@ -60,7 +60,11 @@ def collect_result(
 def make_result(
     run: Run, nodes: Any, mean: PyTree, records: list[dict[str, Any]], summary: dict[str, Any]
 ) -> Result:
-    """Returns the `Result` of a run, given its models in host memory."""
+    """Returns the `Result` of a run, given its models in host memory.
+
+    `nodes` provides each node's model, and `mean` is their average. `records` holds the logged
+    metrics, and `summary` the final ones.
+    """
     pure = (
         run.model._replace(frozen=_to_host(run.model.frozen)) if run.model_shards > 1 else run.model
     )

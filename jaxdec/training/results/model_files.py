@@ -34,10 +34,12 @@ def check_destination(out: storage.Path) -> None:
 
 
 def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
-    """Writes host arrays from this process alone, in the format that the suffix of `out` selects.
+    """Saves `arrays` to `out` without involving other processes.
 
-    Orbax restores arrays with the type that they had when saved. In a single-process job, they are
-    therefore converted to JAX arrays first if `fits_on_device` is true.
+    A path ending in ".safetensors" gives a safetensors file, and any other an Orbax checkpoint.
+
+    Orbax restores JAX arrays only if it was given JAX arrays to save. The arrays are therefore
+    moved to a device first, provided that `fits_on_device` is true and the job has one process.
     """
     with as_checkpoint_error(f"writing {out}"):
         out.parent.mkdir(parents=True, exist_ok=True)

@@ -29,7 +29,7 @@ _STATE = "__state__"
 
 
 class _AtStep(NamedTuple):
-    """The frozen parameters and the step number, neither of which is differentiated."""
+    """Two inputs of the loss that get no gradient: frozen parameters and the step number."""
 
     frozen: PyTree
     step: jax.Array
@@ -221,7 +221,11 @@ def _traced(
         return made
 
     def unplaced(x: Any) -> Any:
-        """Copies the array `x` to host memory if it is sharded on a mesh, or `lazy` is set."""
+        """Copies `x` to host memory if it is sharded on a mesh.
+
+        If `objective` was called with `lazy=True` to keep parameters off the devices, unsharded
+        arrays are copied too.
+        """
         if not isinstance(x, jax.Array) or is_key(x):
             return x
         return to_host(x) if lazy or isinstance(x.sharding, jax.NamedSharding) else x
