@@ -68,7 +68,11 @@ class StoredState:
         folders = folders or steps(workdir).get(step, [workdir])
         self._folders = [storage.absolute(folder) for folder in folders]
         self._paths = [folder / "checkpoints" / str(step) for folder in self._folders]
-        self.tree = open_tree([path / "state" for path in self._paths])
+        try:
+            self.tree = open_tree([path / "state" for path in self._paths])
+        except CheckpointError:
+            self.verify()  # Names the damaged file, if that is the cause.
+            raise
         self.nodes: int = jax.tree.leaves(self.tree["params"])[0].shape[0]
         self._version = self._manifest()
         self.weights = push_weights(self.tree.get("opt_state"))

@@ -104,9 +104,11 @@ def repeat_registrations(config: ConfigDict) -> None:
 
     It does so by executing the source of the config file, which is stored in `config.task.source`.
     """
+    if config.task.source is None:
+        return
     graphs = {config.topology.name, config.topology.outer} - {None}
     is_known = config.algorithm.name in table.NAMES and graphs <= topology.NAMES.keys()
-    if config.task.source is not None and not is_known:
+    if not is_known:
         _module(config.task.file or _UNNAMED, config.task.source)
 
 
