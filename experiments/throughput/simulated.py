@@ -1,12 +1,14 @@
-"""A step of simulated nodes beside a loop over as many models in torch, in turns.
+"""Compares the step time of simulated nodes with four ways to train as many models in torch.
 
-Run: python -m experiments.throughput.simulated   (about fifteen minutes on two cores)
-     pip install torch
+Run: python -m experiments.throughput.simulated [--models cnn gpt] [--nodes 8]
+     needs torch, and a C++ compiler for torch.compile
 
-Writes simulated.jsonl, and updates the README's table. A step is the gradient, gossip and
-Adam of all nodes.
+Updates simulated.jsonl and the README's table. A step is the gradient, gossip and Adam update of
+all nodes.
 """
 
+import argparse
+import contextlib
 import json
 import pathlib
 import subprocess
@@ -26,11 +28,18 @@ from flax import nnx
 import jaxdec
 from experiments.study import markdown, read_lines, report, write_lines
 from jaxdec import models
+from jaxdec.xla.per_node import cores
 
 HERE = pathlib.Path(__file__).parent
-STARTS = 4  # of both programs: a step's time differs by a tenth from one to the next
-ROUNDS = 5
-NODES = (8, 32)
+STARTS = 1  # Increase this to average over process starts, between which times vary by about 10 %.
+ROUNDS = 10
+NODES = (8,)
+BASELINES = {
+    "loop": [],
+    "compiled": ["--compile"],
+    "workers": [f"--workers={cores()}"],
+    "compiled workers": ["--compile", f"--workers={cores()}"],
+}
 
 
 class Cnn(nnx.Module):
@@ -119,8 +128,8 @@ class Torch:
       NoTorchError: If the subprocess fails to start.
     """
 
-    def __init__(self, name: str, nodes: int, device: str = "cpu"):
-        command = [sys.executable, str(HERE / "torch_loop.py"), name, str(nodes), device]
+    def __init__(self, name: str, nodes: int, device: str = "cpu", flags: Sequence[str] = ()):
+        command = [sys.executable, str(HERE / "torch_loop.py"), name, str(nodes), device, *flags]
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
@@ -129,7 +138,7 @@ class Torch:
             self.close()
             raise NoTorchError(f"the torch loop did not start on {device}; pip install torch")
         self.parameters = int(started)
-        self(3)
+        self(2)
 
     def __call__(self, count: int) -> float:
         assert self._process.stdin is not None
@@ -144,13 +153,15 @@ class Torch:
         self._process.communicate()
 
 
-def seconds(name: str, nodes: int) -> tuple[int, list[tuple[float, float]]]:
-    """Parameters of a model, and of each round a step's seconds here and in torch."""
-    ours, theirs = stepper(name, nodes), Torch(name, nodes)
-    count = max(1, 16 // nodes)
-    rounds = [(ours(count), theirs(count)) for _ in range(ROUNDS)]
-    theirs.close()
-    return theirs.parameters, rounds
+def seconds(name: str, nodes: int) -> tuple[int, list[tuple[float, ...]]]:
+    """Returns the parameter count, and each round's step times of jaxdec and the baselines."""
+    with contextlib.ExitStack() as stack:
+        loops = [
+            stack.enter_context(contextlib.closing(Torch(name, nodes, flags=flags)))
+            for flags in BASELINES.values()
+        ]
+        sides, count = [stepper(name, nodes), *loops], max(1, 16 // nodes)
+        return loops[0].parameters, [tuple(side(count) for side in sides) for _ in range(ROUNDS)]
 
 
 def in_turns(pairs: Sequence[tuple[float, float]]) -> dict[str, Any]:
@@ -167,30 +178,43 @@ def in_turns(pairs: Sequence[tuple[float, float]]) -> dict[str, Any]:
 def compare(name: str, nodes: int) -> dict[str, Any]:
     with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as pool:
         started = [*pool.map(seconds, [name] * STARTS, [nodes] * STARTS)]
-    pairs = [pair for _, rounds in started for pair in rounds]
-    return {"model": name, "nodes": nodes, "parameters": started[0][0]} | in_turns(pairs)
+    ours, *others = np.concatenate([rounds for _, rounds in started]).T
+    against = {
+        baseline: in_turns(list(zip(ours, theirs, strict=True)))
+        for baseline, theirs in zip(BASELINES, others, strict=True)
+    }
+    return {"model": name, "nodes": nodes, "parameters": started[0][0], "against": against}
 
 
 def tables() -> dict[str, str]:
     """Returns the README's table from simulated.jsonl."""
+
+    def ratio(result: dict[str, Any]) -> str:
+        return "{:.2f} ({:.2f} … {:.2f})".format(result["ratio"], *result["quartiles"])
+
     rows = []
     for line in read_lines(HERE, "simulated.jsonl"):
-        (low, high), (ours, theirs) = line["quartiles"], line["ms"]
-        spread = f"{line['ratio']:.2f} ({low:.2f} … {high:.2f})"
+        results = [line["against"][baseline] for baseline in BASELINES]
+        loop, fastest = results[0], min(results, key=lambda result: result["ms"][1])
+        times = [f"{ms:.0f}" for ms in (loop["ms"][0], *(each["ms"][1] for each in results))]
         rows.append(
-            [TITLES[line["model"]], f"{line['nodes']}", f"{ours:.0f}", f"{theirs:.0f}", spread]
+            [TITLES[line["model"]], str(line["nodes"]), *times, ratio(loop), ratio(fastest)]
         )
-    header = ["a node's model and batch", "nodes", "jaxdec, ms", "torch, ms", "ratio (quartiles)"]
-    return {"simulated": markdown(header, rows)}
+    header = ["model and batch per node", "nodes", "jaxdec", *BASELINES]
+    return {"simulated": markdown([*header, "jaxdec / loop", "jaxdec / fastest"], rows)}
 
 
 def main() -> None:
-    results = []
-    for name in MODELS:
-        for nodes in NODES:
-            results.append(compare(name, nodes))
-            print(json.dumps(results[-1]), flush=True)
-    write_lines(HERE, results, "simulated.jsonl")
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--nodes", nargs="+", type=int, default=NODES, help="powers of two")
+    args = parser.parse_args()
+    results = {(x["model"], x["nodes"]): x for x in read_lines(HERE, "simulated.jsonl")}
+    for name in args.models:
+        for nodes in args.nodes:
+            results[name, nodes] = compare(name, nodes)
+            print(json.dumps(results[name, nodes]), flush=True)
+            write_lines(HERE, results.values(), "simulated.jsonl")
     report(HERE, tables())
 
 

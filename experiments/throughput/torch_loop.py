@@ -1,10 +1,12 @@
-"""A loop over n models in torch: what simulated nodes are compared with.
+"""The torch baselines for simulated nodes: a loop over n models, optionally compiled or parallel.
 
-A process of its own, which `simulated.py` starts: for each number on a line of its input it takes
-so many steps, and prints the seconds of one.
+`simulated.py` starts this script as a subprocess. It reads a number of steps from each line of its
+input, runs them, and prints the seconds per step.
 """
 
+import argparse
 import itertools
+import multiprocessing
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -107,9 +109,19 @@ MODELS: dict[str, tuple[Callable[[], nn.Module], Sequence[int]]] = {
 
 
 class Loop:
-    """Computes each model's gradient in turn, then averages pairs of models and applies Adam."""
+    """Computes each model's gradient, then averages pairs of models and applies Adam.
 
-    def __init__(self, name: str, nodes: int, device: str) -> None:
+    Args:
+      name: A key of `MODELS`.
+      nodes: The number of models, a power of two.
+      device: The torch device.
+      compiled: Whether to apply `torch.compile` to the model and its loss.
+      workers: The number of processes that share the models, through shared memory.
+    """
+
+    def __init__(
+        self, name: str, nodes: int, device: str, compiled: bool = False, workers: int = 1
+    ) -> None:
         torch.manual_seed(0)
         make, shape = MODELS[name]
         self.models = [make().to(device) for _ in range(nodes)]
@@ -120,44 +132,68 @@ class Loop:
             self.inputs = torch.randn(nodes, *shape, device=device)
             self.labels = torch.randint(0, 10, (nodes, shape[0]), device=device)
         self.taken = 0
+        self._loss = torch.compile(_loss) if compiled else _loss
+        context = multiprocessing.get_context("fork")
+        self._workers, self._barrier = workers, context.Barrier(workers, timeout=900)
+        if workers > 1:
+            for model in self.models:
+                model.share_memory()
+        for worker in range(1, workers):
+            context.Process(target=self._serve, args=(worker,), daemon=True).start()
 
-    def step(self) -> None:
-        """Runs one training step of all models."""
-        for model, step, x, y in zip(
-            self.models, self.steps, self.inputs, self.labels, strict=True
-        ):
-            step.zero_grad()
-            functional.cross_entropy(model(x).flatten(0, -2), y.flatten()).backward()
-        self._average()
-        for step in self.steps:
-            step.step()
+    def step(self, worker: int = 0) -> None:
+        """Runs one worker's share of a training step, and waits for the other workers."""
+        own = range(worker, len(self.models), self._workers)
+        self._barrier.wait()
+        for i in own:
+            self.steps[i].zero_grad()
+            self._loss(self.models[i], self.inputs[i], self.labels[i]).backward()
+        self._barrier.wait()
+        self._average(worker)
+        self._barrier.wait()
+        for i in own:
+            self.steps[i].step()
+        self._barrier.wait()
+
+    def _serve(self, worker: int) -> None:
+        while True:
+            self.step(worker)
 
     @torch.no_grad()
-    def _average(self) -> None:
-        """Averages pairs of models along the symmetric one-peer exponential graph."""
+    def _average(self, worker: int) -> None:
+        """Averages a worker's share of the pairs of the symmetric one-peer exponential graph."""
         n = len(self.models)
         if n == 1:
             return
         distance = 2 ** (self.taken % (n.bit_length() - 1))
         self.taken += 1
-        weights = [[*model.parameters()] for model in self.models]
-        for i in range(n):
-            if i < i ^ distance:
-                mine, theirs = weights[i], weights[i ^ distance]
-                torch._foreach_lerp_(mine, theirs, 0.5)
-                torch._foreach_copy_(theirs, mine)
+        for i in [i for i in range(n) if i < i ^ distance][worker :: self._workers]:
+            mine, theirs = ([*self.models[j].parameters()] for j in (i, i ^ distance))
+            torch._foreach_lerp_(mine, theirs, 0.5)
+            torch._foreach_copy_(theirs, mine)
+
+
+def _loss(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    return functional.cross_entropy(model(x).flatten(0, -2), y.flatten())
 
 
 def main() -> None:
-    """Arguments: a model, the number of nodes, the device."""
-    name, nodes, device = sys.argv[1:]
-    loop = Loop(name, int(nodes), device)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("model", choices=MODELS)
+    parser.add_argument("nodes", type=int)
+    parser.add_argument("device")
+    parser.add_argument("--compile", action="store_true", help="use torch.compile")
+    parser.add_argument("--workers", type=int, default=1, help="single-threaded CPU processes")
+    args = parser.parse_args()
+    if args.workers > 1:
+        torch.set_num_threads(1)
+    loop = Loop(args.model, args.nodes, args.device, args.compile, args.workers)
     print(sum(x.numel() for x in loop.models[0].parameters()), flush=True)
     for line in sys.stdin:
         start = time.perf_counter()
         for _ in range(int(line)):
             loop.step()
-        if device != "cpu":
+        if args.device != "cpu":
             torch.cuda.synchronize()
         print((time.perf_counter() - start) / int(line), flush=True)
 

@@ -20,7 +20,7 @@ import numpy as np
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import compiler, internals, memory
+from jaxdec.xla import compiler, cpu_rewrites, internals, memory
 from jaxdec.xla.dispatch import Lifted, bind_keywords, recording
 from jaxdec.xla.jaxpr_split import Halves, split
 from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution
@@ -73,12 +73,15 @@ class Simulated(Lifted):
 
     @property
     def note(self) -> str | None:
-        """A log message with concurrency and memory if nodes run separately, or else None."""
+        """A log message that tells how many nodes are computed at once, and the memory needed.
+
+        It is None if all nodes run under a single `vmap`.
+        """
         programs = next(filter(None, self._programs.values()), None)
         return None if programs is None else f"nodes are computed separately, {programs}"
 
     def _cache_size(self) -> int:
-        """Returns the number of compiled variants, both vmapped and split."""
+        """Returns the number of compiled variants, both for `vmap` and for node-by-node runs."""
         num_split = sum(programs is not None for programs in self._programs.values())
         return num_split + internals.jit_cache_size(self._jit)
 
@@ -107,7 +110,11 @@ class Simulated(Lifted):
         return self._programs[key]
 
     def _split(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_Programs | None":
-        """Splits the function, or returns None if `vmap` is faster or there is no local stage."""
+        """Splits the function into a part that runs node by node and a part that communicates.
+
+        Returns None if one `vmap` over the whole function is faster, or if no part can run node by
+        node. `static` holds the keyword arguments of the call.
+        """
         axes = leaf_axes(self._in_axes, args)
         pairs = zip(jax.tree.leaves(args), axes, strict=True)
         sizes = [np.shape(x)[axis:][:1] for x, axis in pairs if axis is not None]
@@ -123,7 +130,12 @@ class Simulated(Lifted):
 
 
 class _Programs:
-    """The executables of the local and joint stages, for one gossip round and input signature."""
+    """The executables that simulate one training step node by node.
+
+    They are specific to one mixing matrix and one input signature. The local stage, typically the
+    gradient, runs separately for each node. The joint stage, typically gossip and the optimizer,
+    then runs for all nodes together.
+    """
 
     def __init__(
         self,
@@ -164,7 +176,7 @@ class _Programs:
 
     @functools.cached_property
     def values(self) -> list[jax.ShapeDtypeStruct]:
-        """The shapes of the local stage's outputs, stacked over nodes."""
+        """The shapes of the values that each node computes by itself, with a leading node axis."""
         return [
             jax.ShapeDtypeStruct((self._nodes, *x.shape), x.dtype)
             for x in self._halves.alone.out_avals
@@ -186,7 +198,10 @@ class _Programs:
         return bytes_written(alone.eqns) >= max(least, TIMES[convolves] * bytes_of(alone.outvars))
 
     def __call__(self, leaves: Sequence[jax.Array]) -> Any:
-        """Runs the local stage for each node, then the joint stage, and returns the result."""
+        """Runs each node's own computation, and then the part of the step that communicates.
+
+        `leaves` holds the flattened arguments. Returns the result of the whole step.
+        """
         leaves = [*self._constants, *leaves]
         # Convert and compile in the calling thread, because settings such as x64 are thread-local.
         leaves = [x if isinstance(x, jax.Array) else jnp.asarray(x) for x in leaves]
@@ -209,25 +224,34 @@ class _Programs:
 
     @functools.cached_property
     def _allocate(self) -> jax.stages.Compiled:
-        """An executable that allocates the stacked outputs of the local stage."""
+        """An executable that allocates [nodes, ...] arrays for the results of all nodes."""
         empty = jax.jit(lambda: [jnp.zeros(x.shape, x.dtype) for x in self.values])
         return self._compiled(empty.lower())
 
     @functools.cached_property
     def _alone(self) -> jax.stages.Compiled:
-        """The executable of the local stage, which takes a node index and stacked arguments."""
-        function = core.jaxpr_as_fun(self._halves.alone)
+        """The executable for the part of a step that a node runs by itself, such as its gradient.
+
+        It takes the node's index, and the arguments stacked over all nodes.
+        """
+        closed, options = self._halves.alone, None
+        if self._is_cpu:
+            closed, options = cpu_rewrites.rewrite(closed), cpu_rewrites.OPTIONS
+        function = core.jaxpr_as_fun(closed)
         axes = [*itertools.compress(self._axes, self._halves.takes)]
 
         def alone(node: Any, leaves: Any) -> list[jax.Array]:
             return function(*[node] * self._halves.indices, *_node_slices(node, leaves, axes))
 
         taken = [*itertools.compress(self._shapes, self._halves.takes)]
-        return self._compiled(jax.jit(alone).lower(NUMBER, taken))
+        return self._compiled(jax.jit(alone).lower(NUMBER, taken), options)
 
     @functools.cached_property
     def _stack(self) -> jax.stages.Compiled:
-        """An executable that writes one node's outputs into the stacked arrays, in place."""
+        """An executable that writes one node's outputs into its row of [nodes, ...] arrays.
+
+        The arrays are updated in place.
+        """
 
         def stack(values: Any, node: Any, found: Any) -> list[jax.Array]:
             pairs = zip(values, found, strict=True)
@@ -237,16 +261,21 @@ class _Programs:
         stacker = jax.jit(stack, donate_argnums=0)
         return self._compiled(stacker.lower(self.values, NUMBER, found))
 
-    def _compiled(self, lowered: jax.stages.Lowered) -> jax.stages.Compiled:
-        """Compiles `lowered`, or reuses an identical executable from another gossip round."""
+    def _compiled(
+        self, lowered: jax.stages.Lowered, options: compiler.Options | None = None
+    ) -> jax.stages.Compiled:
+        """Compiles `lowered`, or reuses the executable if identical code was compiled before."""
         text = lowered.as_text()
         if text not in self._known:
-            self._known[text] = lowered.compile()
+            self._known[text] = lowered.compile(options)
         return self._known[text]
 
     @functools.cached_property
     def _together(self) -> jax.stages.Compiled:
-        """The executable of the joint stage, which takes the local outputs and all arguments."""
+        """The executable for the part of a step that all nodes run together, such as gossip.
+
+        It takes the values that the nodes computed separately, and all arguments of the step.
+        """
         function = core.jaxpr_as_fun(self._halves.together)
 
         def of_node(values: Any, *leaves: Any) -> Any:

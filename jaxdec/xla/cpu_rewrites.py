@@ -1,0 +1,127 @@
+"""Rewrites matrix products and convolutions into the forms that XLA runs fastest on CPUs.
+
+XLA has fast YNNPACK kernels for some layouts and shapes, and uses Eigen at about half their speed
+for the others, which include most of a backward pass. For finite inputs, the rewrites change only
+the order of summation. `experiments/throughput` measures their effect.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.extend import core
+
+from jaxdec.xla import internals
+from jaxdec.xla.jaxprs import work_of
+
+# Compile the result with these options. XLA would otherwise remove the barriers before fusing.
+OPTIONS = {"xla_disable_hlo_passes": "cse_barrier_expander"}
+
+MIN_FLOPS = 4e6  # Smaller operations gain too little to pay for extra copies.
+NARROW = 16  # Convolutions with at most this many output channels use Eigen.
+WIDE = 128  # With more channels, adding up partial kernel gradients costs too much.
+CHUNK_BYTES = 2**18  # The size of an operand that stays in a core's L2 cache.
+MAX_CHUNKS = 8  # Limits compile time.
+
+_CHANNELS_LAST = (0, 3, 1, 2), (0, 3, 1, 2)  # The input and output specs of an NHWC convolution.
+_KERNEL_GRADIENT = (3, 0, 1, 2), (3, 0, 1, 2), (2, 3, 0, 1)
+
+Rule = Callable[..., jax.Array]
+
+
+def rewrite(closed: core.ClosedJaxpr) -> core.ClosedJaxpr:
+    """Returns an equivalent jaxpr. The bodies of `jit` and `scan` are rewritten too."""
+    equations = [_rewrite_equation(each) for each in closed.jaxpr.eqns]
+    return core.ClosedJaxpr(internals.replace_jaxpr(closed.jaxpr, eqns=equations), closed.consts)
+
+
+def _rewrite_equation(equation: core.JaxprEqn) -> core.JaxprEqn:
+    if work_of(equation) < MIN_FLOPS:
+        return equation
+    if equation.primitive.name in ("jit", "scan"):
+        body = rewrite(equation.params["jaxpr"])
+        return equation.replace(params=equation.params | {"jaxpr": body})
+    if (rule := _choose_rule(equation)) is None:
+        return equation
+    replacement = jax.jit(functools.partial(rule, **equation.params))
+    (call,) = jax.make_jaxpr(replacement)(*(v.aval for v in equation.invars)).eqns
+    return call.replace(invars=equation.invars, outvars=equation.outvars)
+
+
+def _choose_rule(equation: core.JaxprEqn) -> Rule | None:
+    name, params = equation.primitive.name, equation.params
+    arrays: list[Any] = [v.aval for v in (*equation.invars, *equation.outvars)]
+    is_product = name in ("dot_general", "conv_general_dilated")
+    if not is_product or any(x.dtype != jnp.float32 for x in arrays):
+        return None
+    if name == "dot_general":
+        (a_sum, b_sum), _ = params["dimension_numbers"]
+        sums_last_axis = arrays[0].ndim - 1 in a_sum or arrays[1].ndim - 1 in b_sum
+        expands = arrays[2].size > max(arrays[0].size, arrays[1].size)  # Too costly to transpose.
+        return None if sums_last_axis or expands else _row_major_product
+    if params["feature_group_count"] > 1 or params["batch_group_count"] > 1:
+        return None
+    if params["dimension_numbers"] == _KERNEL_GRADIENT:
+        return _kernel_gradient
+    steps = {*params["window_strides"], *params["lhs_dilation"], *params["rhs_dilation"]}
+    if params["dimension_numbers"][::2] == _CHANNELS_LAST and steps == {1}:
+        *_, width, channels = arrays[-1].shape
+        kernel_width = arrays[1].shape[params["dimension_numbers"].rhs_spec[3]]
+        if channels <= NARROW < 2 * channels and width % 2 == 0 and kernel_width >= 3:
+            return _paired_convolution
+    return None
+
+
+def _transpose(x: jax.Array, axes: Sequence[int]) -> jax.Array:
+    """Transposes an array such that XLA cannot fold the transpose into the next operation."""
+    return x if list(axes) == sorted(axes) else lax.optimization_barrier(x.transpose(axes))
+
+
+def _row_major_product(
+    a: jax.Array, b: jax.Array, *, dimension_numbers: Any, **params: Any
+) -> jax.Array:
+    """Computes a `dot_general` as [..., M, K] @ [..., K, N], by transposing the smaller operand."""
+    (a_sum, b_sum), (a_batch, b_batch) = dimension_numbers
+    a_free = [i for i in range(a.ndim) if i not in (*a_sum, *a_batch)]
+    b_free = [i for i in range(b.ndim) if i not in (*b_sum, *b_batch)]
+    batch, depth = [a.shape[i] for i in a_batch], math.prod(a.shape[i] for i in a_sum)
+    shape = (*batch, *(a.shape[i] for i in a_free), *(b.shape[i] for i in b_free))
+    direct = (a, (*a_batch, *a_free, *a_sum)), (b, (*b_batch, *b_sum, *b_free))
+    swapped = (b, (*b_batch, *b_free, *b_sum)), (a, (*a_batch, *a_sum, *a_free))
+
+    swaps = b.size < a.size
+    left, right = (_transpose(*operand) for operand in (swapped if swaps else direct))
+    left, right = left.reshape(*batch, -1, depth), right.reshape(*batch, depth, -1)
+    product = lax.optimization_barrier(jnp.matmul(left, right, precision=params["precision"]))
+    return (product.mT if swaps else product).reshape(shape)
+
+
+def _kernel_gradient(x: jax.Array, cotangent: jax.Array, **params: Any) -> jax.Array:
+    """Computes the gradient of a convolution kernel as a sum over cache-sized parts of a batch."""
+    x, cotangent = lax.optimization_barrier((x, cotangent))
+    channels = x.shape[-1], cotangent.shape[-1]
+    chunks = min(MAX_CHUNKS, max(1, len(x) // 4), math.ceil(cotangent.nbytes / CHUNK_BYTES))
+    if min(channels) <= NARROW or max(channels) > WIDE:
+        chunks = 1
+    # XLA needs the batch axis last. Moving it there in one pass reads with a stride of a whole
+    # image, which thrashes the cache, so it is first moved next to the channels.
+    params["dimension_numbers"] = "HWCN", "IHWO", "HWNC"
+    parts = zip(jnp.array_split(x, chunks), jnp.array_split(cotangent, chunks), strict=True)
+    terms = (lax.conv_general_dilated(_transpose(a, (1, 2, 0, 3)), b, **params) for a, b in parts)
+    return functools.reduce(jnp.add, terms)
+
+
+def _paired_convolution(x: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
+    """Computes two adjacent pixels as one pixel with twice the channels, which YNNPACK accepts."""
+    outputs, _, _, width = params["dimension_numbers"].rhs_spec
+    shifted = [
+        jnp.pad(kernel, [(i, 1 - i) if axis == width else (0, 0) for axis in range(4)])
+        for i in range(2)
+    ]
+    paired = jnp.concatenate(shifted, axis=outputs)
+    y = lax.conv_general_dilated(x, paired, **params | {"window_strides": (1, 2)})
+    return y.reshape(*y.shape[:2], -1, kernel.shape[outputs])
