@@ -163,6 +163,12 @@ def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
         hosts.barrier()
 
 
+def is_first_process() -> bool:
+    """Returns whether this process has the lowest index among the job's surviving processes."""
+    world = _world()
+    return jax.process_index() == 0 if world is None else world.rank == world.members[0]
+
+
 def _world() -> World | None:
     return None if _connection is None else _connection.world
 

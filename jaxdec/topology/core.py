@@ -275,9 +275,9 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
         matrix = np.asarray(matrix_, np.float64)
         if matrix.shape != (n, n):
             raise ValueError(f"matrix {phase} has shape {matrix.shape}; expected ({n}, {n})")
-        if not np.all(np.isfinite(matrix)) or matrix.min() < -GIVEN_TOLERANCE:
+        if len(invalid := matrix[~np.isfinite(matrix) | (matrix < -GIVEN_TOLERANCE)]):
             raise ValueError(
-                f"matrix {phase} has a negative or non-finite weight {matrix.min()}; "
+                f"matrix {phase} has a negative or non-finite weight {invalid.min()}; "
                 "use mixing weights from 0 to 1"
             )
         sums = matrix.sum(axis=1)

@@ -9,6 +9,7 @@ import jax
 import networkx as nx
 import numpy as np
 import optax
+import orbax.checkpoint as ocp
 import pytest
 
 import jaxdec
@@ -127,6 +128,7 @@ variants = {
 study = jaxdec.compare(**fit.keywords, variants=variants, seeds=1)
 assert study.results["wild"] == [None] and study.results["short"][0].summary["steps"] == 2
 assert study.outcomes["short"][0].config.steps == 21
+study.results["short"][0].export("exported")
 """
 
 
@@ -140,6 +142,8 @@ def test_two_hosts_stop_early_across_a_failed_callback_and_a_kill(tmp_path):
             for pod, code in zip(start(action), codes, strict=True):
                 pod.finish(code)
             assert jaxdec.load_arrays(tmp_path / "run").step == saved
+    exported = ocp.StandardCheckpointer().restore(tmp_path / "exported", {"value": ZERO})
+    np.testing.assert_allclose(exported["value"], 2 - 2 * 0.9**2, 1e-5)
 
 
 class Loader:

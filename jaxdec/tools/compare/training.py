@@ -9,7 +9,6 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-import jax
 import numpy as np
 
 from jaxdec import storage, trainer
@@ -110,7 +109,7 @@ def compare(
             request = variant.request(seeds[0], variant.rates[0])
             with _job(request) as world:
                 checked[name] = variant, request.build(world)
-    is_first = jax.process_index() == 0 if world is None else world.rank == 0
+    is_first = script.is_first_process()
 
     study, index = Comparison({}), {}
     for name in variants:

@@ -119,7 +119,7 @@ class StoredState:
         if difference := self.difference(like):
             raise CheckpointError(
                 f"{self._paths[0]} was saved with a different model or optimizer: {difference}; "
-                "use the original ones, or another workdir"
+                "use the original model and optimizer, or another workdir"
             )
 
     def node(self, arrays: PyTree, i: int) -> PyTree:

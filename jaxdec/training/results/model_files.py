@@ -17,18 +17,9 @@ from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 
 
 def check_destination(out: storage.Path) -> None:
-    """Raises a `ConfigError` if this process cannot export a model to the path `out`.
-
-    The path must not exist yet. A ".safetensors" file needs the safetensors package, and an Orbax
-    checkpoint can only be written by process 0.
-    """
+    """Raises a `ConfigError` if `out` exists, or needs safetensors and that is not installed."""
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; choose another path")
-    if out.suffix != ".safetensors" and jax.process_index() != 0:
-        raise ConfigError(
-            f"only process 0 can write {out} with Orbax; call export under "
-            "`if jax.process_index() == 0`"
-        )
     if out.suffix == ".safetensors" and importlib.util.find_spec("safetensors") is None:
         raise ConfigError(f"writing {out} needs safetensors: pip install 'jaxdec[safetensors]'")
 

@@ -11,6 +11,7 @@ from flax import nnx
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.distributed import script
 from jaxdec.errors import ConfigError
 from jaxdec.models.pure import Pure
 from jaxdec.models.pure import arrays as arrays_of
@@ -98,16 +99,17 @@ class Result:
     def export(self, path: storage.PathLike) -> None:
         """Saves the mean model with its statistics and frozen parameters, for use without jaxdec.
 
-        In a multi-process job, call this on process 0 only.
+        In a multi-process job, the first process writes the file, and the others return at once.
 
         Args:
           path: A new file ending in ".safetensors", or else a new folder for an Orbax checkpoint.
 
         Raises:
-          ConfigError: `path` exists, safetensors is not installed, or a process other than process
-            0 tries to write an Orbax checkpoint.
+          ConfigError: `path` exists, or safetensors is not installed.
           CheckpointError: `path` cannot be written.
         """
+        if not script.is_first_process():
+            return
         out = storage.path(path, "path")
         model_files.check_destination(out)
         arrays = arrays_of(self._bind(*self._mean, self._frozen))
