@@ -67,6 +67,9 @@ def resized(state: TrainState, n: int, rule: str = "mean") -> TrainState:
 
     Integer counters are equal on all nodes, so they are copied rather than averaged.
 
+    The example's state has two nodes. Its fields are the step, the parameters, the batch statistics
+    (an empty array) and the optimizer state (a counter).
+
     Examples:
       >>> one = np.zeros((2, 0), np.float32)
       >>> state = TrainState(np.int32(3), np.float32([[1], [3]]), one, np.array([7, 7]))

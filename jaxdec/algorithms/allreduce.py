@@ -85,7 +85,8 @@ def allreduce(
       l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform, whose `update` must be called under a `vmap` or `shard_map` over the node
+      axis (see `jaxdec.nodes`).
 
     Raises:
       ValueError: If the optimizer is unknown, or a hyperparameter is invalid for it.

@@ -28,9 +28,9 @@ def round_of(
 ) -> int | jax.Array:
     """Returns the step number that selects the mixing matrix for an optimizer update.
 
-    This is `phase` if given, and otherwise the step count in `state`. An enclosing
-    `optax.MultiSteps` keeps only every k-th update, so its own count takes precedence unless
-    `gossip.explicit_phase` is set.
+    This is `phase` if given, and otherwise the step count in `state`. The exception is an optimizer
+    wrapped in `optax.MultiSteps`, which keeps only every k-th update. The number of kept updates
+    then overrides both `phase` and `state`, unless `gossip.explicit_phase` is set.
 
     Args:
       gossip: The gossip operator.

@@ -43,7 +43,7 @@ def dirichlet(groups: np.ndarray, nodes: int, seed: int, alpha: float) -> list[n
     The proportions are resampled until every node has an example.
 
     Args:
-      groups: the class of each example or, for text, its source file; int [examples].
+      groups: an integer array with each example's class. For text, each source file is a class.
       nodes: the number of nodes.
       seed: the random seed.
       alpha: the concentration α > 0. Large values are nearly IID; small values put each class on a
@@ -87,7 +87,7 @@ def by_file(groups: np.ndarray, nodes: int, seed: int) -> list[np.ndarray]:
     examples so far.
 
     Args:
-      groups: the class of each example or, for text, its source file; int [examples].
+      groups: an integer array with each example's class or, for text, the index of its file.
       nodes: the number of nodes; at most the number of groups.
       seed: the seed that breaks ties between groups and between nodes.
 
@@ -138,7 +138,10 @@ def split(
         raise ValueError(f"data.partition={name!r} is unknown; {errors.suggestion(name, NAMES)}")
     if (name == "dirichlet") != (alpha is not None):
         remedy = "set data.alpha" if alpha is None else "leave data.alpha unset"
-        raise ValueError(f"data.partition={name!r} with data.alpha={alpha}: {remedy}")
+        raise ValueError(
+            f"data.partition={name!r} with data.alpha={alpha}: {remedy}, because 'dirichlet' "
+            "needs alpha and no other partition accepts it"
+        )
     fields = {} if alpha is None else {"alpha": alpha}
     if nodes > len(groups):
         raise ValueError(

@@ -19,7 +19,7 @@ MANY_SHAPES = 16  # distinct batch shapes, above which the user is told about co
 
 
 class Stream:
-    """A sequential source of batches. Batches may differ in shape, but have the same columns.
+    """A sequential source of batches. All have the same keys, but array shapes may differ.
 
     Args:
       source: an iterator, or an iterable that is iterated again for each epoch.
@@ -69,7 +69,7 @@ class Stream:
         return self._normalizer.check_integers(batch, self._name)
 
     def not_divisible(self, batch: Batch) -> ConfigError:
-        """Returns the error for a batch that cannot be divided along its first axis."""
+        """Returns the error for a batch whose arrays cannot be split into one row per example."""
         return ConfigError(
             f"a batch of {self._name} has {format_shapes(batch)}; give every array one row per "
             "example, or pass whole batches, such as graphs, by jaxdec.each_node without accumulate"
@@ -79,7 +79,8 @@ class Stream:
         """Yields the batches from step `start` on, padded to a multiple of `multiple` examples.
 
         Raises:
-          ConfigError: a batch has different columns, or the source has fewer than `steps` batches.
+          ConfigError: a batch has other keys than the first batch, or the source has fewer than
+            `steps` batches.
         """
         shapes = set()
         for step in range(steps):
@@ -98,7 +99,7 @@ class Stream:
             ):
                 raise ConfigError(
                     f"batch {step} of {self._name} has {format_shapes(batch)}, and the first has "
-                    f"{format_shapes(self.first)}; give all batches the same columns"
+                    f"{format_shapes(self.first)}; give all batches the same columns (keys)"
                 )
             if step < start:
                 continue
@@ -130,11 +131,11 @@ class StreamBatches:
 
     Args:
       stream: the source of global batches.
-      total: the total number of nodes.
-      nodes: the nodes to make batches for.
+      total: the number of nodes in the whole run.
+      nodes: the indices of the nodes whose parts of each batch are returned.
       steps: number of batches.
-      shares: a node's batch size must be a multiple of this. It is the number of microbatches times
-        the number of devices per node.
+      shares: the number of equal parts into which a node's batch must be divisible: the number of
+        microbatches times the number of devices per node.
       full: whether to pad short batches to the full size by repeating examples.
     """
 

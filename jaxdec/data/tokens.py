@@ -42,7 +42,8 @@ class Shards:
 class Windows:
     """Fixed-length sequences from a token stream.
 
-    Non-IID partitioning splits the sequences by the file that they come from.
+    The attribute `groups` holds the index of each sequence's source file. Non-IID partitions use it
+    to assign sequences to nodes.
 
     The inputs are `context` tokens, and the labels are the next token at each position. Sequences
     neither overlap nor cross file boundaries, so nodes with different files share no text. The
@@ -111,7 +112,10 @@ def write(
 
 
 def splits(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """Describes the prepared splits in `folder`, or returns None if it does not exist."""
+    """Describes the prepared splits in `folder`, or returns None if the folder is missing.
+
+    The dataset's `name` and the root data folder `data_dir` are only used in error messages.
+    """
     folder = folder.expanduser()
     if not folder.is_dir():
         return None
@@ -125,6 +129,9 @@ def load(
     name: str, folder: pathlib.Path, data_dir: pathlib.Path, context: int, vocabulary: int
 ) -> Dataset:
     """Loads the training and test streams in `folder` as sequences of `context` tokens.
+
+    `vocabulary` is the vocabulary size. The dataset's `name` and the root data folder `data_dir`
+    are only used in error messages.
 
     Raises:
       DataError: the folder is missing or damaged, or every file is shorter than the context.

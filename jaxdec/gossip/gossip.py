@@ -35,13 +35,15 @@ class Gossip:
     """Averages a pytree with the neighbours' copies of it, and returns the change.
 
     Call it inside a per-node function (see `jaxdec.nodes`). With W the mixing matrix of the step
-    and q the rounding to `wire_dtype`, node i gets δ_i = Σ_j W[i, j] (q(x_j) − q(x_i)), so x + δ is
-    the average. The sum uses at least float32 and is returned in the dtype of x.
+    and q the rounding to `wire_dtype`, node i gets δ_i = Σ_j W[i, j] (q(x_j) − q(x_i)), where x_j
+    is node j's value. Adding δ_i to x_i gives the weighted average. The sum uses at least float32
+    and is returned in the dtype of x.
 
-    Summing differences keeps identical replicas bitwise identical, and a doubly stochastic W
-    preserves the mean over nodes for any q. If q loses precision, each term W[i, j] q(x_j) is also
-    rounded to a multiple of twice the float32 spacing (ulp) at q(x_j). This makes x + δ exact for
-    nodes that nearly agree, so rounding errors do not make the mean drift.
+    Because δ sums differences, identical replicas stay bitwise identical. A doubly stochastic W
+    preserves the mean over nodes for any q. Rounding in the addition x + δ could still make that
+    mean drift. So if q loses precision, each term W[i, j] q(x_j) is rounded to a multiple of 2u,
+    where u is the gap between adjacent float32 numbers at q(x_j). The addition is then exact for
+    nodes whose values nearly agree.
 
     A global average (`topology.complete`, or the averaging steps of `topology.with_mean`) runs as
     one `psum` instead of one `ppermute` per peer. It preserves the mean up to float32 rounding.
@@ -64,10 +66,9 @@ class Gossip:
         parts need smaller receive buffers.
       by_permutes: Whether hierarchical gossip builds its reduce-scatter and all-gather from
         `ppermute`, for backends that overlap no other collective with computation.
-      explicit_phase: Whether the caller guarantees that every node runs every update, with the
-        correct step number as `phase`. If False, the call stack is inspected for wrappers that
-        discard or skip updates, such as an enclosing `optax.MultiSteps`. If True, it is never
-        inspected.
+      explicit_phase: If False, jaxdec searches the Python call stack for optimizer wrappers that
+        discard or skip updates, such as `optax.MultiSteps`. True turns the search off. You must
+        then run every update on every node, and pass the correct step number as `phase`.
 
     Raises:
       ValueError: If `wire_dtype` is unknown, or `local_axis` is set and the topology is not
@@ -96,7 +97,8 @@ class Gossip:
         if self.local_axis is not None and self.topology.outer is None:
             raise ValueError(
                 f"local_axis={self.local_axis!r} needs a hierarchical topology, got "
-                f"{self.topology.name}; use topology.hierarchical(outer, local)"
+                f"{self.topology.name}; use topology.hierarchical(outer, local), where outer "
+                "is the topology between hosts and local is the number of replicas per host"
             )
 
     @property
@@ -122,10 +124,10 @@ class Gossip:
 
         Args:
           tree: This node's pytree of floating-point arrays.
-          phase: The step number, which selects one of the topology's mixing matrices. With a Python
-            int, only the communication for that matrix is compiled. A traced integer must be equal
-            on all nodes. It selects the matrix with a `lax.switch`, which cannot overlap with
-            computation.
+          phase: The step number (required). It selects one of the topology's mixing matrices. With
+            a Python int, only the communication for that matrix is compiled. A traced integer must
+            be equal on all nodes. It selects the matrix with a `lax.switch`, which cannot overlap
+            with computation.
           key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
 
         Returns:
@@ -133,7 +135,8 @@ class Gossip:
 
         Raises:
           TypeError: If a leaf is not floating-point, or `phase` is missing.
-          ValueError: If the axis size does not match the topology, or a required key is missing.
+          ValueError: If the axis size does not match the topology, or `wire_dtype` is "int8" and
+            `key` is None.
         """
         if phase is None:
             # `optax.inject_hyperparams` calls every callable with the step count, as a schedule.
@@ -153,21 +156,22 @@ class Gossip:
     ) -> PyTree:
         """Runs one gossip round and returns the averaged tree.
 
-        The tree is sent in `self.parts` consecutive transfers. The average of each transfer can
-        overwrite its input before the later transfers finish, which saves memory.
+        The data is sent in `self.parts` parts, one after another. Each part can be overwritten with
+        its average before the later parts arrive, which saves memory.
 
         Args:
           tree: This node's pytree of floating-point arrays.
           phase: The step number, which selects the topology's mixing matrix.
           key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
-          piece: A pair (i, n). Every leaf is split into n chunks, and only chunk i is averaged.
+          piece: A pair (i, n) that selects the data to average: chunk i of n in every leaf. The
+            other chunks are not sent, and are returned unchanged.
 
         Returns:
           W x for every leaf x, where W is the mixing matrix of the round.
 
         Raises:
           TypeError: If a leaf is not floating-point.
-          ValueError: If the axis size does not match the topology, a required key is missing, or
+          ValueError: If the axis size does not match the topology, `key` is None with "int8", or
             `piece` is used with a sharded model (`specs`) or with `wire_dtype="int8"`.
 
         Examples:
@@ -181,8 +185,8 @@ class Gossip:
         self._check_tree(tree)
         if piece[1] > 1 and not self.cuts_leaves:
             raise ValueError(
-                f"piece={piece} asks to average only one chunk of each array, which is not "
-                "supported if the model is sharded (Gossip(specs=...)) or wire_dtype='int8'; "
+                f"piece={piece} selects one chunk of each array, but arrays cannot be split "
+                "with a sharded model (Gossip(specs=...)) or with wire_dtype='int8'; "
                 "omit the argument `piece` to average whole arrays"
             )
 
@@ -215,7 +219,8 @@ class Gossip:
 
         Raises:
           TypeError: If a leaf is not floating-point.
-          ValueError: If the axis size does not match the topology, or a required key is missing.
+          ValueError: If the axis size does not match the topology, or the compressor is randomized
+            and `key` is None.
 
         Examples:
           >>> import jax, jax.numpy as jnp, jaxdec
@@ -248,7 +253,7 @@ class Gossip:
           compressor: The compressor, if the round is run by the method `compressed`.
 
         Returns:
-          The number of bytes, averaged over replicas.
+          The number of bytes, averaged over nodes.
 
         Examples:
           >>> import jax.numpy as jnp, jaxdec
@@ -273,7 +278,7 @@ class Gossip:
     def cuts_leaves(self) -> bool:
         """Whether arrays may be split into chunks, or concatenated, for sending.
 
-        This is False if the model is sharded or is quantized to int8.
+        This is False if the model is sharded or messages are quantized to int8.
         """
         return self.specs is None and not self.is_int8
 
@@ -286,7 +291,7 @@ class Gossip:
         return self.specs is not None and (self.local_axis is not None or self.is_int8)
 
     def format(self, dtype: DTypeLike) -> wire.Floating | wire.Int8:
-        """Returns the wire format in which a leaf of the given dtype is sent."""
+        """Returns the encoding (floating-point or int8) used to send a leaf of this dtype."""
         return (
             wire.Floating(dtype) if self.wire_dtype is None else wire.wire_format(self.wire_dtype)
         )
@@ -331,7 +336,8 @@ class Gossip:
         """Gossips one array and returns its change, W q(x) − q(x), in float32 or wider.
 
         W is the mixing matrix, and q is the rounding applied for sending. `links` holds the round's
-        senders and weights, or is None for a global average. `dtype` is the original dtype of `x`.
+        senders and weights, or is None for a global average. `dtype` is the dtype that `x` had
+        before any upcast by the caller. It is used for sending if `wire_dtype` is None.
         """
         form = self.format(dtype)
         if links is None:
@@ -392,7 +398,8 @@ class Gossip:
     ) -> tuple[PyTree, PyTree]:
         """Runs one gossip round with compressed messages. `phase`, the step, is a Python int.
 
-        Returns the tree after compression, and the change that averaging makes to that tree.
+        Returns q(x) and W q(x) − q(x). Here q(x) is `tree` after compression and decompression, and
+        W is the mixing matrix.
         """
 
         def leaves(tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
@@ -422,8 +429,9 @@ class Gossip:
     ) -> PyTree:
         """Averages a tree with the neighbours in `self.parts` consecutive transfers.
 
-        Every leaf is split into `pieces` chunks, and only chunk `i` is averaged. `phase` is the
-        step number, as a Python int.
+        `i` and `pieces` select the data to average: every leaf is cut into `pieces` chunks, and
+        only chunk `i` is used. That data is then divided among the transfers. `phase` is the step
+        number, as a Python int.
         """
         if self.by_shards:
             return jax.tree.map(jnp.add, tree, self.round(phase, tree, key))
@@ -454,7 +462,7 @@ class Gossip:
     def _mix_leaf(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
         """Returns the weighted average of the array `x` over this node and its neighbours.
 
-        Returning the average instead of the change lets hierarchical gossip free `x` early.
+        Returning `average − x` instead would keep `x` in memory longer in hierarchical gossip.
 
         `links` holds the senders and mixing weights of the gossip round.
         """
@@ -465,7 +473,11 @@ class Gossip:
         return self._mix_hierarchical(x, links, key).astype(x.dtype)
 
     def _check_tree(self, tree: PyTree) -> None:
-        """Checks that leaves are floating-point and that all nodes of the topology take part."""
+        """Checks that leaves are floating-point and that all nodes take part in the round.
+
+        The axis sizes must match the topology. Unless `explicit_phase` is set, this also looks for
+        optimizer wrappers that could make a node skip the round.
+        """
         for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
             if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
                 raise TypeError(
@@ -480,11 +492,11 @@ class Gossip:
             if axis_size(axis) != size:
                 raise ValueError(
                     f"{self.topology.name} has {size} nodes for the axis {axis!r}, whose size is "
-                    f"{axis_size(axis)}; use a topology of that size"
+                    f"{axis_size(axis)}; use a topology with {axis_size(axis)} nodes on that axis"
                 )
 
     def _check_key(self, key: jax.Array | None) -> None:
-        """Raises ValueError if the wire format needs a PRNG key and none is given."""
+        """Raises ValueError if `key` is None with "int8", whose rounding is random."""
         if key is None and self.is_int8:
             raise ValueError(_missing_key_message(f"wire_dtype={self.wire_dtype!r}"))
 

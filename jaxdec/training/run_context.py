@@ -28,7 +28,7 @@ Record = dict[str, Any]
 
 @dataclasses.dataclass(frozen=True)
 class RunContext:
-    """The inputs of an engine: the run, its starting state, and the destinations of its outputs.
+    """The inputs of a training loop: the run, its starting state, and where its outputs go.
 
     Attributes:
       run: The run to train.
@@ -40,8 +40,8 @@ class RunContext:
       trace: The profiler, which must be notified of every step.
       terminated: An event that is set when the run should stop early.
       callbacks: Runs the user's callbacks, if there are any.
-      snapshots: In-memory copies of recent states, to which the host (MPI) engine rolls back if a
-        process dies. None if the run does not recover from that.
+      snapshots: In-memory copies of recent states, to which a synchronous MPI run rolls back if a
+        process dies. None if the run does not continue after a process dies.
     """
 
     run: Run
@@ -84,7 +84,10 @@ def no_gc_of_existing_objects() -> Iterator[None]:
 
 
 class Sigterm:
-    """A context manager whose event is set on SIGTERM. It only works in the main thread."""
+    """A context manager that yields a `threading.Event`, and sets the event on SIGTERM.
+
+    It only works in the main thread.
+    """
 
     def __enter__(self) -> threading.Event:
         event = threading.Event()

@@ -8,10 +8,13 @@ from jax.extend import core
 
 
 def call(f: Callable[..., Any], *args: Any) -> Any:
-    """Returns `f(*args)`, traced as if there were no mesh. Axis names stay available.
+    """Returns `f(*args)`, traced as if there were no mesh.
 
-    This avoids two problems inside `shard_map`. Flax would look up the axis names of a model's
-    partitioning annotations in the mesh. Equinox would refuse to set a layer's state to a constant.
+    Collectives in `f`, such as `psum`, can still use the enclosing axis names.
+
+    Hiding the mesh avoids two problems inside `shard_map`. Flax would look up the axis names of a
+    model's partitioning annotations in the mesh. Equinox would refuse to set a layer's state to a
+    constant.
     """
     if jax.sharding.get_abstract_mesh().empty:
         return f(*args)

@@ -54,7 +54,7 @@ class Group:
         return self.asks(worker) or tuple(asking)
 
     def lose(self, workers: Iterable[int]) -> frozenset[int]:
-        """Marks workers as lost, and returns those that were not already marked."""
+        """Marks workers as dead or unresponsive, and returns those that were not already marked."""
         with self._lock:
             new = frozenset(workers) - self._lost
             if new:

@@ -2,8 +2,8 @@
 
 The lowest surviving rank is the leader. It counts gradients, writes the logs, and decides when to
 copy every worker's model for a checkpoint or an evaluation. For work that involves all processes,
-it sends a command that each of them executes on its main thread, while the worker's gradient and
-communication threads keep running.
+the leader sends a command, which each process executes on its main thread. Meanwhile, each process
+keeps computing gradients and communicating on other threads.
 """
 
 import contextlib
@@ -52,8 +52,8 @@ def train(session: RunContext, world: World) -> dict[str, Any] | None:
 class _DonatingReplica(Replica):
     """A `Replica` (a worker's model) whose updates donate the buffers of the optimizer state.
 
-    Each update invalidates the previous optimizer state. Checkpoints and evaluations therefore
-    receive a copy of the model in host memory.
+    Each update invalidates the previous optimizer state, which a checkpoint or evaluation may still
+    need. They therefore receive a host-memory copy of the model and its optimizer state.
     """
 
     def compile(self, grads: PyTree) -> None:
@@ -188,8 +188,8 @@ class _Process:
     def _watch(self) -> None:
         """Handles the pending control messages from other MPI processes during training.
 
-        On the live process with the lowest rank, it also writes logs, evaluates the models and
-        saves a checkpoint when these tasks are due.
+        On the lowest surviving rank, this method also writes logs, evaluates the models and saves a
+        checkpoint when these tasks are due.
         """
         self._handle_messages()
         if self._session.terminated.is_set() or self._reporter.stopped_at is not None:
@@ -238,9 +238,12 @@ class _Process:
     def _snapshot(self, number: int) -> dict[int, Cut]:
         """Copies this process's model for a checkpoint or evaluation. All processes must call it.
 
-        `number` is the sequence number of that checkpoint or evaluation. Each copy stays on its own
-        process. The lowest surviving rank returns each worker's gradient count and log of model
-        updates, keyed by worker. The other ranks return an empty dict.
+        `number` is the sequence number of that checkpoint or evaluation. The copy is not sent to
+        other processes.
+
+        The lowest surviving rank returns a dict keyed by worker. Each entry holds the worker's
+        gradient count, and a log of when its model was read or changed. The other ranks return an
+        empty dict.
         """
         parts, rank, empty = self._cuts.rest(), self._world.rank, node.Model(None, None, None)
         self._cuts.newest = number

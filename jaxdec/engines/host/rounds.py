@@ -11,8 +11,12 @@ class Route(NamedTuple):
     """Describes whom one node receives a model from, and sends its own to, in one transfer.
 
     A gossip step is split into transfers in which each node receives at most one model. `source` is
-    the node to receive from, or None, and `targets` are the nodes to send to. `weight` is the
-    pair (all nodes' mixing weights, this node's weight). `tag` is the transfer's index in the step.
+    the node to receive from, or None, and `targets` are the nodes to send to. `tag` is the
+    transfer's index in the step.
+
+    Each node multiplies the model that it receives by a mixing weight. `weight[1]` is the weight
+    that this node uses. `weight[0]` holds the weights that all nodes use, as a tuple indexed by
+    node or as one shared number.
     """
 
     tag: int  # The index of the exchange within its round.
@@ -24,6 +28,9 @@ class Route(NamedTuple):
 @dataclasses.dataclass(frozen=True)
 class Rounds:
     """Looks up the neighbours that a node sends to and receives from at a step, and their weights.
+
+    Each weight is reported as a pair. The second entry is the mixing weight that this node gives to
+    the received model. The first holds that weight for all nodes, here as one shared number.
 
     >>> import jaxdec
     >>> rounds = Rounds(jaxdec.topology.one_peer_exponential(4), node=0)
@@ -45,7 +52,7 @@ class Rounds:
         return not self.is_mean(step) and any(route.targets for route in self.routes(step))
 
     def routes(self, step: int) -> list[Route]:
-        """Returns this node's source, destinations and mixing weight for each transfer of `step`.
+        """Returns one `Route` per transfer of `step`: whom this node receives from and sends to.
 
         A gossip step is split into transfers in which each node receives from at most one other.
         """
@@ -61,7 +68,8 @@ class Rounds:
     def weights(self, step: int) -> tuple[Weight, ...] | None:
         """Returns the mixing weight of each neighbour's model that this node receives at `step`.
 
-        Returns None if that step averages all nodes with an all-reduce.
+        Each entry is a pair: the weights that all nodes use, and the one that this node uses (see
+        `Route`). Returns None if that step averages all nodes with an all-reduce.
         """
         if self.is_mean(step):
             return None

@@ -48,7 +48,7 @@ class Model:
     Attributes:
       name: its name in `jaxdec.models`.
       bytes: the total size of its parameters.
-      buckets: the number of buckets in which they are sent.
+      buckets: the number of groups into which the parameters are split for sending.
     """
 
     name: str
@@ -67,7 +67,8 @@ class Calibration:
       compute_error: the relative standard error of the mean gradient time.
       permute_error: the relative error of the fitted point-to-point times.
       all_reduce_error: the relative error of the fitted all-reduce times.
-      points: (kind, nodes, bytes, measured seconds, fitted seconds) for each measurement.
+      points: (kind, nodes, bytes, measured seconds, fitted seconds) for each measurement. `kind`
+        names the operation, such as "permute" (point-to-point) or "all_reduce".
     """
 
     nodes: tuple[int, int]
@@ -86,14 +87,16 @@ class Profile:
     Attributes:
       machine: a free-form description of the cluster.
       engine: how steps are executed: "spmd" (XLA on GPUs or TPUs), "serial" (XLA on CPUs), "host"
-        (gossip over MPI) or "buckets" (PyTorch DDP and decent-dp).
+        (gossip over MPI) or "buckets" (PyTorch DDP and the PyTorch gossip library decent-dp, which
+        both send a model in several groups of arrays).
       model: the model's name and size.
       compute: the distribution of one node's gradient time.
       between: the link from one NIC to other hosts.
-      update: the seconds per step spent outside the gradient and the transfers.
+      update: the seconds per step spent on work other than gradient computation and communication,
+        such as the optimizer update.
       forward: the fraction of the gradient time spent in the forward pass.
-      hidden: for "spmd", the fraction of the gradient time that gossip overlaps. `jaxdec audit`
-        reports it as `flops_in_flight_share`.
+      hidden: for "spmd", the fraction of the gradient time during which gossip communication runs
+        in parallel. `jaxdec audit` reports it as `flops_in_flight_share`.
       inside: the link between the devices of a host; None if hosts have one device.
       devices: the number of devices per host. Each is one node.
       nics: the number of NICs per host.
@@ -119,7 +122,7 @@ class Profile:
 
     @property
     def work(self) -> Work:
-        """The computation and communication of one node in one step."""
+        """The compute times and the amount of data to send, for one node in one step."""
         model = self.model
         return Work(
             self.compute, model.bytes, self.update, model.buckets, self.forward, self.hidden
@@ -127,7 +130,7 @@ class Profile:
 
     @property
     def network(self) -> Network:
-        """The network between all nodes."""
+        """The cluster's links, devices and NICs per host, and all-reduce algorithm."""
         return Network(self.between, self.inside, self.devices, self.nics, self.all_reduce)
 
     def save(self, path: pathlib.Path) -> None:
@@ -161,7 +164,7 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profil
     if data.get("version") != VERSION:
         raise ConfigError(
             f"profile {path}: version={data.get('version')!r} is not {VERSION}, the only "
-            "supported version; calibrate again"
+            "supported version; create a new profile with jaxdec calibrate"
         )
     for name, value in (changes or {}).items():
         *blocks, field = _field_path(name)
@@ -172,7 +175,8 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profil
             block = block[each]
             if not isinstance(block, dict):
                 raise ConfigError(
-                    f"profile {path}: {each}={block!r} is not an object, so {name} cannot be set"
+                    f"profile {path}: {each}={block!r} is not a JSON object, so {name} "
+                    "cannot be set"
                 )
         block[field] = _parsed(value)
     profile = _read(Profile, data, f"profile {path}: ")
@@ -244,7 +248,7 @@ def _number(kind: Any, given: Any, where: str, name: str) -> Any:
 
 def _read_block(kind: Any, given: Any, where: str) -> Any:
     if not isinstance(given, dict):
-        raise ConfigError(f"{where}={given!r} must be an object")
+        raise ConfigError(f"{where}={given!r} must be a JSON object")
     fields = {field.name: field for field in dataclasses.fields(kind)}
     prefix = where if where.endswith(" ") else f"{where}."
     for name in given:
@@ -265,10 +269,14 @@ def _check(profile: Profile, where: str) -> None:
     if compute.distribution == "empirical" and (len(set(compute.samples)) < 2 or not compute.std):
         raise ConfigError(
             f"{where}compute.distribution='empirical' needs compute.samples with two different "
-            "values or more, and compute.std above 0; or use 'lognormal'"
+            "values or more, and compute.std above 0; set both, or use "
+            "compute.distribution='lognormal'"
         )
     if compute.distribution == "exponential" and compute.std > 1:
-        raise ConfigError(f"{where}compute.std={compute.std} must be at most 1 for 'exponential'")
+        raise ConfigError(
+            f"{where}compute.std={compute.std} must be at most 1 for 'exponential' "
+            "compute times; it is the standard deviation divided by the mean"
+        )
     if devices % nics:
         raise ConfigError(
             f"{where}nics={nics} must divide devices={devices}, because the devices of a host "
@@ -276,6 +284,6 @@ def _check(profile: Profile, where: str) -> None:
         )
     if devices > 1 and profile.inside is None:
         raise ConfigError(
-            f"{where}inside is missing, but hosts have devices={devices}; set inside.bandwidth "
-            "to the bandwidth between the devices of a host"
+            f"{where}the field inside is missing, but hosts have devices={devices}; set "
+            "inside.bandwidth to the bandwidth between the devices of a host"
         )

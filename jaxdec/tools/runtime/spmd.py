@@ -18,7 +18,7 @@ IN_A_ROW = 5  # transfers per executable, to amortize the dispatch overhead
 
 
 def time_gradients(run: Run, steps: int) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the gradient times and the update times on the first local device, in seconds."""
+    """Times `steps` gradients and optimizer updates on the first local device, in seconds."""
     gradient, update = make_gradient_fn(run), build.make_update_fn(run)
     batch = build.first_batch(run)
     model = Model(run.model.params, run.tx.init(run.model.params), run.model.statistics)
@@ -34,7 +34,7 @@ def time_gradients(run: Run, steps: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def time_transfers(sizes: list[int], repeats: int, inside: bool) -> list[Point]:
-    """Times permutes and all-reduces between devices.
+    """Times point-to-point transfers (`ppermute`) and all-reduces between devices.
 
     Args:
       sizes: the message sizes in bytes.

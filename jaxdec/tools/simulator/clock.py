@@ -70,9 +70,9 @@ class GradientTimes:
       workers: the number of workers.
       compute: a distribution of times, or measured seconds that each worker cycles through from a
         different offset.
-      slow_factor: the slowdown of worker 0. It does not apply to pauses.
-      pause_probability: the probability that a worker stalls during a gradient computation.
-      pause_seconds: the length of a pause.
+      slow_factor: the factor by which worker 0's compute times are multiplied.
+      pause_probability: the probability that a worker pauses during a gradient computation.
+      pause_seconds: the time that a pause adds. It is not multiplied by `slow_factor`.
       seed: the random seed.
 
     >>> times = GradientTimes(2, [1.0, 2.0, 4.0], slow_factor=10.0)
@@ -126,18 +126,18 @@ class NicQueues:
     """Simulates one full-duplex NIC per host, connected by a non-blocking switch.
 
     Messages queue first-in first-out at the sender's NIC and at the receiver's. Each NIC carries
-    one message per direction at a time, for bytes/bandwidth seconds. Reception starts as soon as
-    sending does, if the receiver is idle, and the latency is added at the end. Messages within a
-    host incur only the latency.
+    one message per direction at a time. A message occupies the NIC for its size divided by the
+    bandwidth. Reception starts as soon as sending does, if the receiver is idle, and the latency is
+    added at the end. Messages within a host incur only the latency.
 
     Background traffic switches on and off at each NIC after exponentially distributed times.
 
     Args:
-      workers: the number of workers. The parameter server has an additional host.
+      workers: the number of workers. A parameter server, if used, runs on one extra host.
       network: the link between hosts, and the number of workers per host.
       slow_link: the slowdown of the NIC of worker 0's host.
       traffic_share: the fraction of the bandwidth that background traffic uses while it is on.
-      traffic_seconds: the mean length of its on and off periods.
+      traffic_seconds: the mean time for which background traffic stays on, or stays off.
       seed: the seed for background traffic.
 
     Attributes:
@@ -175,7 +175,10 @@ class NicQueues:
     def send(
         self, clock: Clock, source: int, target: int, size: float, then: Callable[[], None]
     ) -> float:
-        """Queues a message, and calls `then` on arrival. Returns the time when sending starts."""
+        """Queues a message of `size` bytes from worker `source` to worker `target`.
+
+        Calls `then` on arrival. Returns the time when sending starts.
+        """
         self.sent += size
         link, devices = self._network.between, self._network.devices
         host, other, seconds = source // devices, target // devices, link.seconds(size)
@@ -190,7 +193,10 @@ class NicQueues:
     def exchange(
         self, clock: Clock, one: int, other: int, size: float, then: Callable[[], None]
     ) -> None:
-        """Sends one model in each direction, and calls `then` when both have arrived."""
+        """Makes the workers `one` and `other` send each other a model of `size` bytes.
+
+        Calls `then` when both models have arrived.
+        """
         under_way = [one, other]
 
         def arrive() -> None:
@@ -209,7 +215,7 @@ class NicQueues:
         clock.at(max(left, self._free[host, "in"]) + self._network.between.latency, then)
 
     def all_reduce(self, now: float, workers: int, size: float) -> float:
-        """Returns the time at which an all-reduce that starts `now` ends on the slowest NIC."""
+        """Returns when the slowest NIC finishes an all-reduce of `size` bytes begun at `now`."""
         self.sent += 2 * (workers - 1) * size
         cost = self._network.sum_cost(workers, size)
         return (

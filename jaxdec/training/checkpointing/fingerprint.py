@@ -38,9 +38,9 @@ _SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
 def check_or_record(run: Run, folder: storage.Path, world: World | None, *, finished: bool) -> None:
     """Checks that a resumed run has its original model, loss, optimizer and data.
 
-    They are compared with a summary in the workdir's fingerprint.json. If there is no checkpoint
-    yet, nothing is compared, and the summary is written instead. If `finished` is true, training
-    has already ended, and the summary is never written. All processes must call this.
+    They are compared with a summary in the workdir's fingerprint.json. A new run, which has no
+    checkpoint yet, writes that file instead. `finished` means that the saved run has already
+    completed training. In that case the file is only read. All processes must call this.
 
     Raises:
       ConfigError: The task differs from the one that wrote the checkpoints.
@@ -107,7 +107,8 @@ def _refuse(folder: storage.Path, changes: list[str]) -> None:
         more = f" and {len(changes) - _SHOWN} more" if len(changes) > _SHOWN else ""
         raise ConfigError(
             f"--workdir={folder} holds another experiment; changed: {', '.join(changes[:_SHOWN])}"
-            f"{more}; use another --workdir, or config.check_workdir=False to accept the saved run"
+            f"{more}; use another --workdir, or config.check_workdir=False to use the saved run "
+            "despite these changes"
         )
 
 

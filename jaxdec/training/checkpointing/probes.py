@@ -33,7 +33,8 @@ _PERIOD = 65_521  # synthetic arrays repeat after this many entries; a prime, so
 def describe_batch(batch: PyTree, rows: dict[str, int]) -> dict[str, Any]:
     """Returns the shape and quantiles of each array in a batch, for generating synthetic batches.
 
-    `rows` gives the batch size to record for each array.
+    `rows` maps each array's name to a batch size, which replaces the first dimension in the
+    returned shape.
     """
 
     def describe(x: np.ndarray, rows: int) -> dict[str, Any]:
@@ -52,7 +53,8 @@ def probe_loss(
     Args:
       objective: The model and its loss.
       like: A batch that provides the structure and dtypes.
-      described: The shape and quantiles of each array, from which a synthetic batch is sampled.
+      described: The shape and quantiles of each array in a batch, from `describe_batch`. A
+        synthetic batch is sampled from them.
       shards: The number of local devices over which to shard the weights.
     """
     rng = np.random.RandomState(0)
@@ -139,7 +141,10 @@ def _with_count(state: PyTree, count: jax.Array) -> PyTree:
 
 
 def _weights(like: PyTree, shards: int = 1) -> PyTree:
-    """Returns synthetic weights. Vectors and scalars are positive, since they may be variances."""
+    """Returns synthetic weights shaped like `like`, sharded over `shards` local devices.
+
+    Floating-point vectors and scalars are positive, since they may be BatchNorm variances.
+    """
     rng = np.random.RandomState(0)
 
     def draw(x: Any) -> Any:

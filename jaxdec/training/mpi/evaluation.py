@@ -36,7 +36,7 @@ class MpiEvaluation(Evaluation):
         return params, self.recalibrate(params, statistics)
 
     def _host_mean(self, params: PyTree, statistics: PyTree) -> PyTree:
-        """Returns the mean of the parameters and statistics over all processes, in host memory.
+        """Returns the parameters and batch statistics averaged over processes, in host memory.
 
         The result is cached until `params` is garbage collected.
         """

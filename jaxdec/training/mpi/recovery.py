@@ -38,8 +38,9 @@ class Snapshots:
     def carry_over(self, step: int, log: RunLog, callbacks: CallbackRunner | None) -> None:
         """Preserves the metrics and the best model when training restarts after a process died.
 
-        The metrics up to `step` are copied into the new `log`, and the best model into the new
-        `callbacks`. This is only needed if there is no workdir to read them from.
+        `log` and `callbacks` belong to the restarted run. `log` receives the previous attempt's
+        metrics up to `step`, and `callbacks` receives that attempt's best model. This is only
+        needed if there is no workdir to read them from.
         """
         if self._log is not None:
             log.history = [record for record in self._log.history if record["step"] <= step]
@@ -48,9 +49,10 @@ class Snapshots:
         self._log, self._callbacks = log, callbacks
 
     def confirm(self, step: int) -> None:
-        """Records that all processes have reached `step`, and frees older copies of the state.
+        """Records that all processes have reached `step`, and frees unneeded copies of the state.
 
-        The newest copy at or before `step` is kept, to roll back to if a process dies.
+        The newest copy at or before `step` is kept, to roll back to if a process dies. Copies older
+        than that one are freed.
         """
         for earlier in [at for at in sorted(self.states) if at <= step][:-1]:
             del self.states[earlier]

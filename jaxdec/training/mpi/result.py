@@ -28,9 +28,10 @@ def collect_result(
 ) -> Result:
     """Returns a finished run's `Result` in host memory. All MPI processes must call this.
 
-    `source` is the workdir, or an in-memory checkpoint. With a workdir, only the mean model and
-    this process's model are loaded. Otherwise, the result holds the models of all nodes. Every
-    process gets the metrics (`records` and `summary`) of the lowest surviving rank.
+    `source` is the workdir, or an in-memory checkpoint. With a workdir, only two models are loaded:
+    the average over all nodes, and this process's own. With an in-memory checkpoint, the result
+    holds the models of all nodes. Every process gets the metrics (`records` and `summary`) of the
+    lowest surviving rank.
     """
     records, summary = world.broadcast(lambda: (records, summary))
     if isinstance(source, InMemory):
@@ -79,5 +80,5 @@ def _from_workdir(run: Run, world: World, folder: storage.Path) -> tuple[PyTree,
 def _on_another_disk(folder: storage.Path, node: int) -> NoReturn:
     raise CheckpointError(
         f"node {node} was trained by another process, and the hosts do not share {folder}; copy "
-        "its nodes/ folders from all hosts into one workdir, and call jaxdec.load"
+        "the nodes/ folders under that path from all hosts into one workdir, and call jaxdec.load"
     )
