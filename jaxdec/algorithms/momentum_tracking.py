@@ -25,10 +25,13 @@ def momentum_tracking(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates momentum tracking, in which each node follows an estimate of the mean momentum.
 
-    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W X − γ (m − c);
-    c ← W (c − m) + m. It sends twice as many bytes as `dsgd`, and with full-batch gradients it
-    converges to the optimum even with non-IID data. This is the method of Takezawa et al. (arXiv
-    2209.15505), except that m and c start at zero, which avoids an initial all-reduce.
+    X holds the parameters of all nodes, G their gradients, and m their momentum. The correction c
+    makes m − c track the mean of m over the nodes. Each step computes, in order: m ← β m + G;
+    X ← W X − γ (m − c); c ← W (c − m) + m.
+
+    The algorithm sends twice as many bytes as `dsgd`, and with full-batch gradients it converges to
+    the optimum even with non-IID data. This is the method of Takezawa et al. (arXiv 2209.15505),
+    except that m and c start at zero, which avoids an initial all-reduce.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
@@ -38,7 +41,8 @@ def momentum_tracking(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` inside a function that runs on every node, such as one
+      wrapped by `jaxdec.nodes.simulate`.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

@@ -20,9 +20,8 @@ def digest(x: np.ndarray) -> str | list[float]:
     """Returns a fingerprint of an array, for detecting changed data.
 
     An integer array gets a SHA-256 hash. A floating-point array is summarized by a norm and two
-    random projections.
-
-    Unlike an exact hash, projections can be compared up to rounding.
+    random projections. Unlike a hash, these numbers can be compared with a tolerance, so rounding
+    errors do not count as a change.
     """
     x = indexed.sampled(x)
     rows = max(1, _CHUNK // max(1, x[:1].size))

@@ -52,7 +52,7 @@ class PairsDataset(Dataset):
         nodes: Sequence[int] | None = None,
         accumulate: int = 1,
     ) -> BucketedNodeBatches:
-        """Returns the training batches. `batch_size` counts padded tokens per node.
+        """Returns the training batches. `batch_size` counts tokens per node, padding included.
 
         `parts` holds one array of example indices per node. `nodes` lists the nodes to make batches
         for, by default all. `accumulate` is the number of microbatches per step.
@@ -77,7 +77,7 @@ class Translation(PairsDataset):
 
 
 def splits(name: str, data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """Describes the prepared splits of a dataset, or returns None if it is not prepared."""
+    """Returns each split's name and size, or None if `write` has not stored the dataset yet."""
     folder = data_dir.expanduser() / name
     if not folder.is_dir():
         return None

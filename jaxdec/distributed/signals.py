@@ -34,12 +34,12 @@ def handled(number: int, handler: Callable[..., object] | signal.Handlers) -> It
 def retry_on_sigterm() -> Iterator[None]:
     """Makes SIGTERM end the process with an exit code that tells schedulers to restart the job.
 
-    A SIGTERM handler that the program has installed is left in place.
+    If the program already handles SIGTERM, its handler is kept. During training, the training loop
+    uses a separate handler that saves a checkpoint before exiting.
 
-    The training loop installs its own handler, which saves a checkpoint first.
-
-    mpirun answers SIGTERM by killing its processes within a second, but it forwards SIGUSR1. Under
-    mpirun, SIGUSR1 therefore has the effect of SIGTERM.
+    When mpirun receives SIGTERM, it kills its processes within a second. When it receives SIGUSR1,
+    it only forwards the signal. So under mpirun, this context manager makes SIGUSR1 act like
+    SIGTERM, as a way to stop the job cleanly.
     """
     owner = os.getpid()
 

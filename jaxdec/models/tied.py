@@ -12,8 +12,9 @@ from jaxdec.xla.overlap import after
 def tied_logits(x_BxTxD: jax.Array, embedding_VxD: jax.Array) -> jax.Array:
     """Returns the logits `x @ embedding.T`, and computes the embedding's gradient early.
 
-    Otherwise the compiler may postpone that gradient to the end of the backward pass, which keeps
-    the gradient of the logits, the largest array of the step, alive until then.
+    With a plain matrix product, the compiler may postpone the embedding's gradient to the end of
+    the backward pass. Computing it needs the gradient of the logits, which is the largest array of
+    the step. That array would have to stay in memory until the end.
 
     >>> x, embedding = jnp.ones((1, 2, 3)), jnp.ones((5, 3))
     >>> tied_logits(x, embedding).shape

@@ -1,8 +1,9 @@
 """Block-diagonalizes the mixing matrices of graphs with rotational symmetry.
 
-If shifting all node indices by b leaves a graph unchanged, its matrices are block-circulant. A
-Fourier transform reduces each to n/b blocks of shape [b, b] with the same eigenvalues and singular
-values, without building an [n, n] matrix. For a ring, b is 1.
+Suppose that a graph of n nodes is unchanged when all node indices are shifted by b, modulo n. Its
+mixing matrices are then block-circulant. A Fourier transform reduces each matrix to n/b blocks of
+shape [b, b]. Together, the blocks have the same eigenvalues and singular values as the full [n, n]
+matrix, which is never built. For a ring, b is 1.
 """
 
 import functools
@@ -48,7 +49,7 @@ def edges(topology: Topology, phase: int) -> Edges:
 
 
 def width(topology: Topology) -> int:
-    """Returns the smallest cyclic shift of the node indices that changes no mixing matrix.
+    """Returns the smallest positive cyclic shift of node indices that changes no mixing matrix.
 
     Examples:
       >>> import jaxdec
@@ -86,8 +87,11 @@ def blocks(topology: Topology, width: int) -> np.ndarray:
     """Block-diagonalizes each mixing matrix of a topology by a Fourier transform over the nodes.
 
     `width` is a cyclic shift of the node indices that leaves the graph unchanged. The result has
-    the shape [blocks, period, b, b], where the block size b divides `width`. Block 0 belongs to
-    frequency zero. Its all-ones vector represents the state in which all nodes agree.
+    the shape [n/b, period, b, b], for n nodes that cycle through `period` mixing matrices. The
+    block size b divides `width`.
+
+    Block 0 belongs to frequency zero. In the coordinates of that block, a vector of ones means that
+    all nodes hold the same value.
     """
     n = topology.n
     rows = np.zeros((1, topology.period, width, n))
@@ -118,7 +122,7 @@ def _sorted(flat_indices: np.ndarray, weights: np.ndarray, n: int) -> Edges:
 def _smallest_divisor(n: int, is_same: Callable[[int], bool]) -> int:
     """Returns the smallest divisor of `n` that satisfies `is_same`.
 
-    If the predicate holds for a number, it must hold for its multiples.
+    This assumes that if `is_same(k)` is true, then `is_same` is true for all multiples of k.
     """
     least, rest, factor = n, n, 2
     while rest > 1:

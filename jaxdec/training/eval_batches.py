@@ -1,4 +1,4 @@
-"""Chooses an evaluation batch size that fits in device memory whenever training does."""
+"""Chooses an evaluation batch size that fits in device memory, provided that training fits."""
 
 import dataclasses
 import functools
@@ -19,7 +19,8 @@ SMALL_BYTES = 2**28
 def default_rows(objective: Objective, microbatch: PyTree, shards: int, replicas: int) -> int:
     """Returns the default evaluation batch size.
 
-    It is based on the training microbatch size, and is larger if activations need little memory.
+    It starts from the training microbatch size, and is raised if the model's activations need
+    little memory. It is then capped at `MAX_EVAL_BATCH` and rounded to a multiple of `shards`.
 
     Args:
       objective: The model and its loss.
@@ -51,11 +52,11 @@ def row_count(batch: PyTree) -> int:
 
 @dataclasses.dataclass(frozen=True)
 class Shardable:
-    """Iterates over `batches` so that no device gets more than `rows / shards` examples at once.
+    """Iterates over `batches`, and splits those that cannot be sharded evenly over the devices.
 
-    `rows` is the largest batch size, and `shards` is the number of devices. A batch whose size is
-    not divisible by `shards` must be replicated on every device, so it is split into smaller
-    batches.
+    `rows` is the largest batch size, and `shards` is the number of devices. If the size of a batch
+    is not divisible by `shards`, every device would have to hold the whole batch. Such a batch is
+    cut into pieces, so that no device ever holds more than `rows / shards` examples.
     """
 
     batches: Iterable[PyTree]

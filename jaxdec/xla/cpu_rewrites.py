@@ -34,7 +34,10 @@ Rule = Callable[..., jax.Array]
 
 
 def rewrite(closed: core.ClosedJaxpr) -> core.ClosedJaxpr:
-    """Returns an equivalent jaxpr. The bodies of `jit` and `scan` are rewritten too."""
+    """Returns an equivalent jaxpr whose matrix products and convolutions run faster on CPUs.
+
+    The bodies of `jit` and `scan` are rewritten too.
+    """
     equations = [_rewrite_equation(each) for each in closed.jaxpr.eqns]
     return core.ClosedJaxpr(internals.replace_jaxpr(closed.jaxpr, eqns=equations), closed.consts)
 
@@ -116,7 +119,11 @@ def _kernel_gradient(x: jax.Array, cotangent: jax.Array, **params: Any) -> jax.A
 
 
 def _paired_convolution(x: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
-    """Computes two adjacent pixels as one pixel with twice the channels, which YNNPACK accepts."""
+    """Computes a convolution through one with twice the output channels and half the output width.
+
+    Each output pixel then holds two adjacent pixels of the result, which a reshape separates. This
+    form lets XLA use its fast CPU kernels from the YNNPACK library.
+    """
     outputs, _, _, width = params["dimension_numbers"].rhs_spec
     shifted = [
         jnp.pad(kernel, [(i, 1 - i) if axis == width else (0, 0) for axis in range(4)])

@@ -1,8 +1,9 @@
 """Overlaps a chain of dependent collectives with independent computation.
 
-Hierarchical gossip is such a chain (reduce-scatter, permute, all-gather), and so is a model that is
-sent in consecutive parts. XLA would finish the chain before the forward pass starts. This module
-delays each stage of the chain until a share of the step's computation is done.
+One such chain is hierarchical gossip: a reduce-scatter, a permute and an all-gather. Another arises
+when a model is sent one part after another. By default, XLA would finish the chain before the
+forward pass starts. This module delays each stage of the chain until a share of the step's
+computation is done.
 """
 
 import functools
@@ -31,18 +32,21 @@ def interleave_collectives(
 ) -> Callable[..., Any]:
     """Returns `step` with optimization barriers that spread its collectives over its computation.
 
-    A chain is a sequence of stages of collectives, in which each stage needs the result of the
-    previous one. Only chains that depend on no matrix product or convolution are affected. Each
-    stage of a chain overlaps with a share of the independent computation, which includes the memory
-    traffic of the final optimizer update. Results do not change, and loops are not split.
+    A stage is a group of collectives. A chain is a sequence of stages, each of which needs the
+    result of the previous one. A chain is affected only if its inputs depend on no matrix product
+    or convolution.
+
+    The computation that does not depend on the chain is divided among the stages, and each stage
+    runs alongside its part. The division also counts the final optimizer update, whose cost is
+    estimated from its memory traffic. Loops are not split. The results of `step` do not change.
 
     Args:
-      step: A per-node function of arrays. Its keyword arguments are static.
+      step: A function of one node's arrays. Its keyword arguments are static.
       edge: The fraction of the computation that overlaps with the first stage of a three-stage
-        chain. The last stage gets the same fraction. Use it when these two stages have faster links
-        than the middle one. It also adds a barrier halfway through the computation, so that XLA
-        cannot postpone all gradients until the middle stage ends. If None, each stage's fraction is
-        proportional to the bytes that it sends.
+        chain. The last stage gets the same fraction. Set `edge` when these two stages use faster
+        links than the middle one. Setting it also adds a barrier halfway through the computation,
+        so that XLA cannot postpone all gradients until the middle stage ends. If None, each stage's
+        fraction is proportional to the bytes that it sends.
       prepares_again: Whether to recompute cheap inputs, such as slices and casts, for each stage
         instead of keeping them in memory.
     """
@@ -73,11 +77,12 @@ def after(value: jax.Array, x: jax.Array) -> jax.Array:
 class _Parts(NamedTuple):
     """The jaxpr equations of a training step, grouped by their relation to its communication.
 
-    The communication is a chain of collectives, in which each needs the result of the previous one.
+    The collectives form a chain of stages. Each stage needs the result of the previous one.
 
     Attributes:
       preparing: Cheap equations that compute the inputs of the collectives.
-      stages: The collectives, grouped by their depth in the chain.
+      stages: For each stage in order, its collectives and the equations that connect them to
+        earlier stages.
       independent: Equations that do not depend on the chain and can overlap with it.
       work: The estimated FLOPs of each independent equation.
       after: Equations that use the results of the chain.
@@ -133,8 +138,9 @@ def _evaluate(
     def run_after(held: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> None:
         """Puts an optimization barrier on the variables `held`, and then evaluates `equations`.
 
-        If `interleave_collectives` was called with `prepares_again=True`, cheap inputs of the
-        equations, such as slices and casts, are recomputed after the barrier to save memory.
+        If `interleave_collectives` was called with `prepares_again=True`, the cheap operations that
+        feed `equations`, such as slices and casts, are repeated after the barrier. Their earlier
+        results then need not stay in memory.
         """
         preparing = _ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
@@ -238,8 +244,8 @@ class _BarrierPositions:
       results: The output variables of the step.
 
     Attributes:
-      done: The cumulative FLOPs before each equation that does not depend on the collectives,
-        followed by the total.
+      done: `done[i]` is the FLOP count of the first i equations of `parts.independent`, the
+        computation that does not depend on the collectives. `done[-1]` is the total.
     """
 
     def __init__(self, parts: _Parts, results: Sequence[Any]):
@@ -279,9 +285,10 @@ class _BarrierPositions:
     def _frontier(self, end: int) -> list[Any]:
         """Chooses the variables to pass through an optimization barrier before equation `end`.
 
-        The barrier should make the later matrix products wait for all earlier ones. The chosen
-        floating-point variables therefore depend on the earlier products and feed the later ones.
-        Few are chosen, because a barrier forces its operands to be stored in memory.
+        The barrier should make the later matrix products wait for all earlier ones. To that end,
+        this method picks floating-point variables that are computed from the earlier products and
+        needed by the later ones. It keeps the list short, because a barrier forces its operands to
+        be stored in memory.
         """
         made = [
             v
@@ -320,16 +327,16 @@ def _starts(
     update: float,
     edge: float | None,
 ) -> list[float]:
-    """Returns the FLOPs that should be completed before each stage of collectives starts.
+    """Returns when each stage of collectives should start, measured in FLOPs computed so far.
 
     `stages` lists groups of collectives that run one after another. `work` is the cost of the
     computation that can overlap with them, and `update` is the cost of the optimizer update that
     follows.
 
     If `edge` is given, the first and the last stage each overlap with that fraction of `work`.
-    Otherwise the computation is divided in proportion to the bytes that each stage sends. The
-    optimizer update counts towards the last stage's share, but a last stage that sends a fraction p
-    of the bytes still overlaps with at least p/2 of `work`.
+    Otherwise `work + update` is divided among the stages in proportion to the bytes that they send.
+    This could leave the last stage with none of `work`, so the starts are moved earlier if needed:
+    a last stage that sends a fraction p of the bytes overlaps with at least `work * p / 2`.
     """
     if edge is not None:
         return [0.0, *(work * np.linspace(1 - edge, edge, len(stages) - 1)[::-1]).tolist()]

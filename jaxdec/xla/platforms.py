@@ -21,9 +21,11 @@ TPUS, GPUS = ("accel*", "vfio/*"), ("nvidia*", "nvhost*", "dxg")
 
 
 def choose() -> None:
-    """Sets JAX_PLATFORMS for this process and its children if libtpu is installed without a TPU.
+    """Keeps JAX from searching for a TPU if libtpu is installed but the machine has no TPU.
 
-    If only CPUs are used, it also tunes the memory allocator (see `memory.keep_freed`).
+    In that case, JAX_PLATFORMS defaults to "cpu" or "cuda,cpu" in this process and its children.
+    Whenever JAX_PLATFORMS is "cpu", this function also tunes the memory allocator (see
+    `memory.keep_freed`).
     """
     found = choice(os.environ, pathlib.Path("/dev"), _installed())
     if (found or os.environ.get(VARIABLE)) == "cpu":
@@ -58,7 +60,10 @@ def choice(
 
 
 def may_use_tpu() -> bool:
-    """Returns whether this machine seems to have a TPU that JAX may use, without network access."""
+    """Returns whether this machine seems to have a TPU that JAX may use.
+
+    The check does not access the network.
+    """
     import jax
 
     allowed = getattr(jax.config, "jax_platforms", None) or "tpu"

@@ -1,7 +1,7 @@
-"""Runs a per-node jaxpr in one process, with its collectives carried over MPI.
+"""Runs one node's jaxpr in one process, and uses MPI to perform the collectives.
 
-The jaxpr is split into compiled stages between its collectives. Each collective starts as soon as
-its inputs are computed, and everything that does not depend on it runs while it is in flight.
+The jaxpr is cut at the collectives, and each piece is compiled as a separate stage. A collective
+starts as soon as its inputs are ready. Computation that does not need the result runs meanwhile.
 """
 
 import collections
@@ -55,8 +55,8 @@ class Program:
       closed: A jaxpr whose collectives use the axis "node".
       exchange: The communication thread that performs the collectives.
       donated: The number of leading arguments whose memory may be reused.
-      lane: A number that keeps this program's MPI messages apart from others. Programs that run at
-        the same time in different threads need different lanes.
+      lane: A number that distinguishes this program's MPI messages from those of other programs.
+        Programs that run at the same time in different threads need different lanes.
 
     Raises:
       ConfigError: The jaxpr has a collective that is not supported, or one inside a loop.
@@ -136,9 +136,9 @@ class Program:
             branches = [Program(branch, exchange, lane=self._lane) for branch in params["branches"]]
             return lambda index, *args: _copies(branches[int(index)](*args))
         raise ConfigError(
-            f"config.engine='host' cannot communicate through {name}, which the training step uses "
-            "across nodes; use only gossip, ppermute, psum, pmean, pmax or pmin, outside of "
-            "loops, or set config.engine='spmd'"
+            f"config.engine='host' cannot communicate through {name}, a JAX primitive that the "
+            "training step uses across nodes; use only gossip, ppermute, psum, pmean, pmax or "
+            "pmin, outside of loops, or set config.engine='spmd'"
         )
 
 
@@ -148,7 +148,7 @@ def _launch(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def _copies(tree: PyTree) -> PyTree:
-    """Returns a copy of every array in `tree`, which holds the outputs of a nested jaxpr.
+    """Copies every array in `tree`. This is applied to the outputs of a nested jaxpr.
 
     An output may share its buffer with an input, and would become invalid if that input were
     donated later.
@@ -165,7 +165,8 @@ def _distinct(results: list[Any]) -> list[Any]:
 def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: Any) -> list[Any]:
     """Packs `operands` into flat buffers, and starts the collective `send` on each buffer.
 
-    Returns one placeholder per operand for its result, which will have the operand's sharding.
+    Returns one pending result (`_InFlight`) per operand, without waiting. Each result will have the
+    same sharding as its operand.
     """
 
     def unpack(wait: Callable[[], np.ndarray], likes: list[Any]) -> list[jax.Array]:

@@ -64,16 +64,16 @@ class Audit:
     Attributes:
       target: the platform that was compiled for.
       options: the XLA options, which are the same as in training.
-      phases: one compiled training step for each distinct mixing matrix of the topology, keyed by
-        the first step number that uses it.
+      phases: the compiled variants of the training step, keyed by the first step number that runs
+        each. There is one variant per distinct mixing matrix. Steps without communication, if any,
+        share one more.
       least_host_bytes: for each entry of `phases`, a lower bound on the bytes that the busiest host
         sends.
       allreduce: the same step with all-reduce instead of gossip. None if the comparison was
         skipped, or if the config already uses all-reduce.
       memory: the peak memory of initialization, the step and evaluation, or None if only the step
         was compiled.
-      cycle: for each step of the repeating communication schedule, the key of its program in
-        `phases`. Steps without communication share one key.
+      cycle: the order in which the variants run, as keys of `phases`. Training repeats this cycle.
     """
 
     target: Target
@@ -89,8 +89,8 @@ class Audit:
         """Predictions for an average training step: its duration, waiting time and traffic.
 
         The waiting time is the time blocked on gossip, and the traffic is in bytes sent per host.
-        The average needs a compiled step for every mixing matrix of the topology, so the value is
-        None if only some were compiled.
+        This property is None if the step was compiled for only some of the topology's mixing
+        matrices, because the average is taken over all of them.
         """
         if set(self.cycle) != set(self.phases):
             return None
@@ -112,12 +112,13 @@ def audit(
 ) -> Audit:
     """Compiles and analyzes the training step for each distinct mixing matrix of the topology.
 
-    If batches have several shapes, the one with the longest sequences is used.
+    If batches vary in shape, the step is compiled for the shape with the longest sequences.
 
     Args:
       config: a complete config.
       target: the platform, from `targets.find`.
-      phases: the step numbers to compile. None compiles every distinct step.
+      phases: the step numbers for which to compile the training step. The number determines how a
+        step communicates. None compiles every distinct variant.
       compares: whether to also compile an all-reduce baseline.
       all_stages: whether to also compile initialization and evaluation, and report their memory.
 
@@ -161,8 +162,9 @@ def _build(config: ConfigDict, target: Target) -> Run:
     if config.nodes != nodes or rest:
         remedy = "a config.mesh whose data × model divides that device count"
         raise ConfigError(
-            f"config.nodes={config.nodes} need {each} devices each, but --target={target.name} has "
-            f"{len(target.devices)}; use {remedy if rest else f'--config.nodes={nodes}'}"
+            f"the config.nodes={config.nodes} nodes need {each} devices each, "
+            f"but in total --target={target.name} has {len(target.devices)}; "
+            f"use {remedy if rest else f'--config.nodes={nodes}'}"
         )
     config = config.copy_and_resolve_references()
     config.lift = "mesh"

@@ -21,6 +21,9 @@ INDEX = "comparison.json"
 def run_path(variant: str, seed: int, rate: float | None) -> str:
     """Returns the folder of a run, relative to the workdir of its comparison.
 
+    If `variant` has to be changed to make a folder name, a hash of it is appended. The example
+    shows this hash as "...".
+
     >>> run_path("ring", 0, None), run_path("Ring / 8", 1, 0.01)
     ('ring/seed_0', 'ring_8.../lr_0.01/seed_1')
     """
@@ -41,8 +44,9 @@ def index_entry(path: str, outcome: Outcome) -> dict[str, Any]:
 def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
     """Reads the configs and metrics of all runs in `folders` and their subfolders.
 
-    A folder may be the workdir of one run or of `jaxdec.compare`. The result maps a label to each
-    group of runs that differ only in their seed.
+    A folder may be the workdir of one run or of `jaxdec.compare`. Runs that differ only in their
+    seed form a group. The result holds the groups, keyed by their name in the comparison or by the
+    folder of their first run.
     """
     found = list(dict.fromkeys(each for folder in folders for each in _find(folder)))
     studies = [folder for folder in found if (folder / INDEX).exists()]
@@ -94,8 +98,8 @@ def _outcome(folder: storage.Path, **fields: Any) -> Outcome:
 def _identity(folder: storage.Path, config: ConfigDict) -> str:
     """Returns a string that is equal for runs that differ only in their seed.
 
-    It includes the workdir's fingerprints of the user's loss, optimizer and data, which the config
-    does not describe.
+    The config does not describe a loss, optimizer or dataset that the user supplies. The string
+    therefore also includes their fingerprints, which the run saved in `folder`.
     """
     recorded = _read_json(folder / fingerprint.FILE)
     parts = [config.to_dict() | {"seed": None}, recorded.get("probes"), recorded.get("data")]

@@ -11,14 +11,17 @@ DISTRIBUTIONS = ("lognormal", "normal", "exponential", "empirical")
 
 @dataclasses.dataclass(frozen=True)
 class Compute:
-    """The distribution of the time to compute a gradient, as g(z) with z standard normal.
+    """The distribution of the time to compute a gradient.
 
-    With mean m, standard deviation s = m · std and the standard normal CDF Φ, g(z) is:
+    A time is sampled by drawing a standard normal z and transforming it. Let m be `mean`, and let Φ
+    be the standard normal CDF. `std` is relative to the mean, so the standard deviation in seconds
+    is s = m · std. Depending on `distribution`, the time is:
 
     - "lognormal": m exp(σz − σ²/2), where exp(σ²) = 1 + std².
     - "normal": max(0, m + s z).
     - "exponential": m − s − s log Φ(−z), a shifted exponential.
-    - "empirical": the Φ(z)-quantile of `samples`, shifted and scaled to m and s.
+    - "empirical": the Φ(z)-quantile of `samples`, shifted and scaled to mean m and standard
+      deviation s.
 
     >>> Compute(mean=2.0).seconds(np.array([-1.0, 0.0, 1.0])).tolist()
     [2.0, 2.0, 2.0]
@@ -72,7 +75,9 @@ class Compute:
             yield self.seconds(z)
 
     def slowest(self, nodes: int) -> float:
-        """Returns the expected maximum time over `nodes` nodes, by numerical integration.
+        """Returns the expected time that the slowest of `nodes` nodes takes to compute a gradient.
+
+        The expectation is computed by numerical integration.
 
         >>> round(Compute(1.0, 1.0, "exponential").slowest(4), 2)  # 1 + 1/2 + 1/3 + 1/4
         2.08

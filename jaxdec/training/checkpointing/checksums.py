@@ -3,9 +3,10 @@
 Each process records the files that it wrote, in `checksums/STEP.PROCESS.json`. Workdirs in a gs://
 bucket have no such records, because Cloud Storage checksums its objects itself.
 
-Orbax packs many arrays into each file. So that the models can be verified without reading the
-optimizer state, each chunk of a model's arrays also has a checksum. Its name is `STORE#KEY`: the
-path of Orbax's key-value store, and the chunk's key in it.
+Orbax packs many arrays into each file. Each stored chunk of a model's arrays therefore has its own
+checksum too, so that models can be verified without reading the optimizer state. These checksums
+are recorded under the name `STORE#KEY`, where STORE is the path of Orbax's key-value store and KEY
+is the chunk's key in that store.
 """
 
 import functools
@@ -47,8 +48,8 @@ def write(workdir: storage.Path, step: int, cancelled: threading.Event | None = 
 def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> None:
     """Verifies a checkpoint's checksums, and raises `DamagedCheckpointError` on a mismatch.
 
-    A mismatch is retried first, in case the read was faulty. With `models_only`, the optimizer
-    state is not verified.
+    Before raising, it reads the files again, in case a faulty read caused the mismatch. With
+    `models_only`, the optimizer state is not verified.
     """
     folder = workdir / "checkpoints"
 
@@ -65,10 +66,11 @@ def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> No
 def damaged(workdir: storage.Path, step: int, *, models_only: bool = False) -> str | None:
     """Returns the name of a checkpoint file that is missing or fails its checksum, or else None.
 
-    With `models_only`, the optimizer state is skipped, except in checkpoints of version 0.1.
+    With `models_only`, the optimizer state is skipped. Checkpoints written by jaxdec 0.1 are always
+    checked in full.
 
     Raises:
-      OSError: A file could not be read, which says nothing about its content.
+      OSError: A file could not be read. This does not mean that the file is damaged.
     """
     folder, model_sums = workdir / "checkpoints" / str(step), functools.cache(_model_sums)
     for record in _own_records(workdir, f"{step}.*.json"):
@@ -134,7 +136,10 @@ def _sum(path: storage.Path, cancelled: threading.Event | None = None) -> int:
 
 
 def _model_sums(folder: storage.Path, cancelled: threading.Event | None = None) -> dict[str, int]:
-    """Returns the CRC32 of each chunk of parameters and batch statistics in an Orbax subfolder."""
+    """Returns checksums of the parameters and batch statistics in an Orbax subfolder.
+
+    Orbax stores arrays as chunks in a key-value store. The result maps each key to a CRC32.
+    """
     store, sums = ts.KvStore.open(kvstore_spec(folder)).result(), {}
     for key in store.list().result():
         if cancelled is not None and cancelled.is_set():

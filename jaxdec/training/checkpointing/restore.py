@@ -88,13 +88,13 @@ def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
 def open_compatible(
     folder: storage.Path, named: str, config: ConfigDict, like: TrainState
 ) -> StoredState:
-    """Opens a workdir's newest checkpoint, and checks that a run can use it.
+    """Opens a workdir's newest checkpoint, and checks that the current run can use it.
 
     Args:
       folder: The workdir.
       named: How error messages refer to the workdir.
-      config: The config of the run that reads the checkpoint.
-      like: A state of that run, with any number of nodes.
+      config: The config of the current run.
+      like: A state of the current run. Its node count may differ from the checkpoint's.
 
     Raises:
       ConfigError: There is no checkpoint, or its arrays do not match `like`.
@@ -107,7 +107,7 @@ def open_compatible(
         found = differences({f: source[f] for f in fields}, {f: own[f] for f in fields})
         raise ConfigError(
             f"{named} holds arrays that do not match this run's state; use the saved run's model "
-            f"and optimizer settings (differences: {'; '.join(found) or 'none in the config'})"
+            f"and optimizer settings (config differences: {'; '.join(found) or 'none found'})"
         )
     return saved
 
@@ -122,14 +122,15 @@ def resume(
 ) -> tuple[TrainState, Window] | None:
     """Restores the newest readable checkpoint, or returns None if there is no checkpoint.
 
-    The result is the training state, and the metrics that were saved before they could be logged.
+    The result is a pair: the training state, and the metrics that had not been logged yet when the
+    checkpoint was saved.
 
     Args:
       checkpoints: The run's checkpoints.
       like: A state with the target shapes, dtypes and shardings.
       note: A function that logs progress messages.
-      is_alone: Whether this is the only reader. If so, a damaged checkpoint is moved aside and the
-        previous one is used.
+      is_alone: Whether only this process reads the checkpoints. If so, a damaged checkpoint is
+        moved aside and the previous one is used.
       run: The run, which is needed to resize a checkpoint with another number of nodes.
 
     Raises:
@@ -175,8 +176,8 @@ def describe_resume(config: ConfigDict, step: int, nodes: int) -> str:
     """Returns the log line for resuming a checkpoint that has `nodes` nodes.
 
     Raises:
-      ConfigError: The node count has changed, and the algorithm does not support
-        `config.restore_rule`.
+      ConfigError: `nodes` differs from `config.nodes`, and `config.restore_rule` has a value that
+        the algorithm does not support.
     """
     if nodes == config.nodes:
         return f"continuing from the checkpoint of step {step}"
@@ -212,7 +213,8 @@ def source_nodes(before: int, n: int, rule: str) -> tuple[list[int] | None, str]
     The checkpoint has `before` nodes, and the restored run has `n`.
 
     Returns the list of saved node indices, and a log line that describes the choice. The list is
-    None if `rule` makes all nodes start from the mean of the saved nodes.
+    None if the node count changes and `rule` is "mean". All nodes then start from the mean of the
+    saved nodes.
     """
     if before == n:
         return list(range(n)), "every node keeps its own state"

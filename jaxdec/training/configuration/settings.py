@@ -19,7 +19,7 @@ from jaxdec.training.configuration import factories
 
 @dataclasses.dataclass(frozen=True)
 class MeshSettings:
-    """The sizes of the mesh axes, and whether the "model" axis is used for "fsdp" or "tensor"."""
+    """The sizes of the mesh axes, and the kind of model parallelism ("fsdp" or "tensor")."""
 
     model_parallel: str
     node: int
@@ -220,7 +220,8 @@ def resolve_data(config: ConfigDict, settings: Settings, *, abstract: bool = Fal
 def _execution_mode(config: ConfigDict, mesh: MeshSettings) -> str:
     """Returns "mesh" if the nodes are spread over a device mesh, and otherwise "simulate".
 
-    Only the "spmd" engine can spread its nodes over a mesh.
+    With "simulate", the "spmd" engine runs all nodes on one device. No other engine can spread its
+    nodes over a mesh.
     """
     if config.engine != "spmd":
         return "simulate"

@@ -54,18 +54,21 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
     if config.data.validation_split is not None:
         raise ConfigError(
             f"config.data.validation_split={config.data.validation_split} only applies to "
-            "built-in datasets; set it to None and pass your validation data as test"
+            "built-in datasets; set it to None and pass your validation data as the argument "
+            "`test`"
         )
     has_labels = getattr(dataset.train, "classes", None) is not None
     if config.data.partition != "iid" and not has_labels:
         raise ConfigError(
             f"config.data.partition={config.data.partition!r} needs an integer array 'label', "
-            "which train lacks; use 'iid', or train=jaxdec.each_node(load)"
+            "which train lacks; use 'iid', or split the training data yourself with "
+            "train=jaxdec.each_node(load), where load(i) returns the data of node i"
         )
     if dataset.is_stream and config.engine == "async":
         raise ConfigError(
             "config.engine='async' needs separate data for each worker, but train is an iterator "
-            "shared by all; use arrays, an indexable dataset, or train=jaxdec.each_node(load)"
+            "shared by all; use arrays, an indexable dataset, or train=jaxdec.each_node(load), "
+            "where load(i) returns the data of node i"
         )
     if dataset.is_stream and config.recalibrate_batches:
         raise ConfigError(
@@ -83,13 +86,17 @@ def check_axis_spans_nodes(settings: Settings) -> None:
     for field, value, needed in (("engine", engine, "spmd"), ("mesh.local", local, 1)):
         if value != needed:
             raise ConfigError(
-                f"model or loss uses axis_name='node', which does not span all nodes with config."
-                f"{field}={value!r}; use axis_name=None, or config.{field}={needed!r}"
+                f"model or loss uses axis_name='node', but collectives over that axis do not reach "
+                f"all nodes with config.{field}={value!r}; use axis_name=None, or "
+                f"config.{field}={needed!r}"
             )
 
 
 def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str:
-    """Formats each mesh axis larger than 1 as in " × config.mesh.data=2", for error messages."""
+    """Formats the sizes of `axes` as factors of a product, for error messages.
+
+    A "data" axis of size 2 gives " × config.mesh.data=2". Axes of size 1 are left out.
+    """
     return "".join(f" × config.mesh.{a}={mesh.sizes[a]}" for a in axes if mesh.sizes[a] > 1)
 
 
@@ -283,9 +290,9 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
         )
     if settings.algorithm.name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
         raise ConfigError(
-            f"{named} needs an inner optimizer that works without communication, but "
-            f"config.algorithm.name={settings.algorithm.name!r}; use a plain optax transform, or "
-            f"one of {', '.join(algorithms.LOCAL)}"
+            f"{named} needs an inner optimizer that works without communication to take the local "
+            f"steps, but config.algorithm.name={settings.algorithm.name!r} communicates; use a "
+            f"plain optax transform, or one of {', '.join(algorithms.LOCAL)}"
         )
     if not 0 <= (outer.learning_rate or 0) < float("inf"):
         raise ConfigError(
@@ -296,10 +303,11 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
 
 
 def _check_unbalanced_graph(settings: Settings) -> None:
-    """Rejects a mixing matrix whose columns sum to one but whose rows do not, if unsupported.
+    """Rejects a mixing matrix that is only column-stochastic, unless the run supports it.
 
-    Such a matrix is supported only if the run uses the "spmd" engine, takes no local steps, and has
-    either a push-sum algorithm or a user-defined optimizer.
+    The columns of such a matrix sum to one, but its rows do not. It is supported only if the run
+    uses the "spmd" engine, takes no local steps, and has either a push-sum algorithm or a
+    user-defined optimizer.
     """
     if not (settings.topology.column_stochastic and settings.algorithm.gossips):
         return
@@ -318,7 +326,8 @@ def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
         batches = f", times {shapes} batch shapes" if shapes > 1 else ""
         raise ConfigError(
             f"{settings.topology.name} has {rounds} distinct mixing matrices{batches}, which needs "
-            f"more compiled steps than config.max_executables={limit}; use a topology with a "
+            f"more compiled steps than config.max_executables={limit} (the training step is "
+            "compiled once per matrix and batch shape); use a topology with a "
             f"shorter period, or set config.max_executables={rounds * shapes}"
         )
 
@@ -345,7 +354,7 @@ def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
         if value is not None:
             raise ConfigError(
                 f"config.{field}={value!r} is not supported by config.engine='async', whose "
-                "workers average in pairs; set it to None"
+                f"workers average in pairs; set config.{field}=None"
             )
     _check_mpi_engine(settings, shared=("data",))
     shared, here = settings.mesh.data, jax.local_device_count()
@@ -367,9 +376,9 @@ def _check_host(config: ConfigDict, settings: Settings) -> None:
     field = "algorithm" if settings.sync is None else "outer"
     if config.elastic and config[field].name in algorithms.having(depends_on_members=True):
         raise ConfigError(
-            f"config.elastic=True cannot continue config.{field}.name={config[field].name!r} after "
-            "a worker dies, because this algorithm's state holds sums over the other nodes; use "
-            "another algorithm, or set config.elastic=False"
+            f"config.elastic=True cannot continue config.{field}.name={config[field].name!r} runs "
+            "after a worker dies, because this algorithm's state holds sums that include the dead "
+            "worker; use another algorithm, or set config.elastic=False"
         )
     if not settings.wire_compression:
         return
@@ -382,13 +391,13 @@ def _check_host(config: ConfigDict, settings: Settings) -> None:
         raise ConfigError(
             "config.wire_compression=True needs one device per node, no local steps, and an "
             "algorithm that gossips during the gradient computation "
-            f"({', '.join(factories.OVERLAPPING)}, with order='awc'); otherwise use "
-            "config.wire_dtype to reduce traffic"
+            f"({', '.join(factories.OVERLAPPING)}, with order='awc', adapt while communicating); "
+            "if your run cannot meet these conditions, use config.wire_dtype to reduce traffic"
         )
     if importlib.util.find_spec("blosc2") is None:
         raise ConfigError(
-            "config.wire_compression=True needs blosc2: pip install 'jaxdec[async]', or set it "
-            "to False"
+            "config.wire_compression=True needs blosc2: pip install 'jaxdec[async]', or set "
+            "config.wire_compression=False"
         )
 
 
@@ -417,8 +426,8 @@ def _check_processes(settings: Settings) -> None:
     if len(set(each.values())) > 1:
         raise ConfigError(
             f"the {len(each)} processes have {', '.join(str(each[i]) for i in sorted(each))} "
-            "devices; give each the same number with CUDA_VISIBLE_DEVICES, or on CPU with "
-            "JAX_NUM_CPU_DEVICES"
+            "devices; give each the same number of devices with CUDA_VISIBLE_DEVICES, or on CPU "
+            "with JAX_NUM_CPU_DEVICES"
         )
     mesh = settings.mesh
     devices = mesh.devices_per_node

@@ -44,8 +44,9 @@ def make_loss(
 ) -> Callable[..., tuple[jax.Array, dict[str, jax.Array]]]:
     """Returns a mean cross-entropy loss for batches with "inputs" and "labels".
 
-    Label smoothing affects only the gradient. The reported loss is never smoothed. For a `Gpt`,
-    large logits are computed in chunks of positions, and recomputed in the backward pass.
+    Training differentiates the label-smoothed loss, but reports the loss without smoothing. If the
+    logits of a `Gpt` would take much memory, they are computed for a few sequence positions at a
+    time, and recomputed in the backward pass.
     """
 
     def cross_entropy(
@@ -73,7 +74,7 @@ def scores(
 
 
 def _sums(logits: jax.Array, labels: jax.Array, label_smoothing: float) -> dict[str, jax.Array]:
-    """Returns the cross-entropy and the correct predictions, each summed over all labels.
+    """Returns a dict with the summed cross-entropy and the number of correct predictions.
 
     With label smoothing, the dict has both the smoothed and the plain cross-entropy.
     """
