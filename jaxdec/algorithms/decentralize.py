@@ -21,9 +21,13 @@ def decentralize(
       gradient, and overlaps with its computation. Decoupled weight decay acts on W X.
     - "atc", adapt, then combine: X⁺ = W (X + u(G; X)).
 
-    `update` raises ValueError if `inner` recomputes parameters from their initial values. It also
-    does so if the graph is time-varying, the step number `phase` is omitted, and `inner` has no
-    step counter.
+    `update` takes two optional keywords. `phase` is the step number, which selects W on a
+    time-varying graph. It defaults to the step counter of `inner`. `key` is a PRNG key for gossip
+    with `wire_dtype="int8"`.
+
+    `update` raises ValueError if the graph is time-varying and there is neither a `phase` nor a
+    step counter. It also rejects an optimizer that computes new parameters from a saved copy of the
+    initial ones, because that would undo the averaging.
 
     Args:
       inner: An optax optimizer. Its state stays local to each node, except that evolving copies of
@@ -32,7 +36,7 @@ def decentralize(
       order: "awc" or "atc".
 
     Returns:
-      A transform with the state of `inner`, whose `update` takes the keywords `phase` and `key`.
+      An optax transform with the same state as `inner`.
 
     Raises:
       ValueError: If `order` is unknown.
@@ -99,7 +103,8 @@ def dsgd(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` in a function that is written for one node and run on
+      all nodes, for example by `jaxdec.nodes.simulate`. Pass the step number as `phase`.
 
     Raises:
       ValueError: If a hyperparameter is out of range.
@@ -127,9 +132,9 @@ def dmsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized momentum SGD, in which each node keeps its own momentum.
 
-    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W (X − γ m). Its limit is
-    that of `dsgd` with the learning rate γ/(1 − β), so momentum amplifies the bias from non-IID
-    data (arXiv 2104.11981).
+    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W (X − γ m). It converges to
+    the same point as `dsgd` with the learning rate γ/(1 − β). Momentum therefore amplifies the bias
+    from non-IID data (arXiv 2104.11981).
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
@@ -139,7 +144,8 @@ def dmsgd(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` in a function that is written for one node and run on
+      all nodes, for example by `jaxdec.nodes.simulate`. Pass the step number as `phase`.
 
     Raises:
       ValueError: If a hyperparameter is out of range.
@@ -177,7 +183,8 @@ def awc_dmsgd(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` in a function that is written for one node and run on
+      all nodes, for example by `jaxdec.nodes.simulate`. Pass the step number as `phase`.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

@@ -41,12 +41,15 @@ def deep_squeeze(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` in a function that is written for one node and run on
+      all nodes, for example by `jaxdec.nodes.simulate`. Pass the step number as `phase`.
 
     Raises:
       ValueError: If a hyperparameter is invalid, or `gossip` has a `wire_dtype` or `local_axis`.
 
     Examples:
+      One step with zero gradients. `state.inner.error` is the compression error e.
+
       >>> import jax, jax.numpy as jnp, optax, jaxdec
       >>> from jaxdec.algorithms import deep_squeeze
       >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))

@@ -27,28 +27,31 @@ def relay_sgd(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Creates RelaySGD, in which nodes average all n models with equal weights, some delayed.
+    """Creates RelaySGD, which averages all n nodes' models equally by relaying them along a tree.
 
     Each node first takes a local step from its parameters x with gradient G:
-    m ← β m + G and y = x − γ m. Node i then sends to its neighbour j the sum of y_i and the
-    previous messages of its other neighbours. Its new model is the sum of y_i and the new messages,
-    divided by n. The initial model stands in for those that have not arrived yet (Vogels et al.,
-    arXiv 2110.04175). With full-batch gradients it converges to the optimum even with non-IID data.
+    m ← β m + G and y = x − γ m. Its message to a neighbour combines y with the messages that its
+    other neighbours sent in the previous step. A model thus travels one hop per step. The node's
+    new parameters are the mean of n models: its own y, and the latest y to arrive from every other
+    node. Until a node's first y arrives, the initial model takes its place (Vogels et al., arXiv
+    2110.04175). With full-batch gradients, RelaySGD converges to the optimum even with non-IID
+    data.
 
-    Messages are sent as means rather than sums, so no counts are needed. The state holds as many
-    models as the tree's largest degree. Delays slow the progress per step, so use a larger learning
-    rate than for `dmsgd`.
+    A message is a mean of models rather than a sum, so the number of models need not be sent.
+    The state holds as many models as the tree's largest degree. Delays slow the progress per step,
+    so use a larger learning rate than for `dmsgd`.
 
     Args:
       gossip: The gossip operator. Its topology must be a static undirected tree, whose weights are
         ignored. It must have no `wire_dtype` or `local_axis`.
       learning_rate: The learning rate γ, a number or an optax schedule.
       momentum: The momentum coefficient β, in [0, 1).
-      weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
+      weight_decay: The L2 coefficient λ. The term λ x is added to the gradient.
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` in a function that is written for one node and run on
+      all nodes, for example by `jaxdec.nodes.simulate`. Pass the step number as `phase`.
 
     Raises:
       ValueError: If a hyperparameter is out of range, or `gossip` is unsuitable.
@@ -71,7 +74,7 @@ def relay_sgd(
     send_weights, mean_weights = _weights(gossip.topology)
 
     def pull(own: PyTree, received: tuple[PyTree, ...], weights: np.ndarray) -> list[PyTree]:
-        """Returns weight · (model − own) for each model received from a neighbour.
+        """Returns `weights[r, i] * (received[r] - own)` for each r, where i is this node.
 
         Adding these terms to this node's model `own` gives the weighted mean of the models.
         """
@@ -109,12 +112,13 @@ def relay_sgd(
 
 
 def _weights(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
-    """Returns two arrays of weights with which RelaySGD combines the models that a node receives.
+    """Returns (send, mean), the weights with which a node combines the models that it receives.
 
     A gossip step consists of several `ppermute` calls, each of which delivers at most one model to
-    a node. Consider the model that node i receives in call r. Entry [s, r, i] of the first array is
-    its weight in the message that node i sends in call s. Entry [r, i] of the second array is its
-    weight in node i's new parameters.
+    a node. The model that node i receives in call r is used in two ways:
+
+    - It is forwarded. Its weight in the message that node i sends in call s is `send[s, r, i]`.
+    - It is averaged into the new parameters of node i, with the weight `mean[r, i]`.
     """
     if not trees.is_tree(topology):
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Stochastic gradient push, for directed graphs that are not doubly stochastic."""
+"""Stochastic gradient push, for directed graphs whose mixing matrices are not doubly stochastic."""
 
 import dataclasses
 from typing import NamedTuple
@@ -27,12 +27,13 @@ def sgp(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Creates stochastic gradient push, which corrects for unbalanced links by push-sum.
+    """Creates stochastic gradient push, which needs only column-stochastic mixing matrices.
 
-    The parameters Z are the models already divided by their push-sum weights, and G their
-    gradients. With a weight w that starts at one on each node, the update is m ← β m + G; w⁺ = W w;
-    Z⁺ = W (w Z − γ m) / w⁺ (Assran et al., arXiv 1811.10792, with heavy-ball momentum). On a doubly
-    stochastic graph, w stays one and this equals `dmsgd`.
+    Such matrices bias the average, which push-sum corrects. Each node gossips a scalar weight w
+    that starts at one, and divides its model by w. The parameters Z are the models after this
+    division. With their gradients G, the update is m ← β m + G; w⁺ = W w; Z⁺ = W (w Z − γ m) / w⁺
+    (Assran et al., arXiv 1811.10792, with heavy-ball momentum). If W is doubly stochastic, w stays
+    one and the algorithm equals `dmsgd`.
 
     The mean model is Σ w Z / Σ w, which is what the trainer evaluates and exports. In your own
     loop, get w with `optax.tree.get(state, "push_weight")`.
@@ -46,7 +47,8 @@ def sgp(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` in a function that is written for one node and run on
+      all nodes, for example by `jaxdec.nodes.simulate`. Pass the step number as `phase`.
 
     Raises:
       ValueError: If a hyperparameter is out of range, or `gossip` has a `wire_dtype` and its mixing

@@ -71,7 +71,9 @@ class JaxdecFashionMnist(tfds.core.GeneratorBasedBuilder):
 
 
 def read_idx(path: pathlib.Path) -> np.ndarray:
-    """Reads a uint8 array from the IDX file NAME.gz, or from NAME if it was decompressed.
+    """Reads a uint8 array from the gzipped IDX file `path`.
+
+    If that file is missing, the same path without the suffix .gz is tried.
 
     Raises:
       DataError: the file is missing, truncated, corrupt, or not from Fashion-MNIST.
@@ -114,7 +116,11 @@ def download(folder: pathlib.Path) -> None:
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Writes the dataset to `data_dir`, from `source`, the Debian package, or a download."""
+    """Writes the dataset to `data_dir`.
+
+    The IDX files are read from the folder `source`. If that is None, they come from Debian's
+    Fashion-MNIST package if it is installed, and are downloaded otherwise.
+    """
     data_dir = data_dir.expanduser()
     if source is None and DEBIAN.is_dir():
         source = DEBIAN

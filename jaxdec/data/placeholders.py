@@ -22,7 +22,7 @@ class Outline:
     def dataset(
         self, context: int | None = None, vocabulary: int | None = None, crop: int | None = None
     ) -> Dataset:
-        """Returns a dataset of this size whose examples are all zero.
+        """Returns an all-zero dataset with the shapes and sizes that this object describes.
 
         If given, `context` sets the sequence length, and `crop` the side length of training images.
         `vocabulary` is the number of token ids, for a dataset that does not fix that number.
@@ -49,7 +49,10 @@ class PairsOutline:
     spread: float  # the standard deviation of the log of the source length
 
     def dataset(self) -> PairsDataset:
-        """Returns a placeholder dataset with all-zero tokens and reproducible sentence lengths."""
+        """Returns a placeholder dataset with all-zero tokens.
+
+        The sentence lengths are drawn at random with a fixed seed.
+        """
         rng = np.random.default_rng(0)
         train, test = (self._pairs(count, rng) for count in (self.train, self.test))
         return PairsDataset(train, test, input_shape=train.shape, classes=self.vocabulary)

@@ -51,8 +51,8 @@ def share(views: Sequence[View], process: int, limit: int | None = None) -> list
 def claim(views: Sequence[View], process: int, limit: int | None = None) -> None:
     """Restricts JAX to this process's share of the host's GPUs, which is at most `limit` GPUs.
 
-    `views` lists the GPUs that each process can see. A selection that the user has made through
-    JAX's own settings takes precedence.
+    `views[i]` holds the GPUs that process i can see, and `process` is the index of this process. If
+    the user has selected GPUs through JAX's own settings, that selection takes precedence.
     """
     indices = os.environ.get("JAX_LOCAL_DEVICE_IDS") or ",".join(
         map(str, share(views, process, limit))
@@ -65,7 +65,7 @@ def isolation_warning(views: Sequence[View]) -> str | None:
     """Returns a warning if several processes on a host appear to share a GPU, or else None.
 
     `views` lists the GPUs that each process can see. Slurm's --gpus-per-task also triggers the
-    warning: it gives each process a different GPU, but under the same device index, so the GPUs
+    warning. That option gives each process a different GPU under the same device index, so the GPUs
     look identical.
     """
     for each in views:

@@ -16,7 +16,8 @@ class MainThread:
     """Measures how long the main thread has been blocked, and the time since SIGTERM.
 
     The thread counts as blocked while it uses no CPU time. Python's signal handlers cannot run
-    while it is inside a hung collective, so signals are read from a wakeup socket.
+    while the main thread is stuck in a collective. This class therefore reads signals from a socket
+    that is registered with `signal.set_wakeup_fd`.
     """
 
     def __init__(self) -> None:

@@ -4,8 +4,9 @@
 and `lax.cond` can skip an update on one node, which would deadlock its neighbours. None of them
 informs the code it calls, so this module reads the Python call stack during tracing.
 
-That depends on private names in optax and JAX. Each detector is therefore tested against the
-installed library before it is first relied on. `Gossip(explicit_phase=True)` bypasses this module.
+Reading the stack depends on private names in optax and JAX. Before first use, the module therefore
+tests that it can detect each construct in the installed versions. `Gossip(explicit_phase=True)`
+bypasses this module.
 """
 
 import functools
@@ -37,8 +38,9 @@ def check_none_skips(axes: Collection[str]) -> None:
       axes: The names of the node axes.
 
     Raises:
-      ValueError: If the call is inside `optax.apply_if_finite`, a `MultiSteps` that may skip
-        updates, or control flow on a mesh whose condition differs between nodes.
+      ValueError: If the call is inside `optax.apply_if_finite`, or inside a `MultiSteps` that may
+        skip updates. Under `shard_map`, also if an enclosing branch or loop has a condition that
+        can differ between nodes.
       RuntimeError: If these cannot be detected with the installed optax or JAX.
     """
     if any(_frames("optax")):
@@ -46,8 +48,9 @@ def check_none_skips(axes: Collection[str]) -> None:
     for wrapper in _skipping_wrappers():
         raise ValueError(
             f"{wrapper} around gossip could skip one node's update while its neighbours wait for "
-            "it; move it inside, as in decentralize(optax.apply_if_finite(optimizer, 5), gossip), "
-            "or use optax.chain(optax.zero_nans(), ...)"
+            "that node; to keep this wrapper, move it inside decentralize, as in "
+            "decentralize(optax.apply_if_finite(optimizer, 5), gossip), "
+            "or else use optax.chain(optax.zero_nans(), ...)"
         )
     # This covers a user's own `shard_map`. `nodes.on_mesh` checks its jaxpr instead.
     if jax.sharding.get_abstract_mesh().manual_axes:
@@ -74,7 +77,10 @@ def _skipping_wrappers() -> Iterator[str]:
 
 
 def _conditions() -> Iterator[tuple[str, frozenset[str]]]:
-    """Yields each enclosing branch or loop, with the mesh axes along which its condition varies."""
+    """Yields (name, axes) for each `lax` branch or loop that encloses the caller.
+
+    `axes` are the mesh axes along which the condition can differ between devices.
+    """
     variables = {"cond": "pred", "switch": "index"}
     for frame in _frames("jax._src.lax.control_flow"):
         name = frame.f_code.co_name
@@ -134,7 +140,8 @@ def _verify(name: str, detector: Callable[[], Iterator[Any]], wrap: Callable[...
         new_thread.submit(trace).result()
     if not detected:
         raise RuntimeError(
-            f"jaxdec cannot detect {name} around gossip with jax {jax.__version__} and optax "
-            f"{optax.__version__}; upgrade jaxdec, or, if nothing skips or discards updates, use "
-            "Gossip(..., explicit_phase=True)"
+            f"jaxdec cannot detect {name} with jax {jax.__version__} and optax "
+            f"{optax.__version__}, so it cannot check that no gossip step is skipped; upgrade "
+            "jaxdec, or use Gossip(..., explicit_phase=True) if your code never skips or "
+            "discards updates"
         )

@@ -1,6 +1,6 @@
-"""Handles a model that is passed as a function that builds it.
+"""Supports passing a function that builds a model, in place of the model itself.
 
-Such a model's parameters can be initialized directly in their shards.
+Each device can then initialize just its own shard of the parameters.
 """
 
 import dataclasses
@@ -28,7 +28,10 @@ def is_builder(model: Any) -> bool:
 
 
 def call(builder: Callable[..., Any], seed: int) -> Any:
-    """Builds a model. A parameter named `rngs` gets an `nnx.Rngs`, and one named `key` a PRNG key.
+    """Calls `builder`, and returns the model that it builds.
+
+    If `builder` requires an argument `rngs`, it gets `nnx.Rngs(seed)`. If it requires `key`, it
+    gets `jax.random.key(seed)`.
 
     Raises:
       ConfigError: The builder requires other arguments.
@@ -58,9 +61,11 @@ def take_apart_lazily(
 ) -> Pure:
     """Splits the model that `build()` returns into arrays and functions, allocating no parameters.
 
-    The result holds only the shapes of the trained and frozen parameters, and its function
-    `initialize` computes their values. As in `take_apart`, `trainable` selects the parameters to
-    train, and `use` is a function that calls the model as training will.
+    The result has shapes in place of its parameters, both trainable and frozen. Call
+    `result.initialize()` to compute their values.
+
+    `trainable` selects the parameters to train. `use` is a function that calls the model in the
+    same way as the training step. Both are passed to `take_apart`.
     """
     traced: list[Pure] = []
 

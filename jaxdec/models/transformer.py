@@ -27,7 +27,7 @@ class Transformer(nnx.Module):
 
     With layers L, width D, mlp F and a vocabulary V there are VD + L(12D² + 4DF + 2F + 12D)
     parameters. For a vocabulary of 37,000, that is 63,045,632 in the base model and 214,171,648 in
-    the big one (layers=6, heads=16, width=1024, mlp=4096), where the paper rounds to 65 and 213
+    the big one (layers=6, heads=16, width=1024, mlp=4096), whereas the paper reports 65 and 213
     million.
 
     Projections use Glorot uniform initialization, and the embedding N(0, 1/D).
@@ -73,7 +73,8 @@ class Transformer(nnx.Module):
             raise ValueError(f"{width=} must be even and a multiple of {heads=}")
         if len(input_shape) != 2:
             raise ValueError(
-                f"input_shape={tuple(input_shape)} must be (source tokens, target tokens)"
+                f"input_shape={tuple(input_shape)} must be (source tokens, target tokens), "
+                "a pair of sequence lengths"
             )
         self.dtype = dtype = blocks.compute_dtype(dtype)
         self.remat = remat

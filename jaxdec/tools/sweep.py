@@ -108,8 +108,8 @@ def groups(runs: Sequence[tuple[Overrides, ConfigDict]], most: int) -> list[list
     """Groups the indices of runs that differ only in seed and learning rate.
 
     A group has at most `most` runs. Runs in a group need the same batch shape at every step. For
-    datasets such as translation, that shape depends on the seed, so only runs with equal seeds are
-    grouped.
+    some datasets, such as translation, that shape depends on the seed. On those datasets, the runs
+    of a group must also share their seed.
 
     >>> from configs import quickstart
     >>> def run(**overrides):
@@ -134,7 +134,10 @@ def groups(runs: Sequence[tuple[Overrides, ConfigDict]], most: int) -> list[list
 
 
 class AlikeRuns:
-    """Trains configs that differ only in seed and learning rate together, on one device."""
+    """Trains several runs as one batch on one device.
+
+    Their configs may differ only in seed and learning rate.
+    """
 
     def __init__(self, members: Sequence[ConfigDict]):
         for config in members:

@@ -18,7 +18,8 @@ Period = Callable[[np.ndarray], np.ndarray]
 def is_faster(topology: Topology) -> bool:
     """Returns whether the spectral radius is found faster iteratively than from all eigenvalues.
 
-    This holds for large graphs without rotational symmetry that are directed or time-varying.
+    The graph must meet three conditions: it is large, it has no rotational symmetry, and it is
+    either directed or time-varying.
     """
     if topology.outer is not None:
         return is_faster(topology.outer)
@@ -28,9 +29,10 @@ def is_faster(topology: Topology) -> bool:
 
 
 def on_disagreement(topology: Topology, step: Step) -> Period:
-    """Returns a function that advances the nodes' deviations from the mean at zero gradient.
+    """Returns a function that computes how the differences between nodes evolve over one period.
 
-    One call runs the algorithm through the topology's whole sequence of mixing matrices.
+    A period is one pass through the topology's sequence of mixing matrices. The function runs an
+    algorithm with zero gradients on each node's deviation from the mean over nodes.
 
     The function takes and returns arrays of shape [state variables, nodes, vectors]. The state
     variables are the parameters and optimizer buffers, and the last axis is a batch axis.
@@ -38,8 +40,8 @@ def on_disagreement(topology: Topology, step: Step) -> Period:
     Args:
       topology: The communication graph.
       step: Maps a mixing matrix W to the algorithm's block transition matrix. Each block must be a
-        polynomial in W of degree at most two. Its coefficients are found by calling `step` three
-        times.
+        polynomial in W of degree at most two. The coefficients are found by evaluating `step` at 0,
+        1 and −1.
     """
     at_zero, at_one, at_minus = step(np.array([0.0, 1.0, -1.0])[:, None, None])
     linear, quadratic = (at_one - at_minus) / 2, (at_one + at_minus) / 2 - at_zero
@@ -60,9 +62,9 @@ def on_disagreement(topology: Topology, step: Step) -> Period:
 
 
 def _mixing(topology: Topology, phase: int) -> Callable[[np.ndarray], np.ndarray]:
-    """Returns a function that applies mixing matrix number `phase` to a stack of arrays.
+    """Returns a function that multiplies its input by the topology's mixing matrix `phase`.
 
-    The arrays must have zero mean over nodes.
+    The input has the shape [state variables, nodes, vectors], and must have zero mean over nodes.
     """
     if topology.is_mean(phase):
         return np.zeros_like  # The input has zero mean.
@@ -79,9 +81,11 @@ def surely_decays(topology: Topology, step: Step) -> bool:
 
     False means that they grow, or decay too slowly to tell.
 
-    Let M be the transition matrix of k periods. For a standard normal x, |M x| < 0.01 ‖M‖₂ has
-    probability at most 1/125, and below 1e-16 for eight independent vectors. So if 100 |M x| < 1
-    for all eight, then ‖M‖₂ < 1, and the spectral radius is at most ‖M‖₂^(1/k).
+    Let M be the matrix that advances these differences by k passes through the topology's mixing
+    matrices. The test draws eight independent standard normal vectors x, and succeeds if all have
+    |M x| < 0.01. If ‖M‖₂ ≥ 1, one vector does so with probability at most 1/125, and all eight with
+    probability below 1e-16. Success therefore indicates that ‖M‖₂ < 1. The spectral radius of one
+    pass is at most ‖M‖₂^(1/k), so it is below one too.
 
     `step` maps a mixing matrix to the transition matrix of the algorithm under test.
     """
@@ -98,9 +102,10 @@ def surely_decays(topology: Topology, step: Step) -> bool:
 
 
 def radius(topology: Topology, step: Step) -> float | None:
-    """Estimates the spectral radius per step by Arnoldi's method, or returns None if that fails.
+    """Estimates the factor by which differences between nodes grow or shrink per training step.
 
-    Power iteration provides the starting vector, because from a random one the method sometimes
+    The factor is a spectral radius, found by Arnoldi's method. Returns None if that method fails.
+    Power iteration provides the starting vector. From a random vector, Arnoldi's method sometimes
     converges to an eigenvalue that is not the largest.
 
     `step` maps a mixing matrix to the transition matrix of the algorithm under test.
@@ -130,8 +135,8 @@ def _start(topology: Topology, step: Step, columns: int) -> np.ndarray:
     """Returns `columns` seeded random starting vectors for power iteration.
 
     They have zero mean over nodes, and the shape [state variables, nodes, columns]. The state
-    variables are the parameters and optimizer buffers of the algorithm whose transition matrix
-    `step` computes.
+    variables are an algorithm's parameters and optimizer buffers. `step` maps a mixing matrix to
+    that algorithm's transition matrix, and is used only to count the state variables.
     """
     parts = len(step(np.zeros((1, 1))))
     X = np.random.default_rng(0).standard_normal((parts, topology.n, columns))

@@ -78,7 +78,7 @@ class Run:
 
     @property
     def model(self) -> Pure:
-        """One node's model, split into its arrays and pure functions."""
+        """One node's model, as pytrees of arrays and the pure functions that use them."""
         return self.objective.pure
 
     @property
@@ -151,7 +151,8 @@ class Run:
         """A warning that Adam's second-moment estimate may be too noisy, or None.
 
         Each node averages squared gradients over about 1 / (1 − β₂) of its own batches. The warning
-        is given if those batches hold too few labels in total.
+        is given if those batches together hold fewer than `FEW` prediction targets, such as one
+        class label per image or one token per text position.
         """
         b2, nodes = self.config.algorithm.b2, self.settings.nodes
         if self.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
@@ -188,7 +189,8 @@ class Run:
         """Lowers the jitted training step for the run's devices.
 
         `phase` is the step's position in the repeating communication schedule. `shape` is the index
-        of the batch shape. Only translation datasets have several, sorted by sentence length.
+        of the batch shape. Only translation datasets have more than one batch shape. Their shapes
+        are numbered in order of sentence length.
         """
         batch = self.abstract_batch(shape)
         return self.train_step().lower(self.abstract_state(), batch, phase=phase)
@@ -196,8 +198,8 @@ class Run:
     def lower_initialization(self) -> dict[str, jax.stages.Lowered]:
         """Lowers the jitted functions that create the initial training state.
 
-        Returns {name: lowered function}. If the model's weights are already initialized, they are
-        simply copied to the devices, and the result has no function for them.
+        Returns {name: lowered function}. Weights that are already initialized only need copying to
+        the devices. In that case, the only function is the optimizer's initializer.
         """
         model, placement, lowered = self.model, self.placement, {}
         if model.initialize is not None:
@@ -244,7 +246,7 @@ class Run:
         )
 
     def with_frozen(self, frozen: PyTree) -> "Run":
-        """Returns a copy of the run with other frozen parameters."""
+        """Returns a copy of the run that has `frozen` as its non-trainable parameters."""
         pure = self.model._replace(frozen=frozen)
         return dataclasses.replace(self, objective=dataclasses.replace(self.objective, pure=pure))
 
@@ -318,7 +320,7 @@ class Run:
     def final_scores(self, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
         """Evaluates the mean model with `Task.scores`, which gives expensive metrics such as BLEU.
 
-        They are computed only once, after training.
+        These metrics are computed only once, after training.
         """
         if self.task.scores is None:
             return {}
@@ -373,13 +375,16 @@ class TrainStep:
     def note(self) -> str | None:
         """A log message on how many simulated nodes run at once, and how much memory they use.
 
-        It applies only if nodes share one device and each is computed by a separate call.
-        Otherwise, and before the first step, it is None.
+        There is a message only if the nodes are simulated on one device node by node, rather than
+        with `jax.vmap`. Otherwise, and before the first step, the value is None.
         """
         return self.lifted.note if isinstance(self.lifted, Simulated) else None
 
     def __call__(self, state: TrainState, batch: data.Batch, *, phase: int) -> Any:
-        """Runs one step, and returns the new state and each node's metrics."""
+        """Runs one step, and returns the new state and each node's metrics.
+
+        `phase` is the step's position in the repeating communication schedule.
+        """
         return self.lifted(state, batch, self._placed, phase=phase)
 
     @functools.cached_property
@@ -415,11 +420,13 @@ def build(
       optimizer: The factory of a custom optimizer, as returned by `own_algorithm`.
       abstract: Whether to use only the shapes of a built-in dataset and model. Such a run can be
         lowered but not trained.
-      devices: The devices for the mesh, which need not be attached if the run is only compiled.
-        Defaults to `jax.devices()`.
+      devices: The devices for the mesh. Defaults to `jax.devices()`. If the run is only compiled,
+        they may describe hardware that this machine does not have.
       lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
-      outer: The factory of a custom outer optimizer for local steps.
-      world: The MPI processes, if there is one per node. Each then builds only its own node.
+      outer: The factory of a custom outer optimizer. As in DiLoCo, that optimizer updates the model
+        when nodes synchronize after several local steps.
+      world: The MPI processes, for a run with one process per node. Each process then builds only
+        its own node.
 
     Raises:
       ConfigError: The config or task is invalid.
@@ -516,8 +523,8 @@ def _task_and_data(
 ) -> tuple[Task, data.Dataset | sources.UserData, Sequence[np.ndarray]]:
     """Returns (task, dataset, indices of each node's training examples) for a run.
 
-    A task bundles the model, loss and data. With `abstract`, a built-in model has only shapes
-    instead of weights. With `lazy`, its weights are initialized later.
+    A task bundles the model, loss and data. Two flags apply to a built-in model: `abstract`
+    replaces the weights with their shapes, and `lazy` postpones initializing the weights.
     """
     if task is None and builtin is not None:
         task = make_task(config, builtin.dataset, abstract=abstract, lazy=lazy)
@@ -542,8 +549,8 @@ def _objective(
     """Returns the task and its `Objective`, which is the model and loss as a pure function.
 
     If `task.model` is a function that builds a model, the returned task holds the built model.
-    `parts` lists each node's example indices, and `nodes` lists the nodes whose data is read to
-    find the batch shapes. With `lazy`, no parameters are placed on devices yet.
+    `parts[i]` holds the indices of node i's training examples. The batch shapes are found by
+    reading the data of the nodes in `nodes`. With `lazy`, no parameters are placed on devices yet.
     """
     batch = settings.batches(dataset, parts, nodes).abstract()
     if isinstance(dataset, sources.UserData):
@@ -565,8 +572,8 @@ def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placemen
         if sizes.devices_per_node > jax.local_device_count():
             raise ConfigError(
                 f"config.mesh.data={sizes.data} × config.mesh.model={sizes.model} devices are "
-                f"needed per process, but found {jax.local_device_count()}; lower them, or on CPU "
-                f"set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
+                f"needed per process, but found {jax.local_device_count()}; lower these two "
+                f"fields, or on CPU set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
             )
         return Placement(1, nodes.make_mesh(1, 1, sizes.data, sizes.model), sizes.batch_axes)
     if settings.lift == "simulate":

@@ -1,7 +1,7 @@
 """Chooses a run's gossip settings for CPUs, GPUs or TPUs.
 
-They cover the splitting of messages into chunks, the overlap of communication with the gradient
-computation, and XLA's compiler options.
+The settings cover the splitting of messages into chunks, the overlap of communication with the
+gradient computation, and XLA's compiler options.
 """
 
 import math
@@ -33,8 +33,8 @@ def make_gossip(
       platform: The platform of the devices, which determines how messages are chunked.
       specs: The parameters' PartitionSpecs over "model", or None if they are not sharded.
       size: The size of the parameters in bytes.
-      scans_layers: Whether the layers run in a loop. XLA cannot start a transfer inside that loop,
-        so the model is sent in one chunk.
+      scans_layers: Whether the model loops over its layers, as with `lax.scan`. XLA cannot start a
+        transfer inside that loop, so such a model is sent in one chunk.
     """
     is_mesh = settings.lift == "mesh"
     hierarchical = is_mesh and settings.mesh.local > 1
@@ -65,11 +65,12 @@ def make_gossip(
 def overlaps_gradient(settings: Settings, platform: str) -> bool:
     """Returns whether the training step gossips the parameters during the gradient computation.
 
-    This is done on platforms such as GPUs, and the result of gossip overwrites the parameters.
+    Overlap needs a mesh of GPUs, and an algorithm whose messages do not depend on the current
+    gradient. The result of gossip overwrites the parameters.
 
-    If gradients are accumulated in a loop over microbatches, each iteration must send one chunk of
-    every parameter array. That is impossible if the parameters are sharded or are sent as "int8",
-    so this function then returns False.
+    Gradient accumulation adds a condition if its loop over microbatches is too long to unroll. Each
+    iteration must then send one chunk of every parameter array. Parameters that are sharded or sent
+    as "int8" cannot be split in this way, so they rule out overlap with such a loop.
     """
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (
@@ -112,7 +113,10 @@ def _max_exchanges(settings: Settings) -> int:
 
 
 def _is_grouped(topology: Topology) -> bool:
-    """Returns whether each set of nodes that exchange models can have its own NCCL group."""
+    """Returns whether XLA can safely use a separate NCCL communicator for each group of nodes.
+
+    A group is a set of nodes that are connected by the transfers of one `ppermute`.
+    """
     return compiler.in_groups(
         [source for source, _ in exchanges]
         for phase, exchanges in enumerate(topology.rounds)

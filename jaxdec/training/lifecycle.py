@@ -48,7 +48,7 @@ class OpenRun:
     `summary` and `records` are filled in when that context manager exits.
 
     Attributes:
-      run: The run. Its frozen parameters are those saved in the workdir, if any.
+      run: The run. If the workdir holds frozen (non-trainable) parameters, the run uses those.
       summary: The summary, which is empty until the run has finished.
       records: The logged metrics.
       checkpoints: The run's checkpoints.
@@ -147,6 +147,8 @@ def _start(
     2. This run's newest checkpoint. Under MPI, the caller provides it in `saved`.
     3. `source`: the checkpoint of another run, named by `config.restore`.
     4. A newly initialized model.
+
+    `folder` is the workdir. `disks` tells which MPI processes share a file system.
     """
     world, console = run.world, console_for(run.world)
     config = run.config

@@ -61,7 +61,8 @@ class Network:
       devices: the number of devices per host. Node i is on host i // devices.
       nics: the number of NICs per host, shared evenly by its devices.
       all_reduce: the all-reduce algorithm: "ring", "tree" (pipelined, like NCCL's double tree), or
-        "hierarchical" (a reduce-scatter within each host first, so each host sends one model).
+        "hierarchical". The last starts with a reduce-scatter within each host, so a host
+        contributes only one model's worth of data to the all-reduce between hosts.
     """
 
     between: Link
@@ -72,7 +73,7 @@ class Network:
 
     @property
     def within(self) -> Link:
-        """The link between devices of one host, which defaults to the link between hosts."""
+        """The link between devices of one host: `self.inside` if set, else `self.between`."""
         return self.inside or self.between
 
     def sum_cost(self, nodes: int, size: float) -> Cost:
@@ -113,9 +114,11 @@ Free = dict[str, np.ndarray]  # the time at which each link is next idle, by kin
 class Round:
     """Models the transfers of one gossip round on a network.
 
-    Messages that a NIC sends together finish together, and later ones queue behind them. Incoming
-    messages queue only where the receiver is the bottleneck, as at the centre of a star. That is
-    the case if a node receives more messages than any one of its neighbours sends.
+    All messages that a NIC sends in one round share its bandwidth, and finish sending at the same
+    time. Messages of a later round wait until then.
+
+    Incoming messages queue only at a node that is a bottleneck, such as the centre of a star. A
+    node is a bottleneck if it receives more messages than its busiest neighbour sends.
 
     Args:
       topology: the communication topology.

@@ -53,14 +53,15 @@ class StoredState:
     Args:
       workdir: The run's workdir.
       step: The step of the checkpoint.
-      folders: The folders that contain a checkpoints/ subfolder: a single one for all nodes, or one
-        per node. By default, they are found in the workdir.
+      folders: Where the nodes were saved: one folder for all nodes, or one folder per node. Each
+        has a checkpoints/ subfolder. By default, the workdir is searched for these folders.
 
     Attributes:
       step: The step of the checkpoint.
       tree: The saved `TrainState`, as nested dicts of `StoredArray`s.
       nodes: The number of saved nodes.
-      weights: Each node's push-sum weight in the mean model, or None for equal weights.
+      weights: How much each node counts when the models are averaged. Only push-sum algorithms such
+        as `sgp` have these weights. None means that all nodes count equally.
     """
 
     def __init__(self, workdir: storage.Path, step: int, folders: Sequence[storage.Path] = ()):
@@ -93,15 +94,18 @@ class StoredState:
         return retried(f"reading {path}", lambda: json.loads(path.read_bytes()))
 
     def verify(self, *, models_only: bool = False) -> None:
-        """Raises `DamagedCheckpointError` if a checksum is wrong."""
+        """Raises `DamagedCheckpointError` if a checksum is wrong.
+
+        With `models_only`, the optimizer state is skipped, except in checkpoints of version 0.1.
+        """
         for folder in dict.fromkeys(self._folders):
             checksums.verify(folder, self.step, models_only=models_only)
 
     def arrays(self, like: PyTree) -> dict[str, Any]:
         """Returns lazy handles to the checkpoint's arrays, keyed by dotted path.
 
-        Paths from earlier jaxdec versions are renamed to match `like`, which is a `TrainState` or a
-        dict of some of its fields.
+        `like` is a `TrainState`, or a dict of some of its fields. If an earlier jaxdec version
+        saved an array under another path, the key is the path that the array has in `like`.
         """
         wanted = migration.named_leaves(like)
         saved = (
@@ -135,8 +139,8 @@ class StoredState:
             raise IndexError(f"node {i} does not exist; the run has {self.nodes} nodes")
         if self._manifest() != self._version:
             raise CheckpointError(
-                f"node {i} is read on demand from {self._paths[0]}, which has been deleted or "
-                "replaced; call jaxdec.load again"
+                f"node {i} cannot be read because its checkpoint {self._paths[0]} was "
+                "deleted or replaced after it was opened; call jaxdec.load again"
             )
         return jax.tree.map(lambda x: row_of(x, i % self.nodes), arrays)
 
@@ -165,7 +169,7 @@ class StoredState:
     def _manifest(self) -> bytes | None:
         """Returns the bytes of Orbax's manifest file, or None if the checkpoint was deleted.
 
-        They differ for every save, so they reveal whether the checkpoint has been replaced.
+        Every save writes a different manifest, so a change shows that the checkpoint was replaced.
         """
         path = self._paths[0] / "state" / "manifest.ocdbt"
         return retried(f"reading {path}", lambda: path.read_bytes() if path.exists() else None)

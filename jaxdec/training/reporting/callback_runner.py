@@ -22,8 +22,8 @@ class CallbackRunner:
     """Runs the callbacks after an evaluation.
 
     Attributes:
-      best: The latest model that a callback such as `KeepBest` selected. It is only set if the run
-        has no workdir in which to save that model.
+      best: The latest model that a callback such as `KeepBest` selected. A run with a workdir saves
+        that model there instead, and does not set this attribute.
     """
 
     def __init__(
@@ -44,7 +44,8 @@ class CallbackRunner:
 
         Args:
           step: The step that was evaluated.
-          mean_model: Computes the mean model's parameters and statistics.
+          mean_model: Returns (parameters, model state such as batch norm statistics), both averaged
+            over nodes.
           any_process: Returns whether a flag is set on any of the processes that make this call.
         """
         run = self._run
