@@ -35,7 +35,9 @@ def da_dmsgd(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform, whose `update` must be called inside a function that runs on every node
+      through `jaxdec.nodes.simulate` or `jaxdec.nodes.on_mesh`. The `phase` argument of `update` is
+      the step number, which selects the mixing matrix.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

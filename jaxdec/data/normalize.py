@@ -19,9 +19,10 @@ _FEW_COLUMNS = 4
 class Normalizer:
     """Converts all training and test data of one run to pytrees of NumPy arrays.
 
-    Mappings become dicts, tuples and other pytree nodes keep their type, and columns that are not
-    numeric are dropped. Depending on its contents, a list is either stacked into one array or, like
-    `[inputs, labels]`, kept as separate columns.
+    Mappings become dicts. Tuples and other pytree nodes keep their type. Non-numeric columns are
+    dropped. A list of examples is stacked into one array, but a list of columns, such as
+    `[inputs, labels]`, stays a list. The two are told apart by the number, types and shapes of
+    their items.
 
     Args:
       report: called once with each distinct message for the user.
@@ -124,7 +125,9 @@ class Normalizer:
             self.check_integers(*self._unchecked.pop(0))
 
     def check_integers(self, batch: PyTree, name: str) -> PyTree:
-        """Checks that the integers that the loss reads fit 32 bits, and returns `batch` unchanged.
+        """Checks that integer columns used by the loss fit in 32 bits.
+
+        Returns `batch` unchanged. `name` is the batch's data source, such as "train" or "test".
 
         Raises:
           ConfigError: the loss reads a column with an integer that does not fit 32 bits.
@@ -138,7 +141,7 @@ class Normalizer:
             if column in self._columns_read(batch, not name.startswith("test")):
                 raise ConfigError(
                     f"{name}{column} has the integer {value}, which does not fit 32 bits, and the "
-                    "loss reads it; rescale or renumber the column, or set JAX_ENABLE_X64=1"
+                    "loss uses this column; rescale or renumber it, or set JAX_ENABLE_X64=1"
                 )
             self._unread.add((name, column))
         return batch

@@ -71,8 +71,8 @@ class OwnBatches:
             if len({_signature(batch) for batch in unstacked}) > 1:
                 shapes = sorted(set(map(format_shapes, unstacked)))
                 raise ConfigError(
-                    f"train=each_node(...) has batches of {' and of '.join(shapes)} at step "
-                    f"{step}, but all nodes need the same shapes; pad them to one shape, or use "
+                    f"train=each_node(...) gave the nodes batches of different shapes at step "
+                    f"{step}: {' versus '.join(shapes)}; pad them to one shape, or use "
                     "one iterator for all nodes"
                 )
             yield jax.tree.map(lambda *x: np.concatenate(x), *batches)
@@ -129,7 +129,7 @@ class UserData:
 
     @property
     def test(self) -> Examples | list[Batch] | None:
-        """The test set that the user passed without giving it a name, or None if there is none."""
+        """The test set passed as `test=data` rather than as `test={name: data}`, or None."""
         return self.test_sets.get("")
 
     def add_test(self, test: Any, train_batch: Batch | None = None, name: str = "") -> None:
@@ -173,7 +173,10 @@ class UserData:
         return self._own[node]
 
     def named_sources(self, nodes: Sequence[int], batch_size: int) -> dict[str, Any]:
-        """Returns {name: source} for the training data of `nodes` and for the test data."""
+        """Returns {name: source} for the training data of `nodes` and for the test data.
+
+        The names are labels such as "train", "train(3)" for node 3's own data, and "test".
+        """
         if isinstance(self._source, EachNode):
             train = {
                 f"train({i})": self._own.get(i) or self.source_of(i, batch_size) for i in nodes

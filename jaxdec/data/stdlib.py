@@ -1,6 +1,7 @@
 """A byte-level text corpus made from Python's standard library, which needs no download.
 
-The corpus depends on the Python version; metadata.json records the version and the hashes.
+The corpus depends on the Python version; metadata.json records that version and the SHA-256 hash of
+each split.
 """
 
 import itertools
@@ -35,7 +36,9 @@ SKIPPED = {
 
 
 def source_paths(folder: pathlib.Path) -> dict[str, pathlib.Path]:
-    """Returns the non-empty Python files in `folder` by relative path, except those in `SKIPPED`.
+    """Returns {relative path: path} for the non-empty Python files under `folder`.
+
+    Subfolders whose names are in `SKIPPED` are ignored.
 
     Python's own build settings (_sysconfigdata) are left out: they differ between machines.
     """
@@ -78,7 +81,10 @@ def divide(sizes: np.ndarray) -> np.ndarray:
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Writes the corpus below `data_dir`, from this Python's library or from `source`.
+    """Builds a byte-level text dataset, and writes it to a subfolder of `data_dir`.
+
+    The text comes from the folder `source`. If `source` is None, it comes from the standard library
+    of the running Python interpreter.
 
     If `source` has both text files and Python files, only the kind with more bytes in total is
     used.
@@ -92,8 +98,8 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     if not test.any():
         raise DataError(
             f"stdlib: {source} holds {len(code)} Python files and {len(prose)} .txt or .jsonl "
-            f"files, too little to keep {TEST_SHARE:.0%} of the bytes for test; set --source to a "
-            "folder with more text"
+            f"files, too few to hold out {TEST_SHARE:.0%} of the text as a test set; set --source "
+            "to a folder with more text"
         )
     with prepared.atomic_folder(data_dir / FOLDER) as folder:
         tokens.write(
@@ -114,13 +120,13 @@ def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
     before = json.loads((data_dir / FOLDER / tokens.METADATA).read_text())["source"]
     if pathlib.Path(before).expanduser().resolve() != source.expanduser().resolve():
         raise DataError(
-            f"--source={source}: {data_dir / FOLDER} already holds the corpus of {before}; remove "
-            "it, or use another --data_dir"
+            f"--source={source}: {data_dir / FOLDER} already holds the corpus of another source, "
+            f"{before}; remove {data_dir / FOLDER}, or use another --data_dir"
         )
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
-    """Describes the prepared splits, or returns None if the dataset is not prepared."""
+    """Returns the name and size of each split on disk, or None if `prepare` has not run."""
     return tokens.splits("stdlib", data_dir / FOLDER, data_dir)
 
 

@@ -1,4 +1,7 @@
-"""The state and gradient function of a single node, shared by the host and async engines."""
+"""The state and gradient function of a single node.
+
+The training loops for `engine="host"` and `engine="async"` both use them.
+"""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -40,7 +43,7 @@ def stacked(models: Sequence[Model], step: int) -> TrainState:
 def host_state(model: Model, step: int, *, copy: bool = False) -> TrainState:
     """Returns one node's state in host memory, with a node axis of length 1.
 
-    Without `copy`, the arrays may share the memory of a CPU device.
+    If `copy` is false and `model` is on a CPU device, the result may be a view of its buffers.
     """
 
     def leaf(x: jax.Array) -> Any:
@@ -118,8 +121,8 @@ def replicate_outputs(tree: PyTree, each: int) -> PyTree:
     `each` is the number of devices per node.
 
     The constraint makes the gradient function itself average the gradients over those devices.
-    Updating the model then needs no collectives, so another thread can safely do it at the same
-    time.
+    Updating the model then needs no collectives, so one thread can safely update the model while
+    another computes a gradient.
     """
     if each == 1:
         return tree

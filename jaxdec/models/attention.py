@@ -88,6 +88,9 @@ def attend(
 ) -> jax.Array:
     """Computes softmax(q kᵀ / √D) v for each head, with the softmax in float32.
 
+    In the shapes, B is the batch size, Q the number of queries, K the number of keys, H the number
+    of heads and D the head size.
+
     Args:
       q_BxQxHxD: queries.
       k_BxKxHxD: keys.
@@ -114,7 +117,9 @@ def attend(
 
 
 def dropout_key(drop: nnx.Dropout, rngs: nnx.Rngs | jax.Array | None) -> jax.Array | None:
-    """Returns the dropout key for one forward pass, or None if `rngs` is None.
+    """Returns the dropout key for one forward pass.
+
+    If dropout is inactive, `rngs` may be None, and the result is then None.
 
     Raises:
       ValueError: dropout is active, but `rngs` is None.

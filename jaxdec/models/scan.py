@@ -16,8 +16,8 @@ class LayerStack(nnx.Module):
     and sharding rules, which go by rank, still recognize them as biases and scales.
 
     Args:
-      make_layer: builds one layer from `rngs=`. A layer maps (x, key) to an array like x, and all
-        its state must be parameters of rank one or more.
+      make_layer: builds one layer when called as `make_layer(rngs=...)`. A layer maps an input x
+        and a dropout key to an array like x. All its state must be parameters of rank one or more.
       count: the number of layers.
       remat: whether to use gradient checkpointing on each layer.
       rngs: the random streams for initialization.

@@ -28,22 +28,26 @@ def specs(
 ) -> PyTree:
     """Returns the PartitionSpec of each parameter over the mesh axis "model".
 
-    "fsdp" shards each parameter of rank two or more along its longest divisible axis. The compiler
-    gathers it where it is used, and the batch is also split across the devices. "tensor" shards the
-    axes given by the model's `split_axes` method, as in Megatron-LM (arXiv 1909.08053). All other
-    parameters are replicated.
+    The style "fsdp" shards each parameter of rank two or more along the longest axis whose size is
+    divisible by `devices`. A Flax partitioning annotation can override this choice. The compiler
+    gathers each parameter where it is used. The batch is also split across the devices.
 
-    Flax annotations choose the axis for "fsdp", and for "tensor" if there is no `split_axes`.
+    The style "tensor" is tensor parallelism, as in Megatron-LM (arXiv 1909.08053). The model's
+    `split_axes` method chooses the axes to shard. If the model has no such method, its Flax
+    annotations choose them.
+
+    In both styles, all remaining parameters are replicated.
 
     Args:
       model: the model, which may be abstract.
       params: its parameters, or their shapes.
       devices: the size of the mesh axis.
-      style: one of `STYLES`.
+      style: "fsdp" or "tensor".
       annotations: the model's partitioning annotations, by parameter name.
 
     Raises:
-      ValueError: for "tensor", the model marks nothing to shard, or an axis is not divisible.
+      ValueError: for "tensor", the model marks nothing to shard, or the size of a chosen axis is
+        not divisible by `devices`.
 
     >>> from jaxdec.models import Mlp, functional
     >>> model = Mlp((4,), 3, hidden=(8,), rngs=nnx.Rngs(0))
@@ -77,7 +81,8 @@ def specs(
         if axes and x.shape[axes[0]] % devices:
             raise ValueError(
                 f"axis {axes[0]} of {name} has {x.shape[axes[0]]} entries, which do not divide "
-                f"over {devices} devices; pad it to a multiple, or use style='fsdp'"
+                f"evenly over {devices} devices; pad the axis to a multiple of {devices}, or use "
+                "style='fsdp'"
             )
         return _split(axes[0]) if axes else PartitionSpec()
 
@@ -100,7 +105,7 @@ def _annotated_axes(annotation: Annotation, style: str) -> list[int]:
 def shard_locally(tree: PyTree, devices: int) -> PyTree:
     """Shards host arrays as in FSDP, over at most `devices` devices of this process.
 
-    The result can be used without the other processes.
+    All shards are local, so computing with the result needs no other process.
     """
     local = jax.local_devices()[:devices]
     if len(local) == 1:
@@ -115,8 +120,9 @@ def state_specs(state: PyTree, params: PyTree, param_specs: PyTree, devices: int
     """Returns the PartitionSpec of each array of an optimizer's state.
 
     An array is split like a parameter if it has that parameter's shape, and its pytree path ends
-    with that parameter's path. Other large arrays, such as the history of L-BFGS, are split over
-    `devices` along their longest divisible axis.
+    with that parameter's path. Any other array with at least 4096 entries, such as the history of
+    L-BFGS, is split along the longest axis whose size is divisible by `devices`. The rest are
+    replicated.
     """
     pairs = zip(by_name(params).items(), jax.tree.leaves(param_specs), strict=True)
     known = {(name, x.shape): spec for (name, x), spec in pairs}

@@ -36,8 +36,9 @@ def norm(topology: Topology) -> float:
 def disagreement(topology: Topology) -> list[np.ndarray]:
     """Returns the mixing matrices restricted to vectors with zero mean over nodes.
 
-    The matrices are block-diagonalized. The result lists the diagonal blocks in arrays of shape
-    [blocks, period, b, b], where b is the block size.
+    The matrices are block-diagonalized. The result is a list of arrays, each of which stacks
+    diagonal blocks of one size b. An array has the shape [blocks, period, b, b], where `period` is
+    the number of steps after which the matrices repeat.
 
     Raises:
       ValueError: If the graph is too large and has no rotational symmetry.
@@ -65,7 +66,8 @@ def disagreement(topology: Topology) -> list[np.ndarray]:
 def product(matrices: np.ndarray) -> np.ndarray:
     """Multiplies a sequence of block-diagonal matrices, block by block.
 
-    `matrices` has the shape [blocks, steps, b, b] for block size b, and the result [blocks, b, b].
+    `matrices` has the shape [blocks, steps, b, b] for block size b, and the result has the shape
+    [blocks, b, b]. Each step's matrix multiplies the earlier ones from the left.
     """
     phases = np.moveaxis(matrices, 1, 0)
     return functools.reduce(lambda product, matrix: matrix @ product, phases[1:], phases[0].copy())

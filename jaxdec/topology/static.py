@@ -30,10 +30,14 @@ def at_least(name: str, value: int, least: int, field: str = "n") -> None:
 
 
 def power_of_two(name: str, n: int, remedy: str = "base_k") -> int:
-    """Returns log₂ n, or raises a ValueError that suggests `remedy` if n is not a power of two."""
+    """Returns log₂ n, or raises ValueError unless n is a power of two and at least 2.
+
+    The message names the requested topology (`name`), and suggests another one (`remedy`).
+    """
     if n < 2 or n & (n - 1):
         raise ValueError(
-            f"topology {name}: n={n} must be a power of two, at least 2; for any n use {remedy}"
+            f"topology {name}: n={n} must be a power of two, at least 2; for any n use {remedy} "
+            "as the topology"
         )
     return n.bit_length() - 1
 
@@ -73,6 +77,9 @@ def isolated(n: int) -> Topology:
       ValueError: If `n` is less than 1.
 
     Examples:
+      `rounds` lists the transfers at each step of the repeating schedule. Here the schedule has one
+      step, with no transfers:
+
       >>> from jaxdec.topology import isolated
       >>> isolated(2).rounds
       ((),)
@@ -108,8 +115,8 @@ def _mesh_2d(name: str, n: int, rows: int | None, wrap: bool) -> Topology:
         rows = max(r for r in range(1, int(n**0.5) + 1) if n % r == 0)
     if rows < 2 or n % rows or n // rows < 2:
         raise ValueError(
-            f"topology {name}: n={n} nodes cannot be arranged in {rows} rows with both sides "
-            "at least 2; choose n = rows × columns, or use ring"
+            f"topology {name}: n={n} nodes cannot be arranged in {rows} rows to form a full grid "
+            "of at least 2 × 2; choose n = rows × columns, or use ring"
         )
     columns = n // rows
     adjacency = np.zeros((n, n), bool)
@@ -213,7 +220,9 @@ def hypercube(n: int) -> Topology:
 
 
 def exponential(n: int) -> Topology:
-    """Creates a graph in which node i receives from nodes i − 2^k for all k < ⌈log₂ n⌉.
+    """Creates a graph in which node i receives from nodes i − 2^k for 0 ≤ k < ⌈log₂ n⌉.
+
+    Node indices are taken modulo n.
 
     Args:
       n: The number of nodes.
@@ -235,7 +244,9 @@ def exponential(n: int) -> Topology:
 
 
 def symmetric_exponential(n: int) -> Topology:
-    """Creates a graph that connects node i to nodes i ± 2^k for all k < ⌈log₂ n⌉.
+    """Creates a graph that connects node i to nodes i ± 2^k for 0 ≤ k < ⌈log₂ n⌉.
+
+    Node indices are taken modulo n.
 
     Args:
       n: The number of nodes.
@@ -323,7 +334,8 @@ def complete_bipartite(n: int) -> Topology:
 def odd_hops(n: int) -> Topology:
     """Creates a ring with shortcuts at distances 3, 5, 9, …, 1 + 2^i, for asynchronous training.
 
-    The graph is from the AD-PSGD paper (arXiv 1710.06952).
+    The graph is from the AD-PSGD paper (arXiv 1710.06952). Shortcuts go both ways around the ring.
+    With 16 nodes, for example, the distance 9 connects node 0 to nodes 9 and 16 − 9 = 7.
 
     Args:
       n: The number of nodes.

@@ -32,7 +32,7 @@ class Evaluation:
       batches: The test batches, which are iterated once per evaluation, or a dict with the batches
         of each named test set.
       recalibration: Training batches without a node axis, on which the mean model updates its batch
-        statistics. If empty, it uses the mean of the nodes' statistics.
+        statistics. If there are no batches, the nodes' statistics are only averaged.
       specs: The PartitionSpecs of the parameters within a node. They also apply to the mean model.
       frozen_specs: The PartitionSpecs of the frozen parameters.
     """
@@ -61,10 +61,10 @@ class Evaluation:
             return objective(params, statistics, frozen, batch, key, train=False)[1]
 
         def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
-            """Computes one node's test metrics, with collectives over "node" limited to that node.
+            """Computes one node's test metrics as if it were the only node.
 
             Each node evaluates a different batch here, so collectives in the model must not combine
-            values across nodes.
+            values across nodes. The model therefore sees a "node" axis of size 1.
             """
             alone = jax.vmap(lambda: scores(*arguments), axis_name="node", axis_size=1)
             return jax.tree.map(lambda x: x[0], alone())
@@ -132,6 +132,8 @@ class Evaluation:
     ) -> dict[str, np.ndarray]:
         """Evaluates parameters and batch statistics that are stacked over nodes, at `step`.
 
+        `weights` has each node's weight in the mean model, or is None for equal weights.
+
         Returns:
           "eval/NAME" for each metric of the mean model, "eval/NAME_nodes" with one value per node,
             and "consensus_distance". Metrics of a named test set begin with "eval/SET/".
@@ -193,8 +195,8 @@ class Evaluation:
     ) -> dict[str, np.ndarray]:
         """Averages each metric over the test batches.
 
-        `scores` holds each batch's metrics, and `rows` its number of examples. A batch is weighted
-        by that number, unless the loss reports a metric named "weight" to use instead.
+        Batch i has the metrics `scores[i]` and contains `rows[i]` examples. Its weight in the
+        average is `rows[i]`, or its metric named "weight" if the loss reports one.
         """
         every = [
             {name: self._placement.fetch(x).astype(np.float64) for name, x in each.items()}

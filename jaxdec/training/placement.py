@@ -28,12 +28,15 @@ class Placement:
     Attributes:
       n: The number of nodes.
       mesh: A mesh from `nodes.make_mesh`, or None to simulate all nodes on one device.
-      batch_axes: The mesh axes over which a node's batch is split. Absent axes are ignored.
-      compiler_options: The XLA options for the per-node functions that the method `lift` compiles.
+      batch_axes: The mesh axes over which a node's batch is split. Names that are not in `mesh` are
+        ignored.
+      compiler_options: The XLA options with which the `lift` method compiles functions.
       vmapped: Whether nodes on one device run under `jax.vmap` or in turn. None chooses
         automatically.
 
     Examples:
+      Give each of four nodes a number, double it on every node, and copy the results to the host:
+
       >>> placement = Placement(4)
       >>> placement.fetch(placement.lift(lambda x: 2 * x)(placement.put(np.arange(4)))).tolist()
       [0, 2, 4, 6]
@@ -46,7 +49,10 @@ class Placement:
     vmapped: bool | None = None
 
     def lift(self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any) -> Lifted:
-        """Maps a per-node function over all nodes, with `nodes.simulate` or `nodes.on_mesh`."""
+        """Turns `f`, a function of one node's arrays, into a function that runs on all nodes.
+
+        It uses `nodes.on_mesh` if there is a mesh, and `nodes.simulate` otherwise.
+        """
         options = self.compiler_options
         if self.mesh is None:
             return nodes.simulate(f, vmapped=self.vmapped, compiler_options=options, **kwargs)
@@ -86,7 +92,7 @@ class Placement:
 
     @functools.cached_property
     def own(self) -> tuple[int, ...]:
-        """The indices of the nodes that run on this process's devices, whose batches it loads."""
+        """The indices of the nodes that this process trains and loads batches for."""
         if self.mesh is None:
             return tuple(range(self.n))
         by_node = self.mesh.devices.reshape(self.n, -1)
@@ -97,9 +103,9 @@ class Placement:
         """Copies host arrays with a leading node axis to the devices of this process.
 
         Args:
-          tree: Arrays of shape [n, ...], identical on all processes.
-          specs: The PartitionSpecs of the trailing axes over the mesh axis "model", as a prefix
-            tree.
+          tree: Arrays of shape [nodes, ...], identical on all processes.
+          specs: PartitionSpecs that shard each node's slice over the mesh axis "model". They omit
+            the node axis. One spec may cover a whole subtree of `tree`.
         """
         whole = tuple(range(self.n))
         return self._map(lambda x, sharding: self._put(np.asarray(x), whole, sharding), tree, specs)
@@ -133,7 +139,7 @@ class Placement:
         return self.put(stacked, specs)
 
     def abstract(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
-        """Returns sharded `ShapeDtypeStruct`s for one node's arrays, with a node axis prepended."""
+        """Returns sharded `ShapeDtypeStruct`s of shape [nodes, ...], given one node's arrays."""
         return self.abstract_stacked(self._stacked_shapes(tree), specs)
 
     def abstract_stacked(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:

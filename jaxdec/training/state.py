@@ -13,7 +13,8 @@ from jaxdec.models.adapters.base import by_name
 class TrainState:
     """The arrays that a training step updates.
 
-    `step` is replicated, and all other leaves have a leading node axis, as `AXES` specifies.
+    `step` is replicated, and all other leaves have a leading node axis. The module constant `AXES`
+    describes this layout in the form of `jax.vmap`'s `in_axes`.
     """
 
     step: jax.Array  # The number of completed steps, an int32 scalar.
@@ -31,7 +32,10 @@ class TrainState:
 
 
 def push_weights(opt_state: PyTree) -> Any:
-    """Returns the push-sum weights in a live or saved optimizer state, or None if it has none."""
+    """Returns the push-sum weights in an optimizer state, or None if it has none.
+
+    The state may come from a running optimizer or from a checkpoint.
+    """
     return next(
         (x for name, x in by_name(opt_state).items() if name.endswith("inner.push_weight")), None
     )

@@ -33,8 +33,8 @@ def work_of(equation: core.JaxprEqn, flops_a_byte: float = 0) -> float:
 
     Args:
       equation: A jaxpr equation. Nested equations are included.
-      flops_a_byte: A product counts as at least this many FLOPs per byte that it reads or writes.
-        This models products that are limited by memory bandwidth.
+      flops_a_byte: Accounts for limited memory bandwidth. The cost of each operation is the larger
+        of its FLOPs and `flops_a_byte` times the bytes that it reads and writes.
     """
     name, params = equation.primitive.name, equation.params
     operands: list[Any] = [v.aval for v in equation.invars]

@@ -31,6 +31,7 @@ def heartbeat_timeout(usual: float) -> float:
     """Returns the seconds without a heartbeat after which a process is considered dead.
 
     `usual` is the typical number of seconds that the process needs to swap models with a neighbour.
+    The timeout is 10 times `usual`, clipped to between 3 and 60 seconds.
 
     A process sends no heartbeat while it copies a model, so larger models need longer timeouts.
 
@@ -44,9 +45,9 @@ class Counts(Iterator[int]):
     """Tracks how many gradients each worker has applied, as far as this process knows.
 
     Neighbours share their counts whenever they average their models. A worker stops once the counts
-    that it knows add up to `total`, the number of gradients to train for. Its counts of other
-    workers may be out of date, so a run applies slightly more than `total`. The class implements
-    `worker.Counter`.
+    that it knows add up to `total`, the number of gradients to train for. A worker learns of the
+    others' progress with a delay, so a run applies slightly more than `total` gradients. The class
+    implements the `worker.Counter` protocol.
     """
 
     def __init__(self, worker: int, total: int, first: Sequence[int]):
@@ -81,7 +82,7 @@ class Counts(Iterator[int]):
                 self._known[worker] = max(self._known[worker], count)
 
     def close(self) -> None:
-        """Exhausts this iterator, so that the worker starts no further gradient computation."""
+        """Sets the number of gradients to train for to 0, so that the worker starts no more."""
         self._total = 0
 
 
@@ -100,14 +101,15 @@ class MpiEndpoint:
 
     The initiating worker sends a small header, its neighbour replies with another, and then both
     send their models at the same time. A worker declines a request if it is waiting for a reply
-    itself, or if the two disagree on which workers are lost. Even then, each updates its gradient
-    counts and its list of lost workers from the other's header.
+    itself, or if the two disagree on which workers are lost (dead or unresponsive). Both workers
+    update `counts` and `group` from the header that they receive, even if the request is declined.
 
     Args:
       world: The MPI processes.
       group: The workers. The endpoint removes those that are lost.
-      counts: The gradient counts, which are sent in the headers and updated from them.
-      params: Encoded parameters with the shapes, dtypes and sharding of those that will be sent.
+      counts: How many gradients each worker has applied. Every header carries these numbers.
+      params: An example of the parameters as they are sent, after any compression. Only the shapes,
+        dtypes and sharding are used.
       warn: Called with a warning text when a worker is lost.
     """
 
@@ -137,14 +139,14 @@ class MpiEndpoint:
         return 2 * MAX_SLEEP
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
-        """Sends `params` to the neighbour `peer`, and returns its parameters and its `cut`.
+        """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
 
         Returns None if the peer declines. `exchange` is the ID of this exchange.
 
-        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
-        its model. If one of the two workers has a lower number, it makes the missing copy before
-        they average. A checkpoint thus never holds one model from before the averaging and the
-        other from after it.
+        Every worker takes a snapshot of its model for each checkpoint or evaluation. `cut` is the
+        sequence number of this worker's latest snapshot. The worker with the lower number takes its
+        own snapshot to catch up before the two average. A checkpoint thus never mixes models
+        from before and after this averaging.
         """
 
         def take_reply() -> tuple[int, Any] | None:
@@ -173,10 +175,10 @@ class MpiEndpoint:
 
         `exchange` is the ID of the request.
 
-        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
-        its model. If one of the two workers has a lower number, it makes the missing copy before
-        they average. A checkpoint thus never holds one model from before the averaging and the
-        other from after it.
+        Every worker takes a snapshot of its model for each checkpoint or evaluation. `cut` is the
+        sequence number of this worker's latest snapshot. The worker with the lower number takes its
+        own snapshot to catch up before the two average. A checkpoint thus never mixes models
+        from before and after this averaging.
         """
         self._send_header(peer, REPLY, exchange, cut)
         return self._swap(peer, params)
@@ -204,7 +206,8 @@ class MpiEndpoint:
     def _read_header(self, fields: list[Any]) -> Header:
         """Parses the `Header` that a neighbour sent before a model exchange, and returns it.
 
-        This process also adopts the header's newer gradient counts and its list of lost workers.
+        The header says how many gradients each worker has applied, and which workers have failed.
+        This process updates its own records of both.
         """
         header = Header(*fields)
         self._counts.merge(header.counts)
@@ -253,11 +256,11 @@ class Request:
         self.exchange, self.cut = header.exchange, header.cut
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends `params` to the neighbour that asked to average, and returns its parameters.
+        """Sends `params` to the requesting neighbour, and returns that neighbour's parameters.
 
-        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
-        its model. If one of the two workers has a lower number, it makes the missing copy before
-        they average. A checkpoint thus never holds one model from before the averaging and the
-        other from after it.
+        Every worker takes a snapshot of its model for each checkpoint or evaluation. `cut` is the
+        sequence number of this worker's latest snapshot. The worker with the lower number takes its
+        own snapshot to catch up before the two average. A checkpoint thus never mixes models
+        from before and after this averaging.
         """
         return self._endpoint.accept(self._source, self.exchange, params, cut)

@@ -26,8 +26,9 @@ DEADLINE = 60.0
 def train(session: RunContext, world: World | None = None) -> dict[str, Any] | None:
     """Trains with asynchronous workers, and returns throughput and staleness statistics.
 
-    The run computes `steps` × `nodes` gradients in total, each on whichever worker is free. The
-    workers are the MPI processes of `world`, or threads of this process if it is None.
+    The run computes `config.steps` × `config.nodes` gradients in total, each on whichever worker is
+    free. The workers are the MPI processes of `world`. If `world` is None, they are threads of this
+    process.
     """
     if world is not None:
         return processes.train(session, world)
@@ -70,12 +71,14 @@ def train(session: RunContext, world: World | None = None) -> dict[str, Any] | N
 
 
 class Rejoining:
-    """A `Worker.rejoin` callback that restarts a failed worker from a neighbour's model.
+    """Restarts a failed worker from a neighbour's model.
+
+    The worker holds this object as its `rejoin` callback, and calls it with the error.
 
     Args:
       worker: The index of the worker.
       group: All workers.
-      replicas: The replica of every worker.
+      replicas: Each worker's model and optimizer state.
       warn: Called with a message at each restart.
     """
 

@@ -1,8 +1,12 @@
-"""Compiles a config for a target platform, and reports overlap, step time and memory.
+"""Compiles a config for a target platform, and reports the expected performance.
+
+The report covers step time, memory, and how much communication overlaps with computation.
 
 Run: jaxdec audit --config=configs/NAME.py --target=cuda:h100:2x8
 
-Targets: cuda:h100|a100:HOSTSxDEVICES, tpu:v5e|v5p|v6e:AxB[xC], cpu:DEVICES.
+A GPU target is cuda:KIND:HOSTSxDEVICES, where KIND is h100 or a100 and DEVICES is per host. A TPU
+target is tpu:KIND:SHAPE, where KIND is v5e, v5p or v6e and SHAPE is the slice shape, AxB or AxBxC.
+A CPU target is cpu:DEVICES.
 """
 
 import dataclasses

@@ -1,6 +1,8 @@
 """Calls `jaxdec.initialize` and then runs the user's script, in each process of `jaxdec launch`.
 
 Usage: python -m jaxdec.tools.launch.runner ENGINE SCRIPT ARGUMENTS
+
+ENGINE names the training loop, as `config.engine` does. It is passed to `jaxdec.initialize`.
 """
 
 import os

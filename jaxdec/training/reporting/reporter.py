@@ -43,15 +43,15 @@ class Reporter:
     """Logs, evaluates and checkpoints a run.
 
     Args:
-      session: The run and its outputs.
-      evaluation: The evaluator to use in place of the run's own.
+      session: The run's setup, initial state, log and checkpoints.
+      evaluation: Computes the test metrics. The default is `session.run.evaluation()`.
 
     Attributes:
-      is_stopped: Whether a callback has ended the run. Its last state is already saved.
+      is_stopped: Whether a callback has ended the run. If so, the final state has been saved.
       step: The number of completed steps.
-      due: The actions that are due after the latest step.
+      due: Whether logging, evaluation and checkpointing are due after the latest step.
       saved: The step of the latest checkpoint.
-      clock: Measures throughput. Engines pause it while they are not training.
+      clock: Measures throughput. The training loop pauses it while doing other work.
       window: The training metrics that have not been logged yet.
     """
 
@@ -86,12 +86,12 @@ class Reporter:
             self.window.clear()
 
     def keep(self, state: TrainState, sent: float, stops: bool) -> None:
-        """Saves and evaluates `state` if either is due at this step.
+        """Saves `state` if a checkpoint is due, and evaluates it if an evaluation is due.
 
         `stops` means that the run is ending early, in which case the state is always saved.
 
         Saving comes first, so that a failed evaluation loses nothing. `sent` is the number of bytes
-        that a node sends per step.
+        that a node sends per step. The log records the total so far, `sent * self.step`.
         """
         if self.due.saves or stops:
             self.save(self.step, state, self.window.entries())

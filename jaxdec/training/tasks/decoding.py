@@ -33,11 +33,16 @@ def beam_search(
 ) -> tuple[jax.Array, jax.Array]:
     """Searches for the sequence with the highest score, log p(sequence) / ((5 + tokens) / 6)^α.
 
-    A sequence ends with END, which counts as a token and is forced at the length limit. Each step
-    ranks the 2K best continuations of the K beams. A finished one among the top K is kept if it has
-    the best score so far, and the K best unfinished ones continue. The search stops when K have
-    finished or no beam can beat the best. One beam gives greedy decoding. This is the search of
-    GNMT (arXiv 1609.08144) without the coverage penalty.
+    B sequences are decoded at once, each with K beams. In the score, `tokens` is the length of the
+    sequence, including the end token END (ID 3). END is forced at the length limit.
+
+    Each step ranks the 2K most probable continuations of the beams. Those that end with END and
+    rank in the top K count as finished. The finished sequence with the best score so far is kept.
+    The K best continuations without END become the new beams. The search stops when K sequences
+    have finished, or when no beam can beat the best finished sequence.
+
+    K = 1 gives greedy decoding. This is the search of GNMT (arXiv 1609.08144) without the coverage
+    penalty.
 
     Args:
       step: A function `(token, position, cache) -> (logits, cache)`. Logits may be unnormalized.
@@ -48,9 +53,11 @@ def beam_search(
       alpha: The exponent α ≥ 0 of the length penalty. Larger values favour longer sequences.
 
     Returns:
-      The tokens [B, length], padded with PAD after END, and their scores [B].
+      The tokens [B, length], padded with PAD (ID 0) after END, and their scores [B].
 
     Examples:
+      At every step, END has probability 0.4 and token 4 has 0.6. Ending at once scores best:
+
       >>> logits = jnp.log(jnp.array([[0.0, 0.0, 0.0, 0.4, 0.6]]))  # END, or token 4
       >>> step = lambda token, position, cache: (jnp.repeat(logits, 2, axis=0), cache)
       >>> limits = jnp.array([3])
@@ -123,6 +130,8 @@ def beam_search(
 
 def searcher(model: Transformer, beam: int = 4, alpha: float = 0.6, extra: int = 50) -> Search:
     """Returns a jitted beam search, `(params, source_BxS) -> (tokens_BxT, scores_B)`.
+
+    B is the batch size, S the source length and T the maximum length of a translation.
 
     Args:
       model: The model, which may be abstract because only its structure is used. Dropout is off.
