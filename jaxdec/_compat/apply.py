@@ -1,7 +1,8 @@
 """Training steps and evaluation with the API of jaxdec 0.1, which took an `apply` function.
 
-`apply(params, statistics, inputs, key=)` comes from `models.functional`. These adapters call
-`jaxdec.training.step`, which accepts any loss.
+`apply(params, statistics, inputs, key=key)` is a model's forward pass, as created by
+`models.functional`. `statistics` are the batch statistics. The functions here wrap those of
+`jaxdec.training.step`, which accept any loss.
 """
 
 import functools
@@ -93,10 +94,12 @@ def make_gradient_beside(
 ) -> Callable[..., Any]:
     """Returns a function that computes a classifier's gradient while it gossips the parameters.
 
-    The function maps `(params, statistics, batch, key, mix)` to `((loss, accuracy, gradient),
-    statistics, mixed_params)`, where `mix` performs the gossip. The batch is split into
-    `accumulate` microbatches. `spread` is a function that rewrites the loop over them, so that
-    communication alternates with computation.
+    The returned function maps `(params, statistics, batch, key, mix)` to
+    `((loss, accuracy, gradient), statistics, mixed_params)`. `statistics` are the model's batch
+    statistics. `mix` is the function that gossips the parameters, and `mixed_params` is its result.
+
+    Each batch is split into `accumulate` microbatches. The function `spread` transforms the
+    gradient accumulation loop so that communication alternates with computation.
     """
     gradient = step.make_gradient(
         objective_of(apply, label_smoothing, dtypes), accumulate=accumulate, interleave=spread
@@ -118,7 +121,10 @@ def make_node_step(
     label_smoothing: float = 0.0,
     **settings: Any,
 ) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
-    """Returns one node's training step, `(state, batch, phase=) -> (state, metrics)`.
+    """Returns one node's training step for the classifier `apply`.
+
+    The step maps `(state, batch)` to `(state, metrics)`. It also takes the keyword argument
+    `phase`, the step number that selects the mixing matrix.
 
     `settings` are passed to `step.make_node_step`.
     """
@@ -139,10 +145,11 @@ def make_node_step_beside(
 ) -> Callable[..., tuple[TrainState, dict[str, jax.Array]]]:
     """Returns one node's training step, in which gossip overlaps the gradient computation.
 
-    `on_mixed=True` declares that the optimizer needs only the averaged parameters, so the
-    parameters from before gossip can be freed. Each batch is split into `accumulate` microbatches.
-    `spread` is a function that rewrites the loop over them, so that communication alternates with
-    computation.
+    Pass `on_mixed=True` if the optimizer reads the parameters only after they have been averaged
+    with the neighbours. The unaveraged parameters can then be freed.
+
+    Each batch is split into `accumulate` microbatches. The function `spread` transforms the
+    gradient accumulation loop so that communication alternates with computation.
     """
     node_step = step.make_node_step(
         objective_of(model.apply, label_smoothing, model.dtypes),

@@ -1,4 +1,8 @@
-"""DecentLaM: momentum SGD without the bias that momentum adds at large batches."""
+"""DecentLaM: decentralized momentum SGD in which momentum adds no bias.
+
+Decentralized SGD converges to a biased solution when the nodes have different data. Ordinary
+momentum amplifies this bias, which matters most with large batches.
+"""
 
 from typing import NamedTuple
 
@@ -27,31 +31,36 @@ def decentlam(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates DecentLaM, a momentum SGD whose bias on non-IID data does not grow with momentum.
 
-    With parameters X and gradients G, the update is X⁺ = X − v, where v ← β v + d and
+    Let X be the parameters, G the gradients, W the mixing matrix, γ the learning rate and β the
+    momentum coefficient. The update is v ← β v + d; X ← X − v, where v is the momentum buffer.
+    The direction d depends on `order`:
 
-    - d = X − W (X − γ G) for "atc";
-    - d = X − W X + γ G for "awc", in which gossip overlaps with the gradient computation.
+    - "atc" (adapt, then combine): d = X − W (X − γ G).
+    - "awc" (adapt while communicating): d = X − W X + γ G. Gossip then overlaps with the gradient
+      computation.
 
-    For any β, the limit is that of `dsgd` with the same order and learning rate. Not every graph is
-    stable with every β (see `analysis.check`). Near the stability limit "awc" needs a smaller γ: if
-    the loss has curvature h, stability depends on t − γ h for each eigenvalue t of W, whereas for
-    "atc" it depends on t (1 − γ h).
+    A stable run converges to the same point as `dsgd` with the same `order` and γ, whatever β is.
+    Some combinations of graph and β are unstable (see `analysis.check`). Close to instability,
+    "awc" needs a smaller γ than "atc". For a loss with curvature h and each eigenvalue t of W,
+    stability depends on t − γ h with "awc", but on t (1 − γ h) with "atc".
 
-    See Yuan et al., arXiv 2104.11981, algorithm 2. The paper has only "atc", and stores m = v/γ.
-    Storing v allows a warm-up from γ = 0, and a decaying γ does not rescale earlier contributions.
+    See Yuan et al., arXiv 2104.11981, algorithm 2. The paper has only "atc", and its momentum
+    buffer is v/γ. jaxdec stores v itself, so a warm-up can start at γ = 0, and lowering γ does not
+    rescale the accumulated momentum.
 
     Args:
       gossip: The gossip operator. Its matrix W should be symmetric, and ideally positive definite.
       learning_rate: The learning rate γ, a number or an optax schedule.
       momentum: The momentum coefficient β, in [0, 1).
-      nesterov: Whether to use Nesterov momentum, X⁺ = X − (β v + d) with the new v.
+      nesterov: Whether to use Nesterov momentum, X ← X − (β v + d) with the new v.
       lars: Whether to scale each leaf's gradient, including weight decay, by 0.001 ‖X‖/‖G‖.
       order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
       weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` inside a function that runs on each node, such as one
+      wrapped by `nodes.simulate` or `nodes.on_mesh`.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

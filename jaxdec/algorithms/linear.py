@@ -1,9 +1,12 @@
 """Transition matrices of the algorithms at zero gradient, for stability analysis.
 
-Each function takes mixing matrices W of shape [..., n, n], the momentum β and the coefficient μ of
-quasi-global momentum. It returns the block matrix that advances the parameters X and optimizer
-buffers by one step. Buffers are scaled by the learning rate, so the matrix does not depend on it.
-`topology.iteration` requires every block to be a polynomial in W of degree at most two.
+Each function takes mixing matrices W of shape [..., n, n] for n nodes, and two coefficients: the
+momentum β (`beta`), and the decay rate μ (`mu`) that only `qg_dmsgd` uses. It returns the block
+matrix that advances the parameters X and the optimizer state by one step. The learning rate is
+absorbed into that state, so it does not appear in the matrix.
+
+Each n × n block must have the form a I + b W + c W² for scalars a, b and c. The stability analysis
+of large graphs, in `topology.iteration`, relies on this form.
 """
 
 from collections.abc import Callable
@@ -17,15 +20,17 @@ def gossip_only(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the transition matrix of plain gossip: X⁺ = W X.
 
     X holds the parameters and W is the mixing matrix. The momentum coefficients `beta` and `mu` are
-    unused. The result also serves to check algorithms that mix with I + α (W − I) for α in (0, 1],
-    because that matrix is stable whenever W is.
+    unused.
+
+    Some algorithms mix with the damped matrix I + α (W − I), for α in (0, 1]. Their stability check
+    also uses this function, because the damped matrix is stable whenever W is.
     """
     del beta, mu
     return W
 
 
 def local_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of `dmsgd`: m ← β m; X⁺ = W (X − m).
+    """Returns the transition matrix of `dmsgd`: m ← β m; X ← W (X − m).
 
     The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
     mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
@@ -36,7 +41,7 @@ def local_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
 
 
 def awc_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of `awc_dmsgd`: m ← β m; X⁺ = W X − m.
+    """Returns the transition matrix of `awc_dmsgd`: m ← β m; X ← W X − m.
 
     The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
     mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
@@ -47,7 +52,7 @@ def awc_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
 
 
 def averaged_momentum(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of `da_dmsgd`: m ← W β m; X⁺ = W (X − m).
+    """Returns the transition matrix of `da_dmsgd`: m ← β W m; X ← W (X − m).
 
     The matrix advances the parameters X and the momentum m by one step with zero gradient. W is the
     mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
@@ -91,7 +96,7 @@ def exact_diffusion(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
 def momentum_tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     """Returns the matrix that advances momentum tracking by one step with zero gradient.
 
-    The step is m ← β m; X⁺ = W X − m + c; c ← W (c − m) + m. W is the mixing matrix, X holds the
+    The step is m ← β m; X ← W X − m + c; c ← W (c − m) + m. W is the mixing matrix, X holds the
     parameters, m is the momentum, and c corrects m towards the mean momentum of all nodes. β
     (`beta`) is the momentum coefficient, and `mu` is unused.
     """
@@ -101,7 +106,7 @@ def momentum_tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
 
 
 def tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of gradient tracking: y ← W y; X⁺ = W (X − y).
+    """Returns the transition matrix of gradient tracking: y ← W y; X ← W (X − y).
 
     The matrix advances the parameters X and the estimate y of the mean gradient by one step with
     zero gradient. W is the mixing matrix. The momentum coefficients `beta` and `mu` are unused.
@@ -110,7 +115,7 @@ def tracking(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
 
 
 def decentlam(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of DecentLaM: v ← β v + X − W X; X⁺ = X − v.
+    """Returns the transition matrix of DecentLaM: v ← β v + X − W X; X ← X − v.
 
     The matrix advances the parameters X and the momentum v by one step with zero gradient. W is the
     mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.
@@ -121,7 +126,7 @@ def decentlam(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
 
 
 def decentlam_nesterov(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-    """Returns the transition matrix of Nesterov DecentLaM: v ← β v + X − W X; X⁺ = W X − β v.
+    """Returns the transition matrix of Nesterov DecentLaM: v ← β v + X − W X; X ← W X − β v.
 
     The matrix advances the parameters X and the momentum v by one step with zero gradient. W is the
     mixing matrix, and β (`beta`) the momentum coefficient. `mu` is unused.

@@ -71,8 +71,8 @@ class SyncSchedule:
     def finished(self, step: int) -> Sync | None:
         """Returns the exchange of parameters whose result is applied in `step`, or None.
 
-        In the first `delay` steps, the returned exchange may have a negative sequence number (its
-        field `round`). Such an exchange would have started before step 0, and has no effect.
+        This is the exchange that started at step `step - delay`. If that number is negative,
+        nothing was sent: any exchange returned then has a negative `round` and no effect.
         """
         return self.started(step - self.delay)
 
@@ -97,8 +97,10 @@ class SyncSchedule:
     def phases(self, rounds: tuple[int, ...]) -> tuple[int, ...]:
         """Returns, for each step, the first step that can use the same compiled program.
 
-        Two steps can share a program if they start and finish the same parameter exchanges. The
-        result covers `every * len(rounds)` steps, after which the pattern repeats.
+        A step may start exchanging one group of parameters, and may finish exchanging one. Two
+        steps can share a program if they start the same group, finish the same group, and use the
+        same mixing matrix. The result covers `every * len(rounds)` steps, after which the pattern
+        repeats.
 
         Args:
           rounds: For each mixing matrix in the topology's repeating sequence, the index of the
@@ -139,8 +141,9 @@ class LocalSteps:
     It implements `local_steps`. Communication is in the separate method `exchange`, so that a
     caller can run it in the background.
 
-    The state keeps the inputs of a delayed exchange until its result is applied. A checkpoint
-    therefore never has to wait for an exchange, and a resumed run simply repeats the exchange.
+    The result of an exchange may be applied several steps after the exchange starts. Until then,
+    the optimizer state keeps the inputs of the exchange. A checkpoint therefore never has to wait
+    for an exchange, and a resumed run simply repeats the exchange.
     """
 
     inner: optax.GradientTransformationExtraArgs
@@ -172,8 +175,8 @@ class LocalSteps:
         """Synchronizes one group of parameters between nodes by a step of the outer optimizer.
 
         The outer gradient is the group's value after the previous outer step (`state.anchor`) minus
-        its value after the local steps (`state.snapshot`). `round_` selects the mixing matrix. No
-        other method communicates.
+        its value after the local steps (`state.snapshot`). `round_` selects the mixing matrix. This
+        is the only method of the class that communicates.
 
         Returns:
           The correction to add to the group's parameters, and the group's new state.
@@ -199,8 +202,8 @@ class LocalSteps:
     ) -> tuple[optax.Updates, LocalStepsState]:
         """Runs one local optimizer step, and starts or finishes any parameter exchange now due.
 
-        `phase` is the step number. If the caller has already run the method `exchange` for the
-        parameters that are due in this step, it passes the result as `exchanged`.
+        `phase` is the step number. When an exchange finishes in this step, `update` normally calls
+        `self.exchange`. A caller that has already made that call passes its result as `exchanged`.
         """
         blocks.need_params("local_steps", params)
         every, delay = self.schedule.every, self.schedule.delay
@@ -236,9 +239,9 @@ class LocalSteps:
     def _share_executables(self, step: int, state: FragmentState, key: jax.Array | None) -> int:
         """Returns the earliest step that runs the same code as `step`, to avoid recompilation.
 
-        If `nodes.simulate` or `nodes.on_mesh` is tracing this call, it is told which steps can
-        share a compiled program. Sharing requires the communication between nodes to repeat with a
-        fixed period. If it does not, `step` is returned unchanged.
+        This method also tells the enclosing `nodes.simulate` or `nodes.on_mesh`, if any, which
+        steps can share a compiled program. If the communication pattern has no fixed period, no
+        steps can share a program, and `step` is returned unchanged.
         """
         example = state._replace(snapshot=state.anchor)
         rounds = dispatch.period_of(lambda round_: self.exchange(example, round_, key))
@@ -259,28 +262,33 @@ def local_steps(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates an optimizer that communicates only once per `every` steps.
 
-    Each node keeps a second copy z of its parameters x, called the anchor. After `every` steps of
-    `inner`, `outer` updates z with z − x as the gradient, and x is set to the new z. Nodes
-    communicate only in this outer step, called an exchange. Each exchange uses the topology's next
-    mixing matrix. With Nesterov momentum on the complete graph, this is DiLoCo.
+    Each node trains its parameters x with the optimizer `inner`, and keeps a second copy z, called
+    the anchor. Once per `every` steps, the optimizer `outer` updates z, using z − x as the
+    gradient. Then x is set to the new z.
 
-    Pass the step number to `update` as `phase`. With a Python int, the steps between exchanges
-    contain no collective, and `simulate` and `on_mesh` compile them only once. Without `phase`, the
-    transform counts steps itself and uses `lax.cond`.
+    This outer step is called an exchange, and is the only time that nodes communicate. If the
+    topology varies over time, it advances by one mixing matrix per exchange. With Nesterov momentum
+    as `outer` on the complete graph, the method is DiLoCo.
+
+    Pass the step number to `update` as `phase`. If `phase` is a Python int, the steps between
+    exchanges contain no collective operation, and share one compiled program under `nodes.simulate`
+    or `nodes.on_mesh`. Without `phase`, the transform counts steps itself and uses `lax.cond`.
 
     Args:
       inner: An optax optimizer without communication. Its state stays local, and it receives all
         keywords of `update` except `phase` and `key`.
-      outer: Any jaxdec algorithm, such as `outer.nesterov(gossip)`.
+      outer: Any jaxdec algorithm, such as `jaxdec.algorithms.outer.nesterov(gossip)`.
       every: The number of local steps between exchanges.
-      delay: The number of steps, at most `every`, after which an exchange takes effect. The new z
-        minus the x that was sent is then added to x, so no local step is discarded.
+      delay: The number of steps from the start of an exchange until its result is applied, at most
+        `every`. Local training continues meanwhile. To keep that progress, the result is applied as
+        x ← x + (z − x₀), where x₀ is the value of x when the exchange started.
       fragments: The number of groups, of similar total size, into which the parameter leaves are
         divided. The groups are sent at different steps. Each has its own outer state, and is
         exchanged once per `every` steps.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` inside a function that runs on each node, such as one
+      wrapped by `nodes.simulate` or `nodes.on_mesh`.
 
     Raises:
       ValueError: If `every`, `delay` or `fragments` is out of range.
@@ -310,8 +318,8 @@ def local_steps(
     def update(*args: Any, **kwargs: Any) -> tuple[optax.Updates, LocalStepsState]:
         if stack_inspection.completed_steps() is not None:
             raise ValueError(
-                "optax.MultiSteps around local_steps would discard outer steps; move it inside, "
-                "as in local_steps(optax.MultiSteps(inner, k), outer, every=k * steps)"
+                "optax.MultiSteps around local_steps would discard outer steps; wrap the inner "
+                "optimizer instead: local_steps(optax.MultiSteps(inner, k), outer, every=k * every)"
             )
         return local.update(*args, **kwargs)
 
@@ -325,7 +333,8 @@ def _add_fragment(tree: PyTree, fragment: PyTree) -> PyTree:
 def _run_if(condition: bool | jax.Array, f: Callable[..., Any], i: int, *operands: Any) -> Any:
     """Returns `f(i, *operands)` if `condition` is true, and otherwise `operands` unchanged.
 
-    `condition` may be a Python bool or a traced value.
+    `condition` may be a Python bool or a traced value. `i` is the index of a parameter group, and
+    is never traced.
     """
     if isinstance(condition, jax.Array):
         return jax.lax.cond(condition, functools.partial(f, i), lambda *same: same, *operands)

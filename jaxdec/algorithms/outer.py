@@ -22,7 +22,7 @@ def nesterov(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates the default outer optimizer: a local Nesterov step, followed by gossip.
 
-    The update is m ← μ m + d; z ← W (z − η (d + μ m)).
+    The update is m ← μ m + d; z ← W (z − η (d + μ m)), where m is the momentum buffer.
 
     Here z is a node's model after the previous outer step, d is z minus its model after the local
     steps, and W is the mixing matrix.
@@ -106,10 +106,11 @@ def local_sgd(
 def noloco(
     gossip: Gossip, learning_rate: optax.ScalarOrSchedule = 0.7, momentum: float = 0.5
 ) -> optax.GradientTransformationExtraArgs:
-    """Creates NoLoCo's outer optimizer, which applies heavy-ball momentum to the averaged model.
+    """Creates NoLoCo's outer optimizer: a momentum step towards the neighbourhood's mean model.
 
-    The update is m ← μ m + η (W x − z); z ← z + m. NoLoCo uses random pairs as its graph. A large
-    momentum can be unstable (see `analysis.check_outer`).
+    The update is m ← μ m + η (W x − z); z ← z + m. This is heavy-ball momentum. In NoLoCo, each
+    node averages with one random partner. A large momentum can be unstable (see
+    `analysis.check_outer`).
 
     Here z is a node's model after the previous outer step, x its model after the local steps, m the
     momentum, and W the mixing matrix.
@@ -156,11 +157,11 @@ def gasloc(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates the outer optimizer of the GASLoC method, which adds momentum after gossip.
 
-    The update is v = z − η d; z ← W v + μ (v − v₋), where the previous value v₋ starts at z. A
-    large momentum can be unstable (see `analysis.check_outer`). The defaults are not tuned.
+    Let z be a node's model after the previous outer step, and x its model after the local steps.
+    Each node computes v = z − η (z − x). The update is then z ← W v + μ (v − v₋), where W is the
+    mixing matrix and v₋ is the v of the previous outer step. In the first outer step, v₋ = z.
 
-    Here z is a node's model after the previous outer step, d is z minus its model after the local
-    steps, and W is the mixing matrix.
+    A large momentum can be unstable (see `analysis.check_outer`). The defaults are not tuned.
 
     Args:
       gossip: The gossip operator.

@@ -33,23 +33,24 @@ class Row(NamedTuple):
 
     Attributes:
       factory: Creates the transform from (gossip, learning_rate, **hyperparameters).
-      zero_gradient: A function that returns the matrix of one step at zero gradient, for stability
-        analysis (see `linear`). None if the algorithm uses no mixing matrix.
+      zero_gradient: A function from `algorithms.linear`, for stability analysis. It returns the
+        matrix that advances the parameters and optimizer state by one step with zero gradient. None
+        if the algorithm uses no mixing matrix.
       models_sent: The number of model-sized messages per neighbour and step, or 0 for all-reduce.
-      overlaps: Whether gossip can overlap with the gradient computation. If the algorithm has an
-        `order` option, this refers to "awc" (adapt while communicating).
-      is_local: Whether it is a local optimizer plus parameter averaging, so that a single worker
-        can run its update without neighbours.
+      overlaps: Whether gossip can overlap with the gradient computation. For an algorithm with an
+        `order` option, the value assumes `order="awc"` (adapt while communicating).
+      is_local: Whether the algorithm consists of two separate parts: an optimizer step that needs
+        no communication, and parameter averaging. A worker can then run the optimizer step alone.
       uses_only_mixed: Whether the update needs only the averaged parameters, which may therefore
         overwrite the node's own parameters.
-      compresses: Whether it encodes messages with a compressor.
+      compresses: Whether the algorithm encodes messages with a compressor.
       needs_static_symmetric: Whether the mixing matrix must be static and symmetric.
       has_exact_means: Whether the topology must include periodic global averages.
-      nesterov: The replacement for `zero_gradient` with `nesterov=True`, if the algorithm has that
-        option.
-      depends_on_members: Whether its state holds sums over nodes, which become wrong if a node
-        leaves the run.
-      push_sum: Whether it accepts mixing matrices that are only column-stochastic.
+      nesterov: The function to use instead of `zero_gradient` when Nesterov momentum is turned on,
+        if the algorithm has that option.
+      depends_on_members: Whether the optimizer state holds sums over nodes, which become wrong if a
+        node leaves the run.
+      push_sum: Whether the algorithm accepts mixing matrices that are only column-stochastic.
       needs_tree: Whether the graph must be a static undirected tree.
     """
 
@@ -157,7 +158,9 @@ def having(**facts: bool | int) -> tuple[str, ...]:
     """Lists the algorithms that have the given properties.
 
     Args:
-      **facts: The required properties, named as the attributes of `Row`, such as `overlaps=True`.
+      **facts: The required values of attributes of `Row`. For example, `overlaps=True` selects
+        algorithms that can gossip while computing the gradient, and `is_local=True` selects those
+        that only add parameter averaging to a local optimizer.
 
     Returns:
       The names of the matching algorithms.
@@ -186,7 +189,8 @@ def by_name(
       **fields: The algorithm's hyperparameters. Values of None are ignored.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` inside a function that runs on each node, such as one
+      wrapped by `nodes.simulate` or `nodes.on_mesh`.
 
     Raises:
       ValueError: If the name is unknown, or a hyperparameter is invalid for this algorithm.

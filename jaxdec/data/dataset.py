@@ -21,7 +21,7 @@ class Examples(Protocol):
 
     @property
     def groups(self) -> np.ndarray:
-        """The class or source file of each example, int [examples], for non-IID partitioning."""
+        """One integer per example that identifies its class or source file, for non-IID splits."""
         ...
 
     def __len__(self) -> int: ...
@@ -96,7 +96,8 @@ class Batches(Protocol):
     def abstract(self, shape: int = 0) -> Batch:
         """Returns ShapeDtypeStructs for one node's batch.
 
-        Batches may come in several shapes, and `shape` is the index of the one to describe.
+        A dataset may produce batches of several shapes, which are numbered from 0. The integer
+        `shape` selects one of them.
         """
         ...
 
@@ -141,6 +142,8 @@ class ArrayExamples:
 
 class Reshuffled:
     """An infinite sequence that repeats `pool`, reshuffled on each pass.
+
+    `take(first, count)` returns `count` consecutive elements, starting at position `first`.
 
     >>> Reshuffled(np.arange(3), seed=(0,)).take(first=2, count=5).tolist()
     [1, 2, 0, 1, 2]

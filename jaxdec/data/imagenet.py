@@ -32,7 +32,7 @@ class ImageNetExamples:
     Non-IID partitioning splits the examples by their labels.
 
     Training uses a random crop of 8% to 100% of the area and a random horizontal flip. Evaluation
-    uses a centre crop, as if the shorter side had been resized to 256.
+    uses a square centre crop whose side is 224/256 of the image's shorter side.
 
     Args:
       source: the encoded images.
@@ -76,7 +76,9 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     shutil.rmtree(data_dir / LABELS, ignore_errors=True)  # they may be stale
     if records.newest(NAME, data_dir) is None:
         if source is None:
-            raise DataError(f"imagenet2012 cannot be downloaded; it needs {NEEDS}")
+            raise DataError(
+                f"imagenet2012 cannot be downloaded automatically; preparing it needs {NEEDS}"
+            )
         records.prepare(NAME, data_dir, manual_dir=source)
     with prepared.atomic_folder(data_dir / LABELS) as folder:
         for split in SPLITS.values():

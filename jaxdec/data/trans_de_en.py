@@ -1,16 +1,17 @@
 """German sentences and their English translations, from the dictionary of dict.tu-chemnitz.de.
 
-Debian's package trans-de-en installs its file, GPL-2.0-or-later. A line is an entry,
-"German | German | … :: English | English | …": a headword and phrases that use it, the n-th German
-item translated by the n-th English one. Most items are words; the sentences among them are taken:
+Debian's package trans-de-en installs the dictionary, which is licensed under GPL-2.0-or-later.
+Each line has the form "German | German | … :: English | English | …", and lists a headword and
+phrases that use it. The n-th English item translates the n-th German item. Most items are single
+words. Sentence pairs are extracted as follows:
 
-1. notes in [], {}, <> and () are removed, and typographic quotes made plain;
-2. of alternatives "A; B" the first is taken;
-3. both sides must have two words and end in ., ! or ?;
-4. neither may hold a slash (alternatives for single words) or an abbreviation that stands for
-   any object or person (etw., jdm., sth., sb., …);
-5. a pair is dropped if either side occurred before, ignoring case and punctuation, so that
-   the splits share no sentence.
+1. Notes in [], {}, <> and () are removed, and typographic quotes become ASCII quotes.
+2. If an item lists alternatives, as in "A; B", only the first is kept.
+3. Both sentences must have at least two words, and end in ".", "!" or "?".
+4. Neither sentence may contain a slash, which marks alternative words, or an abbreviation of
+   "something" or "somebody" (etw., jdm., sth., sb., …).
+5. A pair is dropped if either sentence occurred before, ignoring case and punctuation. The
+   training, validation and test sets therefore share no sentence.
 """
 
 import hashlib
@@ -38,8 +39,9 @@ _PLACEHOLDER = re.compile(r"\b(etw|jd[mns]?|sb|sth)\.")
 def sentence_pairs(dictionary: str) -> list[tuple[str, str]]:
     """Extracts (German, English) sentence pairs from the dictionary's text, in file order.
 
-    Single words, incomplete sentences and duplicates are skipped. The module docstring has the
-    rules.
+    Single words, incomplete sentences and duplicates are skipped. In the text, "::" separates
+    German from English, and "|" separates phrases. Notes such as "{adv}" are removed. The module
+    docstring has the full rules.
 
     >>> sentence_pairs("je {adv} | Siehst du ihn {adv} je? :: ever | Do you ever see him?")
     [('Siehst du ihn je?', 'Do you ever see him?')]
@@ -88,7 +90,9 @@ def divided(pairs: Sequence[tuple[str, str]]) -> dict[str, list[tuple[str, str]]
 def prepare(
     data_dir: pathlib.Path, source: pathlib.Path | None = None, vocabulary: int = 1000
 ) -> pathlib.Path:
-    """Writes the dataset from the dictionary file `source`, by default Debian's.
+    """Writes the dataset from the dictionary file `source`.
+
+    The default is the file that the Debian package trans-de-en installs.
 
     Raises:
       DataError: the dictionary is missing or has too few sentences, or `translation.write` fails.

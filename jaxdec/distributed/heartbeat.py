@@ -1,4 +1,7 @@
-"""Detects silent peers, for both the MPI transport and the control sockets."""
+"""Uses heartbeats to detect processes that have stopped responding.
+
+Both the MPI transport and the sockets that carry status messages between processes use this module.
+"""
 
 import math
 import time

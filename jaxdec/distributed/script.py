@@ -29,7 +29,8 @@ IDLE_WATCHDOG_SECONDS = 600.0
 class _Connection:
     """Disconnects this process from the job's other processes when Python exits.
 
-    It also sets the exit code of this process.
+    After an uncaught exception, the process exits with the code that `errors.exit_code` assigns to
+    that exception.
     """
 
     def __init__(self, engine: str):
@@ -84,15 +85,17 @@ def initialize(
     """Connects the processes of a job, so that their calls of `jaxdec.fit` train one run.
 
     Call it at the top of a script, before creating a model or any other JAX array. It detects
-    `srun`, `mpirun`, `jaxdec launch`, Kubernetes JobSets and Cloud TPU pods. It does nothing in a
-    single process, or if the processes are connected already.
+    `srun`, `mpirun`, `jaxdec launch`, Kubernetes JobSets and Cloud TPU pods. It does nothing if the
+    script runs as a single process. If the processes are already connected, it only checks that the
+    connection supports `engine`.
 
-    In a job, an uncaught jaxdec error ends the script with a one-line message and the same exit
-    code as `jaxdec train`, so that the scheduler restarts a preempted run.
+    Once the processes are connected, an uncaught jaxdec error ends the script with a one-line
+    message. The exit code is the one that `jaxdec train` uses for that error. A cluster scheduler
+    can use the code to recognize a preempted run and restart it.
 
     Args:
-      engine: "host" or "async" for the MPI engines, which need `mpirun` or `jaxdec launch`. It
-        becomes the default engine of `fit` in this job. The default is "spmd".
+      engine: The training backend that `fit` uses by default in this job. None means "spmd", which
+        uses JAX collectives. "host" and "async" use MPI, and need `mpirun` or `jaxdec launch`.
       coordinator: "HOST:PORT" of process 0, for processes that are started by hand.
       processes: The number of processes, if the launcher does not provide it.
       process: The index of this process, if the launcher does not provide it.
@@ -142,10 +145,11 @@ def default_engine() -> str:
 
 @contextlib.contextmanager
 def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
-    """Wraps one call of `fit`, and waits at its end for all processes of the job.
+    """A context manager around one call of `fit`. On exit, it waits for the other processes.
 
     Yields:
-      The MPI processes, or None if the job does not use MPI.
+      The `World` object that represents the job's MPI processes, or None if the job does not use
+      MPI.
 
     Raises:
       ConfigError: The processes are not connected in the way that `engine` needs.
@@ -191,11 +195,11 @@ def _check_engine(engine: str) -> None:
 
 
 def _check_unconnected(engine: str) -> None:
-    """Reports a missing call of `jaxdec.initialize` in a job with several processes.
+    """Raises or warns if a job has several processes but did not call `jaxdec.initialize`.
 
-    Raises `HostsError` if JAX already sees several hosts, as on a TPU pod. Warns if only the
-    environment variables show several processes, each of which would then train alone. `engine` is
-    named in the suggested call.
+    If JAX sees several hosts, as on a TPU pod, this raises `HostsError`. If JAX sees one process
+    but the launcher's environment variables indicate several, this warns that each process will
+    train alone. Both messages show how to call `jaxdec.initialize` for `engine`.
     """
     remedy = f"call {_line(engine)} at the top of the script"
     if jax.process_count() > 1:

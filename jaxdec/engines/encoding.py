@@ -1,4 +1,7 @@
-"""Encodes parameters for sending and mixes received ones, for the host and async engines."""
+"""Encodes a node's parameters for sending, and averages them with those of its neighbours.
+
+This module is used with `engine="host"` and `engine="async"`.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -23,7 +26,10 @@ def encode(
 
 
 def decode(form: Format, leaf: jax.Array, message: jax.Array) -> jax.Array:
-    """Decodes `message` from the wire format `form`. `leaf` is a template of the original array."""
+    """Decodes `message` from the wire format `form`.
+
+    `leaf` is an array with the shape and dtype of the one that was encoded.
+    """
     return form.encode(leaf, jax.random.key(0))[1](message)  # Decoding does not use the key.
 
 
@@ -32,8 +38,8 @@ def mixing_delta(
 ) -> jax.Array:
     """Returns the change that averaging with the neighbours makes to the parameter array `leaf`.
 
-    `own` is that array encoded in the wire format `form`. `others` are the neighbours' encoded
-    arrays, and `weights` are their mixing weights.
+    `own` is `leaf` encoded in the wire format `form`. `others` holds one encoded array per
+    neighbour, and `weights` holds one mixing weight per neighbour.
     """
     received = [
         (decode(form, leaf, other), weight, stored)

@@ -12,11 +12,10 @@ class Delivered(Gossip):
     """A stand-in for `Gossip` that returns a precomputed result instead of communicating.
 
     Every call returns the attribute `delta`: the change that averaging with the neighbours makes to
-    this node's values. The property `axes` lists no mesh axes, so the `allreduce` optimizer does
-    not communicate either, and treats its gradients as already averaged.
+    this node's values.
 
-    Its list of mesh axes to average over (`axes`) is empty, so the `allreduce` optimizer treats
-    gradients as already averaged.
+    The `allreduce` optimizer averages gradients over the mesh axes in the property `axes`. Here
+    `axes` is empty, so that optimizer treats its gradients as already averaged.
     """
 
     delta: PyTree = None

@@ -51,7 +51,7 @@ def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> T
         raise DataError("the dataset digits comes with jaxdec; there is nothing to prepare")
     if name == token_files.NAME:
         raise DataError(
-            f"there is nothing to prepare; the dataset tokens needs {token_files.NEEDS}"
+            f"there is nothing to prepare; the dataset 'tokens' needs {token_files.NEEDS}"
         )
     if name not in PREPARABLE:
         raise DataError(f"{name!r} is unknown; {errors.suggestion(name, PREPARABLE)}")

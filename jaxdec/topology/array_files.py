@@ -31,7 +31,8 @@ def load(path: str | os.PathLike[str], *, square: bool = False) -> np.ndarray:
       square: Whether a text file holds a square matrix. Its row and column labels are then dropped.
 
     Raises:
-      ValueError: If the file cannot be read, contains no numbers, or is ambiguous.
+      ValueError: If the file cannot be read, contains no numbers, or is ambiguous. For example, a
+        file with only "1,5" could hold one number or two.
     """
     path = pathlib.Path(path).expanduser()
     try:
@@ -150,7 +151,7 @@ def _without_labels(
 
 
 def _are_labels(cells: list[str]) -> bool:
-    """Returns whether cells are distinct names or integers."""
+    """Returns whether all cells differ, and each is non-numeric text or a non-negative integer."""
     are_names = all(
         re.fullmatch(r"\d+([.,]0*)?", cell) or not _NUMBER.fullmatch(cell) for cell in cells
     )
@@ -161,7 +162,8 @@ def check_labels(name: str, rows: list[str], columns: list[str]) -> None:
     """Raises ValueError if the rows and columns of a matrix list its nodes in different orders."""
     if rows != columns and set(rows) == set(columns):
         raise ValueError(
-            f"{name} has rows {rows[:8]} and columns {columns[:8]}; put both in the same order"
+            f"{name} has row labels {rows[:8]} but column labels {columns[:8]}; "
+            "put both in the same order"
         )
 
 

@@ -9,7 +9,8 @@ from jaxdec.gossip.gossip import Gossip, _missing_key_message
 def check_tree(gossip: Gossip, tree: PyTree) -> None:
     """Checks that `gossip` can average `tree`.
 
-    All leaves must be floating-point, and the number of nodes must match the topology of `gossip`.
+    All leaves must be floating-point. The calling function must be mapped over as many nodes as the
+    topology of `gossip` has.
     """
     gossip._check_tree(tree)
 

@@ -29,8 +29,9 @@ from jaxdec.models.adapters.base import (
 class Stateful(NamedTuple):
     """A model whose state is passed explicitly, as in Haiku and Keras 3.
 
-    The loss receives this pair as its model and returns `(loss, metrics, new_state)`. The state is
-    neither trained nor gossiped. An `equinox.nn.State` is recognized without this wrapper.
+    `Stateful` is a named tuple `(model, state)`. The loss function receives the whole tuple as its
+    first argument, and returns `(loss, metrics, new_state)`. The state is neither trained nor
+    gossiped. An `equinox.nn.State` is recognized without this wrapper.
 
     Args:
       model: The parameters, as any pytree of arrays.
@@ -56,9 +57,10 @@ class PytreeAdapter(Adapter):
     Attributes:
       structure: The tree definition.
       constants: All leaves in tree order, keyed by path, with None in place of arrays.
-      inference_flags: The paths of Equinox's `inference` flags, which are set for evaluation.
+      inference_flags: The paths of Equinox's `inference` flags. Evaluation sets the flags to True.
       state_path: The path of the state that the loss updates and returns, or None if there is none.
-      key_types: The implementation of each PRNG key in the state, which is stored as integers.
+      key_types: The PRNG implementation of each random key in the state, by path. The keys are
+        stored as integer arrays, and the implementation is needed to rebuild them.
     """
 
     structure: Any
@@ -116,7 +118,8 @@ def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter,
     Leaves that are not arrays stay constant. The filter `trainable` selects the parameters to
     train.
 
-    `use` is a function that calls the model as training will.
+    `use(model)` runs the training loss. It is called only to find out whether the loss returns a
+    new model state. With `use=None`, that check and the warnings about the model are skipped.
     """
     leaves, fields = by_name(tree), equinox.fields(tree)
     state_path, state = _find_state(tree, trainable, use)
@@ -156,9 +159,11 @@ def _find_state(
     """Finds the part of a model that is state: a `Stateful.state` or an `equinox.nn.State`.
 
     Returns the state's path in `tree` and its leaves by name, or (None, {}) if there is no state to
-    update. `trainable` is the filter that selects the parameters to train.
+    update.
 
-    `use` is a function that calls the model as training will.
+    An Equinox state is treated as constant if the filter `trainable` selects none of its leaves and
+    the loss returns no new state. To check the second condition, this function traces `use(tree)`,
+    which runs the training loss.
     """
     if isinstance(tree, Stateful):
         path: Any = (jax.tree_util.GetAttrKey("state"),)

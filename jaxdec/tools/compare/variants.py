@@ -24,13 +24,16 @@ class Variant:
     """One configuration in a comparison: the arguments of `fit`, except seed and learning rate.
 
     Attributes:
-      rates: The learning rates to try in ascending order, or [None] if the learning rate is not
-        tuned.
+      rates: The learning rates to try, sorted from smallest to largest, or [None] if the learning
+        rate is not tuned.
     """
 
     def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
         if not isinstance(overrides, Mapping):
-            raise ConfigError(f"{overrides!r} must be a dict of arguments, as in dict(nodes=4)")
+            raise ConfigError(
+                f"the variant {overrides!r} must be a dict of arguments for fit, "
+                "as in dict(nodes=4)"
+            )
         given = dict(shared)
         if overrides.keys() & {"steps", "epochs"}:
             given |= {"steps": None, "epochs": None}
@@ -38,8 +41,8 @@ class Variant:
         for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
             if name in given:
                 raise ConfigError(
-                    f"{name}={given[name]!r} cannot be set for single runs; "
-                    f"use compare's {instead} argument"
+                    f"{name}={given[name]!r} is not allowed, because compare sets {name} for each "
+                    f"run; use compare's {instead} argument"
                 )
         if (validation := given.pop(VALIDATION)) is not None:
             test = {} if given["test"] is None else {"": given["test"]}
@@ -61,9 +64,10 @@ class Variant:
         return arguments.parse(**given, seed=seed)
 
     def traced_optimizer(self, run: Run) -> batched.AtRate | None:
-        """Returns a function that builds the optimizer from a learning rate that JAX traces.
+        """Returns a function that maps a learning rate, which may be a JAX tracer, to an optimizer.
 
-        Returns None if there is only one learning rate, or if the optimizer needs a concrete value.
+        Returns None if only one learning rate is tried, or if the optimizer does not accept a
+        tracer as its learning rate.
         """
         if len(self.rates) == 1:
             return None
@@ -101,9 +105,10 @@ def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _rewound(data: Any) -> Any:
-    """Returns a version of the dataset `data` whose iterators start again at their first batch.
+    """Returns `data` with each cached iterator replaced by a copy that starts at the first batch.
 
-    This applies to iterators that were wrapped with `itertools.tee`. Other data is unchanged.
+    The cached iterators are the `itertools.tee` objects that `replayable` creates. Any other data
+    is returned unchanged.
     """
     if isinstance(data, EachNode):
         return EachNode(lambda node: _rewound(data.load(node)))
@@ -131,8 +136,8 @@ def _with_rate(optimizer: Any, rate: Any) -> Any:
     """
     if not callable(optimizer):
         raise ConfigError(
-            "learning_rates needs a function of the rate, but optimizer is already built; pass "
-            "optimizer=optax.adamw rather than optax.adamw(1e-3)"
+            "cannot try learning_rates, because optimizer is already built; pass a function of the "
+            "learning rate, such as optimizer=optax.adamw rather than optax.adamw(1e-3)"
         )
     parameters = inspect.signature(optimizer).parameters
     required = [

@@ -4,8 +4,9 @@
   jaxdec launch --processes=2 --devices=4 train --config=quickstart --workdir=runs/local
   jaxdec launch --print=slurm > job.sbatch
 
-Local processes are connected before the script runs. SIGTERM or Ctrl-C makes them save a checkpoint
-and exit with 75. A script that runs from a job file must call jaxdec.initialize() itself.
+On this machine, the launcher calls jaxdec.initialize() in each process before the script runs. With
+a job file, the script must make that call itself. On SIGTERM or Ctrl-C, the local processes save a
+checkpoint and exit with code 75, which means that the run can be resumed.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Runs the processes of a job as children of this one, and ends them together."""
+"""Runs a job as subprocesses on this machine, and stops them all if one fails."""
 
 import os
 import secrets
@@ -20,7 +20,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class Launcher:
-    """Starts the processes of a job, and prefixes their output with their index.
+    """Starts the processes of a job, and prefixes each line of output with the process index.
 
     Args:
       command: The program that each process runs.
@@ -75,7 +75,10 @@ class Launcher:
         return command
 
     def stop(self) -> None:
-        """Makes `wait` send SIGTERM to all processes."""
+        """Requests that all processes stop.
+
+        This only records the request. The polling loop in `wait` then sends them SIGTERM.
+        """
         self._stops += 1
 
     def signal(self, number: int) -> None:

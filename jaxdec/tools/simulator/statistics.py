@@ -78,13 +78,15 @@ def gap(matrix: np.ndarray) -> float:
 
 
 def odds(asks: Mapping[int, tuple[int, ...]], workers: int) -> np.ndarray:
-    """Returns a symmetric matrix with the probability that workers i and j are next to average.
+    """Returns, for each pair of workers, the probability that the next exchange is between them.
 
-    `asks` maps each worker that initiates averages to the neighbours that it picks from uniformly.
-    All these workers are assumed to be equally fast.
+    In an exchange, two workers average their models. `asks` maps each worker that starts exchanges
+    to its neighbours, from which it picks one uniformly at random. All workers in `asks` are
+    assumed to be equally fast.
 
-    The spectral gap of the mean mixing matrix is then half the second smallest eigenvalue of the
-    graph Laplacian with these probabilities as edge weights.
+    The result P is a symmetric matrix. Let L be the Laplacian of the graph with edge weights P. The
+    spectral gap of the mean mixing matrix, `mixing(P)`, is half the second smallest eigenvalue of
+    L.
 
     >>> odds({0: (1, 2)}, 3).tolist()
     [[0.0, 0.5, 0.5], [0.5, 0.0, 0.0], [0.5, 0.0, 0.0]]

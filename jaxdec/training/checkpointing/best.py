@@ -14,7 +14,10 @@ FILE = "best.msgpack"
 
 
 class Best(NamedTuple):
-    """The mean model that a callback such as `KeepBest` selected: its step and its named arrays."""
+    """The best model so far, as selected by a callback such as `KeepBest`.
+
+    `arrays` holds the model's arrays by name, averaged over the nodes at training step `step`.
+    """
 
     step: int
     arrays: dict[str, np.ndarray]
@@ -38,7 +41,8 @@ def read(folder: storage.Path) -> Best | None:
 def remove(folder: storage.Path) -> None:
     """Deletes the best model that a callback such as `KeepBest` saved in the workdir, if any.
 
-    This is needed when a run starts over because it was killed before its first checkpoint.
+    A run that was killed before its first checkpoint restarts from step 0. It must not keep the
+    best model of the earlier attempt.
     """
     with as_checkpoint_error(f"removing {folder / FILE}"):
         if (folder / FILE).exists():
