@@ -15,15 +15,16 @@ from jaxdec.topology.core import GIVEN_TOLERANCE, TOLERANCE
 
 
 def consensus_factor(topology: Topology) -> float:
-    """Computes the worst-case factor by which one period shrinks deviations from the mean model.
+    """Computes the worst-case fraction of the nodes' disagreement left after a period of gossip.
 
     Args:
       topology: The communication graph, whose n nodes cycle through the mixing matrices W_0, …,
         W_{p−1}. These p steps are one period.
 
     Returns:
-      ‖W_{p−1} … W_0 − 11ᵀ/n‖₂, which is zero if one period computes the global average. For a
-      column-stochastic topology, it is the second largest |eigenvalue| of that product.
+      ‖P − 11ᵀ/n‖₂, where P = W_{p−1} … W_0. This is zero if one period computes the global average.
+      If the topology is only column-stochastic, the result is instead the second largest
+      |eigenvalue| of P.
 
     Examples:
       >>> import jaxdec
@@ -43,9 +44,9 @@ def spectral_gap(topology: Topology) -> float:
       topology: The communication graph.
 
     Returns:
-      1 − c^(1/p), where p is the topology's period, and c is the worst-case factor by which p steps
-      shrink deviations from the mean (`consensus_factor`). For a static graph, this is one minus
-      the second largest singular value of the mixing matrix.
+      1 − c^(1/p). The topology repeats every p steps, and c (`consensus_factor`) is the largest
+      fraction of a deviation from the mean that remains after p steps. For a static graph, the gap
+      is one minus the second largest singular value of the mixing matrix.
 
     Examples:
       >>> import jaxdec
@@ -67,18 +68,20 @@ def spectral_radius(
     """Computes the factor by which differences between nodes grow per step, at zero gradient.
 
     Without gradients, an algorithm is a linear map of the nodes' parameters and optimizer states.
-    This function analyses that map over one period, restricted to deviations from the mean.
+    This function composes the maps of one period, the number of steps after which the topology
+    repeats. It considers only the nodes' deviations from their mean.
 
     Args:
       algorithm: A key of `jaxdec.algorithms.NAMES`.
       topology: The communication graph.
       momentum: The momentum coefficient, or None for the algorithm's default.
-      mu: The decay rate of the momentum buffer, for `qg_dmsgd`. It defaults to `momentum`.
+      mu: The second coefficient of `qg_dmsgd` (quasi-global momentum), which is the decay rate of
+        its buffer. It defaults to `momentum`.
       nesterov: Whether Nesterov momentum is used, for `decentlam`.
 
     Returns:
-      The largest |eigenvalue|^(1/period). The algorithm is stable for small enough learning rates
-      if and only if this is below one.
+      The largest |eigenvalue|^(1/period) of the composed map. The algorithm is stable for small
+      enough learning rates if and only if this is below one.
 
     Raises:
       ValueError: If the algorithm does not gossip, as with "allreduce".
@@ -110,11 +113,11 @@ def _step(algorithm: str, nesterov: bool) -> Step:
 
 
 def _bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:
-    """Binds the momentum coefficients of `step`, leaving a function of the mixing matrix.
+    """Returns the function `W -> step(W, beta, mu)`, where W is a mixing matrix.
 
-    `step(W, beta, mu)` returns the matrix that advances an algorithm by one step, for the mixing
-    matrix W and the momentum `beta`. `mu` is the decay rate of quasi-global momentum, and defaults
-    to `beta`.
+    `step` returns an algorithm's transition matrix, which maps the current parameters and optimizer
+    state to the next ones. `beta` is the momentum coefficient. `mu` is the decay rate of
+    quasi-global momentum, and defaults to `beta`.
     """
     return lambda W: step(W, beta, beta if mu is None else mu)
 
@@ -140,8 +143,11 @@ def _radius(step: iteration.Step, modes: Sequence[np.ndarray]) -> float:
     """Returns the factor by which an algorithm scales differences between nodes per step.
 
     This is the spectral radius per step. `step` maps mixing matrices to the algorithm's transition
-    matrices. `modes` holds the diagonal blocks of the mixing matrices, restricted to vectors with
-    zero mean over nodes (see `spectrum.disagreement`).
+    matrices.
+
+    `modes` comes from `spectrum.disagreement`, which restricts the mixing matrices to vectors with
+    zero mean over nodes, and then block-diagonalizes them. Each array in `modes` holds blocks of
+    one size b, and has the shape [blocks, steps, b, b].
     """
     largest = 0.0
     for matrices in modes:
@@ -164,11 +170,13 @@ def largest_stable_momentum(
     Args:
       algorithm: A key of `jaxdec.algorithms.NAMES`.
       topology: The communication graph.
-      mu: The decay rate of the momentum buffer, for `qg_dmsgd`. It defaults to the momentum.
+      mu: The decay rate of the momentum buffer of `qg_dmsgd`. If None, it equals each momentum
+        coefficient that the bisection tries.
       nesterov: Whether Nesterov momentum is used, for `decentlam`.
 
     Returns:
-      The largest momentum in [0, 1) whose `spectral_radius` is below one, to within 0.001.
+      The largest stable momentum coefficient in [0, 1), to within 0.001. Stable means that
+      differences between nodes decay, so that `spectral_radius` returns less than one.
 
     Raises:
       ValueError: If the algorithm does not gossip, as with "allreduce".
@@ -204,7 +212,8 @@ def check(
       algorithm: A key of `jaxdec.algorithms.NAMES`.
       topology: The communication graph.
       momentum: The momentum coefficient, or None for the algorithm's default.
-      mu: The decay rate of the momentum buffer, for `qg_dmsgd`. It defaults to `momentum`.
+      mu: The second coefficient of `qg_dmsgd` (quasi-global momentum), which is the decay rate of
+        its buffer. It defaults to `momentum`.
       nesterov: Whether Nesterov momentum is used, for `decentlam`.
 
     Raises:
@@ -259,7 +268,9 @@ def check_outer(
 ) -> None:
     """Checks that an outer optimizer of `local_steps` can be used on a topology.
 
-    Like `check`, it tests whether differences between nodes decay when all gradients are zero.
+    With `local_steps`, nodes train alone for several steps, and then the outer optimizer combines
+    their progress. Like `check`, this function tests whether differences between nodes decay when
+    all gradients are zero.
 
     Args:
       name: A key of `jaxdec.algorithms.outer.NAMES` or `jaxdec.algorithms.NAMES`.

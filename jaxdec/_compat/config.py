@@ -25,8 +25,8 @@ def make_gossip(
 ) -> Gossip:
     """Returns the `Gossip` operator of a config.
 
-    See `communication.make_gossip`. `specs` are the parameters' PartitionSpecs, and `size` is their
-    size in bytes.
+    See `communication.make_gossip`. `specs` are the parameters' PartitionSpecs, and `size` is the
+    number of bytes in the parameters.
     """
     return communication.make_gossip(resolve(config, topology), platform, specs, size)
 
@@ -96,13 +96,16 @@ def phases(config: ConfigDict, topology: Topology) -> tuple[int, ...]:
 
 
 def check_node_axis(config: ConfigDict) -> None:
-    """Raises a `ConfigError` if collectives over the axis "node" would not reach all nodes."""
+    """Checks that a model can average over all nodes with `axis_name="node"`.
+
+    Raises a `ConfigError` unless `config.engine` is "spmd" and `config.mesh.local` is 1.
+    """
     validate.check_axis_spans_nodes(_resolve(config))
 
 
 def _resolve(config: ConfigDict) -> Settings:
     """Converts a config to `Settings`, with an edgeless graph in place of its topology.
 
-    This serves callers that do not use the topology, and must work even if it is invalid.
+    Callers that do not need the topology can therefore work even if `config.topology` is invalid.
     """
     return resolve(config, isolated(config.nodes))

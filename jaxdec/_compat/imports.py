@@ -17,7 +17,8 @@ from jaxdec._compat.names import MOVED, RENAMED
 def install() -> None:
     """Installs the import hook that redirects old jaxdec module paths to the current ones.
 
-    It goes ahead of Python's own finders, which would import a moved file a second time.
+    The hook runs before Python's own finders. Otherwise, they would import a second copy of a moved
+    module under its old name.
     """
     sys.meta_path.insert(0, _Finder())
 
@@ -39,8 +40,8 @@ def _current_paths(module: str) -> list[str]:
 def _former_attributes() -> dict[str, dict[str, str]]:
     """Lists the attributes that each module had in earlier versions and no longer defines.
 
-    Returns {module: {old attribute name: key}}. The key finds the attribute's new location in the
-    lookup table `MOVED` or `RENAMED`.
+    Returns {module: {old attribute name: key}}. `MOVED[key]` or `RENAMED[key]` gives the
+    attribute's new location.
     """
     attributes: dict[str, dict[str, str]] = {}
     for key in (*MOVED, *RENAMED):

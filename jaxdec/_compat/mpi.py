@@ -33,7 +33,10 @@ is_whole = property(lambda world: not world.transport.lost)
 
 
 class Heartbeat(NamedTuple):
-    """A heartbeat message. It holds the seconds that its sender usually needs to swap models."""
+    """A message that shows that its sender is alive.
+
+    `usual` is the sender's typical time to exchange models with a neighbour, in seconds.
+    """
 
     usual: float
 
@@ -62,7 +65,8 @@ class Arriving:
 class Messages:
     """Sends control messages between MPI processes, and passes received ones to a callback.
 
-    Other attributes are forwarded to the wrapped `World`, so this can be used in place of one.
+    This object wraps a `World` (the group of MPI processes), and can be used as a `World`.
+    Attributes that this class does not define are looked up on the wrapped object.
     """
 
     def __init__(self, world: World, group: Group, warn: Callable[[str], None]):
@@ -110,7 +114,8 @@ class Messages:
     def lose(self, workers: Collection[int], why: str) -> None:
         """Tells all processes that `workers` have died or timed out, with `why` as the reason.
 
-        All workers known to be lost are then removed from this process's communication graph.
+        This process then removes `workers` from its communication graph, along with any other
+        workers that it knows to have failed.
         """
         for worker in workers:
             self.transport.post_to_peers("lost", (worker, why))
@@ -122,7 +127,7 @@ class Messages:
 class Endpoint(mpi_endpoint.MpiEndpoint):
     """An `MpiEndpoint` (a worker's connection to its neighbours) with the jaxdec 0.1 constructor.
 
-    Whenever it polls, it also delivers the control messages of the given `Messages` object.
+    `tend` and `next_request` first call `messages.poll()`, to handle incoming control messages.
     """
 
     def __init__(self, messages: Messages, counts: mpi_endpoint.Counts, params: PyTree):

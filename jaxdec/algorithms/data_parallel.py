@@ -21,7 +21,7 @@ def data_parallel(
 
     Args:
       inner: Any optax optimizer.
-      gossip: Names the axes that hold the nodes. Its topology is not used.
+      gossip: A `Gossip`, which supplies the axis names to average over. Its topology is not used.
 
     Returns:
       A transform with the state of `inner`.

@@ -33,11 +33,15 @@ def dsgd_ac(
     Gossip weakens as the learning rate decays. The nodes' models therefore stay different late in
     training, which acts as regularization.
 
-    With parameters X and gradients G, the update is m ← β m + G; X⁺ = X + α (W X − X) − γ m, with
-    α = max((γ/γ₀)^p, α_min) from step `consensus_start` on, and α = 1 before (arXiv 2602.02899). γ₀
-    is the largest learning rate since that step, so α stays 1 during a warm-up. With a constant
-    rate this equals `awc_dmsgd`. The nodes do not reach consensus, so use the mean model and
-    recalibrate any batch statistics.
+    With parameters X, gradients G, momentum buffer m, mixing matrix W and learning rate γ, the
+    update is m ← β m + G; X ← X + α (W X − X) − γ m (arXiv 2602.02899).
+
+    The gossip strength α is 1 before step `consensus_start`, and max((γ/γ₀)^p, α_min) from then on.
+    γ₀ is the largest learning rate seen since `consensus_start`, so α stays 1 during a warm-up.
+    With a constant learning rate, the algorithm equals `awc_dmsgd` (decentralized momentum SGD).
+
+    The nodes end with different models. Use the average of those models, and recompute any
+    BatchNorm statistics for it.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
@@ -50,7 +54,8 @@ def dsgd_ac(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` inside a function wrapped by `jaxdec.nodes.simulate` or
+      `jaxdec.nodes.on_mesh`. The keyword `phase` of `update` is the step number, which selects W.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

@@ -23,13 +23,16 @@ def muon(
     Args:
       gossip: The gossip operator. Its mixing matrices must be doubly stochastic.
       learning_rate: The learning rate, a number or an optax schedule.
-      momentum: The momentum coefficient of the matrices, in [0, 1).
-      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
-      weight_decay: The decoupled weight decay of the matrices.
+      momentum: The momentum coefficient for weight matrices, in [0, 1).
+      order: "awc" (adapt while communicating) averages the old parameters with the neighbours, and
+        adds the update. "atc" (adapt, then combine) adds the update first, and averages the result.
+      weight_decay: The decoupled weight decay, applied only to weight matrices.
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform. Call its `update` inside a function wrapped by `jaxdec.nodes.simulate` or
+      `jaxdec.nodes.on_mesh`. The keyword `phase` of `update` is the step number, which selects the
+      mixing matrix.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

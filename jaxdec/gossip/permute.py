@@ -17,9 +17,9 @@ from jaxdec.topology.core import Round
 def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
     """Sends an array between nodes according to a full or partial permutation.
 
-    A node without a sender is called idle. On a device mesh, nothing is sent to it. `vmap` supports
-    only full permutations, so under `vmap` the idle nodes are paired up and discard what they
-    receive, including any NaN.
+    A node without a sender is called idle, and gets its own `x` back. On a device mesh, nothing is
+    sent to it. `vmap` supports only full permutations, so under `vmap` each idle node receives a
+    dummy message. That message never affects the result, even if it contains NaN.
 
     Args:
       x: This node's array.
@@ -98,8 +98,9 @@ class Link(NamedTuple):
 
     Attributes:
       source: For each node, the node from which it receives.
-      weight: The mixing weight, either shared by all nodes or one per node.
-      mine: This node's mixing weight.
+      weight: The weight that a node gives to the message it receives. It is one number for all
+        nodes, or a tuple with an entry per node.
+      mine: The value of `weight` for this node.
       hears: Whether this node receives a message, or None if all nodes do.
     """
 
@@ -146,9 +147,11 @@ def mixed_messages(
       links: The senders and weights of the round, which define the mixing matrix W.
       key: A PRNG key for a randomized format, equal on all nodes.
       axis_name: The name of the node axis.
-      is_lossy: Whether q loses precision. See `difference`.
-      waits: Whether to put an optimization barrier between receiving and summing. Without it, the
-        compiler may postpone the sum until the parameters are next read.
+      is_lossy: Whether q(x) can differ from x. If so, the weighted messages are rounded in a way
+        that preserves the mean over nodes. See `difference`.
+      waits: Whether to put an optimization barrier between receiving the messages and summing them.
+        The barrier keeps the compiler from postponing the sum until the model's parameters are next
+        read.
 
     Returns:
       q(x) and W q(x) − q(x), in float32 or wider.
@@ -175,10 +178,12 @@ def difference(
 
     Args:
       own: This node's decoded message q_i, in float32 or wider.
-      received: One tuple per received message. It holds the neighbour's decoded message q_j, this
-        node's weight w_j, and the weights of all nodes as Python numbers (`Exchange.weight`).
-      is_lossy: Whether the wire format loses precision. If so, each term is rounded in a way that
-        preserves the mean over nodes. See `Gossip`.
+      received: A tuple (q_j, w_j, weights) per neighbour j. q_j is the neighbour's decoded message,
+        and w_j is the weight that this node gives it. `weights` holds the weight that each node
+        uses in the same `ppermute`, as Python numbers (`Exchange.weight`). It only sets the
+        precision of the rounding.
+      is_lossy: Whether encoding a message loses precision. If so, each term is rounded in a way
+        that preserves the mean over nodes. See `Gossip`.
     """
     delta = jnp.zeros_like(own)
     for theirs, mine, weight in received:
@@ -190,10 +195,13 @@ def difference(
 
 
 def _round_product(weighted: jax.Array, weight: float | tuple[float, ...]) -> jax.Array:
-    """Rounds a weighted neighbour value, so that summing such terms does not shift the mean model.
+    """Drops the lowest bits of one term of a weighted sum over neighbours.
+
+    Those bits would cause rounding errors in the sum, which would shift the mean over nodes.
 
     `weighted` is w·q, for a mixing weight w and a received value q. It is rounded to a multiple of
-    about twice the floating-point spacing (ulp) at q. `weight` is w, or a tuple of every node's w.
+    about twice the floating-point spacing (ulp) at q. `weight` is w. If w differs between nodes,
+    `weight` is a tuple of all the values, and the smallest positive one sets the precision.
     """
     smallest = min((w for w in np.atleast_1d(weight) if w > 0), default=1.0)
     finfo = jnp.finfo(weighted.dtype)
@@ -211,14 +219,14 @@ def axis_size(axis_name: str) -> int:
         return lax.axis_size(axis_name)
     except NameError:
         raise NameError(
-            f"axis {axis_name!r} is not bound; call gossip and update inside a per-node "
-            "function wrapped by jaxdec.nodes.simulate (which has no axis 'local') or "
-            "jaxdec.nodes.on_mesh"
+            f"axis {axis_name!r} is not bound; call gossip and the optimizer's update inside a "
+            "function wrapped by jaxdec.nodes.simulate or jaxdec.nodes.on_mesh (only on_mesh can "
+            "bind the mesh axis 'local')"
         ) from None
 
 
 def psum_scatter(x: jax.Array, axis_name: str) -> jax.Array:
-    """Computes a tiled `lax.psum_scatter` with one `ppermute` per peer."""
+    """Computes `lax.psum_scatter(..., tiled=True)` with one `ppermute` per peer."""
     members, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
     size = x.size // members
 
@@ -233,7 +241,7 @@ def psum_scatter(x: jax.Array, axis_name: str) -> jax.Array:
 
 
 def all_gather(shard: jax.Array, axis_name: str) -> jax.Array:
-    """Computes a tiled `lax.all_gather` with one `ppermute` per peer."""
+    """Computes `lax.all_gather(..., tiled=True)` with one `ppermute` per peer."""
     members, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
     whole = jnp.concatenate([shard] * members)
     for offset in range(1, members):

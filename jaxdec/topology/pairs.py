@@ -38,9 +38,12 @@ class Pairs:
         """Removes dead workers and reconnects the graph deterministically.
 
         A worker's role is active (it requests averages) or passive (it answers). Edges and roles
-        are kept where possible. Components are joined through the active and the passive worker
-        with the lowest IDs. If only one role remains, the workers take alternating roles. A single
-        survivor has no neighbours.
+        are kept where possible. If all survivors have the same role, they become active and passive
+        alternately, in order of ID.
+
+        The first active worker and the first passive worker, by ID, are then linked. Any part of
+        the graph that is still disconnected gets an edge to one of these two. A single survivor has
+        no neighbours.
 
         Examples:
           >>> from jaxdec.topology.pairs import Pairs
@@ -83,10 +86,11 @@ def _join(graph: "networkx.Graph", active: list[int], passive: list[int]) -> Non
 
 
 def pairs(topology: Topology) -> Pairs:
-    """Splits a topology's nodes into those that request averages and those that answer.
+    """Splits a topology's nodes into two sides for asynchronous pairwise averaging.
 
-    The result is a bipartite graph with every edge that the topology uses at any step. Node 0 is on
-    the requesting side.
+    An "active" node asks a "passive" neighbour to average their two models. Node 0 is active. The
+    result is a bipartite graph with every edge that the topology uses at any step. Its attribute
+    `asks` maps each active node to that node's passive neighbours.
 
     Raises:
       ValueError: If the graph has only one node, is not connected, or is not bipartite.

@@ -26,8 +26,9 @@ AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
 def can_batch(run: Run) -> bool:
     """Returns whether a run can be trained together with other runs in this process.
 
-    Its nodes must be simulated on one device. It must not read from a data iterator, which runs
-    cannot always share, or use the profiler or Weights & Biases, which are global to the process.
+    Its nodes must be simulated on one device. The run must not read from a data iterator, because
+    an iterator cannot always be shared. It must not use the profiler or Weights & Biases, because
+    both are global to the process.
     """
     config, dataset = run.config, run.dataset
     if (config.engine, run.settings.lift) != ("spmd", "simulate"):
@@ -40,7 +41,7 @@ def can_batch(run: Run) -> bool:
 
 
 def builtin_at_rate(run: Run) -> AtRate:
-    """Returns a function that builds the run's built-in optimizer from a peak learning rate."""
+    """Returns a function from a peak learning rate to the optimizer that the run's config names."""
     shape = factories.make_schedule(run.config, peak=1.0)
     return lambda rate: run.algorithm(run.gossip, lambda step: rate * shape(step))
 
@@ -48,8 +49,8 @@ def builtin_at_rate(run: Run) -> AtRate:
 def evaluations(runs: Sequence[Run]) -> list[Evaluation]:
     """Returns an evaluator for each run.
 
-    All runs share one evaluator, unless their frozen parameters differ or they recompute batch
-    statistics on their own training data.
+    The runs normally share one evaluator. Each run gets its own if the frozen parameters differ
+    between runs, or if evaluation recomputes batch statistics from a run's training data.
     """
     if _have_same_frozen(runs) and not runs[0].config.recalibrate_batches:
         return [runs[0].evaluation()] * len(runs)
@@ -68,8 +69,9 @@ def _have_same_frozen(runs: Sequence[Run]) -> bool:
 class BatchedRuns:
     """Trains several runs with one compiled step that takes seed and learning rate as arguments.
 
-    Small models are batched with `jax.vmap` over runs. If a model is too large to vectorize even
-    over the nodes of one run, the same compiled step is called for one run after another.
+    For a small model, the step is vectorized over nodes and over runs with `jax.vmap`. For a model
+    so large that its nodes are computed one at a time, the runs also take turns. So do runs whose
+    frozen parameters differ. They still share the compiled step.
 
     Args:
       runs: Simulated runs with the same model structure, loss and topology.
@@ -141,7 +143,7 @@ class BatchedRuns:
         return _stack(metrics)
 
     def state(self, index: int) -> TrainState:
-        """Returns one run's current state. The next step may donate its buffers."""
+        """Returns one run's current state. The next step may delete these arrays by donation."""
         return _select(self._states, index) if self._is_vmapped else self._states[index]
 
 

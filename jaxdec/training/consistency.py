@@ -75,7 +75,8 @@ def built(config: ConfigDict, make: Callable[[], Run], world: World | None = Non
 def build_alike(config: ConfigDict, world: World | None = None) -> Run:
     """Builds the run of a config, and checks that all processes have built the same run.
 
-    With `config.elastic`, the number of nodes is first adapted to the size of the job.
+    If `config.elastic` is true, `config.nodes` is first set to fit the available processes or
+    devices.
 
     Raises:
       ConfigError: The config is invalid on some process, or differs between processes.

@@ -31,9 +31,9 @@ class Schedule(Protocol):
 
 @dataclasses.dataclass(frozen=True)
 class Cycle:
-    """A repeating table that tells which training steps can share a compiled program.
+    """Tells which training steps can share a compiled program.
 
-    `phases[t]` is the first step that runs the same code as step t.
+    `phases[t % len(phases)]` is the first step that runs the same code as step t.
     """
 
     phases: tuple[int, ...]
@@ -75,10 +75,10 @@ def recording(topologies: list[Schedule] | None) -> Iterator[None]:
 
 
 def is_recording() -> bool:
-    """Returns whether a `recording` block is active, which notes the graphs that gossip uses.
+    """Returns whether a `with recording(...)` block is collecting the topologies used by gossip.
 
-    `simulate` and `on_mesh` trace functions inside such a block. From the graphs, they find the
-    training steps that have the same mixing matrix and can share a compiled program.
+    `simulate` and `on_mesh` trace functions inside such a block. They use the collected topologies
+    to find the training steps that have the same mixing matrix and can share a compiled program.
     """
     return _used_topologies.get() is not None
 
@@ -107,6 +107,9 @@ class Lifted:
       compiler_options: XLA options. They are ignored inside another JAX transformation.
 
     Examples:
+      `simulate` returns a `Lifted`. `gossip(x, phase)` returns the change that averaging with the
+      neighbours makes to `x`, so the example adds that change to `x`.
+
       >>> import jax.numpy as jnp, jaxdec
       >>> gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(4))
       >>> step = jaxdec.nodes.simulate(lambda x, *, phase: x + gossip(x, phase))
@@ -196,9 +199,10 @@ class Lifted:
     ) -> bool:
         """Returns whether the function uses the step number only to select mixing matrices.
 
-        `first` and `phase` are two step numbers that have the same mixing matrices. The result is
-        True if the function, called with `args` and `kwargs`, lowers to the same code for both, and
-        uses the step number only modulo the period of a time-varying topology.
+        `first` and `phase` are two step numbers that have the same mixing matrices. The jitted
+        function is lowered for each of them, with `args` and `kwargs`. Two conditions must hold.
+        The lowered code must be identical. And the step number may appear only as `step % p`, where
+        p is a topology's period or its interval between global averages.
         """
         self._watched = watched = _RecordingInt(phase)
         try:
@@ -271,7 +275,8 @@ def _is_concrete(x: Any) -> bool:
 class _RecordingInt(int):
     """An int that records the operations applied to it, to detect periodic use of a step number.
 
-    `x % d` inserts d into the set `uses`. Any other operation inserts 0.
+    `x % d` adds the period d to the set `x.uses`. Any other operation adds 0 to the set, as a
+    marker for a use that may not be periodic.
     """
 
     uses: set[int]

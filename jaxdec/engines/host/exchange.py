@@ -35,7 +35,7 @@ class Exchange:
       world: The MPI processes, all of which must enter the context.
       rounds: The neighbours that this node receives from and sends to at each step.
       like: For each bucket, an array with the shape and dtype of its gossip messages.
-      steps: The number of steps of the run. No receives are posted for later steps.
+      steps: The number of steps of the run. The thread expects no messages for later steps.
     """
 
     def __init__(self, world: World, rounds: Rounds, like: Sequence[np.ndarray], steps: int):
@@ -74,7 +74,7 @@ class Exchange:
 
         Returns:
           A future of the neighbours' messages, or of the sum over all nodes if this step averages
-          all nodes. The arrays are overwritten two steps later.
+          all nodes. The received arrays are reused as buffers, and are overwritten two steps later.
         """
         arrived: Arrived = Future()
         if self._rounds.is_mean(step):
@@ -108,8 +108,9 @@ class Exchange:
     ) -> Callable[[], np.ndarray]:
         """Starts reducing an array over all nodes, and returns a function that waits for it.
 
-        `combine` is the reduction, such as `np.add`. `lane` identifies an independent sequence of
-        collectives, which all processes must start in the same order.
+        `combine` is the reduction, such as `np.add`. `lane` is a channel number, which lets several
+        threads communicate at once. On each channel, all processes must start their collectives in
+        the same order.
         """
         arrived: Arrived = Future()
         self._add(self._reduce(message, combine, self._next_tag(lane), arrived))
@@ -174,10 +175,11 @@ class Exchange:
     def _gossip(
         self, step: int, number: int, message: np.ndarray, arrived: Arrived
     ) -> BucketProtocol:
-        """Sends `message` to this step's neighbours, and sets the future `arrived` to their arrays.
+        """Sends `message` to this step's neighbours, and collects their messages.
 
-        `number` is the index of the bucket (group of parameters) that `message` holds. This
-        generator yields the MPI transfers that it has to wait for.
+        `arrived` is a `Future`, whose result will be the collected messages. `number` is the index
+        of the bucket (group of parameters) that `message` holds. This generator yields the MPI
+        transfers that it has to wait for.
         """
         posted = self._posted.pop((step, number), None)
         buffers, transfers = posted or self._receive(step, number)
@@ -209,7 +211,7 @@ class Exchange:
         arrived.set_result([message])
 
     def _receive(self, step: int, number: int) -> tuple[list[np.ndarray], list[Transfer]]:
-        """Starts receiving the neighbours' copies of parameter bucket `number` for a step.
+        """Starts receiving the neighbours' values of the `number`-th group of parameters.
 
         Returns the receive buffers and the pending MPI transfers.
         """

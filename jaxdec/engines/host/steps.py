@@ -70,12 +70,13 @@ def _clipping(norm: float) -> Callable[[PyTree], PyTree]:
 class GossipStepper:
     """Takes gossip steps, and sends the parameters while their gradient is being computed.
 
-    A step is X ← W X + u(G; W X), with parameters X, mixing matrix W, gradient G, and the
-    optimizer's update u.
+    A step is X ← W X + u, with parameters X and mixing matrix W. The optimizer computes its update
+    u from the gradient at X and from the averaged parameters W X.
 
-    Each bucket (group of parameters) is updated and sent again as soon as the neighbours' copies
-    have arrived, which keeps the link busy. Gradients are clipped beforehand, by their norm over
-    all buckets.
+    Parameters are sent in groups called buckets. A bucket is updated as soon as the neighbours'
+    values for it have arrived. The result is sent at once for the next step, which keeps the
+    network busy. Any clipping uses the norm of the whole gradient, before the first bucket is
+    updated.
 
     Args:
       run: A run whose gossip does not depend on the current gradient.
@@ -181,8 +182,8 @@ class GossipStepper:
     def _make_message(self, part: PyTree, step: Any, number: int, is_mean: bool) -> list[jax.Array]:
         """Encodes `part`, the `number`-th group of parameters, in the dtype used for sending.
 
-        If the step takes a global average (`is_mean`), the arrays are decoded again, so that an
-        all-reduce can sum the rounded values.
+        `is_mean` says that the step averages all nodes by all-reduce, which cannot sum encoded
+        arrays. In that case, the arrays are encoded and then decoded, which only rounds them.
         """
         key = jax.random.fold_in(jax.random.key(self._settings.seed), step)
         shared = jax.random.fold_in(key, self._settings.nodes)
@@ -210,11 +211,13 @@ class GossipStepper:
           gradient: The gradient of the bucket's parameters.
           old: The bucket's optimizer state and parameters, flattened.
           own: The encoded parameters that this node sent.
-          theirs: The encoded parameters received from each neighbour, or the sum over all nodes.
+          theirs: The encoded parameters received from each neighbour. If this step takes a global
+            average, it holds one array instead, the sum over all nodes.
           step: The current step.
           number: The index of the bucket.
           weights: The neighbours' mixing weights, or None if this step takes a global average.
-          is_mean: Whether the next step takes a global average.
+          is_mean: Whether step `step + 1` takes a global average. This affects only the format of
+            the message that is returned for that step.
 
         Returns:
           The updated version of `old`, and the encoded parameters to send in the next step.

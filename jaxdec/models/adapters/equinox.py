@@ -1,6 +1,7 @@
 """Equinox support for the pytree adapter.
 
-Equinox is not a dependency. A model can only contain its classes if the user imported it.
+jaxdec does not depend on Equinox. This module looks for Equinox in `sys.modules`, because a user
+with an Equinox model has already imported the package.
 """
 
 import sys
@@ -23,7 +24,7 @@ def _is_module(x: Any) -> bool:
 
 
 def fields(tree: PyTree) -> dict[str, Any]:
-    """Returns the leaves of a tree that lie inside Equinox modules, by name."""
+    """Returns {dotted path: leaf} for the leaves of `tree` that are inside Equinox modules."""
     return {
         name_of((*outer, *inner)): leaf
         for outer, module in jax.tree.leaves_with_path(tree, _is_module)
@@ -47,7 +48,8 @@ def inference_flags(leaves: Mapping[str, Any]) -> list[str]:
 def warn_if_in_inference_mode(leaves: Mapping[str, Any]) -> None:
     """Warns if all layers of an Equinox model that is about to be trained are in inference mode.
 
-    This happens with a model that an earlier run returned. `leaves` holds its leaves by name.
+    A model returned by an earlier training run is in that mode. `leaves` maps the path of each leaf
+    of the model to its value.
     """
     flags = inference_flags(leaves)
     if flags and all(leaves[name] for name in flags):

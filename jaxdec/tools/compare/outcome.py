@@ -47,7 +47,7 @@ class Outcome:
 def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:
     """Selects the runs whose metrics are averaged over seeds.
 
-    These are the finished runs. If none has finished, they are the runs that have logged some
+    Returns the finished runs. If no run has finished, returns the runs that have logged some
     metrics and have not diverged.
     """
     finished = [each for each in outcomes if each.summary]

@@ -51,7 +51,10 @@ def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
 
 
 def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
-    """Returns a few sentences that recommend the best training method in `found`, and say why."""
+    """Returns a few sentences that recommend a training method and explain the choice.
+
+    `found` lists the candidate methods with their predicted step times.
+    """
     best = found[0]
     baseline = next(each for each in found if each.name == ALL_REDUCE)
     mean, update = profile.compute.mean, profile.update
@@ -84,7 +87,10 @@ def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
 
 
 def _config_topology_note(found: Sequence[Option]) -> str:
-    """Returns a sentence about the config's topology if it is unstable or slow, or else ""."""
+    """Returns a note if training on the config's topology is unstable or slower than all-reduce.
+
+    Otherwise, it returns an empty string.
+    """
     own = next(each for each in found if each.is_own)
     if own.problem is not None:
         return f" The config's topology is unstable: {own.problem}."
@@ -139,9 +145,10 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
     """Plots a topology's predicted speed-up over all-reduce as a contour map.
 
     The axes are the network bandwidth and the relative standard deviation of the gradient time.
-    `profile` holds the cluster's compute times and link speeds. `overlap` names the way in which
-    transfers overlap with computation, and `load` describes the size and timing of the algorithm's
-    messages.
+    `profile` holds the cluster's compute times and link speeds. `overlap` says when transfers
+    start: during the previous update ("previous"), during the gradient computation ("step"), during
+    the backward pass ("backward"), or after that pass ("none"). `load` describes the size and
+    timing of the algorithm's messages.
     """
     work, network = (
         dataclasses.replace(profile.work, wire=load.wire if load else 1.0),

@@ -1,7 +1,8 @@
 """Simulates the methods that asynchronous gossip (AD-PSGD) is compared with, on a virtual clock.
 
-They are a parameter server, all-reduce SGD and synchronous gossip (D-PSGD). For the last two, this
-module computes only when each step ends. Their models are updated by the ordinary training step.
+The methods are a parameter server, all-reduce SGD and synchronous gossip (D-PSGD). For the last
+two, this module computes only when each step ends. It leaves the parameter updates to the ordinary
+training step.
 """
 
 import math
@@ -21,8 +22,8 @@ from jaxdec.topology import Topology
 class ParameterServer(Asynchronous):
     """Asynchronous SGD (A-PSGD): workers pull the server's model and push back a gradient.
 
-    The server applies gradients in order of arrival. All its traffic queues at one NIC, and the
-    model is read when its transfer starts.
+    The server applies gradients in order of arrival. All transfers to and from the server queue at
+    one network interface. A worker gets the model as it was when the download started.
 
     Args:
       cluster: the simulated cluster.
@@ -75,6 +76,9 @@ def allreduce_ends(cluster: Cluster, steps: int, bucket_bytes: float = math.inf)
       bucket_bytes: the maximum bucket size. If it is infinite, the whole gradient is sent at once
         after the backward pass.
 
+    In this example, the slower of two workers needs 3 s for a gradient of 20 bytes. The all-reduce
+    takes another 3 s: two rounds of 10 bytes at 10 bytes/s, each with a latency of 0.5 s.
+
     >>> from jaxdec.tools.runtime.network import Link
     >>> from jaxdec.tools.simulator.clock import Compute, GradientTimes, Network, NicQueues
     >>> times = GradientTimes(2, Compute(1.0), slow_factor=3.0)
@@ -97,10 +101,9 @@ def dpsgd_ends(
 ) -> Iterator[np.ndarray]:
     """Yields the time at which each worker finishes each step of synchronous gossip (D-PSGD).
 
-    Worker i finishes at F⁺ᵢ = max(Fᵢ + cᵢ, max_j Aⱼᵢ), where Fᵢ is the end of its previous step, cᵢ
-    its gradient time and Aⱼᵢ the arrival time of neighbour j's model. Models are sent at the start
-    of a step, so they overlap the gradient computation, and a worker waits only for its neighbours
-    in that round.
+    A worker starts a step as soon as its previous step ends. It sends its model, and computes its
+    gradient during the transfer. The step ends once the gradient is ready and the models of that
+    step's neighbours have arrived. The worker waits for no one else.
 
     Args:
       cluster: the simulated cluster.
@@ -109,7 +112,9 @@ def dpsgd_ends(
       waits: whether to send after the gradient instead, for algorithms whose messages depend on it.
 
     Yields:
-      For each step, an array with each worker's end time in virtual seconds.
+      For each step, an array with each worker's end time in simulated seconds.
+
+    In this example, a gradient takes 4 s on worker 0 and 1 s on the others. A message takes 2 s.
 
     >>> import jaxdec
     >>> from jaxdec.tools.runtime.network import Link

@@ -21,10 +21,10 @@ FOLDER = FROZEN
 
 
 def save(run: Run, folder: storage.Path) -> None:
-    """Writes the frozen parameters to the workdir.
+    """Writes the frozen parameters to `folder`, the run's workdir.
 
-    All JAX processes must call this. An existing copy is left unchanged if the workdir already has
-    a checkpoint.
+    All JAX processes must call this. Nothing is written if `folder` already holds both frozen
+    parameters and a checkpoint.
 
     Raises:
       CheckpointError: The parameters cannot be written.
@@ -43,8 +43,8 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     """Returns the frozen parameters saved in a workdir.
 
     Args:
-      like: The model's frozen parameters, which provide the structure and are returned if the
-        workdir has none. If None, the result consists of nested dicts.
+      like: A pytree with the structure that the result should have, or None to get nested dicts. If
+        no frozen parameters were saved, `like` itself is returned.
       folder: The workdir.
 
     Raises:
@@ -71,5 +71,5 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
 
 
 def restored(run: Run, folder: storage.Path) -> Run:
-    """Returns a copy of `run` that uses the frozen parameters saved in a workdir."""
+    """Returns a copy of `run` that uses the frozen parameters saved in `folder`."""
     return run.with_frozen(read(run.model.frozen, folder))

@@ -40,7 +40,7 @@ class Objective:
     """A model and its loss, callable as a pure function.
 
     Attributes:
-      pure: The model, split into its arrays and pure functions.
+      pure: The model in functional form: its arrays, and pure functions that take those arrays.
       loss: A function `(model, batch, key, train) -> (value, metrics)`. Training minimizes `value`
         and reports the scalar `metrics`, which include "loss".
       metrics: The shapes and dtypes of the training metrics.
@@ -72,7 +72,10 @@ class Objective:
         *,
         train: bool,
     ) -> tuple[jax.Array, Metrics, PyTree]:
-        """Returns the loss, the metrics and the updated statistics for one node's batch."""
+        """Returns the loss, the metrics and the updated `statistics` for one node's batch.
+
+        `statistics` is the model's mutable state, such as BatchNorm's running averages.
+        """
         frozen, *step = frozen if isinstance(frozen, _AtStep) else (frozen,)
 
         def of_model(model: Any) -> tuple[jax.Array, Metrics]:
@@ -98,8 +101,8 @@ class MeshObjective(Objective):
 
     Attributes:
       gathers: Whether sharded parameters are gathered where the model uses them, as in FSDP.
-        Otherwise the compiler shards the activations like the parameters, and communicates
-        activations instead.
+        If False, the parameters stay sharded and devices exchange activations, as in tensor
+        parallelism.
     """
 
     gathers: bool = False
@@ -123,7 +126,7 @@ class MeshObjective(Objective):
 def _with_node_axis(f: Callable[[], Any]) -> Any:
     """Calls `f`, under a dummy mapped axis "node" of size 1 if no such axis is defined.
 
-    The axis is undefined, for example, when the mean model is evaluated.
+    The axis is undefined, for example, when the average of the nodes' models is evaluated.
     """
     try:
         jax.lax.axis_size("node")
@@ -156,6 +159,9 @@ def objective(
       ConfigError: The model has no trainable parameters, or the loss is not a scalar.
 
     Examples:
+      The result is called with the parameters, the batch statistics, the frozen parameters, a batch
+      and a PRNG key. This model has no statistics or frozen parameters, and needs no key.
+
       >>> line = {"slope": jnp.zeros(())}
       >>> def loss(model, batch):
       ...     return jnp.mean((model["slope"] * batch["x"] - batch["y"]) ** 2)
@@ -175,8 +181,9 @@ def objective(
         if unbound[1] != "node":
             raise ConfigError(
                 f"model or loss uses axis_name={unbound[1]!r}, which is not defined; use "
-                "axis_name='node' to average over all nodes, or None for each node's own batch "
-                f"(in Equinox, call the model under jax.vmap(..., axis_name={unbound[1]!r}))"
+                "axis_name='node' to average over all nodes, or axis_name=None to average within "
+                "each node's own batch (in Equinox, call the model under "
+                f"jax.vmap(..., axis_name={unbound[1]!r}))"
             ) from error
     return dataclasses.replace(trace(spans_nodes=True), takes_step=_takes_step(loss))
 
@@ -202,8 +209,9 @@ def _traced(
 ) -> Objective:
     """Builds an `Objective` by splitting the model into its arrays and pure functions.
 
-    The loss is traced on `batch` to find the shapes of its metrics. `spans_nodes` says whether it
-    uses the axis "node". See `objective` for the other arguments.
+    The loss is traced on `batch` to find the shapes of its metrics. `spans_nodes` says whether the
+    model or the loss uses collectives over the axis "node". See `objective` for the other
+    arguments.
     """
 
     def use(model: Any) -> PyTree:
@@ -223,8 +231,8 @@ def _traced(
     def unplaced(x: Any) -> Any:
         """Copies `x` to host memory if it is sharded on a mesh.
 
-        If `objective` was called with `lazy=True` to keep parameters off the devices, unsharded
-        arrays are copied too.
+        If the enclosing function's `lazy` argument is true, unsharded arrays are copied too, to
+        keep all parameters off the devices.
         """
         if not isinstance(x, jax.Array) or is_key(x):
             return x
@@ -248,9 +256,10 @@ def _is_unbound(model: Any) -> bool:
 
 
 def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:
-    """Casts the initial `statistics` to the dtypes of `after`, their values after one step.
+    """Casts the model's initial state `statistics` to the dtypes that it has after one step.
 
-    Otherwise, the changed dtypes would make the second training step compile again.
+    `after` is the state after that step. Without the cast, a change of dtype would make the second
+    training step compile again.
     """
     dtypes = {path: x.dtype for path, x in jax.tree.leaves_with_path(after)}
 
@@ -301,7 +310,7 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
         for what, x in {"its value": value, **every}.items():
             if isinstance(x, Mapping):
                 raise ConfigError(
-                    f"loss={name} returned a dict as {what}, where a scalar is needed; use a flat "
+                    f"loss={name} returned a dict for {what}, where a scalar is needed; use a flat "
                     "dict of scalar metrics without nested dicts, and return any model state as a "
                     "third value: return loss, metrics, new_state"
                 )
