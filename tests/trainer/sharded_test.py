@@ -217,9 +217,7 @@ result = jaxdec.fit(
 assert list(result._nodes.held) == [jax.process_index()]
 if jax.process_index() == 1:  # None of this may wait for the other process.
     assert [result.node(i)["w"].mean() for i in range(2)] == [-1, -2]
-    np.testing.assert_raises_regex(ValueError, "only process 0", result.export, "other")
-else:
-    result.export("model")
+result.export("model")
 """
 
 
