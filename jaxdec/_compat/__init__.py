@@ -1,1 +1,1 @@
-"""Compatibility with programs written for earlier versions. Current code does not use it."""
+"""Keeps programs written for earlier versions working. New programs do not need this package."""

@@ -115,6 +115,8 @@ def inception_box(height: int, width: int, rng: np.random.Generator) -> Box:
 def central_box(height: int, width: int, share: float) -> Box:
     """Returns a centred square whose side is the fraction `share` of the image's shorter side.
 
+    The result is (left, top, right, bottom), in pixels.
+
     >>> central_box(200, 100, share=0.5)
     (25.0, 75.0, 75.0, 125.0)
     """

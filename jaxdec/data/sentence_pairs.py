@@ -47,6 +47,9 @@ class Texts:
 class SentencePairs:
     """One split of a translation dataset. Each sentence ends with the END token.
 
+    In the example, the ids 0, 2 and 3 are PAD, BEGIN and END. `shape` holds the padded source and
+    target lengths, and the label -1 marks padding.
+
     >>> pairs = SentencePairs(Texts.of([[5, 3]]), Texts.of([[6, 7, 3]]), shape=(3, 4))
     >>> batch = pairs.take(np.array([0]))
     >>> batch["inputs"]["source"].tolist(), batch["inputs"]["target"].tolist()
@@ -64,7 +67,7 @@ class SentencePairs:
 
     @property
     def groups(self) -> np.ndarray:
-        """The length of each source sentence, by which non-IID partitioning splits the examples."""
+        """The length of each source sentence. Non-IID partitioning groups examples by length."""
         return self.sources.lengths
 
     def take(

@@ -67,7 +67,7 @@ def _splits(data_dir: pathlib.Path, folder: str) -> tuple[list[pathlib.Path], li
 
 
 def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
-    """Returns the token files of one dataset split, trying each of its alternative `names`.
+    """Returns the token files of one dataset split. `names` lists the split's possible names.
 
     A split called NAME is stored as NAME.bin, or in shards such as fineweb_NAME_000001.bin. If no
     file matches, the result holds the path NAME.bin for the first of `names`, so that the caller
@@ -87,7 +87,7 @@ def _windows(paths: list[pathlib.Path], vocabulary: int, context: int) -> Window
     if max(map(len, arrays)) <= context:
         raise DataError(
             f"{paths[0]} has {len(arrays[0]):,} tokens, but one example needs data.context + 1 = "
-            f"{context + 1}; reduce data.context"
+            f"{context + 1} tokens; reduce data.context"
         )
     shards = Shards(arrays)
     return Windows(shards, shards.ends, context)
@@ -106,11 +106,14 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
     elif int.from_bytes(head[:4], "little") in _LLMC_MAGIC:
         tokens = _llmc(path, count=int.from_bytes(head[8:12], "little"))
     elif _CONTAINER.match(head):
-        raise DataError(f"{path} is an archive or a table; extract the ids and use numpy.save")
+        raise DataError(
+            f"{path} is an archive or a table (such as zip or Parquet); extract the ids "
+            "and use numpy.save"
+        )
     elif len(head) >= _SHORTEST_TEXT and _is_text(head):
         raise DataError(
-            f"{path} holds text, not binary token ids; tokenize it, or train on its bytes with "
-            "jaxdec data prepare stdlib --source=FOLDER of .txt or .jsonl files"
+            f"{path} holds text, not binary token ids; tokenize it, or make a byte-level dataset "
+            "with `jaxdec data prepare stdlib --source=FOLDER` (FOLDER holds .txt or .jsonl files)"
         )
     else:
         tokens = _raw(path) if vocabulary <= 2**16 else _raw_wide(path, vocabulary)
@@ -135,8 +138,8 @@ def _llmc(path: pathlib.Path, count: int) -> np.ndarray:
     if count > 0 and size in (2 * count, 4 * count):
         return np.memmap(path, f"<u{size // count}", mode="r", offset=_LLMC_HEADER_BYTES)
     raise DataError(
-        f"{path} has an llm.c header for {count:,} tokens, followed by {max(size, 0):,} bytes, "
-        "which does not match that count; copy or write it again"
+        f"{path} has an llm.c header for {count:,} tokens, followed by {max(size, 0):,} bytes; "
+        "the header and the data size disagree, so copy or write the file again"
     )
 
 
@@ -187,13 +190,14 @@ def _raw(path: pathlib.Path) -> np.ndarray:
     if even != odd:
         raise DataError(
             f"{path} appears to hold ids of 4 or 8 bytes, since every second uint16 is 0; write "
-            "them as uint16, or with numpy.save, which records their type"
+            "the ids as uint16, or use numpy.save, which records their type"
         )
     low, high = (tokens[first:_HEAD:2].max(initial=0) for first in (0, 1))
     if high < _PLAUSIBLE_IDS >> 16 and low >= 2**15:
         raise DataError(
-            f"{path} appears to hold ids wider than 16 bits; set data.vocabulary to the size of "
-            "its tokenizer, or write the ids with numpy.save, which records their type"
+            f"{path} appears to hold ids wider than 16 bits; set data.vocabulary to the "
+            "tokenizer's vocabulary size, or write the ids with numpy.save, which records "
+            "their type"
         )
     return tokens
 

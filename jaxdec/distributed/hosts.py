@@ -1,4 +1,4 @@
-"""Connects the processes of a run over jax.distributed, and ends them together."""
+"""Connects the processes of a run over jax.distributed, and coordinates their shutdown."""
 
 import contextlib
 import itertools
@@ -119,7 +119,7 @@ def _start_jax(service: str, processes: int, process: int, timeout: float) -> No
             raise
         raise HostsError(
             "JAX was used before the processes were connected; call jaxdec.initialize() before "
-            "creating a model or an array, and in a config file create them inside task(config)"
+            "creating a model or an array (a config file must create these inside task(config))"
         ) from error
 
 
@@ -129,7 +129,7 @@ def is_too_late(error: Exception) -> bool:
 
 
 def _prepare_backend(process: int, spans_hosts: bool) -> None:
-    """Selects this process's GPUs, and checks that the collectives can reach every process."""
+    """Selects this process's GPUs. On CPU, rejects loopback addresses in a multi-host job."""
     client = multihost.get_jax_distributed_client()
     own = process, gpus.view(os.environ), _own_address(), spans_hosts
     client.key_value_set(f"jaxdec/hosts/{process}", json.dumps(own))
@@ -147,9 +147,9 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
     for view, address in zip(views, addresses, strict=True):
         if any(remote) and address.startswith(("127.", "::1")):
             raise HostsError(
-                f"the hostname {view.host} resolves to the loopback address {address} on that "
-                "host, so JAX's CPU collectives cannot reach it; map the name to the host's "
-                "network address in its /etc/hosts"
+                f"the hostname {view.host} resolves to the loopback address {address}, so other "
+                "hosts cannot connect for JAX's CPU collectives; in /etc/hosts on "
+                f"{view.host}, map the hostname to the machine's network address"
             )
 
 
@@ -168,8 +168,10 @@ def _own_address() -> str:
 def watching(seconds: float) -> Iterator[None]:
     """Monitors the other processes for the duration of the `with` block.
 
-    This process exits if another process sends no heartbeat for `seconds` seconds. It also exits if
-    it is still inside the block that long after another process has finished its program.
+    This process exits in either of two cases:
+
+    - Another process sends no heartbeat for `seconds` seconds.
+    - Another process finishes, and this one is still in the block `seconds` seconds later.
     """
     if _watch is None or not seconds > 0:  # Validating the config reports a wrong value.
         yield
@@ -233,8 +235,8 @@ def on_process_0(f: Callable[[], Any], error: type[Exception]) -> Any:
 
     Args:
       f: A function whose result can be serialized as JSON.
-      error: An exception type. If `f` raises it, it is raised on all processes. Other types are
-        raised on process 0 only.
+      error: The exception type to broadcast. An exception of this type from `f` is raised on all
+        processes. Any other exception is raised on process 0 only.
 
     >>> on_process_0(lambda: {"a": 1}, ValueError)
     {'a': 1}

@@ -1,9 +1,11 @@
 """Wire formats and compressors, which encode an array as a message and decode it again.
 
-q(x) denotes the value of x after encoding and decoding. The wire formats of `Gossip` round every
-entry. The compressors of `choco` and `deep_squeeze` may also drop entries. A message is a single
-array, so sending a model to one neighbour needs one `ppermute` per leaf. All nodes use the same
-PRNG key, so equal arrays produce equal messages.
+The wire formats of `Gossip` round every entry. The compressors of `choco` and `deep_squeeze` may
+also drop entries. Each message consists of a single array, so sending a model to one neighbour
+needs one `ppermute` per leaf. All nodes use the same PRNG key, so equal arrays produce equal
+messages.
+
+Formulas in this module write q(x) for the value of x after encoding and decoding.
 """
 
 import dataclasses
@@ -101,8 +103,8 @@ class Int8:
     An entry becomes q(x) = s ⌊x/s + u⌋ with u uniform in [0, 1), so |q(x) − x| < s. A non-finite
     entry turns its block into NaN.
 
-    A message holds one byte per entry and one float32 scale per block, which is 25.4 % of the size
-    of the array in float32.
+    A message holds one byte per entry and one float32 scale per block. For full blocks, that is
+    25.4 % of the array's size in float32. In the example, three entries and one scale take 7 bytes.
 
     Examples:
       >>> import jax, jax.numpy as jnp

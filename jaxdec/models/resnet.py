@@ -106,7 +106,7 @@ class ResNet(nnx.Module):
       input_shape: (H, W) or (H, W, C).
       classes: number of outputs.
       depth: 18, 34 or 50.
-      width: channels of the first stage, inside its blocks.
+      width: channels of the 3×3 convolutions in the first stage.
       small_input: whether to use the CIFAR stem (3×3, stride 1, no pooling) instead of the ImageNet
         stem (7×7, stride 2, pooling).
       zero_scale: whether to initialize the last batch norm scale of each block to zero.

@@ -16,11 +16,14 @@ Edges = dict[tuple[int, int], float]  # Maps each undirected edge to its mixing 
 def base_k(n: int, k: int = 1) -> Topology:
     """Creates a time-varying graph that reaches the global average in one period, for any `n`.
 
-    This is the base-(k+1) graph of Takezawa et al. (arXiv 2305.11420, algorithms 1 to 3). It uses
-    the shorter of two schedules. The first splits the nodes into blocks according to the digits of
-    n in base k + 1, and averages within and between the blocks. The second runs the first schedule
-    within each of p equal groups. It then arranges the groups in a grid, and averages along one
-    grid axis per round. Here p is the largest divisor of n with no prime factor above k + 1.
+    This is the base-(k+1) graph of Takezawa et al. (arXiv 2305.11420, algorithms 1 to 3). Two
+    schedules are built, and the one with fewer rounds is used:
+
+    1. Split the nodes into blocks whose sizes are powers of k + 1, as given by the digits of n in
+       base k + 1. Average within and between the blocks.
+    2. Let p be the largest divisor of n with no prime factor above k + 1. Split the nodes into p
+       equal groups, and run schedule 1 within each group. Then arrange the groups in a grid, and
+       average along one grid axis per round.
 
     Args:
       n: The number of nodes, at least 2.
@@ -98,12 +101,15 @@ def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
 
     This is the "simple base-(k+1) graph" of Takezawa et al. (arXiv 2305.11420).
 
-    Write the number of nodes in base k + 1, as Σ_l a_l (k+1)^{p_l} with digits a_l and decreasing
-    powers p_l. This splits the nodes into groups V_l, each of a_l blocks of size (k+1)^{p_l}.
-    First, every group averages internally. Then, for each l, every node of the later groups
-    exchanges with one node in each block of V_l. The weights are chosen so that the mean of each
-    block then equals the global mean, as does the mean over the later groups. Finally, each block
-    averages internally.
+    The node count, written in base k + 1, determines how the nodes are grouped. A nonzero digit d
+    with place value b gives a group of d blocks, each with b nodes. For example, 7 is 21 in base 3,
+    so 7 nodes form a group of two 3-node blocks and a group of one node.
+
+    1. Every group averages internally.
+    2. The groups take turns, largest first. Every node in the smaller groups exchanges with one
+       node in each block of the current group. The mixing weights make each block's mean equal to
+       the global mean. The mean over all nodes in the smaller groups then equals it too.
+    3. Every block averages internally.
     """
     parts: list[tuple[list[int], int]] = []
     start, left = 0, len(nodes)

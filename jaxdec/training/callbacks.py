@@ -1,4 +1,4 @@
-"""The interface for callbacks that run after each evaluation, `EarlyStopping` and `KeepBest`."""
+"""Callbacks that run after each evaluation, including `EarlyStopping` and `KeepBest`."""
 
 import dataclasses
 import functools

@@ -19,8 +19,8 @@ class Halves(NamedTuple):
     """A per-node function, split into a stage without communication and a stage with it.
 
     Attributes:
-      alone: The local stage, which each node runs by itself to compute intermediate values. Its
-        first `indices` inputs all receive the node's index. The remaining inputs are the original
+      alone: The local stage, which each node runs by itself to compute intermediate values. It
+        takes one copy of the node's index per `axis_index` call, followed by the original
         arguments that it uses.
       indices: The number of `axis_index` calls in the original function.
       takes: For each original argument, whether the local stage uses it.
@@ -35,9 +35,10 @@ class Halves(NamedTuple):
 
 
 def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
-    """Splits a function into a local stage without collectives and a joint stage for the rest.
+    """Splits a per-node function into two stages, so that only the second communicates.
 
-    The split minimizes the bytes that are passed between the stages.
+    Each node runs the first (local) stage by itself. All nodes then run the second (joint) stage
+    together. The split minimizes the bytes that are passed between the stages.
 
     Matrix products and convolutions go to the local stage unless they depend on a collective. In a
     training step, the local stage typically computes the gradient, and the joint stage runs the
@@ -97,11 +98,18 @@ def _sub_jaxpr(
     *,
     keep: bool = False,
 ) -> tuple[core.ClosedJaxpr, list[bool]]:
-    """Builds a jaxpr from the equations of `whole` whose `id` is in `chosen`, without dead code.
+    """Builds a jaxpr from a subset of another jaxpr's equations, and removes dead code.
 
-    Its inputs are the variables in `before` followed by those in `given`, and its outputs are the
-    variables in `made`. Unused inputs in `given` are dropped unless `keep` is set. Returns the
-    jaxpr and, for each variable in `given`, whether it is still an input.
+    Args:
+      whole: The original jaxpr.
+      chosen: The Python `id` of each equation to include.
+      given: Input variables that are dropped if unused.
+      made: The output variables.
+      before: Input variables that precede `given` and are never dropped.
+      keep: Whether to keep even the unused variables in `given`.
+
+    Returns:
+      The new jaxpr and, for each variable in `given`, whether it is still an input.
     """
     jaxpr = internals.replace_jaxpr(
         whole.jaxpr,
@@ -115,7 +123,9 @@ def _sub_jaxpr(
 
 
 def _before_min_cut(equations: Sequence[core.JaxprEqn], needed: set[Any]) -> list[core.JaxprEqn]:
-    """Splits `equations` in two where the fewest bytes cross, and returns the earlier part.
+    """Splits `equations` into an earlier and a later part, and returns the earlier part.
+
+    The split minimizes the bytes that the earlier part passes to the later part.
 
     The earlier part contains all matrix products and convolutions. The variables in `needed` must
     be available in the later part. The split is a minimum cut of the dataflow graph, in which the

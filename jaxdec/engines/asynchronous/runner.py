@@ -17,8 +17,8 @@ def run(
 
     Args:
       workers: The workers of this process. Each runs in two threads.
-      tickets: An iterator shared by the workers, which take one item before each gradient
-        computation. Training ends when it is exhausted.
+      tickets: An iterator shared by the workers. A worker takes one item before it computes a
+        gradient. Training ends when no items remain.
       watch: Called periodically on the calling thread during training.
       finish: Called once on the calling thread after training, while the workers still answer
         requests from other processes.

@@ -39,7 +39,7 @@ class Trace:
       gradients: The number of gradients that each worker had applied at the start.
       events: The events of each worker.
       marks: The hashes of the workers' models at each checkpoint, in order.
-      lost: The workers that were lost, whose last events are unknown.
+      lost: The workers that died or stopped responding. Their last events are unknown.
     """
 
     config: dict[str, Any]

@@ -102,7 +102,8 @@ class Module:
       text: `compiled.as_text()`.
 
     Raises:
-      ValueError: the text is not a scheduled module. Methods raise it if the text is incomplete.
+      ValueError: the text is not a scheduled module. Incomplete text can also cause a ValueError
+        later, when a method is called.
 
     Attributes:
       computations: {computation name: {instruction name: instruction}}.
@@ -136,8 +137,9 @@ class Module:
     def scheduled(self, computation: str | None = None) -> Iterator[tuple[str, Instruction]]:
         """Yields (computation name, instruction) in execution order.
 
-        Calls and loops that contain collectives are inlined and unrolled; others count as one
-        instruction. For a conditional, the branch with the most FLOPs is used.
+        A call that contains collectives is inlined, and a loop that contains collectives is
+        unrolled. A call or loop without collectives is yielded as one instruction. For a
+        conditional, the branch with the most FLOPs is used.
         """
         name = self.entry if computation is None else computation
         with _reporting_truncation():
@@ -154,9 +156,10 @@ class Module:
 
     @_reporting_truncation()
     def trips(self, loop: Instruction) -> int:
-        """Returns the trip count of a while loop that counts from 0, or 1 if it is unknown.
+        """Returns the trip count of a while loop that counts up from 0.
 
-        XLA records the count for GPUs and CPUs. For TPUs it is read from the loop condition.
+        XLA records the count for GPUs and CPUs. For TPUs, the count is read from the loop
+        condition. Returns 1 if the count is unknown.
         """
         if known := re.search(r'"known_trip_count":\{"n":"(\d+)"', loop.attributes):
             return int(known[1])
@@ -206,9 +209,9 @@ class Module:
                 return sum(sizes)
 
     def _bytes_taken(self, computation: str, number: str) -> int | None:
-        """Returns the bytes that an HLO computation reads by slicing its parameter `number`.
+        """Counts the bytes in the slices that an HLO computation reads from one parameter.
 
-        Returns None if the computation reads the whole parameter.
+        `number` is the parameter's index. Returns None if the whole parameter is read.
         """
         lines = self.computations[computation].values()
         names = {e.name for e in lines if e.opcode == "parameter" and e.operands == (number,)}
@@ -241,7 +244,7 @@ class Module:
                 return _bytes(instruction.result)
 
     def _bytes_made(self, computation: str, name: str) -> int:
-        """Returns the bytes that a fused HLO computation writes to produce its value `name`.
+        """Counts the bytes written for the output of the instruction `name` in an HLO fusion.
 
         Input buffers that become part of the output without being copied are not counted.
         """
@@ -377,7 +380,9 @@ def _convolution_flops(convolution: Instruction, lhs: Array, rhs: Array, out: Ar
 def _products(
     size: int, taps: int, outputs: int, low: int, stride: int, dilated: int, spread: int
 ) -> int:
-    """Counts a convolution's multiplications along one axis, except those with inserted zeros.
+    """Counts a convolution's multiplications along one axis.
+
+    Multiplications by the zeros that padding and dilation insert are not counted.
 
     Args:
       size: the length of the input.
@@ -393,7 +398,9 @@ def _products(
 
 
 def groups_of(instruction: Instruction, devices: int) -> list[list[int]]:
-    """Returns a collective's device groups: (source, target) pairs, or replica groups.
+    """Returns the groups of devices that communicate in a collective.
+
+    These are (source, target) pairs for a collective-permute, and replica groups otherwise.
 
     >>> [line] = Module('''HloModule m, is_scheduled=true
     ... ENTRY %main (x: f32[2]) -> f32[2] {

@@ -49,7 +49,7 @@ class Transfer:
 
     @property
     def is_gossip(self) -> bool:
-        """Whether the transfer runs between replicas of the model."""
+        """Whether this collective communicates between data-parallel replicas of the model."""
         return any(axis in MANUAL_AXES for axis in self.axes)
 
 
@@ -73,12 +73,12 @@ class Schedule:
 
     @property
     def gossip(self) -> list[Transfer]:
-        """The transfers between replicas."""
+        """The collectives that communicate between data-parallel replicas of the model."""
         return [transfer for transfer in self.transfers if transfer.is_gossip]
 
     @property
     def gossip_bytes(self) -> int:
-        """The total size of the gossip operands on one device."""
+        """The total bytes that one device passes as input to the step's gossip collectives."""
         return sum(transfer.bytes for transfer in self.gossip)
 
     @property
@@ -199,7 +199,9 @@ def _sent(kind: str, size: float, members: int) -> float:
 
 
 def _host_traffic(kind: str, size: float, hosts: list[int]) -> list[tuple[int, float]]:
-    """Returns (host, bytes that it sends to other hosts) for each sending host of a collective.
+    """Counts the bytes that each host sends to other hosts during a collective.
+
+    The result has one (host index, bytes) pair per sending host.
 
     `kind` is the collective's opcode, `size` is its operand's size in bytes, and `hosts` holds the
     host of each participating device.

@@ -1,4 +1,4 @@
-"""Target platforms for ahead-of-time compilation without their hardware.
+"""Describes hardware to compile for ahead of time. The hardware need not be present.
 
 "cuda:h100:2x8" is two hosts with eight H100s each, "tpu:v5e:4x4" is a slice of sixteen v5e chips,
 and "cpu:8" is eight CPU devices that each count as a host.
@@ -75,12 +75,15 @@ class Chip:
     def leaving_rate(self) -> float:
         """The bandwidth between hosts in bytes/s.
 
-        On TPUs it is that of one link between chips. Otherwise it is the total for one host.
+        On TPUs, this is the bandwidth of one chip-to-chip link. On other platforms, it is the total
+        outgoing bandwidth of one host.
         """
         return self.network_rate or self.link_rate
 
     def leaving_at(self, rate: float) -> "Chip":
-        """Returns a copy whose bandwidth between hosts is `rate`.
+        """Returns a copy whose bandwidth between hosts is `rate` bytes/s.
+
+        This sets `network_rate`. If that field is None, as on TPUs, `link_rate` is set instead.
 
         >>> CHIPS["tpu"]["v5e"].leaving_at(1e9).link_rate
         1000000000.0

@@ -24,12 +24,12 @@ def predict(
     """Returns each run's predicted seconds per step, and a plot label that states the assumptions.
 
     `link` is the network bandwidth, such as "1Gbit/s". `compute_seconds` is the first run's step
-    time without communication. For other runs, it is scaled in proportion to their batch size per
-    node.
+    time without communication. The compute time of the other runs is extrapolated from this value,
+    in proportion to the batch size per node.
     """
     if link is None:
         raise ConfigError(
-            "x='seconds' needs a network rate, but link=None; set it, as in '1Gbit/s'"
+            "x='seconds' needs a network rate, but link=None; pass one, such as link='1Gbit/s'"
         )
     network = Network(Link(rate("link", str(link))))
     sizes = {name: run.config.batch_size / run.config.nodes for name, run in runs.items()}
@@ -39,7 +39,7 @@ def predict(
         compute_seconds = min(measured, default=None)
     if compute_seconds is None or not 0 < compute_seconds < np.inf:
         raise ConfigError(
-            f"x='seconds' needs the compute time of a step, and compute_seconds={compute_seconds}; "
+            f"x='seconds' needs the compute time of a step, but compute_seconds={compute_seconds}; "
             "pass a positive number"
         )
     seconds = {
@@ -55,7 +55,7 @@ def predict(
 def _measured(run: Outcome) -> float:
     """Returns the measured seconds that one node needs for a training step.
 
-    If all nodes were simulated on one device, this is the step time divided by their number.
+    If all nodes were simulated on one device, this is the step time divided by the node count.
     """
     sharing = run.config.nodes if run.summary["lift"] == "simulate" else 1
     speed = run.summary["steps_per_second"] * sharing

@@ -20,8 +20,8 @@ class Disks:
     Attributes:
       world: The MPI processes.
       token: A random ID for this launch of the job, equal on all processes.
-      is_owner: Whether this process is the lowest rank on its disk. Owners write the files that
-        belong to no node, such as config.json.
+      is_owner: Whether this process is the writer for its file system. The writer has the lowest
+        rank there, and writes the files that concern the whole run, such as config.json.
 
     Raises:
       ConfigError: The workdir cannot be written.
@@ -46,7 +46,7 @@ class Disks:
                 markers[-1].unlink()
 
     def on_each(self, f: Callable[[], T], error: type[Exception]) -> T | None:
-        """Calls `f` on one process of each file system that holds a copy of the workdir.
+        """Calls `f` once per copy of the workdir, in a process that has access to that copy.
 
         All processes get the same return value: the first result of `f` that is not None. If any
         call raises an exception of type `error`, all processes raise it.

@@ -31,8 +31,8 @@ SHOWN_SCORES = 3  # The progress bar shows at most this many test metrics.
 class StepClock:
     """Measures training steps per second, excluding pauses and the first `skip` steps.
 
-    Those steps are excluded because they may trigger compilation. If the run has no later steps,
-    they are used after all, and the measured time includes compilation.
+    The first steps may trigger compilation. If the run is too short to time any later step, the
+    rate is computed over the whole run, including compilation.
 
     Args:
       skip: The number of initial steps that may compile.
@@ -125,7 +125,7 @@ class Window:
 def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, list[float]]]:
     """Checks the metrics of consecutive steps for divergence, and returns them unchanged.
 
-    `entries` has one dict per step, and `taken` is the number of the last of these steps.
+    `entries` has one dict per step, and `taken` is the step number of the last entry.
 
     Raises:
       TrainingDivergedError: If a loss or gradient norm is not finite.
@@ -152,7 +152,7 @@ def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
 
 
 def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
-    """Returns the weighted mean, ignoring values of weight 0. It is NaN if no others remain.
+    """Returns the weighted mean, ignoring values of weight 0. Returns NaN if all weights are 0.
 
     >>> float(weighted_mean([1.0, 5.0, np.nan], [3, 1, 0]))
     2.0
@@ -213,8 +213,8 @@ class RunLog:
       start: The step from which the run resumes. Later records in metrics.jsonl are dropped.
       console: Shows a progress bar if it is interactive, and otherwise one line per evaluation.
       board: A function that also receives every record, such as a Weights & Biases logger.
-      quiet: Whether to write nothing because another process does. The method `take_over` starts
-        writing later.
+      quiet: If True, this process writes no logs until `take_over` is called. Use it when another
+        process writes the logs.
 
     Attributes:
       history: All records so far.
@@ -296,7 +296,8 @@ class RunLog:
 
         Args:
           step: The number of completed steps.
-          window: For each step, {"train/NAME_nodes": per-node values}.
+          window: One dict per step. Each maps metric names, such as "train/loss_nodes", to
+            per-node values.
           examples_per_second: The throughput of all nodes since the last record.
         """
         metrics: dict[str, Any] = {}

@@ -20,9 +20,9 @@ from jaxdec.training.results.result import Result
 
 @dataclasses.dataclass(frozen=True)
 class NodeModels:
-    """A callable that returns the parameters and batch statistics of node i.
+    """Maps a node index `i` to that node's parameters and batch statistics.
 
-    It looks in the in-memory dict `held` first, and otherwise loads them with `read(i)`.
+    A call returns `held[i]` if the node's model is in memory, and `read(i)` otherwise.
     """
 
     held: dict[int, tuple[PyTree, PyTree]]
@@ -41,7 +41,7 @@ def collect_result(
     """Returns a finished run's `Result` in host memory. All JAX processes must call this.
 
     With a workdir, only the mean model and the models of this process's nodes are loaded.
-    Otherwise, the result holds the models of all nodes.
+    Without a workdir, the result holds the models of all nodes.
     """
     if isinstance(checkpoints, InMemory):
         state, _ = checkpoints.restore(run.settings.steps, run.abstract_state())
@@ -74,9 +74,9 @@ def make_result(
 def _mean_model(run: Run, saved: stored.StoredState, arrays: PyTree) -> tuple[PyTree, PyTree]:
     """Returns the parameters and batch statistics of the mean model of the checkpoint `saved`.
 
-    The mean is computed on the devices, so that each process reads only its own shards. If the
-    checkpoint and `run` differ in node count, the mean is computed on the host instead. It then
-    uses `arrays`, which are handles that read the saved arrays on demand.
+    If the checkpoint and `run` have the same node count, the devices compute the mean, and each
+    process reads only its own shards. Otherwise, the host computes the mean from `arrays`, a pytree
+    of handles that read the saved arrays on demand.
     """
     if saved.nodes != run.settings.nodes:  # A finished elastic run, opened by another job.
         params, statistics = jax.tree.map(mean_of, arrays)

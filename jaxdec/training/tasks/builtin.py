@@ -21,8 +21,8 @@ def make_task(
     Args:
       config: The run's config.
       dataset: The result of `factories.make_dataset`.
-      abstract: Whether the model has shapes in place of arrays.
-      lazy: Whether the task has a function that builds the model, instead of the model.
+      abstract: Whether to build the model from shapes and dtypes only, without allocating arrays.
+      lazy: If True, `Task.model` is a function that builds the model later.
     """
     builder = functools.partial(factories.make_model, config, dataset)
     return Task(
