@@ -25,7 +25,7 @@ def lookup(
     """Returns the factory called `name`, after checking that it accepts `fields`.
 
     Args:
-      kind: The config group that errors name, such as "topology" or "algorithm".
+      kind: The config group, such as "topology" or "algorithm". It appears in error messages.
       table: The factories by name.
       name: The name to look up.
       fields: The keyword arguments that the caller will pass.
@@ -68,7 +68,7 @@ class CheckpointError(RuntimeError):
 
 
 class DamagedCheckpointError(CheckpointError):
-    """The files of a checkpoint are not what was written, so reading them again will not help."""
+    """The files of a checkpoint are corrupt or incomplete, so reading them again will not help."""
 
 
 class TrainingDivergedError(RuntimeError):

@@ -62,12 +62,12 @@ def fit(
 
     Args:
       model: An `nnx.Module`, a Linen module, a `jaxdec.Stateful`, or any pytree of arrays and NNX
-        modules. It is not modified. It may also be a function of `rngs` or `key` that builds one,
-        which lets a sharded model be initialized directly in its shards.
+        modules. It is not modified. You can also pass a function that takes `rngs` or `key` and
+        returns the model. A sharded model can then be initialized directly in its shards.
       loss: A function `loss(model, batch)` that returns the loss on one node's batch, or a pair of
-        the loss and a dict of metrics. If it has parameters called `train` or `key`, they receive
-        the training flag and a PRNG key. A parameter `step` without a default receives the step
-        number. See `jaxdec.Task`.
+        the loss and a dict of metrics. The function may also declare the arguments `train` (the
+        training flag), `key` (a PRNG key) and `step` (the step number). `step` is passed only if it
+        has no default. See `jaxdec.Task`.
       train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
       test: The evaluation data, in any format of `train` except `each_node`, or a dict of named
@@ -77,14 +77,16 @@ def fit(
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
         None, all parameters are trained.
       workdir: A folder or `gs://` URL for metrics, plots and checkpoints. Repeating the call
-        resumes an interrupted run, and `jaxdec.load` returns its result again. If None, nothing is
-        written. A call with another loss, optimizer or data is an error, unless
-        `check_workdir=False`.
-      nodes: The number of model replicas. Defaults to the size of a given graph, or else to 8.
+        resumes an interrupted run. `jaxdec.load` returns the saved result. If None,
+        nothing is written. Reusing a workdir with a different loss, optimizer or data is an error,
+        unless `check_workdir=False`.
+      nodes: The number of model replicas. Defaults to the number of nodes in `topology` if that is
+        a graph or a matrix, and to 8 otherwise.
       topology: The communication graph: a name, a dict with "name" and options, a `Topology`, a
         NetworkX graph, or a mixing matrix.
-      algorithm: "allreduce" to apply an optax `optimizer` to the mean gradient without gossip,
-        or a dict with the hyperparameters of a named algorithm.
+      algorithm: If `optimizer` names an algorithm, pass a dict of its hyperparameters here. If
+        `optimizer` is an optax transform, pass "allreduce" to apply it to the mean gradient of all
+        nodes, without gossip.
       local_steps: The number of steps that each node takes between model exchanges, for slow
         networks. If set, `optimizer` runs without communication, and `outer` combines the nodes.
       outer: With `local_steps`, the optimizer that combines the nodes' models at each exchange.
@@ -183,7 +185,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     """Evaluates the newest checkpoint in a workdir without writing anything.
 
     Returns:
-      The checkpoint's "step" and the metrics that `Evaluation` returns.
+      The checkpoint's "step" and the test metrics of the mean model and of the nodes' models.
 
     Raises:
       ConfigError: The folder has no checkpoint with this model, algorithm and number of nodes.

@@ -1,12 +1,13 @@
 """Decentralized optimizers and all-reduce baselines, as optax transforms.
 
-Each is created by `name(gossip, learning_rate, **hyperparameters)`. Call its `update(grads, state,
-params, *, phase=None, key=None)` inside a per-node function (see `jaxdec.nodes`).
+Each is created by a call such as `dsgd(gossip, learning_rate, **hyperparameters)`. Call the
+transform's `update(grads, state, params, *, phase=None, key=None)` inside a per-node function (see
+`jaxdec.nodes`).
 
-`phase` is the step number, which selects the mixing matrix. With a Python int, only the
-communication for that matrix is compiled. If `phase` is omitted, as by Flax's `TrainState`, the
-step count in the optimizer state is used. The "int8" wire format and randomized compressors need a
-`key`, which must be equal on all nodes and new in every step.
+`phase` is the step number, which selects the mixing matrix. If `phase` is a Python int, only the
+communication for that matrix is compiled. If `phase` is omitted, the step count in the optimizer
+state is used. Flax's `TrainState`, for example, omits `phase`. The "int8" wire format and
+randomized compressors need a `key`, which must be equal on all nodes and new in every step.
 
 In the formulas, X holds the parameters of all nodes, X⁺ their next value, and G the gradients at X.
 W is the mixing matrix of the step, γ the learning rate and β the momentum coefficient.

@@ -30,16 +30,18 @@ def choco(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates CHOCO-SGD, which gossips model estimates that are updated by compressed differences.
 
-    Let X be the parameters, G their gradients, and x½ = X − γ G. The estimates x̂ of the models
-    start at zero. The next parameters X⁺ are computed as follows:
+    Let X be the parameters, G their gradients, γ the learning rate, W the mixing matrix, Q the
+    compressor and α the gossip step size. A local SGD step gives x½ = X − γ G. The estimates x̂ of
+    the models start at zero, and are stored in `state.inner.copy`. The next parameters X⁺ depend on
+    `order`:
 
     - "atc": q = Q(x½ − x̂); x̂ ← x̂ + q; X⁺ = x½ + α (W − I) x̂;
     - "awc": X⁺ = x½ + α (W − I) x̂; q = Q(X⁺ − x̂); x̂ ← x̂ + q.
 
-    Only q is sent. At a fixed point, x̂ equals x½ ("atc") or X ("awc"), so for any Q the limit is
-    that of `dsgd` with the same `order` and the mixing matrix I + α (W − I). Strong compression
-    needs a small α. When the largest 10 % of entries are sent, α = 1 diverges and α = 0.3 works.
-    Sending a random 10 % needs an even smaller α.
+    Only q is sent. At a fixed point, x̂ equals x½ ("atc") or X ("awc"). For any Q, the fixed points
+    are therefore those of `dsgd` with the same `order` and the mixing matrix I + α (W − I). Strong
+    compression needs a small α. When the largest 10 % of entries are sent, α = 1 diverges and
+    α = 0.3 works. Sending a random 10 % needs an even smaller α.
 
     See Koloskova et al., arXiv 1902.00340 ("atc") and 1907.09356 ("awc"). Unlike the papers, this
     version accumulates (W − I) x̂ instead of W x̂, so identical replicas stay bitwise identical.

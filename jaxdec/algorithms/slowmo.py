@@ -29,9 +29,11 @@ def slowmo(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates SlowMo, which adds an outer momentum step to `dmsgd` after each global average.
 
-    Let X be the parameters, G their gradients, u the outer momentum, and x₀ the parameters after
-    the previous outer step. Every step computes m ← β m + G; X⁺ = W (X − γ m). If the result is a
-    global average x̄, then u ← β_s u + (x₀ − x̄)/γ; x₀ ← x₀ − α γ u; X⁺ = x₀. If γ is zero,
+    Let X be the parameters, X⁺ their next value, G their gradients and W the mixing matrix. Let m
+    be the inner momentum, u the outer momentum, and x₀ the parameters after the previous outer
+    step. Every step computes m ← β m + G; X⁺ = W (X − γ m). In the steps where the topology takes a
+    global average, every node gets the same result x̄, and the outer step follows:
+    u ← β_s u + (x₀ − x̄)/γ; x₀ ← x₀ − α γ u; X⁺ = x₀. If γ is zero, the outer step uses
     x₀ ← x₀ − α (x₀ − x̄) and u is unchanged. The inner momentum m stays local and is never reset.
     See Wang et al., arXiv 1910.00643, algorithm 1.
 

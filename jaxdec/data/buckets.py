@@ -25,11 +25,11 @@ class BucketedNodeBatches:
     pairs are bucketed by the length of their longer sentence, with boundaries that minimize
     padding. In each step all nodes use the same bucket, and therefore the same entry of `shapes`.
 
-    An epoch has `steps_per_epoch` steps in random order. Each bucket gets as many of these steps as
-    an average node needs to see all its examples in that bucket, rounded up. Within a bucket, a
-    node cycles through its own examples and reshuffles after each pass; a batch may span two
-    passes. A node sees each example about once per epoch, or more often if it holds few examples of
-    that bucket.
+    An epoch has `steps_per_epoch` steps, which visit the buckets in random order. A bucket of e
+    examples gets ⌈e / b⌉ of these steps, where b is its batch size in pairs, summed over all nodes.
+    Within a bucket, a node cycles through its own examples and reshuffles after each pass; a batch
+    may span two passes. A node sees each example about once per epoch, or more often if it holds
+    few examples of that bucket.
 
     Args:
       examples: the training split.
@@ -41,7 +41,8 @@ class BucketedNodeBatches:
       buckets: the maximum number of batch shapes. The training step is compiled once for each
         combination of batch shape and mixing matrix.
       nodes: the nodes to make batches for; None means all.
-      accumulate: the number of microbatches. The number of rows is a multiple of it.
+      accumulate: the number of microbatches. The number of sentence pairs in a node's batch is a
+        multiple of `accumulate`.
 
     Raises:
       ValueError: the longest example exceeds `tokens`, or a node has no examples in some bucket.
@@ -81,7 +82,7 @@ class BucketedNodeBatches:
         if tokens < accumulate * bounds[-1]:
             parts_of = f" in each of {accumulate=} microbatches" if accumulate > 1 else ""
             raise ValueError(
-                f"a batch of {tokens=} per node cannot hold the longest example{parts_of}; "
+                f"the limit {tokens=} per node is too low for the longest example{parts_of}; "
                 f"increase batch_size so that each node has at least {accumulate * bounds[-1]} "
                 "tokens"
             )
@@ -108,7 +109,7 @@ class BucketedNodeBatches:
                 if len(stream.pool) == 0:
                     raise ValueError(
                         f"node {node} has no example for the bucket of up to {bound} tokens; use "
-                        f"fewer than {buckets=}, or set data.partition='iid'"
+                        f"fewer buckets (now {buckets=}), or set data.partition='iid'"
                     )
         self._bucket_steps = [
             -(-len(chosen) // (len(parts) * shape.rows))
@@ -164,7 +165,9 @@ class BucketedNodeBatches:
 
 
 def least_padding(lengths: np.ndarray, buckets: int) -> list[int]:
-    """Returns the upper length bounds of at most `buckets` buckets that minimize padding.
+    """Groups `lengths` into at most `buckets` buckets, so that the total padding is smallest.
+
+    Returns the largest length in each bucket.
 
     >>> least_padding(np.array([2, 2, 2, 3, 9, 9, 10]), 2)
     [3, 10]

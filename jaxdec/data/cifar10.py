@@ -19,7 +19,7 @@ MEAN, DEVIATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)  # of the t
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Downloads the dataset with TFDS and writes it to `data_dir`."""
+    """Downloads the dataset with TFDS and writes it to `data_dir`. `source` must be None."""
     if source is not None:
         raise DataError(
             "cifar10 is downloaded by TFDS and cannot be read from a folder; remove --source"

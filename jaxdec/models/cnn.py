@@ -52,7 +52,7 @@ class PatchConv(nnx.Module):
         return y.reshape(*batch_and_sides, -1)
 
     def _patches(self, x_BxHxWxC: jax.Array) -> jax.Array:
-        """Extracts patches, flattened in the same order as a kernel [k, k, C, outputs]."""
+        """Extracts patches, each flattened in the kernel's order: row, column, input channel."""
         height, width = x_BxHxWxC.shape[1:3]
         pad, last = self.kernel // 2, self.kernel - 1
         x = jnp.pad(x_BxHxWxC, ((0, 0), (pad, pad), (pad, pad), (0, 0)))

@@ -12,10 +12,11 @@ from jaxdec.models.pure import Pure
 
 
 def with_master_weights(pure: Pure) -> Pure:
-    """Returns a model whose parameters are stored in at least float32.
+    """Returns the model `pure` with its parameters stored in at least float32.
 
     In bfloat16, an update below 1/256 of a weight is rounded away. The optimizer, gossip and
-    checkpoints therefore work on float32 copies, which are cast back whenever the model is used.
+    checkpoints therefore work on float32 copies, which are cast to the original dtype whenever the
+    model is used.
 
     >>> from jaxdec.models import take_apart
     >>> pure = with_master_weights(take_apart({"w": jnp.ones(2, jnp.bfloat16)}))

@@ -1,7 +1,7 @@
 """Test the links that a config needs: jaxdec check --config=NAME [--config.FIELD=VALUE].
 
-Start it like the run itself, for example: jaxdec launch --processes=2 --devices=4 check
---config=quickstart
+Launch the check in the same way as you would launch training, for example: jaxdec launch
+--processes=2 --devices=4 check --config=quickstart
 
 It runs every `ppermute` that the topology's gossip uses and an all-reduce, checks their results
 against NumPy, and times them. Then it times each link between two processes, and training steps
@@ -9,8 +9,8 @@ with and without gossip. It writes nothing, and exits with 0 if the hosts are he
 2 if the config cannot run.
 
 --sizes=64,1024,16384,65536 lists the message sizes in KiB. --repeats=10 sets the number of timings
-per size, of which the fastest is used. --steps=20 sets the number of training steps to time. A link
-below --slow=0.5 times the median speed is reported.
+per size, of which the fastest is used. --steps=20 sets the number of training steps to time.
+--slow=0.5 sets the fraction of the median speed below which a link is reported as slow.
 """
 
 import dataclasses
@@ -60,11 +60,13 @@ def links(
 ) -> dict[tuple[int, int], tuple[int, ...]]:
     """Returns one `ppermute` pattern for each link between processes, to time that link alone.
 
-    A pattern is a permutation whose entry i is the node from which node i receives. `found` holds
-    the patterns that gossip uses, and `process_of[i]` is the process that runs node i.
+    Entry i of a pattern is the node from which node i receives, or i if it receives nothing.
+    `found` holds the patterns that gossip uses, and `process_of[i]` is the process that runs node
+    i.
 
-    For each link, the pattern that sends the most messages over it is chosen, and its other
-    messages are removed. The result is keyed by (sending process, receiving process).
+    For each link, the pattern that sends the most messages over that link is chosen. Messages over
+    other links are then removed from the pattern. The result is keyed by (sending process,
+    receiving process).
 
     >>> links([(3, 0, 1, 2)], process_of=[0, 0, 1, 1])
     {(0, 0): (0, 0, 2, 3), (0, 1): (0, 1, 1, 3), (1, 0): (3, 1, 2, 3), (1, 1): (0, 1, 2, 2)}
@@ -84,7 +86,8 @@ def links(
 def slow_links(speed: dict[tuple[int, int], float], share: float) -> Iterator[str]:
     """Yields a message for each link that is slower than `share` times the median speed.
 
-    Links within a process and links between processes have separate medians.
+    `speed` maps (sending process, receiving process) to GB/s. Links within a process and links
+    between processes have separate medians.
 
     >>> list(slow_links({(0, 1): 10.0, (1, 2): 9.0, (2, 0): 1.0, (0, 0): 99.0}, share=0.5))
     ['process 2 → 0 is slow: 1.00 GB/s, and the median between processes is 9.00']

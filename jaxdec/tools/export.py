@@ -23,7 +23,7 @@ from jaxdec.training.tasks.task import OBJECTS
 
 
 def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
-    """Writes the mean model of a run's newest checkpoint, and returns its step.
+    """Writes the mean model of a run's newest checkpoint, and returns the checkpoint's step.
 
     Raises:
       ConfigError: `workdir` holds no run, the run has no checkpoint, or `out` exists.
@@ -40,7 +40,8 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
     if run.statistics and config["recalibrate_batches"]:
         raise ConfigError(
             f"workdir={folder} has recalibrate_batches={config['recalibrate_batches']}, which "
-            "needs the training data; repeat the jaxdec.fit(...) call and use result.export"
+            "needs the training data to update the batch statistics; repeat the "
+            "jaxdec.fit(...) call and use result.export"
         )
     model_files.write(_merged(run, folder), out, fits_on_device=config["mesh"]["model"] == 1)
     return run.step

@@ -14,8 +14,8 @@ from jaxdec.topology.static import at_least
 def equi_static(n: int, k: int | None = None, seed: int = 0, symmetric: bool = False) -> Topology:
     """Creates a static graph whose spectral gap stays about constant as n grows.
 
-    The mixing matrix W is the mean of k matrices I/n + (1 − 1/n) S, where each S is a random cyclic
-    shift.
+    The mixing matrix W is the mean of k matrices I/n + (1 − 1/n) S, where each S is the permutation
+    matrix of a random cyclic shift of the nodes.
 
     Args:
       n: The number of nodes, at least 2.
@@ -45,13 +45,14 @@ def equi_static(n: int, k: int | None = None, seed: int = 0, symmetric: bool = F
 
 
 def equi_dynamic(n: int, period: int = 8, seed: int = 0) -> Topology:
-    """Creates a directed one-peer graph for any n, with a random cyclic shift S in each round.
+    """Creates a directed one-peer graph for any n, with a random cyclic shift in each round.
 
-    The mixing matrix of a round is ½ I + ½ (I/n + (1 − 1/n) S).
+    The mixing matrix of a round is ½ I + ½ (I/n + (1 − 1/n) S), where S is the permutation matrix
+    of the shift. Each node thus gives its one peer the weight ½ (1 − 1/n).
 
     Args:
       n: The number of nodes, at least 2.
-      period: The number of rounds before they repeat.
+      period: The number of rounds after which the sequence of shifts repeats.
       seed: The seed of the random choices.
 
     Returns:
@@ -71,9 +72,10 @@ def equi_dynamic(n: int, period: int = 8, seed: int = 0) -> Topology:
 
 
 def _shifts(name: str, n: int, count: int, field: str, seed: int) -> list[int]:
-    """Samples `count` cyclic shifts of `n` nodes, and resamples until they form a connected graph.
+    """Samples `count` cyclic shifts, and resamples until their edges connect all `n` nodes.
 
-    For error messages, `name` is the topology's name and `field` the argument that set `count`.
+    A shift s links nodes that are s apart, modulo `n`. For error messages, `name` is the topology's
+    name and `field` the argument that set `count`.
     """
     at_least(name, n, 2)
     at_least(name, count, 1, field)

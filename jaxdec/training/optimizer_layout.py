@@ -1,7 +1,7 @@
 """Passes parameters to a user's optimizer in the pytree structure of the user's model.
 
-A run stores parameters in its own tree, but optax masks and labels are written for the tree of the
-user's own training loop.
+jaxdec stores parameters in an internal pytree. Users write optax masks and labels for the pytree
+that they would train without jaxdec, and the two structures may differ.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from jaxdec.models.pure import Pure
 
 @dataclasses.dataclass(frozen=True)
 class _Slot:
-    """A placeholder that identifies a parameter array by its index and name in jaxdec's pytree."""
+    """A placeholder for a parameter array: its index among the stored parameters, and its name."""
 
     index: int
     name: str
@@ -55,7 +55,7 @@ class Layout:
         """Adapts `tx`, which expects the user's model structure, to jaxdec's parameter pytree.
 
         The adapted transform's state is a flat dict of arrays, so it can be saved and sent without
-        the user's classes.
+        the pytree classes of the user's model.
         """
         if self._shown == self._stored:
             return tx
@@ -98,7 +98,8 @@ def layouts(pure: Pure) -> Iterator[Layout]:
     `pure` is the model, split into arrays and pure functions. The most common structure comes
     first.
 
-    Everything in the model that is not trained appears as None, as after `equinox.filter`.
+    In the pytree that the optimizer receives, every leaf that is not trained is None, as after
+    `equinox.filter`.
     """
     assert pure.adapter is not None
     slots = [_Slot(i, name) for i, name in enumerate(by_name(pure.params))]

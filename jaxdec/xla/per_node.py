@@ -1,9 +1,9 @@
 """Simulates nodes on one device by computing their gradients separately, in a thread pool.
 
 `vmap` turns convolutions with per-node weights into a grouped convolution, which is slow on CPUs.
-This module instead splits a step into two executables. The local stage runs once per node, on one
-thread per core, so only that many nodes hold activations at a time. The joint stage then runs
-gossip and the optimizer for all nodes, in place.
+This module instead splits a step into two executables. The local stage runs once per node and
+computes the gradient. The pool has one thread per core, so at most one node per core holds
+activations at a time. The joint stage then runs gossip and the optimizer for all nodes, in place.
 """
 
 import functools
@@ -48,7 +48,8 @@ class Simulated(Lifted):
       in_axes: The node axis of each argument, as in `jax.vmap`.
       out_axes: The node axis of each result, as in `jax.vmap`.
       donate_argnums: The arguments to donate, as in `jax.jit`.
-      vmapped: Whether to use `jax.vmap` for the whole function. If None, the first call decides.
+      vmapped: Whether to use `jax.vmap` for the whole function. If None, the first call estimates
+        whether `jax.vmap` is faster, and later calls keep that choice.
       compiler_options: XLA options for the vmapped function.
     """
 
@@ -86,7 +87,7 @@ class Simulated(Lifted):
         return num_split + internals.jit_cache_size(self._jit)
 
     def is_one_program(self, *args: Any, **static: Any) -> bool:
-        """Returns whether these arguments would run under a single `vmap`, without compiling."""
+        """Returns whether a call with these arguments would use one `vmap`. Compiles nothing."""
         return self._chosen(args, static) is None
 
     def _run(self, *args: Any, **static: Any) -> Any:
@@ -176,7 +177,7 @@ class _Programs:
 
     @functools.cached_property
     def values(self) -> list[jax.ShapeDtypeStruct]:
-        """The shapes of the values that each node computes by itself, with a leading node axis."""
+        """The shapes of the local stage's outputs, such as gradients, stacked over all nodes."""
         return [
             jax.ShapeDtypeStruct((self._nodes, *x.shape), x.dtype)
             for x in self._halves.alone.out_avals
@@ -230,7 +231,7 @@ class _Programs:
 
     @functools.cached_property
     def _alone(self) -> jax.stages.Compiled:
-        """The executable for the part of a step that a node runs by itself, such as its gradient.
+        """The executable for the part of a step that needs no other node, such as backpropagation.
 
         It takes the node's index, and the arguments stacked over all nodes.
         """

@@ -25,9 +25,10 @@ from jaxdec.training.run_context import RunContext
 
 
 class AsyncReporter:
-    """Logs, evaluates and saves an asynchronous run. Under MPI, the lowest live rank does this.
+    """Logs, evaluates and saves an asynchronous run.
 
-    With n workers, every n gradients count as one step, whichever workers computed them.
+    Under MPI, the surviving process with the lowest rank does this. With n workers, every n
+    gradients count as one step, whichever workers computed them.
 
     Args:
       session: The run and its outputs.
@@ -122,10 +123,10 @@ class AsyncReporter:
         self._evaluate(parts, step)
 
     def keep_trace(self, parts: Mapping[int, Cut], tickets: Counter) -> None:
-        """Writes the event log of a failed run, so that it can be replayed up to the failure.
+        """Writes the log of model updates, so that a failed run can be replayed up to the failure.
 
-        `parts` holds each worker's last model and events, and `tickets` counts the gradients
-        applied.
+        `parts` holds each worker's last model and logged updates, and `tickets` counts the
+        gradients applied.
         """
         self._add(self.cuts.rest())
         self._add(parts)
@@ -214,7 +215,7 @@ class AsyncReporter:
             trace.save(self._session.folder)
 
     def _save(self, parts: Mapping[int, Cut], step: int) -> None:
-        """Writes a checkpoint of the workers' models in `parts`, and the event log for replay.
+        """Checkpoints the workers' models in `parts`, and writes the log of updates for replay.
 
         The first surviving worker's model is saved in place of the model of any dead worker.
         """
@@ -227,7 +228,7 @@ class AsyncReporter:
         self._reporter.save(step, node.stacked(models, step), self.progress.saved())
 
     def _sent(self) -> float:
-        """Returns the mean number of bytes that a worker has sent."""
+        """Returns the total bytes sent in model exchanges, divided by the number of workers."""
         return 2 * self.progress.exchanges * build.model_bytes(self._run) / self._n
 
 
@@ -249,15 +250,15 @@ class Progress:
     Args:
       workers: The number of workers.
       start: The step at which the run starts or resumes.
-      window: The counts restored from a checkpoint, in the format that `saved` returns. If empty,
-        each worker starts with `start` gradients.
+      window: The counts restored from a checkpoint, in the format that the method `saved` returns.
+        If empty, each worker's gradient count begins at `start`.
 
     Attributes:
       gradients: The gradient count of each worker, as reported by the workers so far.
       at_cut: The gradient count of each worker when the models were last copied for a checkpoint or
         an evaluation.
-      averages: The number of pairwise averages up to that time, counted once for each of the two
-        workers.
+      averages: Twice the number of pairwise averages made before the models were last copied. Both
+        workers of a pair count the same average.
     """
 
     def __init__(self, workers: int, start: int, window: list[dict[str, list[float]]]):

@@ -30,10 +30,11 @@ class Request(Protocol):
     cut: int  # The number of the requester's latest global snapshot.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends `params` to the neighbour that asked to average, and returns its parameters.
+        """Sends `params` to the requesting neighbour, and returns that neighbour's parameters.
 
-        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
-        its model. If one of the two workers has a lower number, it makes the missing copy before
+        Checkpoints and evaluations use snapshots of all workers' models, numbered in order. `cut`
+        is the number of the latest snapshot to which this worker has added its model. If the two
+        workers differ in `cut`, the one that is behind adds its model to the newer snapshot before
         they average. A checkpoint thus never holds one model from before the averaging and the
         other from after it.
 
@@ -57,8 +58,9 @@ class Endpoint(Protocol):
 
         `exchange` is the ID of this exchange.
 
-        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
-        its model. If one of the two workers has a lower number, it makes the missing copy before
+        Checkpoints and evaluations use snapshots of all workers' models, numbered in order. `cut`
+        is the number of the latest snapshot to which this worker has added its model. If the two
+        workers differ in `cut`, the one that is behind adds its model to the newer snapshot before
         they average. A checkpoint thus never holds one model from before the averaging and the
         other from after it.
 
@@ -112,9 +114,10 @@ class GradientRecord(NamedTuple):
 
 
 class Tickets(Iterator[int]):
-    """Hands out the indices of a run's gradients, `first` to `total` − 1, to worker threads.
+    """An iterator that gives a worker thread an index for each gradient that it computes.
 
-    Each index is yielded once. The class is thread-safe and implements `Counter`.
+    Each index in `range(first, total)` is yielded once. The class is thread-safe and implements
+    `Counter`.
     """
 
     def __init__(self, total: int, first: int = 0):
@@ -148,9 +151,10 @@ class Tickets(Iterator[int]):
 class Cuts:
     """Collects a copy of every worker's model for a checkpoint or evaluation, during training.
 
-    A worker contributes its copy when it sees the request. If it is about to average with a
-    neighbour that has already contributed, it contributes first. Each pairwise average is therefore
-    included in both workers' copies or in neither, so the copies form a consistent cut.
+    `ask` requests the copies, and each worker copies its model when it sees that request. A worker
+    also makes its copy before averaging with a neighbour that has already made one. Each pairwise
+    average is therefore included in both workers' copies or in neither, so the copies form a
+    consistent cut.
     """
 
     def __init__(self, group: Group):
@@ -207,8 +211,8 @@ class Worker:
 
     Attributes:
       number: The index of this worker.
-      group: The workers and their graph, which determines whether this worker initiates exchanges
-        or only answers them.
+      group: The workers and their communication graph. The graph determines whether this worker
+        initiates exchanges or only answers them.
       replica: The model.
       endpoint: The connection to the neighbours.
       gradient: Computes the metrics, gradient and batch statistics of a model on a batch.
@@ -217,10 +221,10 @@ class Worker:
       cuts: Collects copies of the workers' models for checkpoints and evaluations.
       first: The number of gradients that this worker applied before the run was resumed.
       hold: Called with the seconds that a gradient took to compute, before the gradient is applied.
-        It may sleep to emulate a slow worker.
+        The function may sleep to emulate a slow worker.
       warn: Called with a message for each non-fatal failure.
-      rejoin: Called with the exception if a gradient computation fails. It repairs the replica for
-        one more attempt, or raises the error.
+      rejoin: Called with the exception if a gradient computation fails. The function either repairs
+        `replica` for one more attempt, or raises the exception.
       seed: The seed for choosing neighbours.
     """
 
@@ -278,8 +282,8 @@ class Worker:
     ) -> tuple[int, tuple[PyTree, PyTree, PyTree]]:
         """Computes this worker's `number`-th gradient on the next batch.
 
-        Returns the number of gradients that all workers had applied beforehand, according to the
-        counter `tickets`, and the tuple (metrics, gradient, batch statistics).
+        Returns `(count, (metrics, gradient, batch statistics))`. `count` comes from `tickets`: it
+        is the total number of gradients that the workers had applied when this computation began.
         """
         batch, model = next(batches), self.replica.read(number)
         before, began = tickets.applied, time.monotonic()

@@ -14,7 +14,7 @@ def render(kind: str, processes: int | None, gpus: int | None, program: Sequence
 
     Args:
       kind: "slurm", "jobset" (Kubernetes) or "mpirun".
-      processes: The number of hosts. mpirun takes it from its hostfile instead.
+      processes: The number of hosts. Ignored for "mpirun", which reads the hosts from a hostfile.
       gpus: The number of GPUs to request per host. mpirun does not request any.
       program: A script or a jaxdec command, with its arguments.
     """

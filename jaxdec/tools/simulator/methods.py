@@ -44,8 +44,8 @@ class Method:
       cluster: the simulated cluster.
       events: the gradients in the order in which they are applied. Iterating runs the simulation.
       state: returns the current state of all workers, or of the parameter server.
-      asks: for each AD-PSGD worker that initiates pairwise averages, the neighbours that it can
-        choose from. It is empty for other methods.
+      asks: the neighbours that each AD-PSGD worker can ask to average models. Only workers that
+        initiate averages have such neighbours. For other training methods, `asks` is empty.
     """
 
     cluster: Cluster
@@ -57,7 +57,7 @@ class Method:
     def mixing(self) -> np.ndarray | None:
         """The [n, n] mean of the mixing matrices that the simulation has applied so far.
 
-        In AD-PSGD, each average between two workers applies one such matrix. For other training
+        In AD-PSGD, each average between two workers counts as one mixing matrix. For other training
         methods, the value is None.
         """
         return mixing(self.events.meetings) if isinstance(self.events, AdPsgd) else None
@@ -66,7 +66,8 @@ class Method:
         """Returns the communication statistics of the simulation, such as the bytes sent.
 
         For AD-PSGD, they include the number of pairwise averages and the spectral gap of the mean
-        mixing matrix, both as observed and as expected for equally fast workers.
+        mixing matrix. The gap is given twice: as observed in the simulation, and as expected if all
+        workers were equally fast.
         """
         found: dict[str, Any] = {"bytes_sent": self.cluster.network.sent}
         if isinstance(self.events, AdPsgd):

@@ -67,8 +67,9 @@ def digests(config: Mapping[str, Any]) -> dict[str, str]:
 def digest(path: str | os.PathLike[str]) -> str:
     """Returns the hexadecimal SHA-256 of a file's size and content.
 
-    For a file above 64 MiB, only 64 evenly spaced chunks of 1 MiB are read. This quickly detects a
-    different text, tokenizer or order, but may miss a change to a single byte.
+    For a file above 64 MiB, only 64 evenly spaced chunks of 1 MiB are read. This is fast, but may
+    miss a change to a single byte. It does detect a token file that was rebuilt from another text,
+    with another tokenizer or in another order.
 
     Raises:
       OSError: The file cannot be read.

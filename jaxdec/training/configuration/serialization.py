@@ -6,9 +6,9 @@ The file holds every config field, and metadata under the key "jaxdec":
      "jaxdec": {"format": 2, "own_fields": ["epochs"], "files": {"topology.matrices": "3f…"}}}
 
 "own_fields" lists the fields that the user added, and "files" has digests of the files that the
-config refers to. Format 1 has no metadata. Adding a field does not need a new format: a missing
-field gets its value from `BEFORE`, the table of values that preserve earlier behaviour, or else its
-default.
+config refers to. Format 1 has no metadata. Adding a field does not need a new format. If a file
+lacks a field, the value comes from `BEFORE`, the table of values that preserve earlier behaviour.
+If `BEFORE` has no entry for the field, the field's default is used.
 """
 
 import json
@@ -112,7 +112,7 @@ def fields_of(config: ConfigDict) -> Fields:
 def complete(config: ConfigDict) -> None:
     """Adds to `config`, in place, any missing fields that newer versions of jaxdec introduced.
 
-    A config lacks them if it was written from a copy of an earlier `default_config`.
+    Fields are missing if the user copied an older version of `default_config` into a config file.
     """
     today = default_config()
     today.update_from_flattened_dict(BEFORE)
@@ -129,8 +129,8 @@ def complete(config: ConfigDict) -> None:
 def identity(config: ConfigDict) -> Fields:
     """Returns the config fields that identify a run, in a form that is stable across versions.
 
-    Fields that newer jaxdec versions added are included only if they are set to change the earlier
-    behaviour. The same run therefore keeps its identity after an upgrade.
+    A field that a later jaxdec version added is left out if its value gives the same behaviour as
+    before the field existed. The same run therefore keeps its identity after an upgrade.
     """
     before = _before()
     fields = _flat(json.loads(config.to_json()))

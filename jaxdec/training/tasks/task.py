@@ -48,13 +48,14 @@ class Task:
     Attributes:
       model: An `nnx.Module`, a Linen module, a `jaxdec.Stateful`, or any pytree of arrays and NNX
         modules.
-      loss: A function `loss(model, batch)` for one node's batch. It returns a scalar, `(scalar,
-        metrics)`, or with explicit state `(scalar, metrics, new_state)`. If it has parameters
-        called `train` or `key`, they receive the training flag and a PRNG key for this node and
-        step. A metric named "weight", such as a token count, replaces the number of examples as the
-        batch's weight in averages. A metric named "loss" is reported instead of the minimized
-        value. A parameter `step` without a default receives the number of completed steps, as a
-        traced integer.
+      loss: A function `loss(model, batch)` for one node's batch. It returns a scalar or
+        `(scalar, metrics)`. For a model whose state is passed explicitly, such as a
+        `jaxdec.Stateful`, it returns `(scalar, metrics, new_state)`. The function may also declare
+        the arguments `train` (the training flag), `key` (a PRNG key for this node and step) and
+        `step` (the number of completed steps, as a traced integer). `step` is passed only if it has
+        no default. A metric named "weight", such as a token count, replaces the number of examples
+        as the batch's weight in averages. A metric named "loss" is reported instead of the
+        minimized value.
       train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
         `jaxdec.each_node(load)`.
       test: The evaluation data, in any format of `train` except `each_node`, or None.
@@ -81,10 +82,10 @@ class Task:
 
 
 def record_file(config: ConfigDict, path: str) -> None:
-    """Stores a config file's path and source in `config.task` if the file defines `task`.
+    """Stores a config file's source in `config.task`, if the run needs code from that file.
 
-    If the file defines no `task` but registers custom algorithms or topologies, its source is
-    stored without the path.
+    If the file defines `task`, both its path and its source are stored. If it only registers custom
+    algorithms or topologies, only its source is stored.
 
     Args:
       config: The config that the file's `get_config` returned.
