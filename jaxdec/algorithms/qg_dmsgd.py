@@ -39,7 +39,9 @@ def qg_dmsgd(
       clip_norm: If set, each node's gradient is clipped to this global norm.
 
     Returns:
-      An optax transform, whose `update` must be called inside a per-node function.
+      An optax transform, whose `update` must be called in a function that is mapped over the nodes,
+      for example by `jaxdec.nodes.simulate`. The `phase` argument of `update` is the index of the
+      mixing matrix.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

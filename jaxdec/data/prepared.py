@@ -20,7 +20,9 @@ class Split(NamedTuple):
 
 
 def root(data_dir: str | os.PathLike[str] | None) -> pathlib.Path:
-    """Returns the folder of prepared datasets. The default is shared with TFDS.
+    """Returns the folder of prepared datasets.
+
+    The default is the same as in TFDS: $TFDS_DATA_DIR if set, or else ~/tensorflow_datasets.
 
     >>> root("data")
     PosixPath('data')

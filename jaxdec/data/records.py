@@ -28,7 +28,7 @@ def newest(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
 class Records:
     """Random access to a TFDS split. Records are dicts of numbers and undecoded bytes.
 
-    TFDS's own decoding takes ten times as long as parsing the records.
+    This class parses the records itself, because TFDS's decoding takes ten times as long.
 
     Args:
       name: the dataset's name in configs, used in error messages.
@@ -37,7 +37,7 @@ class Records:
       split: the split's name in TFDS.
 
     Raises:
-      DataError: the dataset is not prepared, prepared in another format, or damaged.
+      DataError: the dataset is not prepared, is not in ArrayRecord format, or is damaged.
     """
 
     def __init__(self, name: str, tfds_name: str, data_dir: pathlib.Path, split: str):
@@ -50,7 +50,8 @@ class Records:
         if info.file_format != tfds.core.FileFormat.ARRAY_RECORD:
             raise DataError(
                 f"data.name={name!r} is stored in {folder} in the format {info.file_format.value}, "
-                f"which has no random access; prepare it in a folder other than {data_dir}"
+                "which has no random access; prepare it again to get ArrayRecord files, in a "
+                f"folder other than {data_dir}"
             )
         if split not in info.splits:
             raise self._damaged(f"it has no split {split}")
@@ -111,6 +112,8 @@ def splits(
 
 def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | None = None) -> None:
     """Downloads a dataset from the TFDS catalog and writes it in ArrayRecord format.
+
+    `manual_dir` holds any source files that TFDS requires you to download yourself.
 
     Raises:
       DataError: TensorFlow, the network, or the files in `manual_dir` are unavailable.

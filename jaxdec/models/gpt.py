@@ -20,13 +20,15 @@ STYLES = ("gpt2", "llama")
 class Gpt(nnx.Module):
     """A decoder-only transformer with pre-norm blocks.
 
-    x ← embed(tokens); x ← x + attention(norm(x)), x ← x + mlp(norm(x)) in each block;
-    logits = norm(x) embedᵀ.
+    The tokens are embedded as x. Each block adds attention(norm(x)) to x, and then adds
+    mlp(norm(x)). By default, the logits are norm(x) Eᵀ, where E is the embedding matrix.
 
-    "gpt2": LayerNorm, learned positions, GELU (tanh), biases; 124,439,808 parameters with 1024
-    tokens and a vocabulary of 50257. "llama": RMSNorm, rotary positions, SwiGLU, no biases.
+    The style "gpt2" uses LayerNorm, learned positions, GELU (tanh) and biases. At the default size,
+    it has 124,439,808 parameters for a sequence length of 1024 and a vocabulary of 50257. The style
+    "llama" uses RMSNorm, rotary positions, SwiGLU and no biases.
 
-    Weights are initialized from N(0, 0.02²), and residual projections from N(0, 0.02² / 2·layers).
+    Weights are initialized from N(0, 0.02²), and residual projections from
+    N(0, 0.02² / (2 · layers)).
 
     Args:
       input_shape: (T,), the maximum sequence length.
@@ -94,7 +96,9 @@ class Gpt(nnx.Module):
             even = "an even multiple" if style == "llama" else "a multiple"
             raise ValueError(f"{width=} must be {even} of {heads=} for style {style!r}")
         if len(input_shape) != 1:
-            raise ValueError(f"input_shape={tuple(input_shape)} must be (tokens,)")
+            raise ValueError(
+                f"input_shape={tuple(input_shape)} must be (tokens,), the maximum sequence length"
+            )
         if vocabulary_multiple < 1:
             raise ValueError(f"{vocabulary_multiple=} must be at least 1")
         (self.context,) = input_shape
@@ -171,7 +175,7 @@ class Gpt(nnx.Module):
         return tied_logits(features_BxTxD, head.embedding.astype(self.dtype)).astype(jnp.float32)
 
     def describe_attention(self) -> str:
-        """Returns a log line that names the attention implementation, and the reason for it."""
+        """Returns a log line that names the attention implementation, and why it was chosen."""
         if not self.flash_attention:
             return "attention: XLA (flash_attention=False)"
         head_size = self.embed.features // self.heads
@@ -190,13 +194,13 @@ class Gpt(nnx.Module):
             if heads % devices:
                 raise ValueError(
                     f"{name}={heads} cannot be split evenly over {devices} devices; use a multiple "
-                    f"of {devices}, or style='fsdp'"
+                    f"of {devices}, or model_parallel='fsdp'"
                 )
         rows = self.embed.num_embeddings
         if rows % devices:
             raise ValueError(
                 f"a vocabulary of {rows} does not divide over {devices} devices; set "
-                f"vocabulary_multiple={devices}, or style='fsdp'"
+                f"vocabulary_multiple={devices}, or model_parallel='fsdp'"
             )
         embeddings = {"embed.embedding": 0, "head.embedding": 0}
         kernels = {
@@ -284,7 +288,9 @@ class Block(nnx.Module):
 def rotate(x_BxTxHxD: jax.Array, base: float = 10_000.0) -> jax.Array:
     """Applies rotary position embeddings (RoPE, arXiv 2104.09864).
 
-    The pair (x_i, x_{i+D/2}) at position t is rotated by the angle t · base^(−2i/D).
+    The pair (x_i, x_{i+D/2}) at position t is rotated by the angle t · base^(−2i/D). The example
+    shows that the dot product of two rotated vectors depends on their relative position, not their
+    absolute positions.
 
     >>> q = rotate(jnp.ones((1, 4, 1, 2)))
     >>> [f"{jnp.vdot(q[0, t + 1], q[0, t]):.4f}" for t in range(3)]

@@ -11,13 +11,15 @@ from jaxdec.xla.overlap import after
 
 
 def remat(call: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
-    """Wraps a module's method so that the backward pass recomputes it from its inputs.
+    """Wraps a module's method so that its activations are recomputed in the backward pass.
 
     `nnx.remat` orders the backward pass with optimization barriers, which XLA removes on GPUs
-    before scheduling. While gossip is in flight, the scheduler then postpones the parameter
-    gradients of all blocks and keeps their activations alive. This version uses data dependencies
-    instead: recomputation waits for the gradient of the output y, and the gradient of the input x
-    waits for the parameter gradients.
+    before scheduling. Without the barriers, the scheduler postpones the parameter gradients of all
+    blocks while gossip is in flight. Their activations thus stay in memory.
+
+    This function enforces the order with data dependencies instead. A block is recomputed only once
+    the gradient of its output is ready. The gradient of its input is passed on only once the
+    gradients of its parameters are ready.
 
     Args:
       call: a function (module, x, *others) → y, where y has the shape of x. The module must have no

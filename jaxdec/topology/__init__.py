@@ -1,7 +1,8 @@
 """Communication graphs, which define the nodes that average with each other at each step.
 
-Row i of a mixing matrix W holds the weights of node i's average, and sums to one. Each constructor
-returns a `Topology`. `by_name` creates one from the name and fields of a config.
+Row i of a mixing matrix W holds the weights of node i's average, and sums to one. (In
+column-stochastic topologies, the columns sum to one instead.) Each constructor returns a
+`Topology`. `by_name` creates one from the name and fields of a config.
 """
 
 from collections.abc import Callable
@@ -89,6 +90,8 @@ BUILTIN = frozenset(NAMES)
 def register(name: str, factory: Callable[..., Topology]) -> None:
     """Makes your own topology available by name, to `fit`, `compare` and all commands.
 
+    The example registers a wheel graph, and counts the messages that its 5 nodes send in step 0.
+
     Args:
       name: The name. Registering it again replaces the earlier definition.
       factory: A function `(n, **options)` that returns a `Topology` of n nodes.
@@ -123,9 +126,11 @@ def by_name(
       name: A key of `NAMES`, such as "ring".
       n: The number of nodes.
       lazy: Whether to replace each mixing matrix W by (I + W)/2.
-      mean_every: If set, the number of steps between global averages. It is applied after `lazy`.
+      mean_every: If set, the number of steps between global averages. `lazy` does not affect these
+        averages.
       drop_probability: If set, links fail at random with this probability. See `drop_links`.
-      **fields: Further arguments of the constructor. Values of None are ignored.
+      **fields: Further arguments of the topology's constructor, `NAMES[name]`. Values of None are
+        ignored.
 
     Returns:
       The topology.

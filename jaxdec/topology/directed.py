@@ -90,7 +90,8 @@ def drop_links(topology: Topology, probability: float, period: int = 8, seed: in
     Args:
       topology: The graph without failures.
       probability: The probability that a link fails in a round, in [0, 1).
-      period: The steps after which failures repeat, rounded up to a multiple of the graph's period.
+      period: The number of steps after which the pattern of failures repeats. It is rounded up to a
+        multiple of the original period, which is 3 in the example.
       seed: The seed of the random choices.
 
     Returns:

@@ -21,7 +21,8 @@ from jaxdec.topology.static import at_least, complete, power_of_two
 def one_peer_ring(n: int) -> Topology:
     """Creates a ring in which each node averages with its two neighbours in turn.
 
-    Even steps pair nodes (2i, 2i + 1) and odd steps pair (2i, 2i − 1 mod n), with weights ½.
+    Even steps pair nodes (2i, 2i + 1) and odd steps pair (2i, 2i − 1 mod n), with weights ½. The
+    example lists each node's partner in steps 0 and 1.
 
     Args:
       n: The number of nodes.
@@ -50,12 +51,12 @@ def one_peer_ring(n: int) -> Topology:
 def one_peer_exponential(n: int, symmetric: bool = False) -> Topology:
     """Creates a graph in which each node averages with one peer, at a distance that doubles.
 
-    At step t, node i receives from node i − 2^(t mod ⌈log₂ n⌉), with weight ½. If n is a power of
-    two, one period computes the global average.
+    At step t, let d = 2^(t mod ⌈log₂ n⌉). Node i receives from node (i − d) mod n, with weight ½.
+    If n is a power of two, one period computes the global average.
 
     Args:
       n: The number of nodes, at least 2.
-      symmetric: Whether nodes i and i XOR 2^t exchange in both directions instead.
+      symmetric: Whether nodes i and i XOR d exchange in both directions instead.
 
     Returns:
       A topology with period ⌈log₂ n⌉.
@@ -82,9 +83,10 @@ def alternating_exponential_ring(n: int, local: int = 1) -> Topology:
     """Creates the alternating exponential ring, in which pairs of hosts take turns to communicate.
 
     The graph is from arXiv 2410.11998. For r = 0, 1, …, hosts j and j XOR 2^r form a pair during
-    steps 2r and 2r + 1. Odd-numbered pairs average across both hosts in the first step, and
-    even-numbered pairs in the second. In the other step, replicas average only within their host,
-    so each host uses the network in half of the steps.
+    steps 2r and 2r + 1. The pairs are numbered from 0, in order of their lower host index. An
+    odd-numbered pair averages across its two hosts in step 2r, and an even-numbered pair in step
+    2r + 1. When it is not a pair's turn, its replicas average only within their own host. Each host
+    thus uses the network in half of the steps.
 
     Args:
       n: The total number of replicas.
@@ -117,6 +119,8 @@ def random_matching(
     n: int, period: int = 8, seed: int = 0, bipartite: bool = False, lazy: bool = False
 ) -> Topology:
     """Creates a graph that pairs the nodes at random in each step.
+
+    The example shows the weight that a node gives to its partner in the first step.
 
     Args:
       n: The number of nodes. If it is odd, one node is idle in each step.
@@ -185,7 +189,9 @@ def _hosts(name: str, n: int, local: int) -> int:
 
 def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
     if outer.column_stochastic:
-        raise ValueError(f"topology {name} needs a doubly stochastic outer graph, such as ring")
+        raise ValueError(
+            f"topology {name} needs a doubly stochastic graph between hosts (outer), such as ring"
+        )
     n = outer.n * local
     rounds = tuple(_flatten(outer, phase, local) for phase in range(outer.period))
     return Topology(name, n, rounds, outer, local, outer.means, outer.mean_every)
@@ -220,7 +226,9 @@ def _flatten(outer: Topology, phase: int, local: int) -> Round:
 
 
 def lazy(topology: Topology) -> Topology:
-    """Halves all neighbour weights, which makes the eigenvalues of a symmetric graph non-negative.
+    """Halves the weights that each node gives to its neighbours.
+
+    A symmetric mixing matrix then has no negative eigenvalues.
 
     Args:
       topology: The original topology, with mixing matrices W.
@@ -266,7 +274,8 @@ def with_mean(topology: Topology, every: int) -> Topology:
       every: The number of steps between global averages.
 
     Returns:
-      A topology whose rounds at steps every − 1, 2 · every − 1, … are global averages.
+      A topology in which step t, counted from 0, is a global average if `every` divides t + 1. Its
+      period is the least common multiple of `every` and the original period.
 
     Raises:
       ValueError: If `every` is less than 1, or `with_mean` was already applied.
@@ -307,11 +316,13 @@ def with_mean(topology: Topology, every: int) -> Topology:
 def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Path) -> Topology:
     """Creates a topology from your own mixing matrices.
 
+    In the example, `source=(1, 0)` means that node 0 receives from node 1, and node 1 from node 0.
+
     Args:
       matrices: An [n, n] array or DataFrame, a sequence of them, or the path of a .npy, .mat or
         text file. Rows must be non-negative and sum to one, to within 1e-6. If all weights are
-        rounded to two or more digits, such as 0.33, that rounding error is accepted too. Diagonal
-        entries are adjusted to make the sums exact.
+        rounded to two or more digits, such as 0.33, a sum may also differ from one by as much as
+        the rounding explains. Diagonal entries are adjusted to make the sums exact.
 
     Returns:
       A topology that cycles through the matrices, with the fewest possible `ppermute` calls per

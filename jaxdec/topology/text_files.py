@@ -22,7 +22,7 @@ _MARKS = {  # UTF-32 comes first, because its byte-order mark starts with that o
 
 
 def lines(path: str | os.PathLike[str]) -> Iterator[str]:
-    r"""Yields the lines of a text file, split only at \n and including it.
+    r"""Yields the lines of a text file. Only \n ends a line, and lines keep their \n.
 
     Legacy encodings such as Latin-1 are not supported, because they cannot be detected reliably.
 
@@ -55,7 +55,10 @@ def read(path: str | os.PathLike[str]) -> str:
 
 
 def _encoding(head: bytes) -> str:
-    r"""Detects a file's encoding from a byte-order mark, or from a zero byte at its start.
+    r"""Detects a file's encoding from `head`, its first bytes.
+
+    Without a byte-order mark, the result is UTF-16 if one of the first two bytes is zero, and
+    otherwise UTF-8.
 
     Examples:
       >>> from jaxdec.topology.text_files import _encoding
@@ -71,7 +74,7 @@ def _encoding(head: bytes) -> str:
 
 
 def _undecodable(file: Iterable[bytes]) -> str:
-    """Returns the number and an excerpt of the first line that is not valid UTF-8."""
+    """Returns the line number and an excerpt of the first line that is not valid UTF-8."""
     for number, line in enumerate(file, 1):
         try:
             line.decode()

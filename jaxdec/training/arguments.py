@@ -46,7 +46,8 @@ class Request:
     """The parsed arguments of one call of `fit`.
 
     The fields `own` and `outer` hold the factories of the user's optimizer and outer optimizer.
-    They are None for built-in optimizers.
+    An outer optimizer updates the model after several local steps, as in DiLoCo. Each field is None
+    if its optimizer is built in.
     """
 
     config: ConfigDict
@@ -87,7 +88,8 @@ def parse(
 ) -> Request:
     """Validates the arguments of `jaxdec.fit`, and bundles them into a config and a task.
 
-    See `fit` for their meaning. Its `workdir` and `verbose` are handled separately.
+    See `fit` for their meaning. The task holds the model, loss and data. `fit` handles `workdir`
+    and `verbose` separately.
     """
     optional = ("nodes", "steps", "mesh", "algorithm")
     fields = {k: v for k, v in fields.items() if v is not None or k not in optional}
@@ -235,7 +237,8 @@ def _is_registered(group: str, options: Any, optimizer: object) -> bool:
     """Returns whether `options` names an algorithm or topology that the user has registered.
 
     `group` is the config section that `options` belongs to, such as "topology". If `options` has no
-    "name", `optimizer` is used as the name.
+    "name", `optimizer` is used instead, because `fit` accepts an algorithm's name as its
+    `optimizer`.
     """
     registry = {"algorithm": table, "topology": topologies}.get(group)
     if registry is None:

@@ -33,12 +33,12 @@ class Overlapped:
 
     Attributes:
       gossip: The gossip operator.
-      algorithm: The factory of an algorithm that gossips the parameters once per step,
-        independently of the gradient.
+      algorithm: The factory of an algorithm that gossips the parameters once per step. The values
+        sent must not depend on that step's gradient.
       replaces_params: Whether the update only needs the parameters after gossip, so that the
         original ones can be freed.
-      interleave: Transforms the body of the microbatch loop so that its collectives are spread over
-        its computation. See `overlap.interleave_collectives`.
+      interleave: Transforms the body of the microbatch loop to alternate collectives with
+        computation. See `overlap.interleave_collectives`.
     """
 
     gossip: Gossip
@@ -49,7 +49,8 @@ class Overlapped:
     def mix(self, phase: int, key: jax.Array) -> Mix:
         """Returns a function `(params, i, pieces)` that gossips one chunk of the parameters.
 
-        That is chunk `i` out of `pieces` chunks of each array. `phase` selects the mixing matrix.
+        The function divides each array into `pieces` chunks and gossips chunk `i`. `phase` is the
+        index of the mixing matrix, and `key` is the PRNG key for gossip.
         """
         return lambda params, i, pieces: self.gossip.mixed(params, phase, key, (i, pieces))
 
@@ -78,17 +79,17 @@ def make_gradient(
 ) -> Gradient:
     """Returns a function that computes one node's metrics and gradient on a batch.
 
-    If that function is given a gossip function as its `mix` argument, it also gossips the
-    parameters, one chunk per microbatch. The gradient uses a copy of the parameters in their
-    compute dtypes, so gossip can overwrite the originals.
+    The returned function takes an optional gossip function, `mix`, and then also gossips the
+    parameters. With many microbatches, one chunk is gossiped per microbatch. The gradient uses a
+    copy of the parameters in their compute dtypes, so gossip can overwrite the originals.
 
     Args:
       objective: The model and its loss.
       accumulate: The number of equal microbatches, which run sequentially to save memory.
       unrolled_ends: Whether the first and last microbatches run outside the loop, so that transfers
         that depend on the gradient can overlap with the last backward pass.
-      interleave: Transforms the body of the microbatch loop so that its collectives are spread over
-        its computation.
+      interleave: Transforms the body of the microbatch loop to alternate collectives with
+        computation.
       with_value: Whether the metrics include the minimized loss value, under the key `VALUE`.
     """
     if with_value:
@@ -200,9 +201,9 @@ def _microbatch_gradient(
 ) -> tuple[tuple[Metrics, PyTree], PyTree]:
     """Returns a microbatch's (metrics, gradient) and the updated statistics.
 
-    `total` is the summed weight of all microbatches. If it is given, metrics and gradient are
-    scaled by this microbatch's weight / `total`. The weight is what the loss reports for this
-    microbatch, such as its token count, or else 1.
+    A microbatch has a weight w: the "weight" metric that the loss reports, such as a token count,
+    or 1 by default. `total` is the sum of w over all microbatches. Unless `total` is None, the
+    metrics and the gradient are multiplied by w / `total`.
     """
 
     def loss_fn(params: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:
@@ -273,7 +274,10 @@ def make_node_step(
     overlapped: Overlapped | None = None,
     extra_args: Collection[str] = (),
 ) -> NodeStep:
-    """Returns one node's training step: `(state, batch, frozen, phase=) -> (state, metrics)`.
+    """Returns a function that runs one node's training step.
+
+    The function is `(state, batch, frozen, *, phase) -> (state, metrics)`. `frozen` holds the
+    parameters that are not trained, and `phase` is the index of the mixing matrix.
 
     Args:
       objective: The model and its loss.
@@ -284,7 +288,9 @@ def make_node_step(
       unrolled_ends: Whether the first and last microbatches run outside the accumulation loop, so
         that communication can overlap with them.
       overlapped: Overlaps gossip with the gradient. If None, gossip happens inside `tx.update`.
-      extra_args: Which of "value", "grad", "value_fn" and "weight" to pass to `tx.update`.
+      extra_args: Which of "value", "grad", "value_fn" and "weight" to pass to `tx.update`. The
+        first three are as in optax. "weight" is a metric of the loss, such as the batch's token
+        count.
     """
     interleave = {} if overlapped is None else {"interleave": overlapped.interleave}
     gradient = make_gradient(

@@ -11,10 +11,12 @@ TRIM_THRESHOLD, MMAP_MAX, ARENA_MAX = -1, -4, -8
 def keep_freed() -> None:
     """Makes malloc reuse freed memory instead of returning it to the operating system.
 
-    XLA allocates its buffers on every call, and the kernel zeroes each new page. That takes a third
-    of the time of a small model's gradient, and more with several threads. For large arrays, this
-    function must be called before any thread starts, and thus before NumPy is imported. It does
-    nothing without glibc.
+    XLA allocates its buffers on every call, and the kernel zeroes each new page. These allocations
+    take a third of the time needed to compute a small model's gradient, and more with several
+    threads.
+
+    The memory of large arrays is reused only if this function is called before other threads start.
+    Importing NumPy starts threads, so call this function first. It does nothing without glibc.
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt

@@ -117,14 +117,15 @@ class Replica:
 
     A gradient is applied to the current model, which may differ from the one that it was computed
     for. In an exchange, this worker sends its parameters s to a neighbour, receives the neighbour's
-    parameters p, and computes m = (s + p)/2. If gradient updates have changed the model to x
-    meanwhile, it becomes x + (m − s), so gossip preserves the sum of all models.
+    parameters p, and computes m = (s + p)/2. Gradient updates may meanwhile have changed the
+    parameters from s to x. The new parameters are x + (m − s). The neighbour adds the opposite
+    amount, m − p, so the sum of all models is preserved.
 
     Args:
       model: The initial model, on the worker's devices.
       update: A compiled function that applies a gradient. It must not donate its arguments.
-      mode: With "delta", gradients are applied during an exchange. With "strict", they wait for it
-        to end, which makes the exchange atomic as in the AD-PSGD paper.
+      mode: With "delta", gradients are applied during an exchange. With "strict", gradients are
+        held back until the exchange ends. This makes the exchange atomic as in the AD-PSGD paper.
       gradients: The number of gradients that were already applied.
       pairing: Encodes and averages the models of an exchange.
     """
@@ -190,7 +191,7 @@ class Replica:
           grads: The gradient, with the structure of the parameters.
           statistics: The batch statistics after the forward pass.
           number: The index of this gradient among the worker's gradients, as passed to `read`.
-          step: The step of the learning-rate schedule, if all workers share one.
+          step: The position in the learning-rate schedule, if all workers share that position.
         """
         with self._changed:
             self._changed.wait_for(lambda: not (self._is_strict and self._exchanging))
@@ -227,19 +228,19 @@ class Replica:
 
         `joining` is an integer that identifies the restart in the run's event log.
 
-        A checkpoint or evaluation may be collecting all workers' models at this time, and must not
-        include state from after the collection. If `lent` was copied after the other worker's model
-        was collected, this call therefore waits until this worker's model has been collected too.
+        A checkpoint or evaluation may be collecting all workers' models at this time. If `lent` was
+        copied after the other worker's model was collected, `lent` is too new to be included. This
+        call then waits until this worker's old model has been collected, and only then replaces it.
 
         Raises:
-          TimeoutError: This worker did not contribute its model in time.
+          TimeoutError: This worker's model was not collected in time.
         """
         with self._changed:
             if not self._changed.wait_for(lambda: self._cut >= lent.cut, PATIENCE):
                 raise TimeoutError(
-                    "cannot restart a failed worker: its communication thread did not copy the "
-                    f"model for the pending checkpoint or evaluation (ID {lent.cut}) within "
-                    f"{PATIENCE:g} s"
+                    "cannot restart a failed worker: its old model must first be copied for "
+                    f"checkpoint or evaluation number {lent.cut}, but the communication thread "
+                    f"did not copy it within {PATIENCE:g} s"
                 )
             self.events.add("join", joining)
             place = jax.tree.leaves(self._model)[0].sharding
@@ -260,8 +261,8 @@ class Replica:
     def average(self, exchange: int, own: Snapshot, other: PyTree) -> None:
         """Ends the exchange with ID `exchange` by averaging this model with the neighbour's.
 
-        `own` holds this worker's parameters from the start of the exchange, and `other` the encoded
-        parameters that the neighbour sent.
+        `own` holds this worker's parameters from the start of the exchange, and `other` the
+        neighbour's parameters, still in the format in which they were sent.
 
         Raises:
           NotFiniteError: `other` contains NaN or infinity. The exchange is abandoned.

@@ -86,7 +86,7 @@ def split(model: Any, trainable: Any, use: Use | None) -> tuple[NnxAdapter, Arra
 
     The filter `trainable` selects the parameters to train, by default every `nnx.Param`.
 
-    `use` is a function that calls the model as training will.
+    `use` is a function that calls the model in the same way as a training step.
     """
     sown_paths = _sown_paths(model, use)
 
@@ -115,7 +115,7 @@ def _sown_paths(model: Any, use: Use | None) -> set[Path]:
 
     They are recognized as tuples that grow when the model is called.
 
-    `use` is a function that calls the model as training will.
+    `use` is a function that calls the model in the same way as a training step.
     """
 
     def lengths(model: Any) -> set[tuple[Path, int]]:
@@ -144,9 +144,10 @@ def _pinned(
 ) -> Iterator[tuple[Path, str]]:
     """Yields the layers that must stay in evaluation mode during training.
 
-    A layer that is in evaluation mode stays so if it is frozen, or if another layer of its type is
-    in training mode, which suggests a deliberate choice. The remaining layers are switched to
-    training mode, so that a model returned by an earlier run trains normally.
+    A layer in evaluation mode keeps that mode in two cases. Either the layer is frozen, or another
+    layer of the same type is in training mode, which suggests that the user chose the modes. All
+    other layers are switched to training mode. This matters because a run returns its model in
+    evaluation mode, and the user may train that model again.
 
     `trained` and `frozen` hold parameter paths. Each layer is yielded as its path and the name of
     its mode flag, such as "deterministic".

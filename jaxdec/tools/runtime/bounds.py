@@ -11,16 +11,20 @@ def least_seconds(work: Work, network: Network, topology: Topology, overlap: str
     """Returns a lower bound on the mean step time in seconds, ignoring latency.
 
     Let x be the mean gradient time, u the update time, and c a node's transfer time in one step.
-    With means taken over the topology's mixing matrices, the bound for each value of `overlap` is:
+    Below, mean(·) averages over the topology's mixing matrices. The bound depends on `overlap`,
+    which says when transfers start:
 
-    - "previous": max(x + u, mean c).
-    - "step": mean max(x, c) + u.
-    - "backward": mean max(x + c/B, m + c) + u, where the first of B buckets is ready at time m.
-    - "none": x + mean c + u.
+    - "previous": max(x + u, mean(c)).
+    - "step": mean(max(x, c)) + u.
+    - "backward": mean(max(x + c/B, m + c)) + u.
+    - "none": x + mean(c) + u.
 
-    For "none", c is the shortest transfer time of any node, and otherwise the longest. For
-    "backward" and "none", a global average waits for all nodes, so x is then the slowest node's
-    time. The bound is tight if gradient times are constant and all steps send the same amount.
+    For "backward", the message is sent in B parts, and the first part is ready at time m.
+
+    For "none", c is that of the least busy node. In the other cases, c is that of the busiest node.
+    For "backward" and "none", a step with a global average waits for all nodes, so x in that step
+    is the slowest node's gradient time. The bound is tight if gradient times are constant and all
+    steps send the same amount.
 
     Args:
       work: one node's compute times and message size per step.

@@ -1,10 +1,11 @@
 """Measures a cluster for `jaxdec plan`: jaxdec calibrate --config=FILE --out=profile.json.
 
-Times the config's gradients and updates, and messages of several sizes between nodes. Launch it
-like training: under mpirun with --config.engine=host, or else on all of JAX's devices.
+Times the config's gradients and updates, and messages of several sizes between nodes. Launch this
+command as you launch training. With --config.engine=host, use mpirun. Otherwise, the command uses
+all of JAX's devices.
 
 --link=25Gbit/s gives the nominal bandwidth of a NIC; measured rates are stored as fractions of it.
-It is required with a single process. --trace=WORKDIR reads gradient times from a run that used
+--link is required with a single process. --trace=WORKDIR reads gradient times from a run that used
 config.profile_steps, instead of measuring them.
 """
 
@@ -51,7 +52,10 @@ def sizes_of(model: int) -> list[int]:
 
 
 def time_transfers(world: World, sizes: Sequence[int]) -> list[Point]:
-    """Times permutes and all-reduces of the given sizes in bytes. All processes must call it."""
+    """Times point-to-point transfers and all-reduces. All processes must call this function.
+
+    `sizes` holds the message sizes in bytes.
+    """
     n = world.size
     graphs = {
         "permute": topologies.one_peer_exponential(n),
@@ -72,15 +76,17 @@ def of_processes(
     bandwidth: float | None = None,
     least: Callable[[int], float] = lambda step: 0.0,
 ) -> Profile:
-    """Measures compute and link speeds with `engine="host"`. All MPI processes must call it.
+    """Measures compute and link speeds with one MPI process per node (`engine="host"`).
+
+    All processes must call this function.
 
     Args:
       world: the MPI processes.
       run: the run to measure, for `run.config.steps` steps.
       bandwidth: the nominal bandwidth of a NIC in bytes/s.
       least: a function from the step number to a minimum gradient time in seconds. A faster process
-        sleeps for the remainder. It is used only if the algorithm updates and sends the parameters
-        in separate groups (buckets).
+        sleeps for the remainder. The minimum applies only if the algorithm updates and sends the
+        parameters in separate groups (buckets).
     """
     if run.settings.is_bucketed:
         steps = host.Engine(world, run).time_steps(WARM, least)[:2]
@@ -143,6 +149,7 @@ def _profile(
 
     `compute` and `update` hold the seconds of gradient computations and optimizer updates, each
     with shape [nodes, steps]. `between` and `inside` hold timed transfers between and within hosts.
+    `buckets` is the number of groups in which the parameters are sent.
     """
     gradients, error = fitting.compute(compute)
     link, lines = fitting.link(between, bandwidth) if between else (Link(bandwidth or 0.0), {})
@@ -191,7 +198,8 @@ def calibrate(
 ) -> Profile:
     """Measures a cluster's compute and link speeds, from which `jaxdec plan` predicts step times.
 
-    Transfers are timed over MPI if config.engine="host", and otherwise on a device mesh.
+    Transfers are timed over MPI if config.engine="host" (one process per node), and otherwise on a
+    device mesh.
 
     Args:
       config: the config whose gradients and updates are timed.

@@ -40,9 +40,10 @@ class Point(NamedTuple):
 
 
 class Line(NamedTuple):
-    """A linear fit of transfer times: latency · sequential messages + bytes sent / rate.
+    """A linear fit of transfer times: seconds = latency · k + bytes sent / rate.
 
-    `error` is the typical relative error of the fitted times.
+    k is the number of messages that a transfer sends one after another. `error` is the typical
+    relative error of the fitted times.
     """
 
     latency: float
@@ -84,7 +85,8 @@ def link(points: Sequence[Point], bandwidth: float | None = None) -> tuple[Link,
     """Estimates the latency and bandwidth of a network link from timed transfers.
 
     Returns the resulting `Link`, and a dict with the linear fits of time against message size for
-    "permute" (point-to-point) and "all_reduce" transfers.
+    "permute" (point-to-point) and "all_reduce" transfers. In the example, point-to-point transfers
+    reach 0.8 of the link's bandwidth.
 
     Args:
       points: timings of both permutes and all-reduces.
@@ -106,7 +108,9 @@ def link(points: Sequence[Point], bandwidth: float | None = None) -> tuple[Link,
 def compute(seconds: np.ndarray) -> tuple[Compute, float]:
     """Fits a probability distribution to the measured durations of gradient computations.
 
-    Returns the distribution, and the relative standard error of its mean.
+    Returns the distribution, and the relative standard error of its mean. The distribution's `std`
+    is a fraction of the mean. Its `correlation` is between the times of different nodes in the same
+    step.
 
     Args:
       seconds: the measured times, [nodes, steps].

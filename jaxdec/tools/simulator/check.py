@@ -44,8 +44,8 @@ def check_clock(config: ConfigDict) -> None:
             raise ConfigError(f"config.clock.measured: {error}") from error
     if config.local_steps is not None:
         raise ConfigError(
-            f"config.local_steps={config.local_steps} is not supported by the virtual clock; set "
-            "it to None, or use jaxdec train"
+            f"config.local_steps={config.local_steps} is not supported by the simulator; set "
+            "config.local_steps=None, or use jaxdec train"
         )
     of_method = {"allreduce": ("allreduce",), "dpsgd": GOSSIPED_ONCE}
     wanted = of_method.get(fields.method, algorithms.LOCAL)

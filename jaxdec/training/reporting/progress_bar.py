@@ -50,7 +50,7 @@ class ProgressBar:
         self._draw_in_notebook()
 
     def advance(self, steps: int = 1) -> None:
-        """Counts completed steps."""
+        """Adds `steps` to the number of completed steps."""
         self.completed += steps
         if self.is_shown:
             self._progress.advance(self._task, steps)

@@ -32,11 +32,12 @@ from jaxdec.training.tasks.task import OBJECTS, announce_stored_code
 def load(workdir: storage.PathLike, model: Any = None) -> Result:
     """Loads the result of a run from the newest checkpoint in its workdir.
 
-    Only the mean model is held in memory. `Result.node` reads from the workdir on demand.
+    Only the average of the nodes' models is held in memory. `Result.node` reads an individual
+    node's model from the workdir on demand.
 
-    If a config file with `task(config)` defined the run, its Python source is stored in
-    config.json, and this function executes it. Use `jaxdec.load_arrays` for a workdir that you do
-    not trust.
+    If the run's config file defines a function `task(config)`, the source code of that file is
+    stored in the workdir's config.json. `load` executes that code. Use `jaxdec.load_arrays` for a
+    workdir that you do not trust.
 
     Args:
       workdir: The run's local folder or `gs://` URL.
@@ -85,7 +86,7 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
 def stored_models(folder: storage.Path, saved: StoredState, pure: Pure) -> tuple[PyTree, PyTree]:
     """Returns lazy handles to the parameters and batch statistics in the checkpoint `saved`.
 
-    They are arranged in the pytree structure of the model `pure`.
+    The handles have the same pytree structure as `(pure.params, pure.statistics)`.
 
     Raises:
       ConfigError: The checkpoint holds a different model.
@@ -122,7 +123,7 @@ def _split_as_saved(
         raise ConfigError(
             f"workdir={folder} has recalibrate_batches={config.recalibrate_batches}, which needs "
             "the training data to recompute the mean model's batch statistics; repeat the "
-            "jaxdec.fit(...) call to get the finished result"
+            "jaxdec.fit(...) call with this workdir, which resumes from the checkpoint"
         )
     trained, dtypes = migration.named_leaves(params), saved.log().get("dtypes", {})
 

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 class Result:
     """The trained models and the metrics of a run, as returned by `fit` and `load`.
 
+    The mean model is the average of all nodes' models. `node(i)` returns the model of one node.
+
     Args:
       pure: The model as pure functions, with its frozen parameters.
       nodes: The parameters and statistics of all nodes, stacked along the leading axis, or a
@@ -35,11 +37,13 @@ class Result:
       mean: The parameters and statistics of the mean model.
       records: The logged metrics, as in metrics.jsonl.
       summary: The content of summary.json.
-      shards: The number of local devices over which `model` and `node` shard the parameters.
+      shards: The number of local devices over which `Result.model` and `Result.node(i)` are
+        sharded.
 
     Attributes:
       summary: The final metrics and the throughput, keyed by name.
-      best: The result at the step that `KeepBest` chose, or None. It has only the mean model.
+      best: A `Result` for the step that the `KeepBest` callback chose, or None. `best` holds the
+        mean model, but not the models of individual nodes.
 
     Examples:
       >>> import numpy as np, jaxdec
@@ -68,12 +72,18 @@ class Result:
 
     @functools.cached_property
     def model(self) -> Any:
-        """The mean model in evaluation mode. It has the type that the loss function receives."""
+        """The average of the nodes' models, in evaluation mode.
+
+        It has the same type as the model that the loss function receives.
+        """
         return self._bound(self._mean)
 
     @property
     def params(self) -> Any:
-        """The mean model's trained parameters. For a plain pytree, this is the whole model."""
+        """The trained parameters, averaged over the nodes.
+
+        If the model is a pytree rather than a Flax module, this is the whole model.
+        """
         if not isinstance(self.model, nnx.Module | nn.Module):
             return self.model
         # Cast the float32 master weights back to the model's dtypes.
@@ -90,14 +100,17 @@ class Result:
     def node(self, i: int) -> Any:
         """Returns the model of node `i` in evaluation mode.
 
-        A node that this process did not train is read from the workdir, which must still exist.
+        If this process did not train that node, the model is read from the workdir, which must
+        still exist.
         """
         if callable(self._nodes):
             return self._bound(self._nodes(i))
         return self._bound(jax.tree.map(lambda x: x[i], self._nodes))
 
     def export(self, path: storage.PathLike) -> None:
-        """Saves the mean model with its statistics and frozen parameters, for use without jaxdec.
+        """Saves the average of the nodes' models, for use without jaxdec.
+
+        Batch statistics and frozen parameters are included.
 
         In a multi-process job, the first process writes the file, and the others return at once.
 
