@@ -31,7 +31,8 @@ def check_algorithm(
     All nodes start from the same vector, and each minimizes a different quadratic.
 
     Args:
-      algorithm: A name, or a function `(gossip, learning_rate, **hyperparameters)`.
+      algorithm: An algorithm's name, or a function `(gossip, learning_rate, **hyperparameters)`
+        that returns an optax transform.
       recursion: A function `(X, G, W, rate, state, **hyperparameters)` that returns the next X.
         X and its gradient G have one row per node, and W is the step's mixing matrix. `state` is a
         dict for buffers, in which a missing entry starts as zeros like X.

@@ -21,7 +21,10 @@ def check_order(order: Order) -> None:
     These stand for "adapt while communicating" and "adapt, then combine".
     """
     if order not in ("awc", "atc"):
-        raise ValueError(f'order={order!r} is unknown; use "awc" or "atc"')
+        raise ValueError(
+            f'order={order!r} is unknown; use "awc" or "atc" '
+            "(awc: adapt while communicating; atc: adapt, then combine)"
+        )
 
 
 def decay_mask(decay: Decay) -> Callable[[PyTree], PyTree] | None:
@@ -90,8 +93,9 @@ def stepped(
       step_fn: Maps (gradients, state, parameters, learning rate, step number, PRNG key) to
         (updates, state).
       learning_rate: The learning rate γ, a number or an optax schedule.
-      explicit_phase: Whether the `phase` (step number) passed to `update` always selects the mixing
-        matrix. If False, the transform uses its own step count inside `optax.MultiSteps`.
+      explicit_phase: Matters only if the transform is wrapped in `optax.MultiSteps`. Normally, the
+        step number passed as `update(..., phase=...)` selects the mixing matrix. A wrapped
+        transform uses its own step count instead, unless `explicit_phase` is True.
     """
 
     def init(params: optax.Params) -> SteppedState:
@@ -149,8 +153,9 @@ def compressor(
 def gradient_barrier(gradients: PyTree) -> PyTree:
     """Returns the gradients behind a barrier, so that none is used before all are computed.
 
-    Otherwise XLA may fuse an early gradient with the result of gossip. The device would then wait
-    for the transfer in the middle of the backward pass.
+    Otherwise XLA may fuse the computation of one layer's gradient with an update that needs the
+    result of gossip. The device would then wait for the transfer in the middle of the backward
+    pass.
     """
     return jax.lax.optimization_barrier(gradients)
 

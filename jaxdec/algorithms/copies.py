@@ -25,8 +25,9 @@ def find(
 ) -> dict[int, int]:
     """Finds the leaves of an optimizer state that are evolving copies of the parameters.
 
-    Such a leaf is initialized to a parameter and changed by updates. This excludes moments, which
-    start at zero, and constant copies that only measure the distance from the initial parameters.
+    Such a leaf starts equal to a parameter and changes with updates. Moments do not count, because
+    they start at zero. Nor do copies that never change, such as the initial parameters that DoG
+    keeps to measure how far training has moved.
 
     `inner` is the optimizer, and the other arguments are those of its `update`.
 
@@ -37,6 +38,8 @@ def find(
       ValueError: If the optimizer recomputes parameters from their initial values, undoing gossip.
 
     Examples:
+      Adam and DoG have no such leaf. In schedule-free SGD, state leaf 4 copies parameter leaf 0.
+
       >>> import jax.numpy as jnp, optax
       >>> from jaxdec.algorithms.copies import find
       >>> x = jnp.ones(3)
@@ -72,8 +75,9 @@ def find(
         x for x in update_jaxpr.outvars[len(update_jaxpr.invars) :] if _is_var(x)
     }:
         raise ValueError(
-            "this optimizer recomputes parameters from their initial values and would undo "
-            "every average; use another, such as optax.adamw or optax.contrib.schedule_free"
+            "nodes average their parameters, but this optimizer recomputes parameters from their "
+            "initial values and would undo every average; use another, such as "
+            "optax.adamw or optax.contrib.schedule_free"
         )
     return evolving
 

@@ -40,7 +40,8 @@ class Job:
 def with_variables(given: Job, environment: Mapping[str, str]) -> Job:
     """Returns `given` with its unset fields filled in from the JAXDEC_* environment variables.
 
-    These fields are the process count, the process index and the service port.
+    These fields are the process count, the process index and the port of JAX's coordination
+    service.
     """
     variables = {"processes": PROCESSES, "process": PROCESS, "service_port": SERVICE_PORT}
     found: dict[str, Any] = {
@@ -60,6 +61,8 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
 
     Raises:
       HostsError: The flags and variables are incomplete or inconsistent.
+
+    Here the coordinator is Slurm's first host, and the port is derived from the job ID:
 
     >>> find(Job(), {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3",
     ...              "SLURM_STEP_NODELIST": "gpu[07-09,11]"})
@@ -132,8 +135,9 @@ def check_kubernetes(environment: Mapping[str, str]) -> None:
     """Raises `HostsError` in a pod of a Kubernetes Indexed Job with no process count set."""
     if POD_INDEX in environment and PROCESSES not in environment:
         raise HostsError(
-            f"{POD_INDEX}={environment[POD_INDEX]} is set but {PROCESSES} is not; set it to the "
-            "number of pods, as jaxdec launch --print=jobset does"
+            f"in this Kubernetes pod ({POD_INDEX}={environment[POD_INDEX]}), the process count "
+            f"must be set, but {PROCESSES} is not; set it to the number of pods, as "
+            "jaxdec launch --print=jobset does"
         )
 
 
@@ -168,7 +172,7 @@ def number(environment: Mapping[str, str], name: str) -> int:
     if not re.fullmatch(r"\d+", value := environment.get(name, "")):
         raise HostsError(
             f"{name}={value} is not a number; set this environment variable to an integer, or "
-            "unset all variables of the launcher that defines it"
+            "to run without a launcher such as mpirun or srun, unset all the launcher's variables"
         )
     return int(value)
 

@@ -31,10 +31,11 @@ def connect(
       timeout: Seconds to wait for the other processes.
       watchdog_seconds: Seconds of silence after which a process counts as lost. Only the "spmd"
         engine uses this.
-      gpus: The most GPUs that an MPI process takes, or None for an equal share of its host's.
+      gpus: The maximum number of GPUs per MPI process. If None, the processes on a host divide its
+        GPUs equally.
 
     Yields:
-      The MPI processes. None for "spmd", and in a single process.
+      The group of MPI processes, or None if the engine is "spmd" or the job has one process.
 
     Raises:
       HostsError: The processes could not be connected.
@@ -59,9 +60,10 @@ def connect(
 
 
 def ask_launcher_for_mpi(engine: str) -> None:
-    """Exits with a request that `jaxdec launch` restart the job under mpirun.
+    """Asks `jaxdec launch` to restart the job under mpirun.
 
-    This does nothing if the process was not started by `jaxdec launch`.
+    If `jaxdec launch` started this process, the function writes the request and exits the process.
+    Otherwise it does nothing.
 
     The launcher cannot know in advance that the user's script selects an `engine` that needs MPI. A
     restart is needed because running processes cannot join an MPI job.

@@ -29,8 +29,9 @@ def partition_leaves(
 ) -> list[list[tuple[int, int, int]]]:
     """Divides leaves into about `parts` groups with similar sizes in bytes.
 
-    Each group is a list of (leaf index, i, n), which stands for chunk i of n of that leaf. Large
-    leaves are split into several chunks only if `cuts_leaves` is set.
+    Each group is a list of tuples (leaf index, i, n). A tuple means that the leaf is split into n
+    chunks, and that chunk i belongs to the group. Large leaves are split only if `cuts_leaves` is
+    set. Otherwise n is always 1.
     """
     sizes = [x.size * x.dtype.itemsize for x in leaves]
     share = max(1.0, sum(sizes) / parts)

@@ -16,7 +16,8 @@ Annotation = tuple[frozenset[str], ...]
 def read_annotations(model: Any) -> dict[str, Annotation]:
     """Returns a model's Flax partitioning annotations, keyed by dotted parameter name.
 
-    Logical axis names are translated by Flax's logical axis rules.
+    An annotation has one set per array axis. The set names the mesh axes that shard this array
+    axis, and is empty if none does. Logical axis names are translated by Flax's logical axis rules.
 
     Examples:
       >>> read_annotations({"w": nn.Partitioned(jax.numpy.ones((2, 2)), (None, "model"))})

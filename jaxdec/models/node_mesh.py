@@ -79,7 +79,8 @@ def attend_per_device(
 ) -> jax.Array:
     """Calls an attention kernel on each device's share of the examples and heads.
 
-    JAX cannot partition cuDNN's kernel automatically inside the `shard_map` over nodes.
+    This function splits the work explicitly, because JAX cannot partition cuDNN's kernel
+    automatically inside the `shard_map` over nodes.
     """
     mesh, fsdp = _layout()
     if not mesh.manual_axes or not mesh.auto_axes:

@@ -92,7 +92,7 @@ def _with_name(arg: str) -> str:
 
 
 def _with_file(argv: list[str]) -> list[str]:
-    """Replaces a recipe name after --config with the path of its file."""
+    """If --config names a recipe (a built-in config), replaces the name with the recipe's path."""
     for index, arg in enumerate(argv):
         flag, equals, name = arg.partition("=")
         if flag in ("--config", "-config") and equals:
@@ -114,7 +114,10 @@ def _unset(fields: ConfigDict, path: str) -> None:
 
 
 def workdir() -> storage.Path:
-    """Returns the path in --workdir, with "~" expanded, which shells skip in --workdir=~/x."""
+    """Returns the path in --workdir, with "~" expanded.
+
+    Shells do not expand the "~" in --workdir=~/x.
+    """
     return storage.path(str(WORKDIR.value))
 
 
@@ -128,8 +131,8 @@ def job() -> hosts.Job:
 def connected(engine: str) -> Iterator[World | None]:
     """Connects this process to the others of its job, as the command-line flags describe.
 
-    Yields the group of MPI processes, or None without MPI. An expected error inside the `with`
-    block is printed as one line, and ends the process with the matching exit code.
+    Yields the group of MPI processes, or None without MPI. Errors inside the `with` block go to
+    `failures`, which prints one line and exits the process for known types such as `ConfigError`.
     """
     config = CONFIG.value
     connection = startup.connect(
@@ -160,7 +163,11 @@ def output(flag: flags.FlagHolder[str | None], suffix: str = "") -> pathlib.Path
 
 @contextmanager
 def failures() -> Iterator[None]:
-    """Turns expected errors into one line on stderr and the matching exit code."""
+    """Reports an error in the `with` block as one line on stderr, and exits the process.
+
+    This handles `OSError`, Ctrl-C and the exception types in `EXIT_CODES`, which maps each type to
+    its exit code. Other errors keep their traceback.
+    """
     try:
         yield
     except tuple(EXIT_CODES) as error:

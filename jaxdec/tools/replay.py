@@ -35,7 +35,8 @@ class Replay:
       replicas: Each worker's model and optimizer state at the start of the run. They are updated in
         place.
       events: Each worker's recorded events.
-      gradient: Maps (worker, model, gradient number) to the gradient and batch statistics.
+      gradient: A function `(worker, model, k)` that computes the worker's k-th gradient. It returns
+        the gradient and the model's updated statistics, such as those of BatchNorm.
     """
 
     def __init__(
@@ -72,7 +73,8 @@ class Replay:
                 event = self._events[worker][self._position[worker]]
                 raise ValueError(
                     f"worker {worker}: {event} has no counterpart among the other workers' "
-                    "recorded events; the trace is truncated"
+                    "recorded events, so a model that it needs is missing; the trace is "
+                    "truncated"
                 )
 
     def _do(self, worker: int, event: Event) -> bool:
@@ -126,8 +128,8 @@ def marks_of(trace: Trace, until: int | None) -> list[Mark]:
     found = [i for i, mark in enumerate(trace.marks) if mark.step == until]
     if not found:
         raise ValueError(
-            f"the trace from step {trace.start} holds no checkpoint of step {until}, where the run "
-            "was resumed; a trace file is missing from the workdir"
+            f"the run was resumed at step {until}, but the trace file that starts at step "
+            f"{trace.start} has no record of step {until}; a trace file is missing from the workdir"
         )
     return trace.marks[: found[-1] + 1]
 
@@ -144,9 +146,9 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
     for leg in legs:
         if len(leg.gradients) != run.config.nodes:
             raise ValueError(
-                f"the trace from step {leg.start} has {len(leg.gradients)} workers and a later one "
-                f"has {run.config.nodes}; an elastic run can be replayed only up to the first "
-                "change in its number of workers"
+                f"the trace file that starts at step {leg.start} has {len(leg.gradients)} workers "
+                f"and a later one has {run.config.nodes}; a run can be replayed only up to the "
+                "first change in its number of workers"
             )
         if leg.lost:
             raise ValueError(
@@ -188,10 +190,9 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
 
 
 def _end(events: Sequence[Event], cut: int) -> int:
-    """Counts a worker's `events` up to and including the one that took model snapshot `cut`.
+    """Counts a worker's `events` up to and including the one that took snapshot number `cut`.
 
-    A snapshot is a copy of the worker's model, taken for a checkpoint or evaluation. Snapshots are
-    numbered, and `cut` is such a number.
+    A snapshot is a copy of the worker's model, taken for a checkpoint or evaluation.
     """
     return next(
         i + 1 for i, event in enumerate(events) if event.kind == "cut" and event.number == cut

@@ -48,15 +48,15 @@ class Topology:
       n: The number of nodes.
       rounds: For each phase, a tuple of `Exchange`.
       outer: The topology between hosts, if this topology is hierarchical.
-      local: The number of replicas per host, so that n = outer.n · local.
+      local: The number of nodes per host, so that n = outer.n · local.
       means: The phases whose round is a global average, which runs as one `psum`.
       mean_every: The number of steps between the global averages added by `with_mean`, if any.
       column_stochastic: Whether each self-weight makes its column sum to one, instead of its row.
         Only push-sum (`sgp`) can use such a topology.
 
     Raises:
-      ValueError: If there are no nodes or rounds, an exchange is invalid, a node's weights sum to
-        more than one, or a phase in `means` is not a global average.
+      ValueError: If there are no nodes or rounds, an exchange is invalid, a self-weight would be
+        negative, or a phase in `means` is not a global average.
 
     Examples:
       >>> import jaxdec
@@ -91,7 +91,8 @@ class Topology:
             raise ValueError(f"topology {self.name}: n={self.n} must be at least 1")
         if not self.rounds:
             raise ValueError(
-                f"topology {self.name}: it has no mixing matrices; period must be at least 1"
+                f"topology {self.name}: it has no mixing matrices; period (the number of matrices) "
+                "must be at least 1"
             )
         for phase, exchanges in enumerate(self.rounds):
             _check_round(
@@ -104,7 +105,7 @@ class Topology:
             if np.abs(self.matrix(phase) - 1 / self.n).max() > TOLERANCE:
                 raise ValueError(
                     f"topology {self.name}: matrix {phase} is marked as a global average, but "
-                    "its weights are not 1/n; remove its index from the argument means"
+                    f"its weights are not 1/n; remove {phase} from Topology(means=...)"
                 )
 
     @property
@@ -130,7 +131,7 @@ class Topology:
         )
 
     def is_mean(self, phase: int) -> bool:
-        """Returns whether mixing matrix number `phase` is marked as an average over all nodes."""
+        """Returns whether `means` lists mixing matrix number `phase` as a global average."""
         return phase % self.period in self.means
 
     def messages(self, phase: int) -> int:
@@ -141,7 +142,7 @@ class Topology:
     def phase(self, step: int) -> int:
         """Returns the earliest step that uses the same mixing matrix as `step`.
 
-        Steps with the same result can share a compiled training step.
+        Steps that use the same mixing matrix can share one compiled training function.
 
         Examples:
           >>> import jaxdec
@@ -306,7 +307,11 @@ def _rounding(matrix: np.ndarray) -> float:
 
 
 def _repaired(matrix: np.ndarray) -> np.ndarray:
-    """Removes rounding errors: clips negative weights, and caps off-diagonal row sums at one."""
+    """Removes rounding errors from a mixing matrix.
+
+    Negative weights become zero. If a row's off-diagonal weights sum to more than one, they are
+    scaled to sum to one.
+    """
     matrix = np.maximum(matrix, 0)
     off = ~np.eye(len(matrix), dtype=bool)
     excess = np.maximum(matrix.sum(axis=1, where=off), 1)

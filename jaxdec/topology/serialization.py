@@ -34,7 +34,10 @@ def from_json(text: str) -> Topology:
     except (KeyError, TypeError, json.JSONDecodeError):
         topology = None
     if not isinstance(topology, Topology):
-        raise ValueError(f"topology.graph={text[:40]!r} is not a saved topology; set it to None")
+        raise ValueError(
+            f"topology.graph={text[:40]!r} is not a saved topology; set it to None and "
+            "choose a built-in topology with topology.name"
+        )
     return topology
 
 

@@ -24,8 +24,8 @@ def steps_for(
 ) -> int:
     """Returns `epochs` × the number of training examples / `batch_size`, rounded up.
 
-    All processes must call it, because with `jaxdec.each_node` each process loads only the data of
-    its own nodes.
+    All processes must call this function. With `jaxdec.each_node`, each process loads only the data
+    of its own nodes, so the processes communicate to add up their counts.
     """
 
     def count(source: Any, rows: float) -> float:

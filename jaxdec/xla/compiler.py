@@ -81,7 +81,8 @@ def buckets(platform: str, exchanges: int) -> int:
 
     Args:
       platform: "cpu", "gpu" or "tpu".
-      exchanges: The largest number of `ppermute` calls per array in any one gossip step.
+      exchanges: The number of `ppermute` calls needed to send one array to a node's neighbours. If
+        it varies between gossip steps, pass the maximum.
 
     Examples:
       >>> from jaxdec.xla.compiler import buckets
@@ -95,12 +96,13 @@ def buckets(platform: str, exchanges: int) -> int:
 def parts(platform: str, exchanges: int, size: float) -> int:
     """Returns the number of consecutive transfers in which gossip should send a model.
 
-    Each transfer carries a part of the model. The result is meant for steps in which gossip
-    overlaps with the gradient computation.
+    Each transfer carries a part of the model. Use this number only if gossip overlaps with the
+    gradient computation.
 
     Args:
       platform: "cpu", "gpu" or "tpu".
-      exchanges: The largest number of `ppermute` calls per array in any one gossip step.
+      exchanges: The number of `ppermute` calls needed to send one array to a node's neighbours. If
+        it varies between gossip steps, pass the maximum.
       size: The bytes of parameters per device.
 
     Examples:
@@ -116,15 +118,17 @@ def parts(platform: str, exchanges: int, size: float) -> int:
 def in_groups(rounds: Iterable[Iterable[Sequence[int]]]) -> bool:
     """Returns whether XLA can safely use one communicator per group of exchanging devices.
 
-    Each `ppermute` divides the devices into groups that are connected by its transfers. Two
-    conditions must hold. First, every device takes part in every `ppermute`. Second, any two
-    `ppermute` calls of one gossip step have either all their groups in common or none. Otherwise
-    XLA deadlocks (openxla/xla#44530).
+    The transfers of a `ppermute` form a graph on the devices. A group is a connected component of
+    that graph. XLA deadlocks (openxla/xla#44530) unless two conditions hold. First, every device
+    takes part in every `ppermute`. Second, if two `ppermute` calls of one gossip step have an
+    identical group, then all their groups are identical.
 
     Args:
       rounds: Device i receives from device `rounds[t][k][i]` in `ppermute` k of gossip step t.
 
     Examples:
+      The first call has the groups {0, 1} and {2, 3}. In the second, devices 2 and 3 are idle.
+
       >>> from jaxdec.xla.compiler import in_groups
       >>> in_groups([[(1, 0, 3, 2)]]), in_groups([[(1, 0, 2, 3)]])
       (True, False)
@@ -161,7 +165,8 @@ def options(
       overrides: The user's options as "name=value,name=value". Values are JSON or plain text.
       waits: Whether gossip messages depend on the gradient of the same step.
       many: Whether more than two transfers can be in progress at once.
-      chained: Whether gossip is hierarchical and each replica is on a single device.
+      chained: Whether gossip is hierarchical (an average within each host, then gossip between
+        hosts) and the parameters are not sharded across devices.
       grouped: Whether XLA can safely use a separate communicator for each set of devices that
         exchange data (see `in_groups`).
 

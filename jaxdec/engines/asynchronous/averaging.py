@@ -17,13 +17,15 @@ class PairwiseAverage:
     """Averages two models x and y: x ← x + (q(y) − q(x))/2, and symmetrically for y.
 
     q rounds a model to the wire format, which is the lower-precision dtype in which it is sent.
-    Both workers use the same q(x) and q(y), so the sum of their models is preserved, and the
-    rounding error stays in each model for the next exchange. Without a wire format, both get the
-    bitwise same (x + y)/2.
+    Both workers use the same q(x) and q(y), so the sum of their models is preserved. The remainder
+    x − q(x) is not sent, but stays in x for the next exchange. Without a wire format, both workers
+    get (x + y)/2, bit for bit.
 
     Attributes:
       wire_dtype: One of `jaxdec.wire.DTYPES`, or None to send models unchanged.
       seed: The seed for the stochastic rounding of "int8".
+
+    Here bfloat16 rounds x from 1.001 to 1. The remainder 0.001 stays in x, so the results differ:
 
     >>> pairing = PairwiseAverage("bfloat16")
     >>> x, y = jnp.float32(1.001), jnp.float32(3.0)
@@ -49,7 +51,7 @@ class PairwiseAverage:
         """Returns this worker's parameters after averaging them with a neighbour's.
 
         Args:
-          params: The parameters at the start of the exchange.
+          params: This worker's parameters at the start of the exchange, before any rounding.
           own: `params` encoded in the wire format, as they were sent.
           other: The encoded parameters that the neighbour sent.
         """

@@ -71,8 +71,8 @@ def make_update_fn(run: Run, *, donate: bool = False) -> Update:
 def batches(run: Run, worker: int, first: int) -> Iterator[data.Batch]:
     """Returns an iterator over a worker's training batches, starting at batch index `first`.
 
-    Faster workers take a larger share of the run's batches, so the iterator is long enough for one
-    worker to do all the training.
+    All workers together train on steps × nodes batches, and faster workers take more of them. One
+    worker might take them all, so every worker's iterator continues up to that total.
     """
     every = run.node_batches([worker], run.settings.steps * run.settings.nodes)
     return (jax.tree.map(lambda x: x[0], batch) for batch in sources.drawn(every, first))
@@ -112,7 +112,7 @@ def make_worker(
     """Creates the `Worker` with index `number`, using the run's training data and seed.
 
     Worker 0 is slowed down by `config.asynchronous.slow_factor` to emulate a straggler. The
-    argument `cuts` is the object that collects the workers' models for checkpoints and evaluations.
+    argument `cuts` collects a snapshot of every worker's model for each checkpoint or evaluation.
     See the attributes of `Worker` for the other arguments.
     """
     settings = session.run.settings
@@ -136,6 +136,7 @@ def make_worker(
 def _slow(factor: float) -> Callable[[float], None]:
     """Returns a function that emulates a worker that is `factor` times slower.
 
-    Given the seconds that a gradient computation took, it sleeps `factor` − 1 times as long.
+    The returned function takes the duration t of a gradient computation in seconds, and sleeps for
+    (`factor` − 1) · t.
     """
     return lambda seconds: time.sleep((factor - 1) * seconds)

@@ -22,7 +22,7 @@ class Comparison:
 
     Attributes:
       results: For each variant (a named set of `fit` arguments), one `Result` per seed at the
-        chosen learning rate. A seed that diverged has None.
+        chosen learning rate. The entry is None if that run diverged.
       outcomes: The configs and metrics of the same runs, including those that diverged.
       tuning: For each variant whose learning rate was tuned, `{learning rate: loss}`, averaged over
         seeds. The loss is infinite if a seed diverged.
@@ -42,8 +42,9 @@ class Comparison:
     def table(self) -> list[dict[str, str | float | None]]:
         """One row of numbers per variant, for `pandas.DataFrame` or JSON.
 
-        Each final metric has its mean under its own name and its standard error under "NAME_sem".
-        "seeds" counts the runs in those means, and "diverged" counts those that diverged.
+        For each metric NAME, the key "NAME" holds the mean of its final value over seeds, and
+        "NAME_sem" holds the standard error. "seeds" is the number of runs that were averaged.
+        "diverged" is the number of the variant's runs that diverged.
         """
         rows = []
         for name, outcomes in self.outcomes.items():
@@ -70,7 +71,7 @@ class Comparison:
     ) -> Figure:
         """Plots each variant's mean over seeds, with a band of one standard error.
 
-        A curve ends at the last step that all its seeds reached.
+        A variant's curve ends at the last step that every run of that variant reached.
 
         Args:
           x: The horizontal axis: steps, bytes sent per node, or seconds. Seconds are predicted from
@@ -79,7 +80,8 @@ class Comparison:
             if there is no test set.
           link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`.
           compute_seconds: The time of one node's step without communication, for `x="seconds"`.
-            Defaults to the fastest time that these runs measured.
+            Give it for the first variant. For the others, it is scaled by their batch size per
+            node. By default, it is estimated from the variant that trained fastest per example.
 
         Returns:
           A Matplotlib figure.
@@ -129,7 +131,10 @@ class Comparison:
 
     @property
     def _metrics(self) -> list[str]:
-        """The names of all scalar metrics, sorted by prefix, such as "eval/", with losses first."""
+        """The names of all scalar metrics, sorted by prefix, such as "eval/".
+
+        Among names with the same prefix, the loss comes first.
+        """
         names = {name for runs in self.outcomes.values() for run in runs for name in run.history}
         scalars = (name for name in names if not name.endswith("_nodes"))
         return sorted(scalars, key=lambda x: (x.rpartition("/")[0], not x.endswith("/loss"), x))

@@ -62,13 +62,14 @@ def compare(
       train: The training data, as for `fit`.
       test: The test data, as for `fit`.
       validation: The data whose final loss selects each variant's learning rate.
-      optimizer: The optimizer, as for `fit`. With `learning_rates`, it is an algorithm's name, a
-        function of the rate such as `optax.adamw`, or a function of a `Gossip` and the rate.
+      optimizer: The optimizer, as for `fit`. With `learning_rates`, pass an algorithm's name or a
+        function that builds the optimizer. The function takes either `(rate)`, as `optax.adamw`
+        does, or `(gossip, rate)`, where `gossip` is the `Gossip` that averages with neighbours.
       seeds: The number of seeds, or a list of them.
       learning_rates: A grid to try for each variant. The best rate is reported, with a warning if
         it lies at the edge of the grid.
-      workdir: A folder that gets one workdir per run. The same call resumes the comparison, and a
-        call with more variants, seeds or rates trains only the new runs.
+      workdir: A folder in which each run gets its own subfolder. Repeat the call to resume an
+        interrupted comparison. If you add variants, seeds or rates, only the new runs are trained.
       verbose: Whether to show progress.
       **options: Other arguments of `fit`, such as `nodes` and `steps`.
 
@@ -76,7 +77,7 @@ def compare(
       A `Comparison`.
 
     Raises:
-      ConfigError: An argument of a variant is invalid, or its workdir holds a different run.
+      ConfigError: An argument of a variant is invalid, or a run's subfolder holds a different run.
 
     Examples:
       >>> import numpy as np, optax, jaxdec
@@ -205,7 +206,7 @@ def _train_batch(
     root: storage.Path | None,
     bar: ProgressBar,
 ) -> None:
-    """Trains the runs in `trials` together on one device, and stores each result in its trial.
+    """Trains `trials` together on one device. Each `_Trial` is one run and receives its result.
 
     `optimizer` creates the optimizer for a learning rate. If it is None, all runs must have the
     same learning rate.

@@ -19,7 +19,7 @@ def step_seconds(
     *,
     draws: int = 40,
 ) -> np.ndarray:
-    """Returns the mean step time of each Monte Carlo simulation of training with local steps.
+    """Simulates training with local steps `draws` times, and returns `draws` mean step times.
 
     An exchange is a synchronization of the nodes' parameters. If the model is exchanged in several
     parts, they are assumed to have equal sizes. Applying the received values takes no time.
@@ -29,10 +29,10 @@ def step_seconds(
     Args:
       work: one node's compute times and message size.
       network: the network between the nodes.
-      topology: the topology. Each exchange uses its next mixing matrix.
-      overlap: how much computation overlaps with a transfer, whose result is applied after
-        `sync.delay` steps. With "previous", all these steps overlap with it. With "step", only the
-        last one does. With any other value, none does.
+      topology: the topology. Successive exchanges use successive mixing matrices.
+      overlap: how many training steps run while a transfer is in progress. Received values are
+        applied `sync.delay` steps after the exchange starts. "previous" overlaps the transfer with
+        all of these steps, "step" with only the last one, and any other value with none.
       sync: the schedule of the exchanges.
       draws: the number of Monte Carlo runs.
     """

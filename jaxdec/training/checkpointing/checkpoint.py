@@ -32,7 +32,10 @@ Window = list[dict[str, list[float]]]
 
 
 def is_saved(folder: storage.Path) -> bool:
-    """Returns whether a workdir holds a checkpoint, or one node's part of it. Writes nothing."""
+    """Returns whether a workdir holds a checkpoint. Writes nothing.
+
+    Under MPI, each node may save its state separately. One finished save by any node then counts.
+    """
     parts = retried(f"listing {folder}", lambda: per_node.list_parts(folder))
     return any(part.is_finished for part in parts) or bool(stored.stacked_steps(folder))
 
@@ -86,7 +89,7 @@ class Checkpoints:
       folder: The workdir.
       keep: The number of most recent checkpoints to keep.
       read_only: If true, nothing is written or created.
-      clean: Whether to remove unfinished checkpoints. Only one MPI process may do that.
+      clean: Whether to delete incomplete checkpoints. Only one MPI process may do that.
     """
 
     def __init__(
@@ -159,13 +162,14 @@ class Checkpoints:
             self._manager.wait_until_finished()
 
     def shapes(self, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
-        """Returns the per-node shape of every array in a checkpoint, keyed by path."""
+        """Returns each saved array's shape without the leading node axis, keyed by path."""
         return shapes(self._metadata(step))
 
     def dtypes(self, step: int) -> dict[str, str]:
         """Returns the dtype in which the model uses each parameter, as recorded in a checkpoint.
 
-        The result is keyed by parameter name. It is empty for checkpoints of jaxdec 0.1.0.
+        This dtype can differ from that of the saved array. The result is keyed by parameter name.
+        It is empty for checkpoints of jaxdec 0.1.0.
         """
         items = ocp.args.Composite(log=ocp.args.JsonRestore())
         return self._read(step, lambda: self._manager.restore(step, args=items))["log"].get(
@@ -188,7 +192,8 @@ class Checkpoints:
     def num_nodes(self, step: int) -> int:
         """Returns the number of nodes in the checkpoint of `step`.
 
-        With `config.elastic`, this number can differ between the checkpoints of one run.
+        With `config.elastic`, a run can resume with more or fewer nodes, so the number can differ
+        between its checkpoints.
         """
         return jax.tree.leaves(self._metadata(step)["params"])[0].shape[0]
 
@@ -241,8 +246,8 @@ class Checkpoints:
     def _read(self, step: int, read: Callable[[], T]) -> T:
         """Calls `read`, which reads from the checkpoint of `step`, and retries it if it fails.
 
-        The checkpoint is reported as damaged only if its content is wrong, and never merely because
-        of an I/O error.
+        If the read keeps failing, this raises `CheckpointError`. It raises the more specific
+        `DamagedCheckpointError` only if the checkpoint's content is corrupt.
         """
         try:
             return retried(f"reading the checkpoint of step {step} in {self._folder}", read)
@@ -320,7 +325,9 @@ class InMemory:
         return [] if latest is None else [latest]
 
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
-        """Keeps a reference to `state` in memory, and ignores the other arguments.
+        """Keeps a reference to `state` in memory.
+
+        The other arguments are unused. They exist to match `Checkpoints.save`.
 
         The reference is valid until a training step donates the state's buffers.
         """
@@ -341,7 +348,7 @@ class InMemory:
 
 
 def shapes(state: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
-    """Returns the per-node shape of every array in a state, keyed by its checkpoint path."""
+    """Returns each array's shape without the leading node axis, keyed by its checkpoint path."""
     return {path: tuple(x.shape[1:]) for path, x in ocp.tree.to_flat_dict(state).items()}
 
 

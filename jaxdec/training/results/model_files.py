@@ -29,8 +29,8 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
 
     A path ending in ".safetensors" gives a safetensors file, and any other an Orbax checkpoint.
 
-    Orbax restores JAX arrays only if it was given JAX arrays to save. The arrays are therefore
-    moved to a device first, provided that `fits_on_device` is true and the job has one process.
+    If `fits_on_device` is true and the job has one process, the arrays are moved to a device before
+    Orbax saves them. Orbax will then restore them as JAX arrays rather than NumPy arrays.
     """
     with as_checkpoint_error(f"writing {out}"):
         out.parent.mkdir(parents=True, exist_ok=True)
