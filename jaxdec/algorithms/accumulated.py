@@ -24,7 +24,8 @@ def scale_by_accumulated_adam(
     """Rescales gradients like Adam, but updates the stored moments once per window of s steps.
 
     M and V are the stored first and second moments, and b accumulates the window's mean gradient.
-    All three start at zero. Step t with gradient g and k = ⌊t/s⌋ + 1 computes
+    All three start at zero. Steps t count from 0, and k = ⌊t/s⌋ + 1 is the number of the current
+    window. From its gradient g, each step computes temporary moments m and v, and the direction u:
 
         m = β₁ M + (1 − β₁) g;  v = β₂ V + (1 − β₂) g²;  b ← b + g/s
         u = (m / (1 − β₁ᵏ)) / (√(v / (1 − β₂ᵏ)) + ε)

@@ -71,7 +71,7 @@ class Arrays:
 
 
 def sampled(x: np.ndarray) -> np.ndarray:
-    """Returns `x`, or only evenly spaced rows of `x` if it is larger than `SCANNED_BYTES` bytes."""
+    """Returns evenly spaced rows of `x` if `x.nbytes > SCANNED_BYTES`, or else all of `x`."""
     return x[:: 1 + x.nbytes // SCANNED_BYTES] if x.nbytes > SCANNED_BYTES else x
 
 
@@ -94,8 +94,8 @@ class Indexed:
         self._reading = contextlib.nullcontext() if several else threading.Lock()
         if not 0 < len(source) < ENDLESS:
             raise ConfigError(
-                f"{name} has {len(source)} examples; use a finite, non-empty source without "
-                "repeat(), since jaxdec repeats and reshuffles it"
+                f"{name} has {len(source)} examples, so it is empty or endless; use a finite, "
+                "non-empty source without repeat(), since jaxdec repeats and reshuffles the data"
             )
         self.groups = np.zeros(len(source), int)
 

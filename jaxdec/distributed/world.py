@@ -50,9 +50,10 @@ def ring_hops(
 
     The ring has `size` members, and this process is at index `position`.
 
-    Each step is a tuple: the slice of the flat `array` to send, the slice to update with the
-    received values, and whether to reduce them into that slice rather than overwrite it. All
-    members end with bitwise equal results.
+    Each step is a tuple (slice to send, slice to update, flag). Both slices are views of the flat
+    `array`. If the flag is true, the caller reduces the received values into the slice to update,
+    for example by adding. Otherwise, the caller overwrites that slice. All members end with bitwise
+    equal results.
     """
     shards = np.array_split(array, size)
     for hop in range(2 * (size - 1)):
@@ -62,11 +63,12 @@ def ring_hops(
 class World:
     """The processes that mpirun started, one per node, and the collectives between them.
 
-    Collectives carry JSON values and arrays. Unlike MPI's own, they raise `PeerLostError` if a
-    member is lost, and do not block the other threads' use of the transport.
+    Collectives carry JSON values and arrays. Unlike MPI's collectives, they raise `PeerLostError`
+    if a participating process is lost. While a collective waits, other threads can still send and
+    receive messages.
 
     Attributes:
-      transport: This process's transport.
+      transport: Sends and receives this process's MPI messages.
       rank: The index of this process.
       size: The number of processes that were started.
       members: The ranks that take part in collectives. The first one is the root of gathers and
@@ -118,9 +120,11 @@ class World:
     def among(self, members: Sequence[int], name: str) -> Iterator[None]:
         """Restricts collectives to the ranks in `members` for the duration of the `with` block.
 
-        `name` must be unique. It labels the block's messages, so that those left over from an
-        interrupted block are never received in a later one. Inside the block, a collective fails
-        only if a member dies or times out, and not if a member merely reports an error.
+        All members pass the same `name`, and each new block needs a new name. Messages are labelled
+        with the name, so a block never receives messages left over from an interrupted block.
+
+        Inside the block, a collective fails only if a member dies or times out, and not if a member
+        merely reports an error.
         """
         before = self.members, self._channel, self._failed
         self.members, self._channel, self._failed = members, name, {}
@@ -180,7 +184,7 @@ class World:
     def reduce(self, value: Any, combine: Callable[[list[Any]], T]) -> T:
         """Gathers every rank's `value`, and returns `combine(values)` on all participating ranks.
 
-        `combine` runs only on the lowest of them.
+        `combine` runs only on the lowest participating rank.
         """
         values = self.gather(value)
         return self.broadcast(lambda: combine(values))
@@ -241,7 +245,10 @@ class World:
             self.transport.flush()
 
     def leave(self) -> None:
-        """Finalizes MPI, unless a process has died or timed out, in which case that could hang."""
+        """Finalizes MPI, unless a process has died or timed out.
+
+        Finalizing waits for all processes, so it could hang if one is lost.
+        """
         if not (self.transport.lost or self._former):
             from mpi4py import MPI
 
@@ -279,14 +286,15 @@ def connect(
 
     Args:
       environment: The environment variables of this process.
-      devices: The most GPUs that this process uses, or None for an equal share of its host's.
+      devices: The maximum number of GPUs for this process. With None, the processes on a host
+        divide its GPUs equally.
       timeout: Seconds to wait for all processes to start.
 
     Yields:
       The connected processes, or None if this is the only one.
 
     Raises:
-      HostsError: mpi4py is not installed, or a variable of mpirun is invalid.
+      HostsError: mpi4py is not installed, or an environment variable set by mpirun is invalid.
       PeerLostError: A process died.
     """
     if SIZE not in environment or (size := number(environment, SIZE)) == 1:
@@ -320,7 +328,8 @@ def connect(
 def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:
     """Returns a HOST:PORT on rank 0's host, to use as the job's coordinator address.
 
-    It is broadcast over MPI, because mpirun's environment variables do not name that host.
+    Rank 0 broadcasts the address over MPI, because mpirun's environment variables do not tell the
+    other ranks where rank 0 runs.
 
     Raises:
       HostsError: mpi4py is not installed.

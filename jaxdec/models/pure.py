@@ -24,14 +24,15 @@ class Pure(NamedTuple):
       statistics: per-node state that the forward pass updates, such as batch statistics.
       frozen: the parameters that are not trained. All nodes share them.
       dtypes: the compute dtype of each parameter.
-      call: (f, params, statistics, frozen, key, train) → (f(model), new statistics). All of the
-        model's randomness derives from `key`.
+      call: `call(f, params, statistics, frozen, key, train)` rebuilds the model, passes it to the
+        function `f`, and returns (f(model), new statistics). `train` selects training mode. All of
+        the model's randomness derives from `key`.
       bind: (params, statistics, frozen) → the model in evaluation mode.
       adapter: the object that rebuilds the model from its arrays, or None for a model given as
         functions.
       annotations: the Flax partitioning annotations, by parameter name.
-      initialize: a function that computes (params, frozen), if those two attributes hold only
-        shapes so far.
+      initialize: a function that creates and returns the arrays for `params` and `frozen`. It is
+        set when initialization is deferred, in which case `params` and `frozen` hold only shapes.
     """
 
     params: PyTree
@@ -80,12 +81,16 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
         of arrays and NNX modules.
       trainable: Selects the parameters to train: an NNX filter such as `nnx.LoRAParam`, a function
         of a parameter's path and value, or a tree of booleans. None selects all.
-      use: A function that calls the model as training will. It is traced to tell values recorded
-        with Flax's `sow` from persistent state. With None, all variables that are not parameters
-        count as state.
+      use: A function that calls the model as training will. Tracing it shows which variables are
+        persistent state, and which only hold values recorded with Flax's `sow`. With None, all
+        variables that are not parameters count as state.
 
     Raises:
       ConfigError: no parameter is selected, or a selected one is not floating-point.
+
+    In the example, the arguments of `call` are a function of the model, the parameters, the state,
+    the frozen parameters, a PRNG key and the training flag. It returns the function's result and
+    the new state.
 
     >>> line = take_apart({"slope": jnp.ones(2), "name": "line"})
     >>> line.call(lambda model: model["slope"].sum(), line.params, {}, {}, None, False)

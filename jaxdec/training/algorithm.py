@@ -48,9 +48,10 @@ class Algorithm:
       own: A function from a `Gossip` to the user's transform, or None for a built-in algorithm.
       layout: Converts jaxdec's parameter pytree to the structure that the user's transform expects.
         None means no conversion.
-      extra_args: The keywords that the transform's `update` receives in addition to `phase` and
-        `key`.
-      sync: The schedule of model exchanges, if nodes take several local steps between them.
+      extra_args: The keywords that the transform's `update` receives in addition to `phase` (the
+        position in the communication schedule) and `key` (a PRNG key).
+      sync: The steps at which nodes exchange models, for runs that take several local steps between
+        exchanges. None for other runs.
       own_outer: A function from a `Gossip` to the user's outer optimizer, which is applied at those
         exchanges, or None for a built-in one.
     """
@@ -84,8 +85,8 @@ class Algorithm:
     def local_steps(self, gossip: Gossip, schedule: optax.Schedule | None = None) -> LocalSteps:
         """Returns the optimizer of a run whose nodes take several local steps between exchanges.
 
-        The inner optimizer takes those steps without communication. The outer optimizer then
-        combines the nodes through `gossip`.
+        The result has two parts. Its inner optimizer takes the local steps without communication.
+        Its outer optimizer then combines the nodes' models through `gossip`.
         """
         assert self.sync is not None
         inner = self.inner(Gossip(isolated(1)), schedule)
@@ -106,8 +107,8 @@ class Algorithm:
         """The user's optimizer for combining the nodes' models after their local steps, or None.
 
         By default, this optimizer receives the parameters in the pytree structure of the user's
-        model. If the parameters are split into groups that are sent at different steps, it receives
-        them in the structure in which jaxdec stores them.
+        model. With `config.outer.fragments` above 1, the parameters are split into groups that take
+        turns being sent. The optimizer then receives jaxdec's internal pytree structure instead.
         """
         if self.sync is None or self.own_outer is None:
             return None
@@ -173,8 +174,9 @@ def algorithm_for(
     ones. If nodes take several local steps without communicating, `sync` says at which steps the
     outer optimizer combines their models.
 
-    An optax transform declares neither the pytree structure nor the extra keywords that it expects,
-    so its update is traced with each combination until one works.
+    An optax transform declares neither the pytree structure nor the extra keywords that it expects.
+    This function therefore traces its `update` with each combination of a parameter structure and a
+    set of keywords, until one works.
 
     Raises:
       ConfigError: No combination works, or the engine cannot supply a required keyword.
@@ -222,8 +224,8 @@ def algorithm_for(
 def _reject_local_steps(state: optax.OptState) -> None:
     """Raises `ConfigError` if the user wrapped their optimizer in `algorithms.local_steps`.
 
-    The wrapper is detected from the optimizer's `state`. It communicates only every few steps, and
-    the trainer would not know which steps those are.
+    The wrapper is detected from the optimizer's `state`. The wrapped optimizer communicates only
+    every few steps, and the trainer would not know which steps those are.
     """
 
     def is_local_steps(x: Any) -> bool:
@@ -276,8 +278,8 @@ def own_algorithm(
     Args:
       optimizer: An optax transform, to which gossip is added, or a function that takes a `Gossip`
         and returns a transform.
-      order: Whether gossip runs alongside the optimizer's update ("awc") or after it ("atc"). See
-        `algorithms.decentralize`.
+      order: Whether gossip runs alongside the optimizer's update ("awc", adapt while communicating)
+        or after it ("atc", adapt then combine). None means "awc". See `algorithms.decentralize`.
       allreduce: Whether an optax transform gets the mean gradient, in place of gossip.
 
     Raises:
@@ -314,9 +316,12 @@ def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformat
     must move to its next mixing matrix only when an update is applied.
 
     If `MultiSteps` is the outermost transform, its count of applied updates selects the matrix.
-    This does not work if it is nested in another transform, if it is configured to skip updates, or
-    with `optax.apply_if_finite`. In those cases, the gossip operator detects the optax wrapper by
+    If `MultiSteps` is nested in another transform, the gossip operator finds that count by
     inspecting the Python call stack.
+
+    The stack is also inspected if the transform contains `optax.apply_if_finite`, or a `MultiSteps`
+    with `should_skip_update_fn`. Gossip inside either wrapper raises `ValueError`, because one node
+    could skip an update while its neighbours wait.
     """
     made = factory(gossip)
     accumulates = isinstance(getattr(made.update, "__self__", None), optax.MultiSteps)

@@ -35,7 +35,8 @@ class BucketedNode:
 
     Each bucket is sent as soon as it is updated, which keeps the network busy between steps.
 
-    This needs a built-in algorithm that treats each array separately, and a single device.
+    The node must have a single device. The algorithm must be a built-in one that updates each
+    parameter array independently of the others.
 
     Attributes:
       rounds: The neighbours that this node sends to and receives from at each step.
@@ -77,9 +78,9 @@ class StagedNode:
 
     It runs the same step function as the spmd engine, and has the same methods as `BucketedNode`.
 
-    This works for any optimizer and any number of devices. With `config.outer.delay`, nodes keep
-    training for some steps while their models are being synchronized, and a background thread does
-    that communication.
+    Unlike `BucketedNode`, this class works for any optimizer and any number of devices. With
+    `config.outer.delay`, nodes keep training for some steps while their models are being
+    synchronized, and a background thread does that communication.
     """
 
     like: tuple[np.ndarray, ...] = ()

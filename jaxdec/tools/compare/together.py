@@ -27,7 +27,9 @@ def train(
       optimizer: Creates the optimizer for a learning rate.
       after_step: Receives the number of runs that took a step, and returns whether to stop.
 
-    Returns: For each run, its speed and bytes sent per step, or the error with which it diverged.
+    Returns:
+      One entry per run: a `TrainingDivergedError` if the run diverged, or else a dict with
+      "steps_per_second" (counting the steps of all runs) and "bytes_sent_per_node_per_step".
     """
     runs = [context.run for context in contexts]
     first, start = runs[0], int(contexts[0].state.step)

@@ -78,9 +78,10 @@ class Load(NamedTuple):
 
 
 def load_of(config: ConfigDict, profile: Profile) -> Load:
-    """Returns the size and timing of the messages that a config's algorithm sends.
+    """Returns the size of the messages that a config's algorithm sends, and when it sends them.
 
-    `profile` holds the performance parameters of one model on one cluster.
+    `profile` holds a model's size and compute times, and a cluster's link speeds. It is only used
+    to check that it describes the same model as `config`.
 
     Raises:
       ConfigError: the config and the profile have different models, or the algorithm does not
@@ -102,8 +103,8 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     if name != ours.name or abs(model.bytes - ours.bytes) > 0.01 * model.bytes:
         raise ConfigError(
             f"the profile is for model.name={ours.name!r} with model.bytes={ours.bytes:.0f}, but "
-            f"--config has {name!r} with {model.bytes}; calibrate with this config, or override "
-            "model.name, model.bytes and compute.mean with --set"
+            f"--config has {name!r} with {model.bytes} bytes; calibrate with this config, or "
+            "override the profile's model.name, model.bytes and compute.mean with --set"
         )
     waits = algorithms.waits_for_gradient(algorithm.name, algorithm.order)
     sync = None
@@ -132,7 +133,9 @@ def options(
     steps: int = 100,
     draws: int = 40,
 ) -> list[Option]:
-    """Predicts step times of all-reduce, gossip topologies, local steps and AD-PSGD, best first.
+    """Predicts step times of all-reduce, gossip topologies, local steps and AD-PSGD.
+
+    The result lists the best candidate first, judged mainly by step time (see `ranked`).
 
     For a config with local steps, the candidates also differ in the number of local steps and in
     the dtype of their messages.
@@ -225,14 +228,15 @@ def options(
 def _shortest_intervals(
     work: Work, network: Network, graph: Topology, overlap: str, load: Load
 ) -> Iterator[tuple[str | None, float, SyncSchedule]]:
-    """Finds the fewest local steps between gossip steps that make waiting for messages negligible.
+    """Finds how many local steps per gossip step are needed to make network waits negligible.
 
     The search is repeated for each dtype in which messages can be sent. For each, it yields (dtype,
     message size relative to the model, `SyncSchedule` with that number of local steps). A less
     precise dtype is yielded only if it needs fewer local steps than the more precise ones.
 
-    If the result of gossip is applied several steps late, that delay is scaled in proportion to the
-    number of local steps.
+    A config may apply the result of gossip several steps late. The search keeps the ratio of that
+    delay to the number of local steps, rounding up. For example, a delay of 2 with 10 local steps
+    becomes a delay of 4 with 20.
     """
     own, shortest, smallest = load.sync, math.inf, math.inf
     assert own is not None
@@ -251,10 +255,11 @@ def _shortest_intervals(
 
 
 def ranked(found: list[Option]) -> list[Option]:
-    """Sorts candidate training methods by predicted step time, with unstable ones last.
+    """Sorts candidate training methods by predicted step time, with unusable ones last.
 
-    Candidates within the fraction `TIE` of the fastest count as equally fast. Among those, fewer
-    local steps rank first, and then faster convergence to consensus.
+    A candidate is unusable if its `problem` is set. Candidates within 3% (`TIE`) of the fastest
+    count as equally fast. They are sorted by fewest local steps, and then by smallest `left`, the
+    fraction of the consensus distance that remains after one gossip step.
 
     >>> def option(name, seconds, left, problem=None):
     ...     return Option(name, seconds, (1.0, 1.0, 1.0), 0.0, left, problem)
@@ -314,7 +319,7 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
     try:
         own = factories.make_topology(config)
     except ConfigError as error:
-        raise ConfigError(f"--nodes={nodes}: {error}; or change --nodes") from error
+        raise ConfigError(f"--nodes={nodes}: {error}; alternatively, change --nodes") from error
     yield own
     seen = {own.rounds}
     hosts = nodes // devices
@@ -332,7 +337,8 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
 def _name(graph: Topology, devices: int) -> str:
     """Returns a topology's display name, without its number of nodes.
 
-    For hierarchical gossip with `devices` nodes per host, it names the graph between the hosts.
+    For hierarchical gossip with `devices` nodes per host, the result is the name of the topology
+    that connects the hosts.
     """
     if graph.outer is not None and graph.local == devices > 1:
         graph = graph.outer

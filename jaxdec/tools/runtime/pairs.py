@@ -14,7 +14,7 @@ from jaxdec.topology import pairs as graph
 
 
 class Pace(NamedTuple):
-    """The cost of one AD-PSGD step, defined as n gradient updates on n nodes.
+    """The cost of one AD-PSGD step, defined as one gradient update per worker on average.
 
     Attributes:
       seconds: the time per step.
@@ -31,6 +31,9 @@ def pace(
     work: Work, network: Network, topology: Topology, *, steps: int = 100, seed: int = 0
 ) -> Pace:
     """Simulates AD-PSGD on a virtual clock, and returns its cost per step.
+
+    A step is one gradient update per node on average. In the example, a gradient takes 1 second and
+    a message 0.1 seconds. The two overlap, so a step takes 1 second.
 
     Args:
       work: one node's compute times and message size per step. Gradient times are sampled

@@ -107,9 +107,11 @@ class Asynchronous:
         """Computes a worker's gradient, and applies it to the model in `replica`.
 
         The gradient is taken at `read.model`, the possibly stale copy that the worker read when it
-        began the computation. `number` is the gradient's sequence number, by default `read.number`.
-        `averages` counts the pairwise model averages that the worker has completed so far, and is
-        used to measure staleness.
+        began the computation. `replica` holds the current model and its optimizer state.
+
+        `number` labels the update in the replica's event log. It defaults to `read.number`, the
+        index of this gradient among the worker's gradients. `averages` counts the pairwise model
+        averages that the worker has completed so far, and is used to measure staleness.
         """
         metrics, grads, statistics = self._gradient(read.worker, read.model, read.number)
         step = read.ticket // self.cluster.workers
@@ -155,15 +157,17 @@ class _Peer:
 class AdPsgd(Asynchronous):
     """Simulates AD-PSGD workers, which compute gradients and average models concurrently.
 
-    Each gradient is computed at the model as it was read, and applied to the model as it is when
-    the computation ends. Workers are either active (they initiate exchanges, in which two workers
-    average their models) or passive (they answer). After each gradient, an active worker requests
-    an exchange with a random neighbour, one exchange at a time. A passive worker serves requests in
+    A worker computes each gradient on a snapshot of its model. It applies the gradient to its
+    current model, which averaging may have changed in the meantime.
+
+    In an exchange, two workers average their models. Each worker is either active (it requests
+    exchanges) or passive (it answers requests). After each gradient, an active worker requests an
+    exchange with a random neighbour, one exchange at a time. A passive worker serves requests in
     order, and the two models are sent simultaneously.
 
     Args:
       cluster: the simulated cluster.
-      replicas: one replica per worker; updated in place.
+      replicas: each worker's model and optimizer state; updated in place.
       gradient: computes a worker's gradient.
       total: the total number of gradients, over all workers.
       asks: the passive neighbours of each active worker.

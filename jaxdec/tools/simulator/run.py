@@ -69,6 +69,9 @@ def timed(config: ConfigDict) -> dict[str, Any]:
     Raises:
       ConfigError: the config cannot run.
 
+    In the example, the workers together could compute 80 gradients per simulated second. The
+    parameter server's network link limits them to 10.
+
     >>> from configs import default
     >>> config = default.get_config()
     >>> config.clock.method, config.algorithm.name = "parameter_server", "dsgd"

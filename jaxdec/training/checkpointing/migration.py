@@ -1,4 +1,4 @@
-"""Matches the arrays of a checkpoint to a run's state by name, whichever version wrote them.
+"""Matches a checkpoint's arrays to a run's state by name, also for earlier jaxdec versions.
 
 Version 0.1.0 nested the optimizer state of plain-pytree models differently, saved the intermediate
 values from Flax's `sow`, and stored the batch statistics of some NNX models as trained or frozen
@@ -38,6 +38,9 @@ def stored_shape(x: Any) -> tuple[int, ...]:
 
 def upgraded(saved: Named, wanted: Named, frozen: Callable[[], Named]) -> dict[str, Any]:
     """Renames the arrays of a checkpoint from an earlier jaxdec version to their current names.
+
+    Batch statistics that used to be trained or frozen parameters move to "statistics", and their
+    optimizer state is dropped. Saved statistics that are not in `wanted` are dropped too.
 
     Args:
       saved: The leaves of the saved state, keyed by dotted path.

@@ -1,9 +1,9 @@
 """The layout of checkpoints that are written by one MPI process per node.
 
-Node I writes ordinary checkpoints with a node axis of length 1 below `WORKDIR/nodes/I/`. Before
-each save, all participants write a manifest there, `STEP.json`, that lists the participating nodes.
-A step is complete when every participant has finished its save. No process needs to see the disk of
-another.
+Each node has its own folder, such as `WORKDIR/nodes/3/` for node 3. It holds ordinary checkpoints
+whose node axis has length 1. Before saving a step, each node writes a manifest, `STEP.json`, to its
+folder. The manifest lists the nodes that take part in the save. The step's checkpoint is complete
+when all of those nodes have finished saving. No process needs to see the disk of another.
 """
 
 import json
@@ -19,7 +19,7 @@ FOLDER = "nodes"
 
 
 class Manifest(NamedTuple):
-    """Records which nodes take part in a checkpoint for which each node saves its own files."""
+    """Lists the nodes that take part in a checkpoint. Each of them saves its own files."""
 
     nodes: int  # The number of nodes in the run.
     members: list[int]  # The nodes that take part. Lost asynchronous workers do not.
@@ -58,11 +58,11 @@ def list_parts(workdir: storage.Path) -> list[Part]:
 
 
 def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
-    """Finds the steps at which every live node finished saving its own checkpoint.
+    """Finds the steps at which every surviving node finished saving its own checkpoint.
 
-    Each entry of `parts` describes one node's checkpoint at one step. The result maps each such
-    step to a list with one entry per node. A node that died before the save has no checkpoint, so
-    the entry of the first surviving node is used in its place.
+    Each entry of `parts` describes one node's checkpoint at one step. The result maps each fully
+    saved step to a list with one `Part` per node. A node that died before the save has no
+    checkpoint, so the entry of the first surviving node is used in its place.
     """
     finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
     steps = {}
@@ -75,13 +75,14 @@ def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
 
 
 def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -> None:
-    """Raises `CheckpointError` if this host cannot see all files of a recent checkpoint.
+    """Raises `CheckpointError` if this host cannot see all files of a checkpoint.
 
     Only checkpoints after step `latest` are checked.
 
-    `parts` lists the visible single-node checkpoints. Each node writes a manifest file before it
-    saves, so a missing manifest indicates an unreachable disk. A save that was merely interrupted
-    has all its manifests, and is not an error.
+    `parts` lists the visible single-node checkpoints. Before a save, every participating node
+    writes a manifest, a file that lists all participants. If one node has finished saving and
+    another's manifest is missing, that manifest must be on a disk that this host cannot see. A save
+    that was merely interrupted has all its manifests, and is not an error.
     """
     present = {(part.step, part.node) for part in parts}
     for part in sorted(parts, reverse=True):
@@ -97,7 +98,7 @@ def complete_steps(workdir: storage.Path, latest: int = -1) -> dict[int, list[st
     """Returns {step: each node's folder} for the checkpoints that all nodes finished saving.
 
     `latest` is the step of the newest checkpoint that the caller already knows of, such as one that
-    stores all nodes together.
+    stores all nodes together. It does not filter the result, and only affects the error below.
 
     Raises:
       CheckpointError: A checkpoint that is newer than both `latest` and the returned steps has

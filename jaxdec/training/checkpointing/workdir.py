@@ -46,8 +46,8 @@ def _create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, An
         _check_same_run(workdir, config)
     elif found := [name for name in OUTPUTS if (workdir / name).exists()]:
         raise ConfigError(
-            f"--workdir={workdir} holds {', '.join(found)} of an unknown run, without its "
-            "config.json, so that run cannot be resumed; use another --workdir"
+            f"--workdir={workdir} holds outputs ({', '.join(found)}) of an unknown run, without "
+            "its config.json, so that run cannot be resumed; use another --workdir"
         )
     else:
         write_json(path, serialization.to_json(config))
@@ -75,7 +75,7 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
 
 
 def _size_fields(stored: dict[str, Any], config: ConfigDict) -> dict[str, Any]:
-    """Returns the config fields to overwrite when a run resumes with another number of nodes.
+    """Returns the updates to a saved config when its run resumes with another number of nodes.
 
     `stored` is the saved config. The new node count and batch size come from `config`.
     """
@@ -133,8 +133,8 @@ def num_nodes_of(folder: storage.Path, config: ConfigDict, field: str = "config.
     found = differences(_shape_of(theirs), _shape_of(serialization.fields_of(config)))
     if found:
         raise ConfigError(
-            f"{field}={folder} has a different model or algorithm ({'; '.join(found)}); use the "
-            "saved values"
+            f"{field}={folder} has a different model or algorithm ({'; '.join(found)}); set these "
+            "config fields to the saved values, which come before 'vs.'"
         )
     return theirs["nodes"]
 

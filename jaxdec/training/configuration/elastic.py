@@ -8,7 +8,7 @@ from jaxdec.training.configuration.settings import resolve_mesh
 
 
 def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
-    """Returns the config with `nodes` set to fit the job's processes or devices, if it is elastic.
+    """Returns the config with `nodes` set to fit the job's processes or devices.
 
     The config is unchanged if `config.elastic` is false, or if all nodes are simulated on one
     device.

@@ -94,8 +94,10 @@ def _saved_topology(config: ConfigDict) -> Topology:
 def make_schedule(config: ConfigDict, peak: float | None = None) -> optax.Schedule:
     """Returns the learning rate schedule: a linear warm-up from zero to γ, followed by a decay.
 
-    After the warm-up, "constant" stays at γ, "cosine" decays to `end` · γ, "inverse_sqrt" is γ
-    √(warmup/t) at step t, and "steps" divides the rate by 10 at each of `boundaries`.
+    `name`, `warmup_steps`, `end` and `boundaries` are fields of `config.schedule`. `name` selects
+    what follows the warm-up: "constant" stays at γ, "cosine" decays to `end` · γ, "inverse_sqrt" is
+    γ · √(`warmup_steps`/t) at step t, and "steps" divides the rate by 10 at each step listed in
+    `boundaries`.
 
     Args:
       config: The run's config.
@@ -193,6 +195,10 @@ def make_partition(config: ConfigDict, dataset: data.Dataset | UserData) -> Any:
 def mesh_sizes(config: ConfigDict) -> dict[str, int]:
     """Returns the sizes of the mesh axes "node", "local", "data" and "model".
 
+    "node" and "local" together index the nodes. With hierarchical gossip, "node" counts the hosts
+    and "local" the nodes per host. "local" defaults to 1. "data" and "model" index the devices
+    within one node.
+
     Raises:
       ConfigError: An axis is unknown, a size is below 1, or node × local is not `config.nodes`.
     """
@@ -209,7 +215,7 @@ def mesh_sizes(config: ConfigDict) -> dict[str, int]:
     node = given.get("node", config.nodes // local)
     if node * local != config.nodes:
         raise ConfigError(
-            f"config.mesh has node={node} × local={local} replicas, but "
+            f"config.mesh has node={node} × local={local} = {node * local} nodes, but "
             f"config.nodes={config.nodes}; set config.nodes={node * local}, or change config.mesh "
             "to match"
         )

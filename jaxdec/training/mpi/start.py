@@ -24,12 +24,14 @@ def starting_state(
     source: SavedNodes | None,
     note: Callable[[str], None],
 ) -> tuple[TrainState, Window]:
-    """Returns this process's starting state, and any restored metrics that are not logged yet.
+    """Returns this process's starting state, and a list of pending metrics.
 
-    The state has a leading node axis of length 1.
+    The state has a leading node axis of length 1. Pending metrics belong to the steps between the
+    last log entry and the checkpoint. The list is empty unless the run resumes from `own` with the
+    same number of nodes.
 
-    The first of `snapshots`, `own` and `source` that has a state is used, and if none has, the
-    model is newly initialized.
+    The state comes from `snapshots` if available, or else from `own`, or else from `source`. If
+    none is available, the model is newly initialized.
 
     Args:
       run: The run.
