@@ -33,8 +33,9 @@ def simulate(
 ) -> Simulated:
     """Compiles a per-node function to run all nodes on one device.
 
-    All replicas are on the axis "node". To simulate a hierarchical topology, create its `Gossip`
-    without `local_axis`. This does not change the mixing matrices.
+    The only named axis is "node", which covers all nodes. To simulate a hierarchical topology (one
+    that groups nodes by host), create its `Gossip` without the `local_axis` argument. The mixing
+    matrices are the same with and without that argument.
 
     Args:
       f: The per-node function. It may use the axis name "node". Keyword arguments are shared by all
@@ -45,8 +46,8 @@ def simulate(
       donate_argnums: The arguments to donate, by default the first. Donated arrays cannot be used
         again, so pass () for a function such as `tx.init`.
       vmapped: If True, the whole function runs under `jax.vmap`. If False, local computation runs
-        node by node, on one thread per core, and only the remainder, typically gossip and the
-        optimizer, is vmapped. None chooses the mode that is expected to be faster.
+        node by node, on one thread per core. The rest of `f`, typically gossip and the optimizer,
+        is still vmapped. None chooses the mode that is expected to be faster.
       compiler_options: XLA options, used if the whole function is vmapped.
 
     Returns:
@@ -80,11 +81,13 @@ def on_mesh(
     Args:
       f: The per-node function. It may use the axis names "node" and "local". Keyword arguments are
         shared by all nodes, and the keyword `phase` (the step number) is static.
-      mesh: A mesh with an axis "node". It may also have an axis "local" for the replicas within a
-        host. The node axis of the arrays has the product of the two sizes.
-      in_axes: The node axis of each positional argument. None marks a shared argument.
-      out_axes: The node axis of each result. None marks a result that is equal on all nodes, which
-        is checked during tracing.
+      mesh: A mesh with an axis "node". For hierarchical gossip, "node" indexes the hosts, and a
+        second mesh axis "local" indexes the nodes within a host. Arrays are then stacked over
+        `mesh.shape["node"] * mesh.shape["local"]` nodes.
+      in_axes: For each positional argument, the array axis that indexes the nodes. None marks an
+        argument that all nodes share.
+      out_axes: For each result, the array axis that indexes the nodes. None marks a result that
+        must be equal on all nodes. Equality is checked during tracing.
       donate_argnums: The arguments to donate, by default the first.
       out_shardings: The shardings of the stacked results. By default the compiler chooses them.
       compiler_options: XLA options, such as those from `jaxdec.xla.compiler.options`.
@@ -148,7 +151,8 @@ def make_mesh(
     host stay within one slice if possible.
 
     Args:
-      node: The number of nodes, or of hosts if `local` is greater than 1.
+      node: The number of model replicas (nodes). If `local` is greater than 1, `node` counts hosts
+        instead, and there are node × local replicas.
       local: The number of replicas per host, for hierarchical gossip.
       data: The number of devices over which each replica splits its batch.
       model: The number of devices over which each replica splits its parameters.
@@ -174,7 +178,7 @@ def make_mesh(
         raise ValueError(
             f"a mesh of {' × '.join(f'{axis}={size}' for axis, size in sizes.items())} needs "
             f"{needed} devices, but found {len(available)}; on CPU set "
-            f"JAX_NUM_CPU_DEVICES={needed}, or use simulate"
+            f"JAX_NUM_CPU_DEVICES={needed}, or use jaxdec.nodes.simulate"
         )
     sizes = {axis: size for axis, size in sizes.items() if axis == "node" or size > 1}
     arranged = device_order.arrange(available, tuple(sizes.values()))

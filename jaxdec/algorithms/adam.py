@@ -36,7 +36,8 @@ def decentralized_adamw(
       b1: The decay rate β₁ of the first moment, in [0, 1).
       b2: The decay rate β₂ of the second moment, in [0, 1).
       eps: The constant ε that is added to the denominator, outside the square root.
-      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      order: "awc" (adapt while communicating) adds the local update after averaging the parameters.
+        "atc" (adapt, then combine) adds it before averaging.
       weight_decay: The decoupled weight decay λ.
       decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
       clip_norm: If set, each node's gradient is clipped to this global norm.
@@ -44,6 +45,7 @@ def decentralized_adamw(
 
     Returns:
       An optax transform, whose `update` must be called inside a per-node function.
+      The `phase` argument of `update` is the step number, which selects the mixing matrix.
 
     Raises:
       ValueError: If a hyperparameter is out of range.
@@ -77,10 +79,11 @@ def accumulated_adamw(
     clip_norm: float | None = None,
     l2: float = 0.0,
 ) -> optax.GradientTransformationExtraArgs:
-    """Creates decentralized AdamW with moments accumulated over several steps (arXiv 2410.11998).
+    """Creates decentralized AdamW that updates its stored moments once every `window` steps.
 
-    This is `decentralized_adamw` with the direction from `scale_by_accumulated_adam`. Parameters
-    are still updated and averaged in every step.
+    The stored moments are updated with the mean gradient of those steps (arXiv 2410.11998).
+    Parameters are still updated and averaged in every step. The update rule is that of
+    `decentralized_adamw`, with `scale_by_accumulated_adam` in place of Adam's gradient scaling.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
@@ -89,7 +92,8 @@ def accumulated_adamw(
       b1: The decay rate β₁ of the first moment, in [0, 1).
       b2: The decay rate β₂ of the second moment, in [0, 1).
       eps: The constant ε that is added to the denominator, outside the square root.
-      order: "awc" (adapt while communicating) or "atc" (adapt, then combine).
+      order: "awc" (adapt while communicating) adds the local update after averaging the parameters.
+        "atc" (adapt, then combine) adds it before averaging.
       weight_decay: The decoupled weight decay λ.
       decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
       clip_norm: If set, each node's gradient is clipped to this global norm.
@@ -97,6 +101,7 @@ def accumulated_adamw(
 
     Returns:
       An optax transform, whose `update` must be called inside a per-node function.
+      The `phase` argument of `update` is the step number, which selects the mixing matrix.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

@@ -28,10 +28,16 @@ def d2_dmsgd(
 ) -> optax.GradientTransformationExtraArgs:
     """Creates D² with momentum, which converges to the optimum even with non-IID data.
 
-    With parameters X and gradients G, the update is m ← β m + G; X⁺ = W (2X − X₋ − (γ m − γ₋ m₋)),
-    where ₋ marks the previous step. It is computed as X⁺ = W (X − γ m + c); c ← X⁺ − X + γ m, with
-    c starting at zero. This is the algorithm of Tang et al. (arXiv 1803.07068), with the momentum m
-    in place of the gradient G.
+    Let X be the parameters, G the gradients and m the momentum buffer. The suffix ⁺ marks a value
+    of the next step, and ₋ a value of the previous step. The update is
+
+        m ← β m + G;  X⁺ = W (2X − X₋ − (γ m − γ₋ m₋))
+
+    The code uses an equivalent form, with a correction term c that starts at zero:
+
+        X⁺ = W (X − γ m + c);  c ← X⁺ − X + γ m
+
+    This is the algorithm of Tang et al. (arXiv 1803.07068), with m in place of G.
 
     Args:
       gossip: The gossip operator. Its matrix W must be static, symmetric and doubly stochastic,
@@ -43,6 +49,7 @@ def d2_dmsgd(
 
     Returns:
       An optax transform, whose `update` must be called inside a per-node function.
+      The `phase` argument of `update` is the step number.
 
     Raises:
       ValueError: If a hyperparameter is out of range.
@@ -82,6 +89,7 @@ def exact_diffusion(
 
     Returns:
       An optax transform, whose `update` must be called inside a per-node function.
+      The `phase` argument of `update` is the step number.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

@@ -1,8 +1,9 @@
 """Handwritten digits: 1797 images of 8 × 8 pixels, bundled with this package.
 
 Source: Alpaydin & Kaynak, Optical Recognition of Handwritten Digits, UCI Machine Learning
-Repository, CC BY 4.0. These are its test images, as distributed by scikit-learn, stored in a fixed
-random order whose last fifth is a stratified sample.
+Repository, CC BY 4.0. The images are the test set of the UCI dataset, as distributed by
+scikit-learn. They are stored in a fixed random order. The last fifth is stratified by class, and
+serves as the test split here.
 """
 
 import pathlib

@@ -15,7 +15,10 @@ _MIN_SECTION_BYTES, _MAX_SECTION_BYTES = 2**10, 2**24
 
 
 def find(source: pathlib.Path) -> dict[str, pathlib.Path]:
-    """Returns the text files in a folder by relative path, sorted. `source` may be one file."""
+    """Returns {relative path: path} for the text files in `source`, sorted by relative path.
+
+    `source` is a folder or a single file.
+    """
     source = source.expanduser()
     if source.is_file():
         paths = {source.name: source}
@@ -29,10 +32,10 @@ def find(source: pathlib.Path) -> dict[str, pathlib.Path]:
 
 
 def sections(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarray]]:
-    """Yields (file name, bytes) for each small file and for each section of a large one.
+    """Yields (file name, bytes) pairs. A large file is yielded in several consecutive pieces.
 
     Raises:
-      DataError: a file cannot be decoded, or a JSON line has no text.
+      DataError: a file cannot be decoded, or a line of a .jsonl file has no "text" string.
     """
     total = sum(path.stat().st_size for path in paths.values())
     size = min(max(total // _SECTIONS, _MIN_SECTION_BYTES), _MAX_SECTION_BYTES)

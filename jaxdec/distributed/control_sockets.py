@@ -1,9 +1,9 @@
 """Control connections between process 0 and the others, for rendezvous and failure detection.
 
 A collective waits forever for a lost peer, and JAX's coordination service reports the loss late and
-with a stack trace. Each process therefore keeps its own socket to process 0. A process that dies
-closes it, and one that hangs stops sending heartbeats. Process 0 then tells the others. It also
-ends the job if all processes are blocked in a collective.
+with a stack trace. Each process therefore keeps its own socket to process 0. If a process dies, its
+socket closes. If it hangs, its heartbeats stop. In both cases, process 0 tells the others. Process
+0 also ends the job if all processes are blocked in a collective.
 """
 
 import contextlib
@@ -101,7 +101,7 @@ class Watch:
     Attributes:
       seconds: The current heartbeat timeout.
       needs_peers: Whether this process is doing work that all its peers must join.
-      is_exiting: Whether the program of this process has ended.
+      is_exiting: Whether this process has finished its work and is waiting for its peers to finish.
     """
 
     def __init__(
@@ -302,14 +302,15 @@ def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: fl
             # It may be an earlier attempt of this job, so a restart can help.
             raise PeerTimeoutError(
                 f"--coordinator={coordinator} belongs to another job; use another port, or give "
-                f"all processes of this job the same workdir or the same {launchers.TOKEN}"
+                f"all processes of this job the same workdir or the same {launchers.TOKEN}, "
+                "so that they recognize each other as one job"
             )
         answer = peer.wait(deadline)
     if answer is None:
         raise PeerTimeoutError(
-            f"process 0 at --coordinator={coordinator} did not start the run in time; it has "
-            "exited or is still waiting for other processes, or the listener on that port is "
-            "another program"
+            f"process 0 at --coordinator={coordinator} did not start the run in time; either "
+            "process 0 has exited, or it is still waiting for other processes, or the listener on "
+            "that port is another program"
         )
     if "late" in answer:
         raise PeerTimeoutError(answer["late"])
@@ -394,8 +395,8 @@ def _reach(
 class _Relay(socketserver.BaseRequestHandler):
     """A proxy to JAX's coordination service that hides a lost connection from the client.
 
-    Otherwise, JAX's client would abort this process with a stack trace before jaxdec could report
-    which process was lost.
+    If JAX's client saw the connection close, it would abort this process with a stack trace before
+    jaxdec could report which process was lost.
     """
 
     upstream: tuple[str, int]

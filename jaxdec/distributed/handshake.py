@@ -1,7 +1,8 @@
 """Admits only the processes of one job to the coordinator's port.
 
-Both ends prove that they know the job's token by signing a random challenge of the other end, so
-the token itself is never sent. The connection is not encrypted.
+The processes of a job share a secret token. Each end of a connection sends a random challenge, and
+the other end signs it with the token. The token itself is never sent. The connection is not
+encrypted.
 """
 
 import contextlib
@@ -90,7 +91,7 @@ def greet(connection: socket.socket, token: str, greeting: Message) -> bool:
 
     Raises:
       OSError: The other end did not answer within the socket's timeout.
-      ValueError: The other end closed the connection, or is another program.
+      ValueError: The other end closed the connection, or does not follow jaxdec's protocol.
     """
     challenge = secrets.token_hex(16)
     with connection.makefile("rb", buffering=0) as lines:  # Later messages stay in the socket.

@@ -1,12 +1,14 @@
 """Non-blocking messages between MPI processes, and the detection of failed peers.
 
-Both MPI engines communicate only through `Transport`. It sends raw buffers, and control messages
-that consist of JSON values and arrays. Nothing is pickled.
+The "host" and "async" training engines send all their MPI messages through `Transport`. A message
+is either a raw buffer, or a control message made of JSON values and arrays. Nothing is pickled.
 
-Under `mpirun --with-ft ulfm`, MPI reports a dead process at once. A process that hangs is detected
-by its missing heartbeats, and the other processes on its host kill it so that mpirun can exit. If
-no other process on that host can kill it, it exits by itself once it runs again. A lost process
-never rejoins a running job, because that would need MPI calls that block all the others.
+Under `mpirun --with-ft ulfm`, MPI reports a dead process at once. A hung process is detected by its
+missing heartbeats. Another process on the same host then kills the hung one, so that mpirun can
+exit. A hung process that could not be killed exits if it ever wakes up.
+
+A dead or hung process is called lost. It never rejoins a running job, because rejoining would need
+MPI calls that block all other processes.
 """
 
 import collections
@@ -67,8 +69,9 @@ class Transport:
       survives_failures: Whether MPI keeps running when a process dies.
 
     Attributes:
-      comm: The communicator for the raw buffers of the current run.
-      hosts: The hostname and process ID of each rank that is known.
+      comm: The communicator that `send` and `receive` use. For each training run, `start_run` sets
+        it to a new duplicate of the constructor's `comm`.
+      hosts: Maps each rank to its hostname and process ID. Empty until the caller fills it in.
       lost: Maps each rank that died or timed out to a description of what happened.
       failed: For each rank that reported an error: the arrival time, exit code and message.
       timeout: Seconds of silence after which the others may consider this process lost.
@@ -111,7 +114,8 @@ class Transport:
     def send(self, buffer: np.ndarray, peer: int, tag: int, capacity: int = 0) -> Transfer:
         """Starts sending a buffer to the rank `peer`.
 
-        If the receiver's buffer is larger than this one, `capacity` must give its size in bytes.
+        If the receiver's buffer is larger than `buffer`, set `capacity` to the larger size in
+        bytes.
         """
         parts = chunks(buffer, capacity or buffer.nbytes)
         return self._start(self.comm.Isend, parts, peer, tag, self._sends)
@@ -122,7 +126,10 @@ class Transport:
         return self._start(self.comm.Irecv, parts, peer, tag, self._receives)
 
     def is_done(self, transfer: Transfer) -> bool:
-        """Returns whether a send or receive has completed. It never does if the peer has died."""
+        """Returns whether a send or receive has completed.
+
+        If the peer dies during the transfer, the result stays False.
+        """
         peer, requests = transfer
         with self._lock:
             while requests and peer not in self.lost and self.call(requests[0].Test, peer):
@@ -175,7 +182,7 @@ class Transport:
         """Lets MPI progress on pending sends, receives control messages, and detects dead peers.
 
         Raises:
-          LeftBehindError: The other processes consider this one lost.
+          LeftBehindError: The other processes have excluded this process from the run.
         """
         status = self._mpi.Status()
         with self._lock:
@@ -210,11 +217,13 @@ class Transport:
         )
 
     def beat(self) -> None:
-        """Sends a heartbeat if one is due, and drops the peers whose heartbeats are overdue.
+        """Sends a heartbeat if one is due, and excludes silent peers from the run.
+
+        A peer counts as silent once its heartbeat is overdue.
 
         An engine's communication thread calls this throughout training, also while it waits for a
         peer. Processes that are waiting for a hung peer thus keep sending heartbeats, and only the
-        hung one is dropped.
+        hung one is excluded.
         """
         with self._lock:
             for peer in self.peers if self._heartbeat.beat() else ():
@@ -249,22 +258,22 @@ class Transport:
             thread.join()
 
     def shrink(self) -> "MPI.Comm":
-        """Returns a communicator without the dead processes. Blocks until all others call it."""
+        """Returns a communicator of the surviving processes, once all of them have called this."""
         return self._control.Shrink()
 
     def are_lost_dead(self) -> bool:
-        """Returns whether MPI has confirmed that all processes excluded from the run are dead.
+        """Returns whether MPI has confirmed that every process in `self.lost` is dead.
 
-        A process that was excluded for missing heartbeats may still be alive. The result is False
-        if no process has been excluded.
+        `self.lost` also lists processes that only stopped sending heartbeats, and those may still
+        be alive. Returns False if `self.lost` is empty.
         """
         return 0 < len(self.lost) <= self._control.Ack_failed()
 
     def drop(self, ranks: Iterable[int], reason: str) -> None:
-        """Excludes the processes `ranks` from the run, and kills those of them on this host.
+        """Excludes each process in `ranks` from the run, and kills it if it is on this host.
 
         Raises:
-          LeftBehindError: This process is among them.
+          LeftBehindError: `ranks` includes this process.
         """
         with self._lock:
             for rank in sorted(set(ranks) - self.lost.keys()):
@@ -278,14 +287,14 @@ class Transport:
         if self.rank in self.lost:
             raise LeftBehindError(
                 f"worker {self.rank} sent no heartbeat in time, so the other workers dropped it; "
-                "it rejoins when the run is resumed"
+                "it rejoins when the run is resumed from a checkpoint"
             )
 
     def call(self, function: Callable[[], T], *peers: int) -> T | None:
         """Calls `function`, an MPI operation with the ranks `peers`, and returns its result.
 
-        If it fails because a process has died, `peers` and all dead processes are marked as lost,
-        and the result is None.
+        Returns None if the operation fails because a process has died. Every rank in `peers` is
+        then excluded from the run, as is any other rank that MPI reports dead.
         """
         try:
             return function()
@@ -325,8 +334,9 @@ class Transport:
     def _read_message(self, header: Transfer, text: bytearray) -> Iterator[bool]:
         """Receives one control message, and handles it or adds it to the inbox.
 
-        `header` is the pending receive that fills the buffer `text` with the message's JSON. This
-        generator yields False until the JSON and any arrays have arrived.
+        A control message is a JSON header followed by zero or more arrays. `header` is the transfer
+        that is receiving the JSON into the buffer `text`. This generator yields False until the
+        whole message has arrived.
         """
         source, parts = header.peer, []
 

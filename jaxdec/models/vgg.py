@@ -15,8 +15,9 @@ STAGES = ((64, 64), (128, 128), (256, 256, 256), (512, 512, 512), (512, 512, 512
 class Vgg16(nnx.Module):
     """The convolutions of VGG-16 (arXiv 1409.1556, configuration D) and one dense layer.
 
-    Differs from the paper, as is usual for CIFAR: batch norm after each convolution, and
-    512 → classes in place of three dense layers. 14,728,266 parameters at 10 classes.
+    The model differs from the paper in two ways that are usual for CIFAR. Batch norm follows each
+    convolution. One dense layer, from 512 features to `classes` outputs, replaces the paper's
+    three. With 10 classes, the model has 14,728,266 parameters.
 
     Args:
       input_shape: (H, W) or (H, W, C), H and W at least 32.

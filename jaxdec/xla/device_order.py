@@ -12,9 +12,10 @@ def arrange(devices: Sequence[jax.Device], shape: Sequence[int]) -> np.ndarray:
     """Arranges devices so that the trailing mesh axes use the fastest links.
 
     Unlike `jax.make_mesh`, this function accepts devices from several TPU slices, or from several
-    GPU or CPU hosts. These slices or hosts follow each other along the first mesh axis. Devices
-    that share an index on that axis are placed on one host if they fit. On TPUs, where a slice can
-    span several hosts, a group that is too large for one host is kept in one slice if possible.
+    GPU or CPU hosts. The first mesh axis runs through one slice or host, then through the next.
+
+    Each row `result[i]` is placed on a single host if it fits. A TPU slice can span several hosts.
+    On TPUs, a row that is too large for one host is kept within one slice if possible.
 
     Args:
       devices: At least as many devices as the mesh needs.
@@ -37,8 +38,9 @@ def arrange(devices: Sequence[jax.Device], shape: Sequence[int]) -> np.ndarray:
 def _order_slice(devices: list[jax.Device], inner: Sequence[int]) -> np.ndarray:
     """Orders the devices of one TPU slice or host for a mesh with trailing axis sizes `inner`.
 
-    The order is that of `jax.make_mesh`, which follows the TPU's physical links. If that spreads
-    the trailing axes over hosts although they fit on one, the devices are grouped by host instead.
+    By default the order comes from `jax.make_mesh`, which follows the TPU's physical links. That
+    order may spread trailing mesh axes over several hosts even when one host has enough devices for
+    those axes. In that case, the devices are grouped by host instead.
     """
     groups, remainder = divmod(len(devices), math.prod(inner))
     shape = (len(devices),) if remainder else (groups, *inner)

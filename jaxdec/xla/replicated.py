@@ -1,8 +1,9 @@
 """Checks which values of a per-node function are the same on all nodes of a mesh.
 
-`shard_map` can track this in types (`check_vma=True`), but that changes what single-device code
-means: a scan that starts from zeros is a type error, and a gradient with respect to a constant is
-summed over nodes. Functions are therefore traced without those types, and their jaxpr is checked.
+`shard_map` can track this with `check_vma=True`, but that option breaks code written for one
+device. A scan whose carry starts from zeros becomes a type error, and a gradient with respect to a
+constant is summed over nodes. This module therefore traces functions without that option, and
+checks their jaxprs itself.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,13 +25,13 @@ _SCATTERING = frozenset(("ppermute", "all_to_all", "reduce_scatter"))
 def call(
     f: Callable[..., PyTree], args: tuple[Any, ...], in_axes: Any, out_axes: Any, mesh_axes: Any
 ) -> PyTree:
-    """Calls a per-node function inside `shard_map`, and checks that the nodes stay consistent.
+    """Calls a per-node function inside `shard_map`, after checking its jaxpr.
 
     Args:
       f: The function.
       args: One node's arguments.
       in_axes: A prefix tree of the arguments, in which None marks those that all nodes share.
-      out_axes: The same for the results.
+      out_axes: A prefix tree of the results. None marks those that must be equal on all nodes.
       mesh_axes: The names of the mesh axes that hold nodes.
 
     Raises:
@@ -76,8 +77,8 @@ def divergent_exchange(construct: str, axis: str) -> ValueError:
 def _propagate(jaxpr: Any, inputs: Sequence[Axes], control: Axes) -> list[Axes]:
     """Returns, for each output of a jaxpr, the mesh axes along which its value may differ.
 
-    `inputs` holds these axes for each input. `control` holds the axes along which the conditions of
-    enclosing branches and loops may differ.
+    `inputs` gives the mesh axes along which each input may differ. `control` gives the mesh axes
+    along which the conditions of enclosing branches and loops may differ.
     """
     jaxpr = getattr(jaxpr, "jaxpr", jaxpr)
     varying = dict(zip(jaxpr.invars, inputs, strict=True))

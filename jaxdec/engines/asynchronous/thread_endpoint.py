@@ -21,12 +21,12 @@ class Request:
         self.sharding: Sharding | None = None  # Set by the worker that answers.
 
     def answer(self, params: PyTree, cut: int) -> PyTree:
-        """Sends `params` to the neighbour that asked to average, and returns its parameters.
+        """Sends `params` to the requesting neighbour, and returns that neighbour's parameters.
 
-        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
-        its model. If one of the two workers has a lower number, it makes the missing copy before
-        they average. A checkpoint thus never holds one model from before the averaging and the
-        other from after it.
+        Every worker takes a snapshot of its model for each checkpoint or evaluation. `cut` is the
+        sequence number of this worker's latest snapshot. If the two workers' numbers differ, the
+        worker that is behind takes its snapshot before they average. A checkpoint thus holds both
+        models from before the averaging, or both from after.
         """
         self.answers.put((params, cut))
         return jax.device_put(self._params, self.sharding)
@@ -53,24 +53,24 @@ class Endpoint:
         self._deadline = deadline
 
     def tend(self) -> float:
-        """Returns the seconds until the worker should poll again.
+        """Returns how many seconds the worker may wait before it calls this method again.
 
-        Unlike the MPI version of this method, it has no incoming messages to process.
+        The MPI endpoint also processes incoming messages here. Threads do not need that.
         """
         return POLL
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int = 0) -> tuple[PyTree, int]:
-        """Sends `params` to the neighbour `peer`, and returns its parameters and its `cut`.
+        """Sends `params` and `cut` to the neighbour `peer`, and returns the neighbour's pair.
 
         `exchange` is the ID of this exchange.
 
-        `cut` is the number of the latest checkpoint or evaluation for which this worker has copied
-        its model. If one of the two workers has a lower number, it makes the missing copy before
-        they average. A checkpoint thus never holds one model from before the averaging and the
-        other from after it.
+        Every worker takes a snapshot of its model for each checkpoint or evaluation. `cut` is the
+        sequence number of this worker's latest snapshot. If the two workers' numbers differ, the
+        worker that is behind takes its snapshot before they average. A checkpoint thus holds both
+        models from before the averaging, or both from after.
 
         Raises:
-          PeerLostError: The worker did not answer in time.
+          PeerLostError: `peer` did not answer in time.
         """
         request = Request(exchange, params, cut)
         self._inboxes[peer].put(request)

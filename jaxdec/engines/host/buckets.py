@@ -45,6 +45,8 @@ class Buckets:
     Attributes:
       members: The leaf indices of each bucket.
 
+    Below, each 16-byte array fills one bucket. Both buckets keep the keys "a" and "b".
+
     >>> buckets = Buckets({"a": np.zeros(2), "b": np.ones(2)}, least=16)
     >>> [sorted(part) for part in buckets.split({"a": 1, "b": 2})], buckets.split({"a": 1, "b": 2})
     ([['a', 'b'], ['a', 'b']], [{'a': 1, 'b': None}, {'a': None, 'b': 2}])
@@ -68,7 +70,11 @@ class Buckets:
         return [[leaves[number] for number in numbers] for numbers in self.members]
 
     def split(self, tree: PyTree) -> list[PyTree]:
-        """Splits a parameter-shaped tree into one tree per group of arrays sent together."""
+        """Returns one tree per bucket. A bucket is a group of arrays that are sent together.
+
+        `tree` and each returned tree have the structure of the parameters. A returned tree has None
+        for the leaves of other buckets.
+        """
         leaves = jax.tree.leaves(tree)
         return [
             self._structure.unflatten(

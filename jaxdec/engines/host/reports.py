@@ -28,13 +28,15 @@ class _StoppedError(Exception):
 class Reports:
     """Logs, evaluates and saves during training, as a context manager around the training loop.
 
-    It exits the loop if a callback stops the run.
+    If a callback stops the run, the `with` block ends early without an error.
 
-    These tasks involve all processes, and an evaluation makes each one send twice the model's size
-    in bytes. That would stall a run that saves traffic with `config.local_steps`, so such a run
-    does the tasks in a background thread, on copies of the state. The exception is a node with
-    several devices: it pauses training, because two threads cannot safely launch collectives on the
-    same devices.
+    Logging, evaluating and saving need communication between all processes. In an evaluation, each
+    process sends twice as many bytes as the model holds. By default, training waits for this work.
+
+    Runs that set `config.local_steps` synchronize only every few steps to reduce network traffic,
+    and waiting would stall them. If each node has one device, these runs do the work in a
+    background thread, on copies of the state. If a node has several devices, training still waits,
+    because two threads cannot safely launch collectives on the same devices.
     """
 
     def __init__(self, session: RunContext, reporter: Reporter, exchange: Exchange):
@@ -114,8 +116,8 @@ class Reports:
     ) -> None:
         """Schedules the logging, evaluation and saving of this step on the background thread.
 
-        The thread gets a copy of the `Reporter`, whose step counter stays fixed while training
-        continues. `sent` is the mean number of bytes that a node sends per step, and `stops` says
+        The thread gets a copy of the `Reporter`, so it still sees this step's number after training
+        has moved on. `sent` is the mean number of bytes that a node sends per step. `stops` says
         whether the run is interrupted at this step.
         """
         view = copy.copy(self._reporter)
@@ -156,7 +158,9 @@ class Reports:
         return any(asked)
 
     def _keep(self, reporter: Reporter, state: TrainState | None, sent: float, stops: bool) -> None:
-        """Saves and evaluates `state` if either is due. Raises an exception if the run must stop.
+        """Saves `state` if a checkpoint is due, and evaluates it if an evaluation is due.
+
+        Raises an exception if the run must stop.
 
         `sent` is the mean number of bytes that a node sends per step, and `stops` says whether the
         run is interrupted at this step.

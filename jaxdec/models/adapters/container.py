@@ -18,7 +18,8 @@ class ContainerAdapter(Adapter):
     Attributes:
       modules: The adapter that rebuilds all the modules as one NNX graph, so that shared layers
         stay shared.
-      names: The parameters and state of those modules, with each array replaced by its dotted path.
+      names: Pytrees with the structure of the modules' parameters and state. Each leaf is the
+        dotted path under which the flat dicts hold that array.
       rest: The adapter that rebuilds the surrounding pytree, with a placeholder for each module.
     """
 
@@ -70,10 +71,11 @@ def modules_in(tree: PyTree) -> dict[str, Any]:
 def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[ContainerAdapter, Arrays]:
     """Splits a pytree that contains NNX modules into its static structure and its arrays.
 
-    The filter `trainable` selects the parameters to train, and receives pytree paths such as ("0",
-    "kernel", "value").
+    The filter `trainable` selects the parameters to train by their paths. For example, if `tree` is
+    a list of layers, the first layer's kernel has the path ("0", "kernel", "value").
 
-    `use` is a function that calls the model as training will.
+    `use(model)` computes the training loss. If given, it is traced to find the variables recorded
+    with `sow`, and to see whether the loss returns a new model state.
     """
     modules = modules_in(tree)
     leaves = [_Module(n) if n in modules else x for n, x in by_name(tree, _is_module).items()]

@@ -59,7 +59,7 @@ def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, Ar
     `model` is a bound module or a (module, variables) pair. The filter `trainable` selects the
     parameters to train.
 
-    `use` is a function that calls the model as training will.
+    `use(model)` computes the training loss. It is only traced, to find the calls of `sow`.
     """
     module = module_of(model)
     assert module is not None
@@ -88,7 +88,7 @@ def _sown(module: nn.Module, variables: PyTree, use: Use) -> set[tuple[str, str]
     A value sown with a `reduce_fn` looks like any other variable, so this function traces the model
     once and intercepts the calls of `sow`.
 
-    `use` is a function that calls the model as training will.
+    `use(model)` computes the training loss. It is only traced, to find the calls of `sow`.
     """
     sown = set()
 

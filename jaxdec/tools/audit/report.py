@@ -17,7 +17,10 @@ OTHER = "#7f8c9a"
 
 
 def to_json(audit: Audit) -> dict[str, Any]:
-    """Returns the full results as JSON-compatible data, in bytes, seconds and fractions."""
+    """Returns the full results as JSON-compatible data.
+
+    Sizes are in bytes, times are in seconds, and shares are fractions rather than percentages.
+    """
     link_rate = audit.target.chip.leaving_rate
     return {
         "target": audit.target.name,

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Steps(NamedTuple):
-    """A breakdown of one process's step times. Each array holds seconds, [steps].
+    """A breakdown of one process's step times. Each array has one entry per step, in seconds.
 
     Attributes:
       compute: the time spent computing gradients.
@@ -81,12 +81,13 @@ class Engine:
         least: Callable[[int], float] = lambda step: 0.0,
         overlaps: bool = True,
     ) -> Steps:
-        """Runs and times the steps. All processes must call it.
+        """Runs and times `config.steps` training steps. All processes must call this method.
 
         Args:
           warm: the number of warm-up steps to leave out of the result.
-          least: a function from the step number to a minimum gradient time in seconds. The process
-            sleeps for the remainder, which emulates an accelerator.
+          least: a function from the step number to a minimum gradient time in seconds. If the
+            gradient is ready sooner, the process sleeps until that time has passed. This emulates
+            waiting for an accelerator.
           overlaps: if False, each gradient computation starts only after all messages have arrived.
         """
         total, own = self._run.config.steps, self._stepper

@@ -1,17 +1,23 @@
 """Predicts step time by simulating when each node finishes computing and receiving messages.
 
-Node i starts a step at time F_i. Its gradient takes x_i seconds and its update u. The model is sent
-in B buckets. Node i can send bucket b at time U_ib. Given all send times U, it has received that
-bucket from all neighbours at time C_ib(U), written C_i(U) if there is one bucket. The start F_i⁺ of
-the next step depends on how the engine overlaps communication:
+The model is sent in B pieces, called buckets and numbered b = 0, …, B − 1. The notation is:
+
+- F_i is the time at which node i starts a step, and F_i⁺ the time at which it starts the next.
+- x_i is the duration of node i's gradient computation, and u that of the optimizer update.
+- F and x are the vectors of F_i and x_i over all nodes.
+- C_ib(U) is the time at which node i has received bucket b from all neighbours. U holds the times
+  at which the nodes are ready to send. If the model is sent in one piece, this is written C_i(U).
+
+F_i⁺ depends on the `overlap` argument, which says how transfers overlap with computation:
 
 - "previous": buckets are sent right after the previous update, and overlap the whole step. Once the
   gradient is computed, the buckets are updated in order, each in u/B seconds and not before
   C_ib(U). F_i⁺ is the end of the last bucket's update.
-- "step": transfers overlap the last fraction h of the gradient computation. F_i⁺ = max(F_i + x_i,
-  C_i(F + (1 − h) x)) + u.
-- "backward": each bucket is sent once the backward pass has produced it. F_i⁺ = max_b C_ib(F + m_b
-  x) + u, where m_b = f + (1 − f)(b + 1)/B and f is the forward pass's share of the gradient time.
+- "step": transfers overlap the last fraction h of the gradient computation.
+  F_i⁺ = max(F_i + x_i, C_i(F + (1 − h) x)) + u.
+- "backward": each bucket is sent once the backward pass has produced it.
+  F_i⁺ = max_b C_ib(F + m_b x) + u.
+  Here m_b = f + (1 − f)(b + 1)/B, and f is the fraction of x_i spent in the forward pass.
 - "none": nothing overlaps. F_i⁺ = C_i(F + x) + u.
 
 With "step" and "backward", a message is sent only when its receiver is ready too. All-reduce is
@@ -37,13 +43,14 @@ class Work:
     """The computation and communication of one node in one step.
 
     Attributes:
-      compute: the distribution of the gradient time.
+      compute: the distribution of the gradient time, which is the duration of one forward and
+        backward pass.
       size: the model size in bytes.
       update: the time of the optimizer update in seconds.
       buckets: the number of buckets in which the model is sent.
       forward: the fraction of the gradient time spent in the forward pass.
-      hidden: the fraction of the gradient time that transfers overlap, if both run in one compiled
-        step.
+      hidden: the fraction of the gradient time during which messages can be in flight. It applies
+        only to `overlap="step"`, where one compiled function both computes and communicates.
       wire: the size of a gossip message relative to the model. All-reduce is not compressed.
     """
 
@@ -56,7 +63,7 @@ class Work:
     wire: float = 1.0
 
     def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[Round]:
-        """Returns one `Round` per mixing matrix, which predicts how long its messages take.
+        """Returns one `Round` per mixing matrix. A `Round` predicts when messages arrive.
 
         The parameters are sent in `parts` messages of equal size.
         """
@@ -91,9 +98,11 @@ def ends(
       work: one node's compute times and message size per step. `work.compute` is ignored.
       network: the network between the nodes.
       topology: the communication topology.
-      overlap: when transfers start: during the previous update ("previous"), during the gradient
-        computation ("step"), bucket by bucket in the backward pass ("backward"), or after it
-        ("none").
+      overlap: when transfers start. "previous": during the previous step's optimizer update.
+        "step": during the gradient computation. "backward": as the backward pass produces each
+        bucket of gradients. "none": after the gradient computation.
+
+    Below, node 1 needs 5 seconds for its first gradient, which delays node 2 in the second step.
 
     >>> import jaxdec
     >>> from jaxdec.tools.runtime.network import Link
@@ -147,12 +156,13 @@ def step_seconds(
       work: one node's compute times and message size per step.
       network: the network between the nodes.
       topology: the communication topology.
-      overlap: when transfers start: during the previous update ("previous"), during the gradient
-        computation ("step"), bucket by bucket in the backward pass ("backward"), or after it
-        ("none").
+      overlap: when transfers start. "previous": during the previous step's optimizer update.
+        "step": during the gradient computation. "backward": as the backward pass produces each
+        bucket of gradients. "none": after the gradient computation.
       steps: the number of steps in each Monte Carlo run.
       draws: the number of Monte Carlo runs.
-      seed: the random seed. Equal seeds give all methods the same gradient times.
+      seed: the random seed. Reuse it to compare topologies or `overlap` modes on the same sampled
+        gradient times.
     """
     first = steps // 5
     seconds = work.compute.draw(steps, topology.n, draws, seed)

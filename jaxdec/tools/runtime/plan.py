@@ -1,12 +1,15 @@
 """Ranks topologies by predicted step time: jaxdec plan --profile=FILE --config=configs/NAME.py.
 
 The profile is a JSON file of compute times and link speeds. Create it with `jaxdec calibrate`, or
-write it as jaxdec/tools/runtime/profile.py describes. --nodes=8,16,32 plans for several cluster
-sizes, with the same batch size per node. --set bandwidth=25Gbit/s compute_std=0.2 overrides fields
-of the profile. --audit=FILE takes the overlap of gossip and computation from `jaxdec audit --json`,
-instead of assuming full overlap.
+write it as jaxdec/tools/runtime/profile.py describes.
 
-If config.local_steps is set, the command also compares numbers of local steps and message dtypes.
+`--nodes=8,16,32` plans for several cluster sizes, with the same batch size per node.
+`--set bandwidth=25Gbit/s compute_std=0.2` overrides fields of the profile.
+`--audit=FILE` names a file from `jaxdec audit --json`, which says how much of the computation
+overlaps with gossip. The default assumption is full overlap.
+
+If config.local_steps is set, nodes take several steps between synchronizations. The command then
+also compares different numbers of such steps, and different dtypes for the data sent.
 """
 
 import json
@@ -72,10 +75,10 @@ def numbers(given: Sequence[str]) -> list[int]:
 
 
 def hidden(path: pathlib.Path) -> float:
-    """Reads the fraction of a step's FLOPs that overlap gossip from `jaxdec audit --json` output.
+    """Returns the fraction of a step's FLOPs that run while gossip messages are in flight.
 
-    The file has one fraction for each distinct mixing matrix of the topology. The smallest is
-    returned.
+    `path` is a file written by `jaxdec audit --json`. It has one fraction for each distinct mixing
+    matrix of the topology. The smallest is returned.
 
     Raises:
       ConfigError: the file was not written by `jaxdec audit`.

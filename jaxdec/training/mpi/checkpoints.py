@@ -1,4 +1,7 @@
-"""Writes and reads checkpoints with one MPI process per node. See `per_node` for the layout."""
+"""Writes and reads checkpoints with one MPI process per node.
+
+`jaxdec.training.checkpointing.per_node` describes the layout of the files.
+"""
 
 import dataclasses
 from collections.abc import Sequence
@@ -30,8 +33,9 @@ class NodeCheckpoints(Checkpoints):
       world: The MPI processes.
       disks: Tracks which of the processes share a file system for the workdir.
       folder: The workdir.
-      start: The step at which training starts. Unfinished checkpoints from there on are removed.
-      is_saved: Whether the workdir has a complete checkpoint of that step.
+      start: The step at which training starts. Unfinished checkpoints of this step and later steps
+        are removed.
+      is_saved: Whether the workdir has a complete checkpoint of step `start`.
     """
 
     def __init__(
@@ -82,9 +86,10 @@ class NodeCheckpoints(Checkpoints):
 
 
 def _remove(workdir: storage.Path, first: int, *, manifests: bool) -> None:
-    """Deletes the per-node checkpoints of step `first` and later from this host's workdir.
+    """Deletes files of the per-node checkpoints of step `first` and later, on this host.
 
-    With `manifests`, it deletes their manifest and checksum files instead of their arrays.
+    If `manifests` is False, only the saved arrays are deleted. If it is True, only the metadata
+    (the manifest and checksum files) is deleted.
     """
     with as_checkpoint_error(f"removing unfinished checkpoints in {workdir}"):
         for part in per_node.list_parts(workdir):
@@ -98,18 +103,19 @@ def _remove(workdir: storage.Path, first: int, *, manifests: bool) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class SavedNodes:
-    """Reads a checkpoint whose nodes may have been saved on the disks of different hosts.
+    """Reads a checkpoint whose files may be spread over the disks of several hosts.
 
-    The nodes may be stacked in one Orbax checkpoint, or each may have its own.
+    Either one Orbax checkpoint holds the stacked states of all nodes, or each node's state is a
+    separate Orbax checkpoint in a numbered folder.
 
-    All processes must call its methods together.
+    All processes must call the methods of this class together.
 
     Attributes:
       world: The MPI processes.
       workdir: The workdir.
       step: The step of the checkpoint.
-      locations: For each saved node, a pair (index of its folder, ranks that can read it). The
-        index is None if all nodes are stacked in one checkpoint.
+      locations: One pair per node: the number of the folder with that node's state, and the MPI
+        ranks that can read the folder. The number is None if the states are stacked.
     """
 
     world: World
@@ -119,7 +125,7 @@ class SavedNodes:
 
     @property
     def nodes(self) -> int:
-        """The number of saved nodes."""
+        """The number of nodes whose state is in the checkpoint."""
         return len(self.locations)
 
     def window(self) -> Window:
@@ -129,13 +135,14 @@ class SavedNodes:
         return self.world.reduce(own, lambda windows: max(windows, key=len))
 
     def read(self, like: PyTree, sources: Sequence[int] | None) -> dict[str, np.ndarray]:
-        """Returns one node's arrays by name, in host memory and without a node axis.
+        """Loads this process's state as {dotted path: NumPy array}, without a node axis.
 
         Args:
-          like: A `TrainState`, or a dict of some of its fields, with a node axis.
+          like: A template of the arrays to read: a `TrainState`, or a dict of some of its fields.
+            The template's arrays do have a leading node axis.
           sources: For each rank, the index of the saved node to load. If a rank cannot see that
-            node's files, a process that can see them sends the arrays. If None, all ranks get the
-            mean.
+            node's files, a process that can see them sends the arrays. If `sources` is None,
+            every rank gets the mean over the saved nodes.
 
         Raises:
           CheckpointError: The checkpoint is damaged, or does not match `like`.
@@ -178,7 +185,7 @@ class SavedNodes:
         return sums
 
     def _open(self, node: int) -> tuple[stored.StoredState, int]:
-        """Opens the checkpoint that holds `node`. Returns it and the node's leading-axis index."""
+        """Returns the checkpoint with the state of `node`, and that node's row in its arrays."""
         part = self.locations[node][0]
         folder = self.workdir if part is None else per_node.folder_of(self.workdir, part)
         return stored.StoredState(self.workdir, self.step, [folder]), node if part is None else 0
@@ -198,8 +205,8 @@ def find_latest(world: World, workdir: storage.Path, *, strict: bool = True) -> 
     Returns None if there is no such checkpoint.
 
     Raises:
-      CheckpointError: `strict` is set, and a newer checkpoint has files on a disk that no process
-        sees.
+      CheckpointError: `strict` is True, and a newer checkpoint is only partly visible. Its metadata
+        lists a node whose files no process can find, which indicates a missing disk.
     """
     parts = retried(f"listing {workdir}", lambda: per_node.list_parts(workdir))
     stacked = max(stored.stacked_steps(workdir), default=-1)

@@ -17,7 +17,7 @@ from jaxdec.training.reporting.metrics import history_of, read_records
 
 @dataclasses.dataclass(frozen=True, repr=False)
 class RunArrays:
-    """The content of a workdir as nested dicts, keyed as in its checkpoint.
+    """The saved results of a run. Arrays are in nested dicts with the checkpoint's keys.
 
     Attributes:
       step: The step of the newest checkpoint.
@@ -56,6 +56,8 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
       CheckpointError: The checkpoint cannot be read.
 
     Examples:
+      `jaxdec.fit` prints the training log that starts with "accumulated_adamw on".
+
       >>> import tempfile, numpy as np, jaxdec
       >>> model, loss = {"w": np.ones(2, "f")}, lambda model, x: (x @ model["w"]).mean()
       >>> with tempfile.TemporaryDirectory() as folder:
