@@ -1,6 +1,6 @@
 """A tiny byte-level GPT on four nodes that exchange models with one neighbour every 30 steps.
 
-Claim: local steps with delayed gossip keep nodes busy on links that are too slow for all-reduce.
+Claim: local steps with delayed gossip remove most of the waiting on slow links.
 Run: jaxdec train --config=slow_links --workdir=DIR
      data: jaxdec data prepare stdlib
      on separate machines: mpirun -n 4 jaxdec train ... --config.engine=host
@@ -17,16 +17,17 @@ def get_config() -> ConfigDict:
     config = jaxdec.default_config()
     config.nodes = 4
     config.batch_size = 4 * config.get_ref("nodes")
-    config.steps = 960
+    config.steps = 720
     config.schedule.name = "cosine"
     config.schedule.warmup_steps = config.get_ref("steps") // 20
 
     config.topology.name = "one_peer_exponential"
     config.local_steps = 30
     config.outer.delay = 24
+    config.outer.momentum = 0.4
     config.wire_dtype = "bfloat16"
     config.algorithm.name = "decentralized_adamw"
-    config.algorithm.learning_rate = 0.01
+    config.algorithm.learning_rate = 2.5e-3
     config.algorithm.clip_norm = 1.0
 
     config.data.name = "stdlib"
@@ -38,7 +39,7 @@ def get_config() -> ConfigDict:
 
     config.log_every = 120
     config.eval_every = config.get_ref("steps")
-    config.eval_examples = 1024
+    config.eval_examples = 512
     return config
 
 
