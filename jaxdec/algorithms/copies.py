@@ -1,6 +1,6 @@
 """Finds and averages the copies of the parameters that some optimizers keep in their state.
 
-One such optimizer is `optax.contrib.schedule_free`.
+For example, `optax.contrib.schedule_free` keeps a second set of weights. Momentum is not a copy.
 """
 
 import dataclasses

@@ -21,7 +21,7 @@ from jaxdec.data.dataset import Dataset
 from jaxdec.data.images import ImageExamples
 from jaxdec.errors import DataError
 
-NEEDS = "apt-get install dataset-fashion-mnist, or --source=FOLDER of its four files, or a network"
+NEEDS = "apt-get install dataset-fashion-mnist, or --source=FOLDER with its files, or a network"
 TFDS_NAME = "jaxdec_fashion_mnist"
 DEBIAN = pathlib.Path("/usr/share/datasets/fashion-mnist")
 URL = "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com"

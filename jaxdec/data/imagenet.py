@@ -15,7 +15,7 @@ from jaxdec.data.dataset import Batch, Dataset
 from jaxdec.errors import DataError
 
 NEEDS = (
-    "TensorFlow: pip install 'jaxdec[tf]'; --source=FOLDER of ILSVRC2012_img_train.tar and "
+    "TensorFlow: pip install 'jaxdec[tf]'; --source=FOLDER containing ILSVRC2012_img_train.tar and "
     "ILSVRC2012_img_val.tar; training needs no TensorFlow"
 )
 NAME = "imagenet2012"

@@ -18,7 +18,9 @@ from jaxdec.data import prepared, texts, tokens
 from jaxdec.data.dataset import Dataset
 from jaxdec.errors import DataError
 
-NEEDS = "nothing: Python's own source files; or --source=FOLDER of .txt, .jsonl or .py files"
+NEEDS = (
+    "nothing: Python's own source files; or --source=FOLDER containing .txt, .jsonl or .py files"
+)
 FOLDER = "jaxdec_stdlib"
 TEST_SHARE = 0.08  # of the bytes
 # Folders to skip: tests, demo programs, the bundled pip, and third-party packages.

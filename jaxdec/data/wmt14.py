@@ -108,7 +108,7 @@ def _from_tfds(data_dir: pathlib.Path) -> tuple[dict[str, Any], dict[str, Record
         try:
             records.prepare(TFDS_NAME, data_dir)
         except DataError as error:
-            raise DataError(f"{error}; or pass --source=FOLDER of {FILES}") from error
+            raise DataError(f"{error}; or pass --source=FOLDER containing {FILES}") from error
     version = records.newest(TFDS_NAME, data_dir)
     pairs = {
         split: RecordPairs(records.Records(NAME, TFDS_NAME, data_dir, theirs))

@@ -31,7 +31,7 @@ def find(config: ConfigDict, world: World | None) -> Train:
             )
         raise ConfigError(
             "config.engine='host' needs one process per node; start it with mpirun -n "
-            f"{config.nodes} jaxdec train ... or jaxdec launch --processes={config.nodes} ..., or "
-            "set config.engine='spmd'"
+            f"{config.nodes} jaxdec train ... or jaxdec launch --processes={config.nodes} ... (a "
+            "script must also call jaxdec.initialize(engine='host')), or set config.engine='spmd'"
         )
     return importlib.import_module(f"{__name__}.{MODULES[config.engine]}").train

@@ -82,7 +82,7 @@ def specs(
             raise ValueError(
                 f"axis {axes[0]} of {name} has {x.shape[axes[0]]} entries, which do not divide "
                 f"evenly over {devices} devices; pad the axis to a multiple of {devices}, or use "
-                "style='fsdp'"
+                "model_parallel='fsdp'"
             )
         return _split(axes[0]) if axes else PartitionSpec()
 

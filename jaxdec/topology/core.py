@@ -184,7 +184,10 @@ def _check_round(exchanges: Round, n: int, by_sender: bool, where: str) -> None:
     for source_, weight_ in exchanges:
         source, weight = np.asarray(source_), np.asarray(weight_, np.float64)
         if source.shape != (n,) or source.min() < 0 or source.max() >= n:
-            raise ValueError(f"{where}: source={source_} must hold {n} node indices in [0, {n})")
+            raise ValueError(
+                f"{where}: source={source_} must hold {n} node indices in [0, {n}); entry i is "
+                "the node from which node i receives"
+            )
         if weight.shape not in ((), (n,)) or not np.all(np.isfinite(weight) & (weight >= 0)):
             raise ValueError(
                 f"{where}: weight={weight_} must be one number or {n} numbers, all ≥ 0"

@@ -320,8 +320,8 @@ def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformat
     inspecting the Python call stack.
 
     The stack is also inspected if the transform contains `optax.apply_if_finite`, or a `MultiSteps`
-    with `should_skip_update_fn`. Gossip inside either wrapper raises `ValueError`, because one node
-    could skip an update while its neighbours wait.
+    with `should_skip_update_fn`. Gossip inside such a skipping wrapper raises `ValueError`, because
+    one node could skip an update while its neighbours wait.
     """
     made = factory(gossip)
     accumulates = isinstance(getattr(made.update, "__self__", None), optax.MultiSteps)

@@ -288,7 +288,9 @@ def test_without_tensorflow_there_are_plain_files(tmp_path, monkeypatch, capsys)
     monkeypatch.setattr(records.importlib.util, "find_spec", lambda name: None)
     assert command.main(["prepare", "wmt14_en_de", f"--data_dir={tmp_path}"]) == 2
     error = capsys.readouterr().err
-    assert "pip install 'jaxdec[tf]'; or pass --source=FOLDER of train.en, train.de" in error
+    assert (
+        "pip install 'jaxdec[tf]'; or pass --source=FOLDER containing train.en, train.de" in error
+    )
     assert error.count("\n") == 1
 
 

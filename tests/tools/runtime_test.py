@@ -279,7 +279,7 @@ def test_a_profile_is_read_as_it_was_saved(tmp_path):
         ({"engine": "hosts"}, "engine='hosts' is unknown; did you mean host?"),
         ({"compute": {"mean": 0.1, "sdt": 1}}, "compute.sdt is unknown; did you mean std?"),
         ({"compute": {"mean": True}}, "compute.mean=True must be a number"),
-        ({"devices": 4}, "inside is missing, but hosts have devices=4"),
+        ({"devices": 4}, "'inside' is required because each host has 4 devices"),
         ({"compute": {"mean": 1, "distribution": "empirical"}}, "needs compute.samples with two"),
     ],
 )

@@ -53,7 +53,7 @@ class _DonatingReplica(Replica):
     """A `Replica` (a worker's model) whose updates donate the buffers of the optimizer state.
 
     Each update invalidates the previous optimizer state, which a checkpoint or evaluation may still
-    need. They therefore receive a host-memory copy of the model and its optimizer state.
+    need. Checkpoints and evaluations therefore get a host-memory copy of the model and that state.
     """
 
     def compile(self, grads: PyTree) -> None:

@@ -176,7 +176,7 @@ class Comparison:
 
 
 def _status(outcomes: Sequence[Outcome]) -> str:
-    """Describes the seeds that did not train to the end, such as "1 of 3 diverged"."""
+    """Describes a variant's runs that ended before their last step, such as "1 of 3 diverged"."""
     counts = {
         "diverged": sum(run.diverged is not None for run in outcomes),
         "unfinished": sum(not (run.summary or run.diverged) for run in outcomes),

@@ -284,6 +284,6 @@ def _check(profile: Profile, where: str) -> None:
         )
     if devices > 1 and profile.inside is None:
         raise ConfigError(
-            f"{where}the field inside is missing, but hosts have devices={devices}; set "
+            f"{where}the field 'inside' is required because each host has {devices} devices; set "
             "inside.bandwidth to the bandwidth between the devices of a host"
         )

@@ -10,6 +10,7 @@ from jaxdec.errors import CheckpointError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import migration, restore, workdir
 from jaxdec.training.checkpointing.checkpoint import Window
+from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import place
 from jaxdec.training.mpi.checkpoints import SavedNodes
 from jaxdec.training.mpi.disks import Disks
@@ -48,6 +49,12 @@ def starting_state(
     if saved is None:
         return run.initial_state(), []
     sources, how = restore.source_nodes(saved.nodes, config.nodes, config.restore_rule)
+    if own is None:
+        note(f"starting at step {saved.step} from {saved.workdir}: {how}")
+        if sources is None:  # `jaxdec replay` needs these exact bits; MPI sums in another order.
+            whole = StoredState(saved.workdir, saved.step)
+            whole.verify()
+            return whole.restore(like, None), []
     arrays = saved.read(like, sources)
 
     def leaf(name: str, target: Any) -> Any:
@@ -56,7 +63,6 @@ def starting_state(
 
     state = migration.map_named(leaf, like)
     if own is None:
-        note(f"starting at step {saved.step} from {saved.workdir}: {how}")
         return state, []
     note(restore.describe_resume(config, saved.step, saved.nodes))
     return state, saved.window() if saved.nodes == config.nodes else []

@@ -27,11 +27,11 @@ def test_a_run_builds_its_topology_mesh_and_partition_once(monkeypatch):
 
 def test_the_keywords_of_fit_have_the_defaults_of_the_config():
     config = jaxdec.default_config().to_dict()
-    config |= {"topology": config["topology"]["name"], "mesh": None}
+    config |= {"topology": config["topology"]["name"]}
     parameters = inspect.signature(jaxdec.fit).parameters
     defaults = {name: each.default for name, each in parameters.items() if name in config}
-    del defaults["model"]
-    assert defaults.keys() >= {"nodes", "steps", "batch_size"}
+    defaults = {name: x for name, x in defaults.items() if x is not None and name != "model"}
+    assert defaults.keys() >= {"topology", "eval_every", "batch_size"}
     assert defaults == {name: config[name] for name in defaults}
 
 
