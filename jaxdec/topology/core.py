@@ -15,7 +15,7 @@ GIVEN_TOLERANCE = 1e-6
 class Exchange(NamedTuple):
     """A set of simultaneous messages in which each node sends and receives at most once.
 
-    Args:
+    Attributes:
       source: For each node i, the node from which it receives, or i itself if it receives nothing.
       weight: The mixing weight of the received value, either one number or one per node.
 

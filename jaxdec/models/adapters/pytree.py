@@ -33,7 +33,7 @@ class Stateful(NamedTuple):
     first argument, and returns `(loss, metrics, new_state)`. The state is neither trained nor
     gossiped. An `equinox.nn.State` is recognized without this wrapper.
 
-    Args:
+    Attributes:
       model: The parameters, as any pytree of arrays.
       state: The initial state, as any pytree of arrays.
 
