@@ -135,7 +135,7 @@ def test_a_full_disk_is_one_line_and_loses_nothing(uninterrupted, tmp_path):
         limited, cwd=ROOT, env=uncached, capture_output=True, text=True, check=False
     )
     assert done.returncode == 1
-    assert re.fullmatch(r"error: writing a checkpoint .* failed: .*continues\n", done.stderr)
+    assert re.fullmatch(r"error: writing a checkpoint .* failed: .*to resume\n", done.stderr)
     train_and_evaluate(_config(), tmp_path)
     _assert_same_end(tmp_path, uninterrupted)
 
