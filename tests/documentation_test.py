@@ -34,7 +34,7 @@ import argparse, importlib, json, sys
 import jax
 from absl import app
 from absl.testing import flagsaver
-jax.config.update("jax_num_cpu_devices", 8)
+jax.config.update("jax_num_cpu_devices", 32)
 from jaxdec import cli, command, config
 
 def check(main, flags_parser):
@@ -132,6 +132,7 @@ def test_commands_are_parsed(program, tmp_path):
     for page in PAGES:
         _write_files(page, tmp_path)
         found += [words for block in _blocks(page, "bash") for words in _commands(block)]
+    found += [words[words.index("check") :] for words in found if "check" in words]  # via launch
     lines = [words for words in found if words[0] == program]
     assert lines
     done = _run(["-c", PARSER, json.dumps(lines)], tmp_path)

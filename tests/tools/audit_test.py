@@ -552,7 +552,7 @@ def test_a_missing_plug_in_is_named_with_its_extra(target, extra, monkeypatch):
         ({"mesh.data": 2}, "need 2 devices each, .* has 8; use --config.nodes=4"),
         ({"mesh.model": 3}, "need 3 devices each, .* has 8; use a config.mesh whose"),
         ({"engine": "host"}, "config.engine='host' cannot be audited, .* use --config.engine=spmd"),
-        ({"compiler_options": "xla_nope=1"}, "No such compile option: 'xla_nope'; write options"),
+        ({"compiler_options": "xla_nope=1"}, "No such compile option: 'xla_nope'; use options"),
     ],
 )
 def test_configs_that_do_not_match_the_target_are_rejected(fields, message):
