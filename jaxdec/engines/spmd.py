@@ -1,7 +1,6 @@
 """Synchronous training in which one compiled step updates all nodes."""
 
 import jax
-import numpy as np
 
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
@@ -16,7 +15,7 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
     run, settings = session.run, session.run.settings
     state, start = session.state, int(session.state.step)
     reporter = Reporter(session)
-    sent = float(np.mean([run.bytes_sent(phase) for phase in run.phases]))
+    sent = run.mean_bytes_sent()
     reporter.catch_up(sent * start)
     train_step, batches = run.train_step(), run.batches(start)
     pending: dict[str, jax.Array] | None = None
@@ -25,9 +24,7 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
             break
         try:
             batch = run.placement.put_batch(next(batches))
-        except (
-            Exception
-        ):  # The batch is invalid, or its loader failed. Save the steps that are done.
+        except Exception:  # The batch is invalid or its loader failed. Save the finished steps.
             if step > reporter.saved and jax.process_count() == 1:
                 if pending is not None:
                     reporter.window.add(pending)

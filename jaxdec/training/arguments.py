@@ -240,10 +240,10 @@ def _is_registered(group: str, options: Any, optimizer: object) -> bool:
     "name", `optimizer` is used instead, because `fit` accepts an algorithm's name as its
     `optimizer`.
     """
-    registry = {"algorithm": table, "topology": topologies}.get(group)
-    if registry is None:
+    module = {"algorithm": table, "topology": topologies}.get(group)
+    if module is None:
         return False
-    return str(options.get("name", optimizer)) in registry.NAMES.keys() - registry.BUILTIN
+    return str(options.get("name", optimizer)) in module.NAMES.keys() - module.BUILTIN
 
 
 def _remedy(config: ConfigDict, name: str, value: Any) -> str:

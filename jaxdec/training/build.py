@@ -262,6 +262,12 @@ class Run:
         """
         return self.algorithm.bytes_sent(self.gossip, self.model.params, phase)
 
+    def mean_bytes_sent(self) -> float:
+        """Returns the bytes that a node sends per step, averaged over nodes and steps."""
+        # Each call may trace the optimizer, and local steps repeat a few phases many times.
+        by_phase = {phase: self.bytes_sent(phase) for phase in set(self.phases)}
+        return float(np.mean([by_phase[phase] for phase in self.phases]))
+
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
         """Returns the batches of this process's nodes, beginning at step `start`."""
         return sources.drawn(self.node_batches(self.own_nodes), start)

@@ -33,7 +33,7 @@ def train(
     """
     runs = [context.run for context in contexts]
     first, start = runs[0], int(contexts[0].state.step)
-    sent = float(np.mean([first.bytes_sent(phase) for phase in first.phases]))
+    sent = first.mean_bytes_sent()
     reporters = list(map(Reporter, contexts, batched.evaluations(runs)))
     for reporter in reporters:
         reporter.catch_up(sent * start)
