@@ -247,10 +247,15 @@ def train_run(
     engine = engines.find(run.config, world)
 
     def train(snapshots: recovery.Snapshots | None) -> OpenRun:
-        current = recovery.for_survivors(run, snapshots) if snapshots and snapshots.lost else run
+        current = run
+        if snapshots and snapshots.lost:
+            release_memory()  # The interrupted attempt's state is still on the device.
+            current = recovery.for_survivors(run, snapshots)
         with open_run(current, folder, world, callbacks, snapshots) as opened:
             if opened.context is not None:
                 opened.measured = engine(opened.context, world)
+        if world is not None:
+            release_memory()  # Frees the engine's state and buffers before the result is read.
         return opened
 
     if world is None or not (run.config.elastic and run.settings.engine == "host"):

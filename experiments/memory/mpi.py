@@ -74,6 +74,7 @@ class Meter:
         if self._stage:
             self.stages[self._stage] |= {"peak": _resident("VmHWM") - self._idle}
             self.stages[self._stage]["cpu_ms"] += int(1000 * (time.process_time() - self._cpu))
+        ctypes.CDLL(None).malloc_trim(0)  # Memory that one stage freed must not count in the next.
         pathlib.Path("/proc/self/clear_refs").write_text("5")  # Resets this process's peak.
         self._stage, self._cpu = stage, time.process_time()
         if not stage:

@@ -42,6 +42,8 @@ TCP = {
 WARNING_SECONDS = 60.0  # After this wait, rank 0 prints which process it is waiting for.
 GRACE = 1.0  # Seconds before a peer's error is raised. This process may be about to raise its own.
 PIECES = 16  # The messages per hop of an all-reduce that gives way to other traffic.
+# A large sum is sent in messages of this share of its size, to keep the message buffers small.
+_MESSAGE_SHARE, _MIN_MESSAGE_BYTES = 1 / 32, 2**20
 
 
 def ring_hops(
@@ -200,8 +202,15 @@ class World:
 
     def sum_in_place(self, arrays: Sequence[np.ndarray]) -> None:
         """Replaces contiguous arrays by their sums over all processes, with a ring all-reduce."""
+        total = sum(x.nbytes for x in arrays)
+        message = max(_MIN_MESSAGE_BYTES, _MESSAGE_SHARE * total)
+        parts = max(1, math.ceil(total / (message * len(self.members))))
+        for part in zip(*(np.array_split(x.reshape(-1), parts) for x in arrays), strict=True):
+            self._ring_sum(part)
+
+    def _ring_sum(self, arrays: Sequence[np.ndarray]) -> None:
         n, position = len(self.members), self.members.index(self.rank)
-        for hop in zip(*(ring_hops(x.reshape(-1), position, n) for x in arrays), strict=True):
+        for hop in zip(*(ring_hops(x, position, n) for x in arrays), strict=True):
             sent = np.concatenate([shard.view(np.uint8) for shard, _, _ in hop])
             pieces = []
             for piece in np.array_split(sent, 1 if self.give_way is None else PIECES):

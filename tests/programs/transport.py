@@ -71,9 +71,10 @@ def check_death(world):
     with pytest.raises(PeerLostError, match="worker 0 is lost"):
         world.meet()
     with world.among([1, 2], "survivors"):
-        arrays = [np.arange(5.0) * world.rank, np.array(world.rank)]
-        world.sum_in_place(arrays)
-        np.testing.assert_equal(arrays, [np.arange(5.0) * 3, 3])
+        for size in (5.0, 700_001.0):  # The second is summed in three parts.
+            arrays = [np.arange(size) * world.rank, np.array(world.rank)]
+            world.sum_in_place(arrays)
+            np.testing.assert_equal(arrays, [np.arange(size) * 3, 3])
     assert world.can_shrink()
     assert [world.shrink(), world.shrink()] == [True, False]
     assert world.all_gather(world.rank) == [0, 1]
