@@ -112,8 +112,13 @@ def shard_locally(tree: PyTree, devices: int) -> PyTree:
         return jax.device_put(tree)
     mesh = jax.sharding.Mesh(local, (AXIS,))
     return jax.tree.map(
-        lambda x: jax.device_put(x, jax.NamedSharding(mesh, _longest(x.shape, len(local)))), tree
+        lambda x: jax.device_put(x, jax.NamedSharding(mesh, default_spec(x, mesh))), tree
     )
+
+
+def default_spec(x: Any, mesh: jax.sharding.Mesh) -> PartitionSpec:
+    """Returns how FSDP shards an array that has no annotation."""
+    return _longest(x.shape, mesh.shape[AXIS])
 
 
 def state_specs(state: PyTree, params: PyTree, param_specs: PyTree, devices: int = 1) -> PyTree:

@@ -74,7 +74,7 @@ class Run:
     @property
     def mesh_objective(self) -> MeshObjective:
         """The model and loss as a pure function, adapted to inputs that are sharded on a mesh."""
-        return MeshObjective(**vars(self.objective), gathers=self._is_fsdp)
+        return MeshObjective(**vars(self.objective), gathers=self._is_fsdp, specs=self.gossip.specs)
 
     @property
     def model(self) -> Pure:
@@ -589,7 +589,9 @@ def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placemen
                 f"needed per process, but found {jax.local_device_count()}; lower these two "
                 f"fields, or on CPU set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
             )
-        return Placement(1, nodes.make_mesh(1, 1, sizes.data, sizes.model), sizes.batch_axes)
+        mesh = nodes.make_mesh(1, 1, sizes.data, sizes.model)
+        sharded = compiler.IF_SHARDED.get(jax.default_backend()) if sizes.model > 1 else None
+        return Placement(1, mesh, sizes.batch_axes, sharded)
     if settings.lift == "simulate":
         placement = Placement(
             1 if settings.is_one_node else settings.nodes, vmapped=settings.vmapped

@@ -97,6 +97,7 @@ def compiler_options(settings: Settings, platform: str = "") -> compiler.Options
             and gossips
             and mesh.devices == mesh.node
             and _is_grouped(settings.topology),
+            sharded=mesh.model > 1,
         )
 
 

@@ -80,7 +80,7 @@ class Evaluation:
             isolated_scores if objective.spans_nodes else scores, in_axes=(None, None, None, 0, 0)
         )
         self._scores = jax.jit(scores)
-        self._recalibrate = jax.jit(recalibrated, out_shardings=replicated)
+        self._recalibrate = placement.jit(recalibrated)
         self._mean = jax.jit(_mean, out_shardings=placement.shared((specs, REPLICATED)))
         self._distance = jax.jit(consensus_distance, out_shardings=replicated)
 

@@ -30,7 +30,7 @@ class Placement:
       mesh: A mesh from `nodes.make_mesh`, or None to simulate all nodes on one device.
       batch_axes: The mesh axes over which a node's batch is split. Names that are not in `mesh` are
         ignored.
-      compiler_options: The XLA options with which the `lift` method compiles functions.
+      compiler_options: The XLA options with which `lift` and `jit` compile functions.
       vmapped: Whether nodes on one device run under `jax.vmap` or in turn. None chooses
         automatically.
 
@@ -59,6 +59,20 @@ class Placement:
         return nodes.on_mesh(
             f, self.mesh, out_shardings=out_shardings, compiler_options=options, **kwargs
         )
+
+    def jit(self, f: Callable[..., Any]) -> Any:
+        """Compiles a function of one model for all devices, with replicated results."""
+        mesh = self.mesh
+        if mesh is None:
+            return jax.jit(f)
+
+        @functools.wraps(f)
+        def on_mesh(*args: PyTree) -> PyTree:
+            with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+                return f(*args)
+
+        options = self.compiler_options
+        return jax.jit(on_mesh, out_shardings=self.replicated, compiler_options=options)
 
     @property
     def platform(self) -> str:

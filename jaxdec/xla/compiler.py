@@ -53,6 +53,12 @@ IF_IN_GROUPS: dict[str, Options] = {
     "gpu": {"xla_gpu_collective_permute_connected_components": True},
 }
 
+# The CPU compiler of jaxlib 0.10 removes optimization barriers before it fuses and schedules.
+KEEP_CPU_BARRIERS: Options = {"xla_disable_hlo_passes": "cse_barrier_expander"}
+
+# Overrides for sharded models. FSDP relies on barriers to gather only a few weights at a time.
+IF_SHARDED: dict[str, Options] = {"cpu": KEEP_CPU_BARRIERS}
+
 # The number of packed transfers per round. The TPU compiler overlaps a few large transfers with the
 # backward pass, but runs many small ones after it. The GPU compiler combines them itself.
 TRANSFERS = {"tpu": 4}
@@ -157,6 +163,7 @@ def options(
     many: bool = False,
     chained: bool = False,
     grouped: bool = False,
+    sharded: bool = False,
 ) -> Options:
     """Returns the XLA compiler options for a training step.
 
@@ -169,6 +176,7 @@ def options(
         hosts) and the parameters are not sharded across devices.
       grouped: Whether XLA can safely use a separate communicator for each set of devices that
         exchange data (see `in_groups`).
+      sharded: Whether each node's parameters are sharded across devices.
 
     Raises:
       ValueError: If an override does not have the form xla_name=value.
@@ -184,6 +192,7 @@ def options(
         (many, IF_MANY_TRANSFERS),
         (chained, IF_HIERARCHICAL),
         (grouped, IF_IN_GROUPS),
+        (sharded, IF_SHARDED),
     ):
         if applies:
             found |= more.get(platform, {})

@@ -15,11 +15,11 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import internals
+from jaxdec.xla import compiler, internals
 from jaxdec.xla.jaxprs import work_of
 
-# Compile the result with these options. XLA would otherwise remove the barriers before fusing.
-OPTIONS = {"xla_disable_hlo_passes": "cse_barrier_expander"}
+# Compile the result with these options.
+OPTIONS = compiler.KEEP_CPU_BARRIERS
 
 MIN_FLOPS = 4e6  # Smaller operations gain too little to pay for extra copies.
 NARROW = 16  # Convolutions with at most this many output channels use Eigen.

@@ -1,89 +1,219 @@
-"""Rewrites a jaxpr so that FSDP gathers each parameter only where it is used.
+"""Rewrites a model's jaxpr so that FSDP holds only a few gathered weights at a time.
 
-If all parameters were gathered before the model runs, each device would hold the whole model.
-Inside a `scan` over layers, a device gathers one layer at a time. Inside `jax.checkpoint`, it
-gathers again in the backward pass, instead of keeping the weights until then.
+Left alone, XLA may gather all weights before the model runs, and keep them until the backward pass
+ends. Each device would then hold the whole model. Three changes prevent that:
+
+1. Weights stay sharded while they are cast, sliced or masked. They are gathered by the equation
+   that applies them to activations, which this module calls a layer.
+2. Each layer is wrapped in `jax.checkpoint`, so that the backward pass gathers its weights again.
+3. A barrier delays each gather until the layer before the previous one has finished, so that it
+   overlaps with only the previous layer. The same barrier makes the backward pass reduce each
+   gradient to shards before it goes on.
 """
 
-from collections.abc import Callable, Collection
-from typing import Any
+import collections
+import dataclasses
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
 
 import jax
 from jax.extend import core
 from jax.extend.core import primitives
 
-from jaxdec.xla.jaxprs import inner_of, inputs_of
+from jaxdec.xla import internals
+from jaxdec.xla.barrier import barrier
+from jaxdec.xla.jaxprs import bytes_of, inputs_of, work_of
 
-# Frameworks apply these to parameters before a loop over layers. They work on shards too.
-_PREPARATIONS = ("convert_element_type", "copy", "reshape", "transpose")
+# A block that the user has checkpointed counts as one layer if it has at most this share of the
+# model. Its recomputation and its backward pass then share one gather.
+_MAX_BLOCK_SHARE = 0.25
+# The parameter that holds the body of each primitive that is rewritten recursively.
+_BODIES = {
+    primitives.jit_p: "jaxpr",
+    primitives.remat_p: "jaxpr",
+    primitives.scan_p: "jaxpr",
+    primitives.while_p: "body_jaxpr",
+    primitives.cond_p: "branches",
+}
 
 
 def insert(
     jaxpr: core.Jaxpr, sharded: Collection[Any], gather: Callable[[jax.Array], jax.Array]
 ) -> core.Jaxpr:
     """Returns `jaxpr` with `gather` applied to its inputs in `sharded` where they are used."""
-    sharded, passed_on = set(sharded), _passed_to_blocks(jaxpr)
-    equations, gathered = list[core.JaxprEqn](), {}
+    return (
+        _Rewriter(gather, _MAX_BLOCK_SHARE * bytes_of(list(sharded))).rewrite(jaxpr, sharded).jaxpr
+    )
 
-    def whole(v: Any) -> Any:
-        if isinstance(v, core.Literal) or v not in sharded:
-            return v
-        if v not in gathered:
-            # JAX caches traces by function, and would reuse one that was made for another mesh.
-            [equation] = jax.make_jaxpr(lambda x: gather(x))(v.aval).eqns
-            gathered[v] = core.Var(v.aval)
-            equations.append(equation.replace(invars=[v], outvars=[gathered[v]]))
-        return gathered[v]
 
-    for each in jaxpr.eqns:
-        if sharded.isdisjoint(inputs_of(each)):
-            equations.append(each)
-        elif each.primitive.name in _PREPARATIONS and each.outvars[0] in passed_on:
-            sharded.update(each.outvars)
-            equations.append(each)
+class _Rewritten(NamedTuple):
+    jaxpr: core.Jaxpr
+    returns_weight: list[bool]  # One flag for each output.
+    has_layers: bool
+
+
+@dataclasses.dataclass(frozen=True)
+class _Rewriter:
+    """Inserts gathers into a jaxpr and the jaxprs nested in it.
+
+    Attributes:
+      gather: All-gathers an array.
+      max_block_bytes: The size of the largest block whose weights are gathered together.
+      in_checkpoint: Whether the jaxpr is part of such a block that the user has checkpointed. It
+        then needs no checkpoints or barriers of its own.
+    """
+
+    gather: Callable[[jax.Array], jax.Array]
+    max_block_bytes: float
+    in_checkpoint: bool = False
+
+    def rewrite(self, jaxpr: core.Jaxpr, sharded: Collection[Any]) -> _Rewritten:
+        """Rewrites a jaxpr whose inputs in `sharded` are weights."""
+        weights, equations, layers = set(filter(_shape, sharded)), list[core.JaxprEqn](), {}
+        for each in jaxpr.eqns:
+            used = list(dict.fromkeys(v for v in inputs_of(each) if v in weights))
+            is_layer = False
+            if not used:
+                equations.append(each)
+            elif each.primitive in _BODIES:
+                block, returned, is_layer = self._rewrite_block(each, used)
+                equations.append(block)
+                weights.update(returned)
+            elif _transforms_weights(each, used):
+                equations.append(each)
+                weights.update(filter(_shape, each.outvars))
+            else:
+                is_layer = any(map(_is_matrix, used))
+                equations += self._with_gathers(jaxpr, each, used)
+            if is_layer:
+                layers[len(equations) - 1] = list(filter(_is_matrix, used))
+        if not self.in_checkpoint:
+            equations = _with_barriers(equations, layers)
+        returns_weight = [_is_in(v, weights) for v in jaxpr.outvars]
+        return _Rewritten(jaxpr.replace(eqns=equations), returns_weight, bool(layers))
+
+    def _rewrite_block(
+        self, equation: core.JaxprEqn, used: list[Any]
+    ) -> tuple[core.JaxprEqn, list[Any], bool]:
+        """Returns a rewritten block, its outputs that are weights, and whether it has layers."""
+        inner = self
+        if equation.primitive is primitives.remat_p and bytes_of(used) <= self.max_block_bytes:
+            inner = dataclasses.replace(self, in_checkpoint=True)
+        name, results = _BODIES[equation.primitive], []
+        for body in core.jaxprs_in_params({name: equation.params[name]}):
+            # The body takes the last operands. Any others belong to the condition.
+            pairs = zip(reversed(equation.invars), reversed(body.invars), strict=False)
+            results.append(inner.rewrite(body, [v for outer, v in pairs if _is_in(outer, used)]))
+        new = iter(each.jaxpr for each in results)
+        bodies = jax.tree.map(
+            lambda old: next(new) if isinstance(old, core.Jaxpr) else old.replace(jaxpr=next(new)),
+            equation.params[name],
+        )
+        returned = [
+            v
+            for i, v in enumerate(equation.outvars)
+            if all(each.returns_weight[i] for each in results)
+        ]
+        has_layers = any(each.has_layers for each in results)
+        return equation.replace(params=equation.params | {name: bodies}), returned, has_layers
+
+    def _with_gathers(
+        self, jaxpr: core.Jaxpr, equation: core.JaxprEqn, used: list[Any]
+    ) -> list[core.JaxprEqn]:
+        """Returns equations that gather the weights in `used` and then compute `equation`."""
+        whole, equations = {v: core.Var(v.aval) for v in used}, []
+        for v in used:
+            source = v
+            if _is_matrix(v):
+                # XLA applies a sharding constraint to the operation that produces its operand.
+                # Without this identity, it would gather before the preceding barrier or checkpoint.
+                source = core.Var(v.aval)
+                equations.append(_equation(barrier, [v], [source]))
+            equations.append(_equation(self.gather, [source], [whole[v]]))
+        equations.append(_with_inputs(equation, whole))
+        # `jax.checkpoint` rejects most side effects.
+        if self.in_checkpoint or equation.effects or not any(map(_is_matrix, used)):
+            return equations
+        inputs, outputs = list(dict.fromkeys(inputs_of(equation))), _outputs(equation)
+        layer = internals.replace_jaxpr(
+            jaxpr, constvars=[], invars=inputs, outvars=outputs, eqns=equations, effects=set()
+        )
+        checkpointed = jax.checkpoint(core.jaxpr_as_fun(core.ClosedJaxpr(layer, [])))
+        return [_equation(checkpointed, inputs, outputs)]
+
+
+def _with_barriers(
+    equations: Sequence[core.JaxprEqn], layers: dict[int, list[Any]]
+) -> list[core.JaxprEqn]:
+    """Passes the weights of layer k + 2 and the outputs of layer k through one barrier.
+
+    The weights must exist by then. Other equations, such as casts, therefore move up to just after
+    the last layer on which they depend.
+
+    Args:
+      equations: The equations of a jaxpr.
+      layers: The weights of each layer, by the layer's index in `equations`.
+    """
+    stages: list[list[core.JaxprEqn]] = [[]]  # Each stage but the first begins with a layer.
+    stage_of: dict[Any, int] = collections.defaultdict(int)
+    for index, equation in enumerate(equations):
+        delayed: dict[Any, Any] = {}
+        if index in layers:
+            earlier = len(stages) - 2
+            delayed = {v: core.Var(v.aval) for v in layers[index] if stage_of[v] < earlier}
+            if delayed:
+                stages[earlier][:1] = _followed_by_barrier(stages[earlier][0], delayed)
+            stages.append([])
+        if index in layers or equation.effects:
+            stage = len(stages) - 1
         else:
-            inside = {i: v for i, v in _block_inputs(each).items() if each.invars[i] in sharded}
-            inputs = [v if i in inside else whole(v) for i, v in enumerate(each.invars)]
-            params = dict(each.params)
-            if inside:
-                old, new = params["jaxpr"], insert(_body(each), inside.values(), gather)
-                params["jaxpr"] = new if old is _body(each) else old.replace(jaxpr=new)
-            equations.append(each.replace(invars=inputs, params=params))
-    return jaxpr.replace(eqns=equations)
+            stage = max((stage_of[v] for v in inputs_of(equation)), default=0)
+        stages[stage].append(_with_inputs(equation, delayed))
+        stage_of.update(dict.fromkeys(equation.outvars, stage))
+    return [equation for stage_equations in stages for equation in stage_equations]
 
 
-def _passed_to_blocks(jaxpr: core.Jaxpr) -> set[Any]:
-    """Returns the variables that reach a scan or a checkpoint, perhaps cast or reshaped."""
-    found = set[Any]()
-    for each in reversed(jaxpr.eqns):
-        found.update(each.invars[i] for i in _block_inputs(each))
-        if each.primitive.name in _PREPARATIONS and each.outvars[0] in found:
-            found.update(inputs_of(each))
-    return found
+def _followed_by_barrier(layer: core.JaxprEqn, delayed: dict[Any, Any]) -> list[core.JaxprEqn]:
+    """Returns `layer` and a barrier on its outputs, which also renames variables by `delayed`."""
+    before = {v: core.Var(v.aval) for v in _outputs(layer)}
+    return [
+        layer.replace(outvars=[before.get(v, v) for v in layer.outvars]),
+        _equation(barrier, [*before.values(), *delayed], [*before, *delayed.values()]),
+    ]
 
 
-def _block_inputs(equation: core.JaxprEqn) -> dict[int, Any]:
-    """Returns {position: variable in the body} for the operands to gather inside an equation."""
-    if not _is_block(equation):
-        return {}
-    pairs: Any = enumerate(zip(equation.invars, _body(equation).invars, strict=True))
-    is_scan = equation.primitive is primitives.scan_p
-    # Weights that all iterations share, as in an RNN, are gathered once, before the loop.
-    return {
-        i: inner
-        for i, (outer, inner) in pairs
-        if not isinstance(outer, core.Literal)
-        and (not is_scan or inner.aval.ndim < outer.aval.ndim)
-    }
+def _transforms_weights(equation: core.JaxprEqn, used: list[Any]) -> bool:
+    """Returns whether an equation's outputs are weights again, rather than activations."""
+    if all(v in used or not _shape(v) for v in inputs_of(equation)):
+        # A broadcast over the batch at least doubles the size.
+        return sum(v.aval.size for v in _outputs(equation)) < 2 * sum(v.aval.size for v in used)
+    shapes = [_shape(v) for v in used if _is_matrix(v)]
+    return not work_of(equation) and all(_shape(v) in shapes for v in equation.outvars)
 
 
-def _is_block(equation: core.JaxprEqn) -> bool:
-    """Returns whether an equation is a scan, a checkpoint, or a jitted function with either."""
-    if equation.primitive is primitives.jit_p:
-        return any(map(_is_block, inner_of(equation)))
-    return equation.primitive in (primitives.scan_p, primitives.remat_p)
+def _equation(f: Callable[..., Any], inputs: list[Any], outputs: list[Any]) -> core.JaxprEqn:
+    """Returns the equation `outputs = f(*inputs)`, for a function that calls one primitive."""
+    # JAX caches traces by function, and would reuse one that was made for another mesh.
+    [equation] = jax.make_jaxpr(lambda *xs: f(*xs))(*(v.aval for v in inputs)).eqns
+    return equation.replace(invars=inputs, outvars=outputs)
 
 
-def _body(equation: core.JaxprEqn) -> core.Jaxpr:
-    [body] = core.jaxprs_in_params(equation.params)
-    return body
+def _with_inputs(equation: core.JaxprEqn, new: dict[Any, Any]) -> core.JaxprEqn:
+    return equation.replace(invars=[new[v] if _is_in(v, new) else v for v in equation.invars])
+
+
+def _outputs(equation: core.JaxprEqn) -> list[Any]:
+    return [v for v in equation.outvars if not isinstance(v, core.DropVar)]
+
+
+def _is_in(v: Any, variables: Collection[Any]) -> bool:
+    return not isinstance(v, core.Literal) and v in variables
+
+
+def _is_matrix(v: Any) -> bool:
+    """Returns False for vectors such as biases, which are too small to be worth a barrier."""
+    return sum(size > 1 for size in _shape(v)) > 1
+
+
+def _shape(v: Any) -> tuple[int, ...]:
+    return v.aval.shape

@@ -189,7 +189,8 @@ class StagedNode:
             if (key, lane) not in self._programs:
                 axes = [(AXIS, self._run.settings.nodes)]
                 jaxpr, shapes = jax.make_jaxpr(f, axis_env=axes, return_shape=True)(*args)
-                program = Program(jaxpr, self._exchange, len(jax.tree.leaves(args[0])), lane)
+                donated, options = len(jax.tree.leaves(args[0])), self._placement.compiler_options
+                program = Program(jaxpr, self._exchange, donated, lane, options)
                 self._programs[key, lane] = program, jax.tree.structure(shapes)
             program, structure = self._programs[key, lane]
             return structure.unflatten(program(*jax.tree.leaves(args)))

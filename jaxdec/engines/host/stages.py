@@ -19,7 +19,7 @@ from jaxdec._typing import PyTree
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.errors import ConfigError
-from jaxdec.xla import internals
+from jaxdec.xla import compiler, internals
 from jaxdec.xla.jaxprs import axis_names, inner_of, inputs_of
 
 AXIS = "node"
@@ -57,17 +57,26 @@ class Program:
       donated: The number of leading arguments whose memory may be reused.
       lane: A number that distinguishes this program's MPI messages from those of other programs.
         Programs that run at the same time in different threads need different lanes.
+      compiler_options: The XLA options for each stage.
 
     Raises:
       ConfigError: The jaxpr has a collective that is not supported, or one inside a loop.
     """
 
     def __init__(
-        self, closed: core.ClosedJaxpr, exchange: Exchange, donated: int = 0, lane: int = 0
+        self,
+        closed: core.ClosedJaxpr,
+        exchange: Exchange,
+        donated: int = 0,
+        lane: int = 0,
+        compiler_options: compiler.Options | None = None,
     ):
         jaxpr, _ = internals.dce_jaxpr(closed.jaxpr, instantiate=True)
         self._jaxpr, self._consts, self._exchange = jaxpr, closed.consts, exchange
         self._lane = lane
+        self._nested = functools.partial(
+            Program, exchange=exchange, lane=lane, compiler_options=compiler_options
+        )
         borrowed = {*jaxpr.constvars, *jaxpr.invars[donated:]}
         borrowed.update(v for x in jaxpr.eqns if _communicates(x) for v in x.outvars)
         needed = {v for v in jaxpr.outvars if not isinstance(v, core.Literal)}
@@ -92,6 +101,7 @@ class Program:
                 jitted = jax.jit(
                     core.jaxpr_as_fun(core.ClosedJaxpr(part, ())),
                     donate_argnums=[i for i, v in enumerate(inputs) if v in reused],
+                    compiler_options=compiler_options,
                 )
                 function = functools.partial(_launch, jitted)
             last_uses = {v for v in inputs if not isinstance(v, core.Literal)} - needed
@@ -130,10 +140,10 @@ class Program:
                 _start, lambda x: exchange.all_reduce(x, _REDUCTIONS[name], self._lane)
             )
         if name == "jit":
-            inner = Program(params["jaxpr"], exchange, lane=self._lane)
+            inner = self._nested(params["jaxpr"])
             return lambda *args: _copies(inner(*args))
         if name == "cond":
-            branches = [Program(branch, exchange, lane=self._lane) for branch in params["branches"]]
+            branches = [self._nested(branch) for branch in params["branches"]]
             return lambda index, *args: _copies(branches[int(index)](*args))
         raise ConfigError(
             f"config.engine='host' cannot communicate through {name}, a JAX primitive that the "

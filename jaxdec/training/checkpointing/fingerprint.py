@@ -1,5 +1,6 @@
 """Checks that a resumed run has the same model, loss, optimizer and data as when it started."""
 
+import functools
 import importlib.metadata
 import json
 import os
@@ -57,17 +58,30 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
     local = dataset.named_sources(own, run.config.batch_size // run.config.nodes)
     reports = processes.gather(json.dumps(_describe_data(run, local, before)))
 
-    def decide() -> None:
-        data: dict[str, Any] = {}
+    train = next(iter(local.values()))
+    now: Fingerprint = {"nodes": run.config.nodes, "data": {}}  # Only process 0 fills this in.
+
+    def describe() -> dict[str, Any]:
+        """Checks the data and the model's shapes, and returns the batch for the loss's probe."""
         changes = []
         for described, changed in map(json.loads, reports):
-            data |= described
+            now["data"] |= described
             changes += changed
-        now = {"nodes": run.config.nodes, "data": data, **_describe_model(run)}
+        now.update(_describe_model(run))
         now["linen"] = isinstance(run.model.adapter, LinenAdapter)  # For `jaxdec export`.
-        if before is not None:
-            _refuse(folder, changes + _model_changes(before, now))
-        now |= _probe(run, next(iter(local.values())), before)
+        if before is None:
+            return _describe_batch(run, train)
+        _refuse(folder, changes + _model_changes(before, now))
+        return before["batch"]
+
+    batch = processes.on_process_0(describe, ConfigError)
+    probe_loss = functools.cache(lambda: _probe_loss(run, train, batch))
+    if run.model_shards > 1 and world is None:
+        probe_loss()  # It runs on the mesh, so all processes take part.
+
+    def decide() -> None:
+        now["probes"] = {"loss or model": probe_loss(), **_probe_optimizers(run)}
+        now.update(batch=batch, software=_software(), hardware=_hardware(run))
         if before is not None:
             _refuse(folder, _probe_changes(before, now))
             weights = before["weights"], now["weights"]
@@ -77,10 +91,10 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
                 and not digests.same_digest(*weights)
             ):
                 _warn(f"{folder} began with other initial weights; its saved weights are used")
-            now = before | {"nodes": now["nodes"], "data": data}
         if not finished and (before is None or before["nodes"] != now["nodes"]):
+            saved = (before or now) | {"nodes": now["nodes"], "data": now["data"]}
             with as_checkpoint_error(f"writing {folder / FILE}"):
-                workdir.write_whole(folder / FILE, json.dumps(now))
+                workdir.write_whole(folder / FILE, json.dumps(saved))
 
     processes.on_process_0(decide, ConfigError)
 
@@ -162,32 +176,34 @@ def _model_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
     return [] if same else ["model (the number or shapes of its trained parameters)"]
 
 
-def _probe(run: Run, train: Any, before: Fingerprint | None) -> Fingerprint:
-    """Runs the loss and any user-defined optimizer on synthetic inputs, and returns the outputs.
+def _describe_batch(run: Run, train: Any) -> dict[str, Any]:
+    """Describes a synthetic batch that imitates one device's microbatch of the dataset `train`."""
+    parts = run.config.accumulate * run.settings.mesh.batch_shards
+    rows = {name: x.shape[1] // parts for name, x in columns(run.abstract_batch()).items()}
+    return probes.describe_batch(digests.sample(train, _SAMPLED_EXAMPLES), rows)
 
-    Comparing the outputs on resume reveals changed code. A built-in optimizer is skipped, because
-    the config describes it completely. For a new run, the synthetic batch imitates the dataset
-    `train`. On resume, it is rebuilt from `before`, the summary saved when the run began.
+
+def _probe_loss(run: Run, train: Any, batch: dict[str, Any]) -> probes.Probe:
+    """Runs the loss on synthetic inputs. Comparing its outputs on resume reveals changed code.
+
+    A sharded model runs on the mesh, because it may not fit on the devices of one process.
     """
-    config = run.config
-    sample = digests.sample(train, 1 if before else _SAMPLED_EXAMPLES)
-    if before is None:
-        parts = config.accumulate * run.settings.mesh.batch_shards
-        rows = {name: x.shape[1] // parts for name, x in columns(run.abstract_batch()).items()}
-        batch = probes.describe_batch(sample, rows)
-    else:
-        batch = before["batch"]
-    found = {
-        "loss or model": _attempt(probes.probe_loss, run.objective, sample, batch, run.model_shards)
-    }
+    like = digests.sample(train, 1)
+    if run.model_shards == 1:
+        return _attempt(probes.probe_loss, run.objective, like, batch)
+    return _attempt(probes.probe_loss, run.mesh_objective, like, batch, run.placement)
+
+
+def _probe_optimizers(run: Run) -> dict[str, probes.Probe]:
+    """Runs user-defined optimizers on synthetic inputs. The config describes the built-in ones."""
+    config, found = run.config, {}
     optimizers = {"optimizer": run.algorithm.inner, "outer optimizer": run.algorithm.custom_outer}
     is_registered = config.algorithm.name in table.NAMES.keys() - table.BUILTIN
     for name, algorithm in optimizers.items():
         if algorithm is not None and (algorithm.own is not None or is_registered):
             arguments = algorithm, run.model.params, config.steps, run.model_shards
             found[name] = _attempt(probes.probe_optimizer, *arguments)
-    hardware = _hardware() + (["sharded"] if run.model_shards > 1 else [])
-    return {"batch": batch, "probes": found, "software": _software(), "hardware": hardware}
+    return found
 
 
 def _attempt(probe: Callable[..., probes.Probe], *arguments: Any) -> probes.Probe:
@@ -210,10 +226,11 @@ def _software() -> list[Any]:
     return [*versions, *settings]
 
 
-def _hardware() -> list[Any]:
-    """Returns the host, devices and XLA flags, which can affect rounding."""
+def _hardware(run: Run) -> list[Any]:
+    """Returns the host, devices, XLA flags and sharding, which can affect rounding."""
     devices = jax.local_devices()
-    return [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
+    found = [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
+    return found + ([f"{run.model_shards} shards"] if run.model_shards > 1 else [])
 
 
 def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:

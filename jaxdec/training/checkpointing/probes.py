@@ -16,8 +16,9 @@ from jaxdec import topology
 from jaxdec._typing import PyTree
 from jaxdec.data.normalize import columns
 from jaxdec.gossip import Gossip
-from jaxdec.models.sharding import shard_locally
+from jaxdec.models.sharding import default_spec, shard_locally
 from jaxdec.training.algorithm import Algorithm
+from jaxdec.training.placement import Placement
 from jaxdec.training.tasks.objective import Objective
 
 # "values" maps names to lists of numbers; "finite", "random" and "low_precision" are flags.
@@ -46,7 +47,7 @@ def describe_batch(batch: PyTree, rows: dict[str, int]) -> dict[str, Any]:
 
 
 def probe_loss(
-    objective: Objective, like: PyTree, described: dict[str, Any], shards: int = 1
+    objective: Objective, like: PyTree, described: dict[str, Any], shards: int | Placement = 1
 ) -> Probe:
     """Returns the loss, gradient and metrics of a model with synthetic weights.
 
@@ -55,7 +56,8 @@ def probe_loss(
       like: A batch that provides the structure and dtypes.
       described: The shape and quantiles of each array in a batch, from `describe_batch`. A
         synthetic batch is sampled from them.
-      shards: The number of local devices over which to shard the weights.
+      shards: The number of local devices over which to shard the weights, or the placement
+        of a sharded run. All processes of its mesh must then make the same call.
     """
     rng = np.random.RandomState(0)
 
@@ -76,8 +78,9 @@ def probe_loss(
         *_weights((pure.params, pure.statistics, pure.frozen), shards),
         jax.tree.map_with_path(draw, like),
     )
+    jitted = jax.jit(measure) if isinstance(shards, int) else shards.jit(measure)
     with jax.default_matmul_precision("highest"):
-        traced = jax.jit(measure).trace(*inputs)
+        traced = jitted.trace(*inputs)
         return _probe(traced.lower().compile()(*inputs), traced)
 
 
@@ -140,8 +143,8 @@ def _with_count(state: PyTree, count: jax.Array) -> PyTree:
     return jax.tree.map_with_path(replace, state)
 
 
-def _weights(like: PyTree, shards: int = 1) -> PyTree:
-    """Returns synthetic weights shaped like `like`, sharded over `shards` local devices.
+def _weights(like: PyTree, shards: int | Placement = 1) -> PyTree:
+    """Returns synthetic weights shaped like `like`, sharded as in `probe_loss`.
 
     Floating-point vectors and scalars are positive, since they may be BatchNorm variances.
     """
@@ -159,7 +162,13 @@ def _weights(like: PyTree, shards: int = 1) -> PyTree:
             values = values / math.sqrt(max(x.shape))
         return np.resize(values.astype(x.dtype), x.shape)
 
-    return jax.tree.map(lambda x: shard_locally(draw(x), shards), like)
+    def place(x: Any) -> jax.Array:
+        if isinstance(shards, int):
+            return shard_locally(x, shards)
+        assert shards.mesh is not None
+        return shards.replicate(x, default_spec(x, shards.mesh))
+
+    return jax.tree.map(lambda x: place(draw(x)), like)
 
 
 def _masses(tree: PyTree) -> jax.Array:

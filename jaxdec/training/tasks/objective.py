@@ -105,9 +105,11 @@ class MeshObjective(Objective):
       gathers: Whether sharded parameters are gathered where the model uses them, as in FSDP.
         If False, the parameters stay sharded and devices exchange activations, as in tensor
         parallelism.
+      specs: The PartitionSpecs of the parameters, or None if they are not sharded.
     """
 
     gathers: bool = False
+    specs: PyTree = None
 
     def __call__(
         self,
@@ -120,6 +122,8 @@ class MeshObjective(Objective):
         train: bool,
     ) -> tuple[jax.Array, Metrics, PyTree]:
         single_device = functools.partial(super().__call__, train=train)
+        if self.specs is not None and not jax.sharding.get_abstract_mesh().empty:
+            params = jax.lax.with_sharding_constraint(params, self.specs)  # Also shards gradients.
         args = params, statistics, frozen, batch, key
 
         def gather(jaxpr: core.Jaxpr) -> core.Jaxpr:
