@@ -12,8 +12,9 @@ from jaxdec._typing import PyTree
 from jaxdec.gossip import Delivered, Gossip
 from jaxdec.training.configuration.factories import MAX_UNROLLED_MICROBATCHES
 from jaxdec.training.state import TrainState
-from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Metrics, Objective
+from jaxdec.training.tasks.objective import REPORTED, WEIGHT, MeshObjective, Metrics, Objective
 from jaxdec.xla.overlap import after
+from jaxdec.xla.sequential import with_sequential_products
 
 # The entry of a gradient's metrics with the minimized value, which may differ from "loss".
 VALUE = "__value__"
@@ -322,6 +323,8 @@ def make_node_step(
             WEIGHT: metrics.get(WEIGHT),
         }
         extra = {"phase": phase, "key": shared_key} | {name: offered[name] for name in extra_args}
+        if isinstance(objective, MeshObjective) and objective.specs is not None:
+            update = with_sequential_products(update)
         updates, opt_state = update(grads, state.opt_state, params, **extra)
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
         outputs["train/gradient_norm_nodes"] = optax.tree.norm(grads)

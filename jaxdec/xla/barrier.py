@@ -33,9 +33,8 @@ def _transpose(cotangents: Sequence[Any], *inputs: Any) -> list[Any]:
     return [cotangent if ad.is_undefined_primal(x) else None for cotangent, x in pairs]
 
 
-def _remove_unused(
-    used: list[bool], equation: core.JaxprEqn
-) -> tuple[list[bool], core.JaxprEqn | None]:
+def _remove_unused(used: list[bool], *arguments: Any) -> tuple[list[bool], core.JaxprEqn | None]:
+    [equation] = [x for x in arguments if isinstance(x, core.JaxprEqn)]  # JAX 0.12 passes more.
     inputs = list(itertools.compress(equation.invars, used))
     outputs = list(itertools.compress(equation.outvars, used))
     return used, equation.replace(invars=inputs, outvars=outputs) if inputs else None

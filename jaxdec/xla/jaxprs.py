@@ -18,9 +18,27 @@ def inner_of(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
     return [each for jaxpr in core.jaxprs_in_params(equation.params) for each in jaxpr.eqns]
 
 
+def ancestors(
+    equations: Sequence[core.JaxprEqn], before: Sequence[core.JaxprEqn]
+) -> list[core.JaxprEqn]:
+    """Returns the equations in `before` on which `equations` depend, directly or indirectly."""
+    needed = {v for each in equations for v in inputs_of(each)}
+    found = []
+    for each in reversed(before):
+        if not needed.isdisjoint(each.outvars):
+            needed.update(inputs_of(each))
+            found.append(each)
+    return found[::-1]
+
+
 def axis_names(equation: core.JaxprEqn) -> frozenset[str]:
     """Returns the named axes over which a collective runs."""
     return frozenset(jax.tree.leaves(equation.params.get("axes", equation.params.get("axis_name"))))
+
+
+def size_of(values: Sequence[Any]) -> int:
+    """Returns the total number of elements of jaxpr variables."""
+    return sum(v.aval.size for v in values)
 
 
 def bytes_of(values: Sequence[Any]) -> int:

@@ -22,19 +22,12 @@ from jax.extend.core import primitives
 
 from jaxdec.xla import internals
 from jaxdec.xla.barrier import barrier
-from jaxdec.xla.jaxprs import bytes_of, inputs_of, work_of
+from jaxdec.xla.jaxpr_edit import bodies_of, is_in, make_equation, with_bodies, with_inputs
+from jaxdec.xla.jaxprs import bytes_of, inputs_of, size_of, work_of
 
 # A block that the user has checkpointed counts as one layer if it has at most this share of the
 # model. Its recomputation and its backward pass then share one gather.
 _MAX_BLOCK_SHARE = 0.25
-# The parameter that holds the body of each primitive that is rewritten recursively.
-_BODIES = {
-    primitives.jit_p: "jaxpr",
-    primitives.remat_p: "jaxpr",
-    primitives.scan_p: "jaxpr",
-    primitives.while_p: "body_jaxpr",
-    primitives.cond_p: "branches",
-}
 
 
 def insert(
@@ -75,11 +68,11 @@ class _Rewriter:
             is_layer = False
             if not used:
                 equations.append(each)
-            elif each.primitive in _BODIES:
+            elif bodies_of(each):
                 block, returned, is_layer = self._rewrite_block(each, used)
                 equations.append(block)
                 weights.update(returned)
-            elif _transforms_weights(each, used):
+            elif not each.effects and _transforms_weights(each, used):
                 equations.append(each)
                 weights.update(filter(_shape, each.outvars))
             else:
@@ -89,7 +82,7 @@ class _Rewriter:
                 layers[len(equations) - 1] = list(filter(_is_matrix, used))
         if not self.in_checkpoint:
             equations = _with_barriers(equations, layers)
-        returns_weight = [_is_in(v, weights) for v in jaxpr.outvars]
+        returns_weight = [is_in(v, weights) for v in jaxpr.outvars]
         return _Rewritten(jaxpr.replace(eqns=equations), returns_weight, bool(layers))
 
     def _rewrite_block(
@@ -99,23 +92,18 @@ class _Rewriter:
         inner = self
         if equation.primitive is primitives.remat_p and bytes_of(used) <= self.max_block_bytes:
             inner = dataclasses.replace(self, in_checkpoint=True)
-        name, results = _BODIES[equation.primitive], []
-        for body in core.jaxprs_in_params({name: equation.params[name]}):
+        results = []
+        for body in bodies_of(equation):
             # The body takes the last operands. Any others belong to the condition.
             pairs = zip(reversed(equation.invars), reversed(body.invars), strict=False)
-            results.append(inner.rewrite(body, [v for outer, v in pairs if _is_in(outer, used)]))
-        new = iter(each.jaxpr for each in results)
-        bodies = jax.tree.map(
-            lambda old: next(new) if isinstance(old, core.Jaxpr) else old.replace(jaxpr=next(new)),
-            equation.params[name],
-        )
+            results.append(inner.rewrite(body, [v for outer, v in pairs if is_in(outer, used)]))
         returned = [
             v
             for i, v in enumerate(equation.outvars)
             if all(each.returns_weight[i] for each in results)
         ]
         has_layers = any(each.has_layers for each in results)
-        return equation.replace(params=equation.params | {name: bodies}), returned, has_layers
+        return with_bodies(equation, [each.jaxpr for each in results]), returned, has_layers
 
     def _with_gathers(
         self, jaxpr: core.Jaxpr, equation: core.JaxprEqn, used: list[Any]
@@ -128,9 +116,9 @@ class _Rewriter:
                 # XLA applies a sharding constraint to the operation that produces its operand.
                 # Without this identity, it would gather before the preceding barrier or checkpoint.
                 source = core.Var(v.aval)
-                equations.append(_equation(barrier, [v], [source]))
-            equations.append(_equation(self.gather, [source], [whole[v]]))
-        equations.append(_with_inputs(equation, whole))
+                equations.append(make_equation(barrier, [v], [source]))
+            equations.append(make_equation(self.gather, [source], [whole[v]]))
+        equations.append(with_inputs(equation, whole))
         # `jax.checkpoint` rejects most side effects.
         if self.in_checkpoint or equation.effects or not any(map(_is_matrix, used)):
             return equations
@@ -139,7 +127,7 @@ class _Rewriter:
             jaxpr, constvars=[], invars=inputs, outvars=outputs, eqns=equations, effects=set()
         )
         checkpointed = jax.checkpoint(core.jaxpr_as_fun(core.ClosedJaxpr(layer, [])))
-        return [_equation(checkpointed, inputs, outputs)]
+        return [make_equation(checkpointed, inputs, outputs)]
 
 
 def _with_barriers(
@@ -168,7 +156,7 @@ def _with_barriers(
             stage = len(stages) - 1
         else:
             stage = max((stage_of[v] for v in inputs_of(equation)), default=0)
-        stages[stage].append(_with_inputs(equation, delayed))
+        stages[stage].append(with_inputs(equation, delayed))
         stage_of.update(dict.fromkeys(equation.outvars, stage))
     return [equation for stage_equations in stages for equation in stage_equations]
 
@@ -178,7 +166,7 @@ def _followed_by_barrier(layer: core.JaxprEqn, delayed: dict[Any, Any]) -> list[
     before = {v: core.Var(v.aval) for v in _outputs(layer)}
     return [
         layer.replace(outvars=[before.get(v, v) for v in layer.outvars]),
-        _equation(barrier, [*before.values(), *delayed], [*before, *delayed.values()]),
+        make_equation(barrier, [*before.values(), *delayed], [*before, *delayed.values()]),
     ]
 
 
@@ -186,28 +174,13 @@ def _transforms_weights(equation: core.JaxprEqn, used: list[Any]) -> bool:
     """Returns whether an equation's outputs are weights again, rather than activations."""
     if all(v in used or not _shape(v) for v in inputs_of(equation)):
         # A broadcast over the batch at least doubles the size.
-        return sum(v.aval.size for v in _outputs(equation)) < 2 * sum(v.aval.size for v in used)
+        return size_of(equation.outvars) < 2 * size_of(used)
     shapes = [_shape(v) for v in used if _is_matrix(v)]
     return not work_of(equation) and all(_shape(v) in shapes for v in equation.outvars)
 
 
-def _equation(f: Callable[..., Any], inputs: list[Any], outputs: list[Any]) -> core.JaxprEqn:
-    """Returns the equation `outputs = f(*inputs)`, for a function that calls one primitive."""
-    # JAX caches traces by function, and would reuse one that was made for another mesh.
-    [equation] = jax.make_jaxpr(lambda *xs: f(*xs))(*(v.aval for v in inputs)).eqns
-    return equation.replace(invars=inputs, outvars=outputs)
-
-
-def _with_inputs(equation: core.JaxprEqn, new: dict[Any, Any]) -> core.JaxprEqn:
-    return equation.replace(invars=[new[v] if _is_in(v, new) else v for v in equation.invars])
-
-
 def _outputs(equation: core.JaxprEqn) -> list[Any]:
     return [v for v in equation.outvars if not isinstance(v, core.DropVar)]
-
-
-def _is_in(v: Any, variables: Collection[Any]) -> bool:
-    return not isinstance(v, core.Literal) and v in variables
 
 
 def _is_matrix(v: Any) -> bool:

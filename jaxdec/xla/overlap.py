@@ -17,7 +17,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxprs import bytes_of, inputs_of, work_of
+from jaxdec.xla.jaxprs import ancestors, bytes_of, inputs_of, work_of
 
 SUMS = frozenset(("psum", "psum_invariant"))
 COLLECTIVES = SUMS | {"all_gather", "all_to_all", "ppermute", "reduce_scatter"}
@@ -142,7 +142,7 @@ def _evaluate(
         feed `equations`, such as slices and casts, are repeated after the barrier. Their earlier
         results then need not stay in memory.
         """
-        preparing = _ancestors(equations, parts.preparing) if prepares_again else []
+        preparing = ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
         sources = [v for v in given if v in needed and jnp.issubdtype(v.aval.dtype, jnp.floating)]
         before = {v: values[v] for v in (*sources, *_outputs(preparing))}
@@ -217,19 +217,6 @@ def _needed(values: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> list[A
     """Returns the variables in `values` that are inputs of `equations`."""
     taken = {v for each in equations for v in inputs_of(each)}
     return [v for v in values if v in taken]
-
-
-def _ancestors(
-    equations: Sequence[core.JaxprEqn], before: Sequence[core.JaxprEqn]
-) -> list[core.JaxprEqn]:
-    """Returns the equations in `before` on which `equations` depend, directly or indirectly."""
-    needed = {v for each in equations for v in inputs_of(each)}
-    found = []
-    for each in reversed(before):
-        if not needed.isdisjoint(each.outvars):
-            needed.update(inputs_of(each))
-            found.append(each)
-    return found[::-1]
 
 
 def _outputs(equations: Sequence[core.JaxprEqn]) -> list[Any]:

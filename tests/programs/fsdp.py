@@ -55,7 +55,7 @@ def main(folder, engine):
         return result_of(*args)
 
     def fit(loss):
-        fields = dict(engine=engine, nodes=nodes, topology="complete", mesh={"model": 8})
+        fields = dict(engine=engine, nodes=nodes, mesh={"model": 8})
         fields |= dict(
             steps=1, batch_size=8 * nodes, recalibrate_batches=1, workdir=f"{folder}/run"
         )

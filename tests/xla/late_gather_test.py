@@ -69,17 +69,18 @@ MODELS = {
 }
 
 
-def train_one_step(weights, loss):
-    """Checks a step on eight shards against `jax.grad`, and returns the run and the step."""
-    fields = dict(nodes=1, topology="complete", mesh={"model": 8}, batch_size=8, eval_batch=8)
-    config, optimizer = arguments.make_config(optax.sgd(1.0), fields | {"steps": 1})
+def train_one_step(weights, loss, tx=None):
+    """Checks a step on eight shards against plain optax, and returns the run and the step."""
+    tx = tx or optax.sgd(1.0)
+    fields = dict(nodes=1, mesh={"model": 8}, batch_size=8, eval_batch=8, steps=1)
+    config, optimizer = arguments.make_config(tx, fields)
     run = build(config, jaxdec.Task(weights, loss, X, X), optimizer)
     step = run.lower(0).compile()
     state, _ = step(run.initial_state(), run.placement.put_batch(X[None]), run.model.frozen)
     trained = run.model.bind(jax.tree.map(lambda x: np.asarray(x)[0], state.params), {}, {})
-    expected = np.array(jax.grad(loss)(weights, X))
+    expected, _ = tx.update(jax.grad(loss)(weights, X), tx.init(weights), weights)
     assert np.isfinite(expected).all()
-    np.testing.assert_allclose(np.subtract(weights, trained), expected, atol=1e-5)
+    np.testing.assert_allclose(np.subtract(trained, weights), expected, atol=1e-5)
     return run, step
 
 
@@ -95,6 +96,13 @@ def test_a_device_needs_less_temporary_memory_than_one_model(name):
     assert temporary_models(step) < 0.8  # Gathering all weights first takes 1.3 to 4.2.
     if name == "unrolled":
         assert all(temporary_models(x.compile()) < 0.2 for x in run.lower_evaluation().values())
+
+
+@pytest.mark.slow
+def test_muon_gathers_one_matrix_at_a_time():
+    tx = optax.apply_if_finite(optax.contrib.muon(0.1, ns_steps=1), 1)  # Muon runs inside a `cond`.
+    _, step = train_one_step(LISTED, lambda ws, x: jnp.mean(chain(ws, x) ** 2), tx)
+    assert temporary_models(step) < 0.8
 
 
 def test_layers_that_need_no_gradient_are_not_differentiated():

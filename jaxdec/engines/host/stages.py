@@ -20,7 +20,7 @@ from jaxdec.engines.host import buckets
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.errors import ConfigError
 from jaxdec.xla import compiler, internals
-from jaxdec.xla.jaxprs import axis_names, inner_of, inputs_of
+from jaxdec.xla.jaxprs import ancestors, axis_names, inner_of, inputs_of, size_of, work_of
 
 AXIS = "node"
 _REDUCTIONS: dict[str, np.ufunc] = {"psum": np.add, "pmax": np.maximum, "pmin": np.minimum}
@@ -81,7 +81,7 @@ class Program:
         borrowed.update(v for x in jaxpr.eqns if _communicates(x) for v in x.outvars)
         needed = {v for v in jaxpr.outvars if not isinstance(v, core.Literal)}
         self._stages: list[_Stage] = []
-        for group in reversed(_schedule(jaxpr.eqns)):
+        for group in reversed(_repeat_broadcasts(_schedule(jaxpr.eqns))):
             outputs = [v for each in group for v in each.outvars]
             if _communicates(group[0]):
                 inputs = [v for each in group for v in each.invars]
@@ -233,6 +233,28 @@ def _schedule(equations: Sequence[core.JaxprEqn]) -> list[list[core.JaxprEqn]]:
                 sent.update(inputs_of(each))
         groups += [before[::-1], *sends.values(), meanwhile[::-1]]
     return [group for group in groups if group]
+
+
+def _repeat_broadcasts(groups: list[list[core.JaxprEqn]]) -> list[list[core.JaxprEqn]]:
+    """Adds to each group the earlier equations that expand small values into arrays that it uses.
+
+    Such arrays, for example zeros in the shape of the parameters, need no memory within a compiled
+    stage. Between stages they would be stored, and whole on each device of a sharded node.
+    """
+    broadcasts, expanded, extended = list[core.JaxprEqn](), set[Any](), []
+    for group in groups:
+        if _communicates(group[0]):
+            extended.append(group)
+            continue
+        extended.append(ancestors(group, broadcasts) + group)
+        for each in group:
+            stored = size_of([v for v in inputs_of(each) if v not in expanded])
+            if stored < max((size_of([v]) for v in each.outvars), default=0) and not (
+                each.effects or work_of(each)
+            ):
+                broadcasts.append(each)
+                expanded.update(each.outvars)
+    return extended
 
 
 def _reusable(inputs: list[Any], outputs: list[Any], kept: Collection[Any]) -> set[Any]:

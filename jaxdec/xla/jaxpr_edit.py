@@ -1,0 +1,50 @@
+"""Helpers for creating and changing jaxpr equations."""
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+import jax
+from jax.extend import core
+from jax.extend.core import primitives
+
+# The parameter in which each of these primitives holds its body.
+_BODIES = {
+    primitives.jit_p: "jaxpr",
+    primitives.remat_p: "jaxpr",
+    primitives.scan_p: "jaxpr",
+    primitives.while_p: "body_jaxpr",
+    primitives.cond_p: "branches",
+}
+
+
+def bodies_of(equation: core.JaxprEqn) -> list[core.Jaxpr]:
+    """Returns the bodies of a jitted call, checkpoint, loop or conditional, and otherwise []."""
+    name = _BODIES.get(equation.primitive)
+    return [] if name is None else list(core.jaxprs_in_params({name: equation.params[name]}))
+
+
+def with_bodies(equation: core.JaxprEqn, bodies: Iterable[core.Jaxpr]) -> core.JaxprEqn:
+    """Returns `equation` with replacements for the jaxprs that `bodies_of` lists."""
+    name, new = _BODIES[equation.primitive], iter(bodies)
+    replaced = jax.tree.map(
+        lambda old: next(new) if isinstance(old, core.Jaxpr) else old.replace(jaxpr=next(new)),
+        equation.params[name],
+    )
+    return equation.replace(params=equation.params | {name: replaced})
+
+
+def with_inputs(equation: core.JaxprEqn, new: dict[Any, Any]) -> core.JaxprEqn:
+    """Returns `equation` with each input that is a key of `new` replaced by its value."""
+    return equation.replace(invars=[new[v] if is_in(v, new) else v for v in equation.invars])
+
+
+def make_equation(f: Callable[..., Any], inputs: list[Any], outputs: list[Any]) -> core.JaxprEqn:
+    """Returns the equation `outputs = f(*inputs)`, for a function that calls one primitive."""
+    # JAX caches traces by function, and would reuse one that was made for another mesh.
+    [equation] = jax.make_jaxpr(lambda *xs: f(*xs))(*(v.aval for v in inputs)).eqns
+    return equation.replace(invars=inputs, outvars=outputs)
+
+
+def is_in(v: Any, variables: Collection[Any]) -> bool:
+    """Returns `v in variables`, and False for a literal, which cannot be hashed."""
+    return not isinstance(v, core.Literal) and v in variables
