@@ -34,9 +34,8 @@ def insert(
     jaxpr: core.Jaxpr, sharded: Collection[Any], gather: Callable[[jax.Array], jax.Array]
 ) -> core.Jaxpr:
     """Returns `jaxpr` with `gather` applied to its inputs in `sharded` where they are used."""
-    return (
-        _Rewriter(gather, _MAX_BLOCK_SHARE * bytes_of(list(sharded))).rewrite(jaxpr, sharded).jaxpr
-    )
+    rewriter = _Rewriter(gather, _MAX_BLOCK_SHARE * bytes_of(list(sharded)))
+    return rewriter.rewrite(jaxpr, sharded).jaxpr
 
 
 class _Rewritten(NamedTuple):
@@ -180,7 +179,9 @@ def _transforms_weights(equation: core.JaxprEqn, used: list[Any]) -> bool:
 
 
 def _outputs(equation: core.JaxprEqn) -> list[Any]:
-    return [v for v in equation.outvars if not isinstance(v, core.DropVar)]
+    """Returns the arrays that an equation returns, without unused ones and mutable references."""
+    arrays = (v for v in equation.outvars if isinstance(v.aval, jax.core.ShapedArray))
+    return [v for v in arrays if not isinstance(v, core.DropVar)]
 
 
 def _is_matrix(v: Any) -> bool:

@@ -249,9 +249,8 @@ def _repeat_broadcasts(groups: list[list[core.JaxprEqn]]) -> list[list[core.Jaxp
         extended.append(ancestors(group, broadcasts) + group)
         for each in group:
             stored = size_of([v for v in inputs_of(each) if v not in expanded])
-            if stored < max((size_of([v]) for v in each.outvars), default=0) and not (
-                each.effects or work_of(each)
-            ):
+            expands = any(size_of([v]) > 2 * stored for v in each.outvars)  # More than padding.
+            if expands and not (each.effects or work_of(each)):
                 broadcasts.append(each)
                 expanded.update(each.outvars)
     return extended
