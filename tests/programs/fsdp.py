@@ -6,7 +6,6 @@ With `spmd`, one node spans both hosts. With `host`, each host has a node.
 import sys
 from unittest import mock
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -15,7 +14,6 @@ from flax import nnx
 from jax._src import compiler
 
 import jaxdec
-from jaxdec import trainer
 from jaxdec.errors import ConfigError
 
 LAYERS, WIDTH = 20, 128
@@ -42,17 +40,11 @@ def loss(model, x):
 def main(folder, engine):
     jaxdec.initialize(engine=engine)
     nodes, sizes, compile_ = {"spmd": 1, "host": 2}[engine], [], compiler.compile_or_get_cached
-    result_of = trainer.result_of
 
     def measured(*args, **kwargs):
         executable = compile_(*args, **kwargs)
         sizes.append((executable.hlo_modules()[0].name, executable.get_compiled_memory_stats()))
         return executable
-
-    def checked_result(*args):
-        if engine == "host":  # The engine's state must be gone before the result is read.
-            assert not [x.shape for x in jax.live_arrays() if x.size >= WIDTH**2]
-        return result_of(*args)
 
     def fit(loss):
         fields = dict(engine=engine, nodes=nodes, mesh={"model": 8})
@@ -64,7 +56,6 @@ def main(folder, engine):
 
     with (
         mock.patch.object(compiler, "compile_or_get_cached", measured),
-        mock.patch.object(trainer, "result_of", checked_result),
         mock.patch("jaxdec.training.reporting.plots.save_run"),
     ):
         result = fit(loss)

@@ -11,11 +11,12 @@ import jax
 import numpy as np
 
 import jaxdec
+from jaxdec import trainer
 from jaxdec.distributed import transport
 from jaxdec.errors import CheckpointError
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.reporting import plots
-from tests.programs.mpi_features import X, fit, loss
+from tests.programs.mpi_features import MODEL, X, fit, loss
 
 
 def counting_loss(model, batch):
@@ -25,6 +26,12 @@ def counting_loss(model, batch):
 
 def batches_of(node, rows=8):
     return itertools.cycle({"x": x, "owner": np.full(rows, node)} for x in X.reshape(-1, rows, 8))
+
+
+def checked_result(*args, result_of=trainer.result_of):
+    """Checks that the engine's state has left the device before the result is read."""
+    assert not [x for x in jax.live_arrays() if x.shape == MODEL["a"].shape]
+    return result_of(*args)
 
 
 TRAIN = {"each_node": jaxdec.each_node(batches_of), "iterator": batches_of(0, 24)}
@@ -45,6 +52,7 @@ if __name__ == "__main__":
         save(self, step, *args)
 
     Checkpoints.save, plots.save_run = disturbed_save, lambda *_: None
+    trainer.result_of = checked_result
     jaxdec.initialize(engine=fields["engine"])
     if "train" in fields:
         test = itertools.islice(batches_of(0), 4)
