@@ -45,7 +45,6 @@ def measure(name: str) -> dict[str, Any]:
 def tables() -> dict[str, str]:
     """Returns the README's tables."""
     lines = read_lines(HERE)
-    [check] = read_lines(HERE, "checkpoint.jsonl")
     columns = [f"{name}, GB" for name in ("state", *STAGES, "gossip", "exposed gossip")]
     return {
         "memory": markdown(
@@ -56,8 +55,13 @@ def tables() -> dict[str, str]:
             ["model", "CPU seconds"],
             [[line["name"], f"{line['cpu_s']:.0f}"] for line in lines if not line["memory"]],
         ),
-        "checkpoint": markdown(list(check), [list(map(str, check.values()))]),
+        **{name: _as_recorded(name) for name in ("checkpoint", "public_models")},
     }
+
+
+def _as_recorded(name: str) -> str:
+    lines = read_lines(HERE, f"{name}.jsonl")
+    return markdown(list(lines[0]), [list(map(str, line.values())) for line in lines])
 
 
 def _memory(line: dict[str, Any]) -> list[str]:
