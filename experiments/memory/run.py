@@ -26,7 +26,7 @@ def measure(nodes: int, width: int = WIDTH) -> list[dict[str, Any]]:
                 [sys.executable, *launcher, *program],
                 env=os.environ | ALLOCATOR,
                 check=True,
-                timeout=600,
+                timeout=1800,
             )
         return study.read_lines(pathlib.Path(root, str(width)))
 

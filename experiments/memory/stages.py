@@ -22,7 +22,7 @@ from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.results.collect import collect_result
 from jaxdec.training.tasks.task import OBJECTS
 
-LAYERS, WARM_UP_WIDTH, REPEATS = 15, 8, 5
+LAYERS, WARM_UP_WIDTH, REPEATS = 15, 8, 15
 Measure = Callable[[str], contextlib.AbstractContextManager[None]]
 
 
@@ -76,7 +76,7 @@ def train(folder: pathlib.Path, nodes: int, width: int, _: Measure) -> None:
 
 def read(folder: pathlib.Path, nodes: int, width: int, measure: Measure) -> None:
     """Loads and exports a run in a single process."""
-    for i in range(REPEATS):
+    for i in range(1 if width == WARM_UP_WIDTH else REPEATS):
         with measure("load"):
             jax.block_until_ready(
                 jaxdec.load(folder / "run", functools.partial(make_model, width)).model
