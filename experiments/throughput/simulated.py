@@ -31,7 +31,7 @@ from jaxdec import models
 from jaxdec.xla.per_node import cores
 
 HERE = pathlib.Path(__file__).parent
-STARTS = 1  # Increase this to average over process starts, between which times vary by about 10 %.
+STARTS = 2  # Times vary by about 10 % between process starts.
 ROUNDS = 10
 NODES = (8,)
 BASELINES = {

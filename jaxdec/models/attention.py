@@ -13,6 +13,9 @@ from jaxdec.models.remat import remat
 
 # A layer with more attention scores than this recomputes them in the backward pass.
 MAX_STORED_SCORES = 2**26
+# From this sequence length on, it pays to attend with each half of the queries separately. The
+# first half needs only the first half of the keys, which saves a quarter of the scores.
+MIN_SPLIT_LENGTH = 256
 
 
 def cudnn_obstacle(dtype: DTypeLike, head_size: int, dropout: float) -> str | None:
@@ -71,12 +74,16 @@ class CausalAttention(nnx.Module):
     def _with_xla(
         self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None
     ) -> jax.Array:
-        # The "xla" implementation of jax.nn.dot_product_attention computes the same scores, but
-        # has no dropout and is slower on CPU.
+        # The "xla" implementation of jax.nn.dot_product_attention gives the same result, but has
+        # no dropout, computes all masked scores, and is slower on CPU.
         batch, length, heads, _ = q.shape
         k, v = (jnp.repeat(x, heads // x.shape[2], axis=2) for x in (k, v))
         causal = jnp.broadcast_to(jnp.tri(length, dtype=bool), (batch, length, length))
-        return attend(q, k, v, causal, lambda weights: self.drop(weights, rngs=key))
+        if length < MIN_SPLIT_LENGTH or self.drop.rate:  # Dropout draws one mask for all scores.
+            return attend(q, k, v, causal, lambda weights: self.drop(weights, rngs=key))
+        half = length // 2
+        first = attend(q[:, :half], k[:, :half], v[:, :half], causal[:, :half, :half])
+        return jnp.concatenate([first, attend(q[:, half:], k, v, causal[:, half:])], axis=1)
 
 
 def attend(
