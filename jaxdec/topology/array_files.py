@@ -81,7 +81,7 @@ def _matlab(path: pathlib.Path) -> np.ndarray:
     remedy = "save it with save('W.mat', 'W', '-v7')"
     unreadable = (scipy.io.matlab.MatReadError, NotImplementedError, zlib.error)
     try:
-        variables = scipy.io.loadmat(path)
+        variables = scipy.io.loadmat(path, spmatrix=False)
     except (*unreadable, IndexError, TypeError, ValueError) as error:
         raise ValueError(f"{path} is damaged or in MATLAB's v7.3 format; {remedy}") from error
     arrays = {
