@@ -3,11 +3,14 @@
 import json
 import os
 import pathlib
+import re
+import shutil
 import subprocess
 import sys
 import sysconfig
 import venv
 
+import jupytext
 import pytest
 
 from tests import ROOT, runs
@@ -76,11 +79,27 @@ def test_an_installed_wheel_trains_a_recipe_in_an_empty_folder(wheel, python, op
 
 @pytest.mark.slow
 @pytest.mark.parametrize("notebook", NOTEBOOKS, ids=lambda path: path.stem)
-def test_a_notebook_installs_the_wheel_and_runs(notebook, wheel, python, options):
-    ours, theirs = (f"SOURCE = {json.dumps(source)}" for source in (str(wheel), "jaxdec"))
-    text = notebook.read_text()
-    assert json.dumps(theirs)[1:-1] in text
-    copy = options["cwd"] / notebook.name
-    copy.write_text(text.replace(json.dumps(theirs)[1:-1], json.dumps(ours)[1:-1]))
+def test_a_notebook_installs_an_uploaded_wheel_and_runs(notebook, wheel, python, options):
+    shutil.copy(wheel, options["cwd"])
+    copy = shutil.copy(notebook, options["cwd"])
     _run(python, "-m", "pytest", "--nbmake", f"--nbmake-timeout={runs.HANGS}", copy, **options)
     assert _run(python, "-c", IMPORTED, **options).startswith(str(python.parent.parent))
+
+
+@pytest.mark.slow
+def test_the_install_cell_replaces_an_older_jax_and_asks_for_a_restart(tmp_path, options):
+    """As on Colab. The packages come from pip's index."""
+    venv.create(tmp_path / "old", symlinks=True, with_pip=True)
+    python = tmp_path / "old" / "bin" / "python"
+    options["env"]["PIP_COMPILE"] = "false"
+    _run(python, "-m", "pip", "install", "jax==0.7.2", "flax==0.11.2", **options)
+    cell = jupytext.read(NOTEBOOKS[0]).cells[2].source
+    # The cell finds the clone from the notebook's folder. It would choose a GPU's extra by PATH.
+    in_clone = {"cwd": NOTEBOOKS[0].parent, "env": options["env"] | {"PATH": str(python.parent)}}
+    with pytest.raises(AssertionError, match=r"but 0\.7\.2 is already imported; restart the"):
+        _run(python, "-c", f"import jax\n{cell}", **in_clone)
+    readme = (ROOT / "README.md").read_text()
+    program = re.search(r"```python\n(.*?)```", readme, flags=re.DOTALL)[1]
+    said = _run(python, "-c", f"import jax\n{cell}\n{program}", **options)
+    assert "Installing" not in said
+    assert float(said.split()[-1]) >= 0.94
