@@ -9,7 +9,9 @@ export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: quickstart test test-slow lint clean
+.PHONY: install quickstart test test-slow test-internals lint clean
+
+install: $(BIN)/.dev
 
 quickstart: $(BIN)/.core
 	$(BIN)/python -m jaxdec --config=configs/quickstart.py --workdir=$(QUICKSTART)
@@ -24,6 +26,16 @@ test: lint
 # Multi-process tests, long compilations and the notebooks.
 test-slow: $(BIN)/.dev
 	$(PYTEST) -m slow
+
+# What another version of JAX is most likely to break: the tests that depend on its internals, and
+# one test of each engine on separate hosts.
+INTERNALS = tests/xla tests/nodes_test.py tests/gossip/stack_inspection_test.py \
+	tests/models/cudnn_test.py tests/engines/stages_test.py
+ENGINES = tests/distributed/script_test.py::test_sigterm_to_the_mpi_launch_script_saves \
+	'tests/engines/disks_test.py::test_a_run_resumes_after_a_kill_in_the_middle_of_a_save[async]'
+
+test-internals: $(BIN)/.dev
+	$(PYTEST) $(ENGINES) $(INTERNALS)
 
 lint: $(BIN)/.dev
 	$(BIN)/ruff check .

@@ -15,11 +15,16 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 75
     # The multi-host tests create network namespaces and start Debian's Slurm, which needs root.
     container:
-      image: python:3.11-bookworm
+      image: python:3.12-bookworm
       options: --privileged --init --shm-size=2g
     steps:
       - uses: actions/checkout@v4
+      - name: Install the oldest and the newest Python
+        run: pip install 'uv>=0.8' && uv python install 3.11 3.13
+        env:
+          UV_PYTHON_INSTALL_DIR: /opt/python
+          UV_PYTHON_BIN_DIR: /usr/local/bin
       - run: .ci/run

@@ -1,0 +1,79 @@
+"""Installs jaxdec as the README says, and checks that the README's examples reach their accuracy.
+
+Run: python3.13 .ci/check_install.py [SOURCE]
+
+The Python that runs this file gets a new environment, without constraints. SOURCE is what pip
+installs: this clone by default, or a wheel, or a URL such as git+file:///path/to/clone.
+"""
+
+import argparse
+import json
+import os
+import pathlib
+import platform
+import re
+import subprocess
+import sys
+import tempfile
+import venv
+
+ROOT = pathlib.Path(__file__).resolve().parent.parent
+SHOWN = ("jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "numpy", "scipy")
+# About two points below the usual accuracies. Without communication, compare reaches 0.948.
+AT_LEAST = {"fit": 0.94, "compare": 0.96, "quickstart": 0.97}
+SAVE_ACCURACIES = """
+import json, pathlib
+gossip = [run.summary["eval/accuracy"] for run in study.results["gossip, one neighbour"]]
+found = {"fit": result.summary["eval/accuracy"], "compare": sum(gossip) / len(gossip)}
+pathlib.Path("accuracies.json").write_text(json.dumps(found))
+"""
+
+
+def readme_examples() -> tuple[str, str]:
+    """Returns the README's Python blocks as one program, and its `jaxdec` commands as a script."""
+    text = (ROOT / "README.md").read_text()
+    program = "\n".join(re.findall(r"```python\n(.*?)```", text, flags=re.DOTALL))
+    commands = "\n".join(re.findall(r"```bash\n(jaxdec .*?)```", text, flags=re.DOTALL))
+    return program, commands
+
+
+def check(source: str, folder: pathlib.Path) -> None:
+    """Installs `source` into `folder` and runs the examples there, where the clone is not found."""
+    name = f"Python {platform.python_version()}, {source}"
+    venv.create(folder / "env", symlinks=True, with_pip=True)
+    variables = {k: v for k, v in os.environ.items() if k not in ("PYTHONPATH", "PIP_CONSTRAINT")}
+    variables["PATH"] = f"{folder / 'env' / 'bin'}{os.pathsep}{variables['PATH']}"
+
+    def run(*words: str, cwd: pathlib.Path = folder) -> str:
+        done = subprocess.run(
+            words, cwd=cwd, env=variables, capture_output=True, text=True, timeout=1200
+        )
+        if done.returncode:
+            sys.exit(f"{done.stdout}{done.stderr}error: {name}: {' '.join(words)} failed")
+        return done.stdout
+
+    run("pip", "install", source, cwd=ROOT)
+    installed = json.loads(run("pip", "list", "--format=json"))
+    versions = {each["name"].lower().replace("_", "-"): each["version"] for each in installed}
+    print(f"{name}:", ", ".join(f"{each} {versions[each]}" for each in SHOWN), flush=True)
+
+    program, commands = readme_examples()
+    (folder / "readme.py").write_text(program + SAVE_ACCURACIES)
+    run("python", "readme.py")
+    run("sh", "-ec", commands)
+    found = json.loads((folder / "accuracies.json").read_text())
+    found["quickstart"] = json.loads((folder / "q" / "summary.json").read_text())["eval/accuracy"]
+    print(f"{name}: accuracy of", ", ".join(f"{k} {v:.4f}" for k, v in found.items()), flush=True)
+    for example, least in AT_LEAST.items():
+        if not found[example] >= least:
+            sys.exit(f"error: {name}: the accuracy of {example} must be at least {least}")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("source", nargs="?", help="a wheel, a folder or a URL; default: this clone")
+    given = parser.parse_args().source
+    if given and "://" not in given:
+        given = os.path.abspath(given)  # pip would look up a bare name in its index
+    with tempfile.TemporaryDirectory() as temporary:
+        check(given or ".", pathlib.Path(temporary))

@@ -1,0 +1,30 @@
+# Tries the latest releases of JAX, Flax, optax and Orbax. If this passes with releases above the
+# bounds in pyproject.toml, the bounds can be raised as CONTRIBUTING.md describes.
+name: Upstream
+
+on:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  latest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 75
+    # The multi-host tests create network namespaces and start Debian's Slurm, which needs root.
+    container:
+      image: python:3.13-bookworm
+      options: --privileged --init --shm-size=2g
+    env:
+      PYTEST_ADDOPTS: --deselect=tests/install_test.py::test_an_upper_bound_is_the_newest_tested_version
+    steps:
+      - uses: actions/checkout@v4
+      - name: Remove the upper bounds and the constraints
+        run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/*.txt
+      - run: .ci/install-packages
+      - run: python .ci/check_install.py
+      - run: make --keep-going test test-slow
+        if: ${{ !cancelled() }}
