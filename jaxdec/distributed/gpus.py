@@ -8,6 +8,17 @@ from typing import NamedTuple
 
 import jax
 
+# jaxlib rejects two fractions. This is the name in JAX's documentation, so a script that sets its
+# own fraction later is likely to replace ours.
+FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
+MEMORY_VARIABLES = (
+    FRACTION,
+    "XLA_CLIENT_MEM_FRACTION",
+    "XLA_PYTHON_CLIENT_PREALLOCATE",
+    "XLA_PYTHON_CLIENT_ALLOCATOR",
+)
+DEFAULT_FRACTION = 0.75  # The part of a GPU's memory that JAX preallocates.
+
 
 class View(NamedTuple):
     """The GPUs that one process can see."""
@@ -59,6 +70,28 @@ def claim(views: Sequence[View], process: int, limit: int | None = None) -> None
     )
     if indices and jax.config.values["jax_cuda_visible_devices"] == "all":
         jax.config.update("jax_cuda_visible_devices", indices)
+
+
+def claimed(own: View) -> View:
+    """Returns those GPUs of `own`, this process's view, that JAX will use after `claim`."""
+    selected = jax.config.values["jax_cuda_visible_devices"].replace(" ", "").split(",")
+    names = [
+        name for i, name in enumerate(own.visible) if selected == ["all"] or str(i) in selected
+    ]
+    return View(own.host, [name.strip().removeprefix("/dev/nvidia") for name in names])
+
+
+def share_memory(used: Sequence[View], process: int) -> None:
+    """Divides the memory that JAX preallocates on a GPU among the processes that use that GPU.
+
+    `used[i]` holds the GPUs that process i has `claimed`, and `process` is the index of this
+    process. If the user has set one of JAX's memory variables, nothing changes.
+    """
+    own = used[process]
+    neighbours = [each.visible for each in used if each.host == own.host]
+    sharers = max((sum(gpu in each for each in neighbours) for gpu in own.visible), default=1)
+    if sharers > 1 and not any(map(os.environ.get, MEMORY_VARIABLES)):
+        os.environ[FRACTION] = f"{DEFAULT_FRACTION / sharers:.4g}"
 
 
 def isolation_warning(views: Sequence[View]) -> str | None:

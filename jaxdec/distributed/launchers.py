@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jaxdec.errors import HostsError
+from jaxdec.xla import platforms
 
 # Variables of Open MPI, Slurm and Kubernetes.
 SIZE, RANK = "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"
@@ -133,6 +134,8 @@ def lacks_coordinator(environment: Mapping[str, str]) -> bool:
 
 def check_kubernetes(environment: Mapping[str, str]) -> None:
     """Raises `HostsError` in a pod of a Kubernetes Indexed Job with no process count set."""
+    if platforms.is_single_tpu_host(environment):
+        return
     if POD_INDEX in environment and PROCESSES not in environment:
         raise HostsError(
             f"in this Kubernetes pod ({POD_INDEX}={environment[POD_INDEX]}), the process count "

@@ -122,7 +122,7 @@ def initialize(
     name = pathlib.PurePath(sys.argv[0]).name
     given = Job(coordinator, processes, process, service_port, token=name)
     is_launched = launchers.is_launched(os.environ) or any((coordinator, processes, process))
-    if not (is_launched or platforms.may_use_tpu()):
+    if not (is_launched or platforms.may_be_tpu_pod()):
         return
     platforms.choose()
     # Created first, so that a failure to connect gets its exit code too.

@@ -53,7 +53,7 @@ def connect(
             address = world.choose_coordinator(os.environ, timeout)
             given = dataclasses.replace(given, coordinator=address)
         job = launchers.find(given, os.environ)
-        if job is None and platforms.may_use_tpu():
+        if job is None and platforms.may_be_tpu_pod():
             _connect_tpu_pod(timeout)
         with hosts.connect(job, timeout, watchdog_seconds, (TrainingInterruptedError,)):
             yield None
@@ -74,7 +74,7 @@ def ask_launcher_for_mpi(engine: str) -> None:
 
 
 def _connect_tpu_pod(timeout: float) -> None:
-    """Lets JAX find the hosts of a Cloud TPU pod. A single TPU host needs no connection."""
+    """Lets JAX find the hosts of a Cloud TPU pod. It may find that there is only one."""
     jax.config.update("jax_enable_preemption_service", False)  # The trainer handles SIGTERM.
     try:
         jax.distributed.initialize(initialization_timeout=int(timeout))

@@ -330,8 +330,10 @@ def connect(
 
     world = World(MPI.COMM_WORLD, environment.get("OMPI_MCA_mpi_ft_enable") == "1")
     try:
-        views = world.all_gather(gpus.view(environment))
-        gpus.claim([gpus.View(*view) for view in views], world.rank, devices)
+        own = gpus.view(environment)
+        gpus.claim([gpus.View(*view) for view in world.all_gather(own)], world.rank, devices)
+        used = world.all_gather(gpus.claimed(own))
+        gpus.share_memory([gpus.View(*view) for view in used], world.rank)
         yield world
     except BaseException as error:
         code = exit_code(error)

@@ -4,6 +4,7 @@ libtpu may be installed only to compile for TPUs. It would then query a cloud me
 startup, and wait a long time for an answer.
 """
 
+import contextlib
 import importlib.metadata
 import importlib.util
 import os
@@ -70,6 +71,37 @@ def may_use_tpu() -> bool:
     return (
         "tpu" in allowed and "libtpu" in _installed() and _has_tpu(os.environ, pathlib.Path("/dev"))
     )
+
+
+def may_be_tpu_pod() -> bool:
+    """Returns whether this machine has a TPU that may be connected to those of other hosts."""
+    return may_use_tpu() and not is_single_tpu_host(os.environ)
+
+
+def is_single_tpu_host(environment: Mapping[str, str]) -> bool:
+    """Returns whether the environment variables describe a TPU with only one host.
+
+    Kaggle, Colab and GKE describe their TPUs in this way. A Cloud TPU VM does not, so the result is
+    False there, and JAX asks the metadata server.
+
+    >>> is_single_tpu_host({"TPU_PROCESS_ADDRESSES": "local"})
+    True
+    >>> is_single_tpu_host({"TPU_WORKER_HOSTNAMES": "a", "MEGASCALE_NUM_SLICES": "2"})
+    False
+    """
+    slices = environment.get("MEGASCALE_NUM_SLICES")
+    if slices != "1" and (slices or environment.get("MEGASCALE_COORDINATOR_ADDRESS")):
+        return False
+    # The sources are in JAX's order of precedence.
+    hosts = environment.get("TPU_PROCESS_ADDRESSES") or environment.get("TPU_WORKER_HOSTNAMES")
+    if path := environment.get("TPU_PROCESS_ADDRESSES_PATH"):
+        with contextlib.suppress(OSError):
+            hosts = pathlib.Path(path).read_text().strip() or hosts
+    if hosts:
+        return len(hosts.replace(",", " ").split()) <= 1
+    if bounds := environment.get("TPU_PROCESS_BOUNDS") or environment.get("TPU_HOST_BOUNDS"):
+        return set(bounds.split(",")) == {"1"}
+    return environment.get("TPU_ACCELERATOR_TYPE", "").endswith(("-1", "-4"))
 
 
 def _has_tpu(environment: Mapping[str, str], devices: pathlib.Path) -> bool:

@@ -1,11 +1,13 @@
 """`jaxdec.initialize` in one process, the warning without it, and TPU pods with JAX mocked."""
 
+import os
 import signal
 import sys
 from unittest import mock
 
 import jax
 import pytest
+from jaxlib import xla_client
 
 import jaxdec
 from jaxdec.distributed import gpus, launchers, script, startup
@@ -77,6 +79,40 @@ def test_a_tpu_host_can_run_alone_or_on_its_cpu(detect):
     detect.assert_not_called()
 
 
+@pytest.mark.parametrize(
+    ("variables", "connects"),
+    [
+        ("TPU_PROCESS_ADDRESSES=local TPU_WORKER_HOSTNAMES=localhost", False),  # Kaggle
+        ("TPU_WORKER_HOSTNAMES=localhost", False),
+        ("TPU_WORKER_HOSTNAMES=job-0.job JOB_COMPLETION_INDEX=0", False),  # GKE
+        ("TPU_PROCESS_ADDRESSES=a:8471 MEGASCALE_NUM_SLICES=1", False),
+        ("TPU_HOST_BOUNDS=1,1,1", False),
+        ("TPU_ACCELERATOR_TYPE=v5e-1", False),
+        ("TPU_ACCELERATOR_TYPE=v5litepod-16", True),
+        ("TPU_HOST_BOUNDS=2,2,1", True),
+        ("TPU_PROCESS_ADDRESSES=a:8471,b:8471", True),
+        ("TPU_WORKER_HOSTNAMES=a TPU_PROCESS_ADDRESSES_PATH=two_hosts", True),
+        ("TPU_WORKER_HOSTNAMES=a MEGASCALE_NUM_SLICES=2", True),
+        ("TPU_WORKER_HOSTNAMES=a MEGASCALE_COORDINATOR_ADDRESS=b", True),
+        ("TPU_NAME=pod", True),  # Only the metadata server knows the hosts.
+    ],
+)
+def test_only_a_tpu_pod_connects(variables, connects, detect, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "two_hosts").write_text("a:8471,b:8471\n")
+    with mock.patch.dict(os.environ, [each.split("=") for each in variables.split()], clear=True):
+        _connect()
+        launchers.check_kubernetes(os.environ)
+    assert detect.called == connects
+
+
+def test_initialize_changes_nothing_on_a_single_tpu_host(detect, monkeypatch):
+    monkeypatch.setenv("TPU_PROCESS_ADDRESSES", "local")
+    jaxdec.initialize()
+    detect.assert_not_called()
+    assert script._connection is None
+
+
 def test_a_failed_detection_is_an_error_only_on_a_pod(detect, monkeypatch):
     detect.side_effect = ValueError("coordinator_address should be defined.")
     _connect()
@@ -109,3 +145,35 @@ def test_processes_share_out_the_gpus_of_their_host(hosts, visible, limit, share
     views = [gpus.View(host, list(each)) for host, each in zip(hosts, visible, strict=True)]
     assert [gpus.share(views, i, limit) for i in range(len(views))] == shares
     assert ("--gpus-per-task" in (gpus.isolation_warning(views) or "")) == warns
+
+
+@pytest.mark.parametrize(
+    ("hosts", "visible", "variables", "fractions"),
+    [
+        ("aa", ["0", "0"], {}, ["0.375"] * 2),
+        ("aaa", ["01"] * 3, {}, ["0.375", None, "0.375"]),
+        ("aaab", ["0"] * 4, {}, ["0.25"] * 3 + [None]),
+        ("aa", ["01", "1"], {}, ["0.375"] * 2),
+        ("aa", ["01"] * 2, {}, [None] * 2),
+        ("aa", ["01"] * 2, {"JAX_LOCAL_DEVICE_IDS": "1"}, ["0.375"] * 2),
+        ("aa", ["", ""], {}, [None] * 2),
+        ("aa", ["0", "0"], {"XLA_PYTHON_CLIENT_MEM_FRACTION": ".4"}, [".4"] * 2),
+        ("aa", ["0", "0"], {"XLA_CLIENT_MEM_FRACTION": ".4"}, [None] * 2),
+        ("aa", ["0", "0"], {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}, [None] * 2),
+    ],
+)
+def test_processes_on_one_gpu_share_its_memory(hosts, visible, variables, fractions, monkeypatch):
+    views = [gpus.View(host, list(each)) for host, each in zip(hosts, visible, strict=True)]
+    used = []
+    for i, view in enumerate(views):
+        values = {"jax_cuda_visible_devices": "all"}
+        monkeypatch.setattr(jax, "config", mock.Mock(values=values, update=values.__setitem__))
+        with mock.patch.dict(os.environ, variables, clear=True):
+            gpus.claim(views, i)
+        used.append(gpus.claimed(view))
+    for i, fraction in enumerate(fractions):
+        with mock.patch.dict(os.environ, variables, clear=True):
+            gpus.share_memory(used, i)
+            assert os.environ.get(gpus.FRACTION) == fraction
+            options = xla_client.generate_pjrt_gpu_plugin_options()  # Raises on a conflict.
+        assert fraction is None or options["memory_fraction"] == float(fraction)

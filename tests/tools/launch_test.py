@@ -300,3 +300,20 @@ def test_a_wrong_launch_is_one_line(words, message):
     done = runs.call("launch", *words)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
     assert done.stderr.startswith(f"error: {message}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("engine", "fraction"), [("spmd", None), ("host", "0.375")])
+def test_devices_are_cpus_on_a_gpu_host_whose_memory_mpi_ranks_share(engine, fraction, tmp_path):
+    script = tmp_path / "devices.py"
+    script.write_text(
+        "import os, jax\n"
+        "fraction = os.environ.get('XLA_PYTHON_CLIENT_MEM_FRACTION')\n"
+        "print(f'found {jax.default_backend()} {jax.local_device_count()} {fraction}')"
+    )
+    gpu = {"JAX_PLATFORMS": "cuda", "JAX_PLATFORM_NAME": "gpu", "CUDA_VISIBLE_DEVICES": "0"}
+    launch = [sys.executable, "-m", "jaxdec", "launch", "--processes=2", "--devices=3"]
+    printed = subprocess.check_output(
+        [*launch, f"--engine={engine}", script], env=os.environ | gpu, text=True, timeout=runs.HANGS
+    )
+    assert printed.count(f"found cpu 3 {fraction}") == 2

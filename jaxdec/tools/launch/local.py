@@ -25,7 +25,8 @@ class Launcher:
     Args:
       command: The program that each process runs.
       processes: The number of processes.
-      devices: CPU devices per process. None leaves that to the environment.
+      devices: CPU devices per process, which replace any accelerators. None leaves the choice of
+        devices to the environment.
       grace: Seconds from SIGTERM to SIGKILL for processes that outlive a failed one.
       variables: Further environment variables.
     """
@@ -156,8 +157,12 @@ def _on_stop_signals(stop: Callable[[], None]) -> None:
 
 
 def _environment(processes: int, devices: int | None) -> dict[str, str]:
-    cpus = {} if devices is None else {"JAX_NUM_CPU_DEVICES": str(devices)}
-    return os.environ | cpus | {launchers.PROCESSES: str(processes), "PYTHONUNBUFFERED": "1"}
+    environment = os.environ | {launchers.PROCESSES: str(processes), "PYTHONUNBUFFERED": "1"}
+    if devices is not None:
+        # JAX would otherwise prefer an accelerator, and leave the CPU devices unused.
+        environment |= {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
+        environment.pop("JAX_PLATFORM_NAME", None)  # The older way to select a platform.
+    return environment
 
 
 def _exit_code(returncode: int) -> int:
