@@ -5,6 +5,7 @@ import functools
 import shutil
 import tempfile
 import threading
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -67,6 +68,20 @@ class _Manager(ocp.CheckpointManager):
     needed because Orbax has no public hook for failures.
     """
 
+    @staticmethod
+    def check_hook() -> None:
+        """Warns in a multi-process run if Orbax lacks the private method that is overridden."""
+        if not hasattr(ocp.CheckpointManager, "_wait_for_checkpointers") and (
+            jax.process_count() > 1
+        ):
+            warnings.warn(
+                f"orbax-checkpoint {ocp.__version__} has no CheckpointManager."
+                "_wait_for_checkpointers, so a failed checkpoint write will hang all processes for "
+                "twenty minutes; install a version that jaxdec's requirements allow",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+
     def _wait_for_checkpointers(self) -> None:
         try:
             super()._wait_for_checkpointers()
@@ -99,6 +114,8 @@ class Checkpoints:
         self._summing: threading.Thread | None = None
         self._cancelled = threading.Event()
         self._has_saved = False
+        if not read_only:
+            _Manager.check_hook()
         options = (
             ocp.CheckpointManagerOptions(read_only=True, create=False, save_interval_steps=0)
             if read_only

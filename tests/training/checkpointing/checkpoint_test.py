@@ -9,11 +9,13 @@ import signal
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import orbax.checkpoint as ocp
 import pytest
 from jax.sharding import PartitionSpec
 
@@ -21,7 +23,7 @@ from configs import quickstart
 from jaxdec.errors import CheckpointError, ConfigError, TrainingInterruptedError
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing import restore
+from jaxdec.training.checkpointing import checkpoint, restore
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.state import TrainState
@@ -328,3 +330,24 @@ def test_a_partly_copied_checkpoint_is_named(unsummarized):
     (unsummarized / "checkpoints" / "60" / "state" / "_METADATA").unlink()
     with pytest.raises(CheckpointError, match="is damaged: state/_METADATA"):
         train_and_evaluate(_config(mode="evaluate"), unsummarized)
+
+
+def test_orbax_calls_the_private_method_that_reports_a_failed_write(tmp_path, monkeypatch):
+    fails = mock.Mock(side_effect=OSError("disk full"))
+    monkeypatch.setattr(ocp.CheckpointManager, "_wait_for_checkpointers", fails)
+    monkeypatch.setattr(checkpoint, "jax", mock.Mock(wraps=jax, process_count=lambda: 2))
+    monkeypatch.setattr(checkpoint.hosts, "abort", abort := mock.Mock())
+    checkpoints = Checkpoints(tmp_path)
+    checkpoints.save(1, TrainState(jnp.int32(1), {"w": jnp.ones((2, 3))}, {}, {}), [])
+    with pytest.raises(CheckpointError, match="disk full"):
+        checkpoints.wait()
+    checkpoints._manager._checkpointer.close()
+    assert "could not write a checkpoint" in abort.call_args.args[0]
+
+
+def test_several_processes_warn_if_orbax_lacks_that_method(tmp_path, monkeypatch):
+    monkeypatch.delattr(ocp.CheckpointManager, "_wait_for_checkpointers")
+    Checkpoints(tmp_path).close()  # A warning would be an error here.
+    monkeypatch.setattr(checkpoint, "jax", mock.Mock(wraps=jax, process_count=lambda: 2))
+    with pytest.warns(RuntimeWarning, match="failed checkpoint write will hang"):
+        Checkpoints(tmp_path).close()
