@@ -1,27 +1,37 @@
-"""Replay an asynchronous run, and check that it reproduces the recorded models bitwise.
+"""Replay an asynchronous run, and check that it reproduces the recorded models.
 
-Run: jaxdec replay TRACE, where TRACE is a trace_*.npz file in a workdir, which records the order of
-each worker's gradient updates and pairwise averages. The exit code is 1 if the models differ.
+Run: jaxdec replay TRACE [--tolerance=0.002], where TRACE is a trace_*.npz file in a workdir, which
+records the order of each worker's gradient updates and pairwise averages.
+
+The models must be bitwise equal, unless the run used a GPU without config.deterministic, or other
+hardware, or another version of JAX. Then their relative difference from the workdir's checkpoints
+must be within the tolerance. The exit code is 1 if the models differ.
 """
 
+import contextlib
+import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 from rich.progress import track
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous import build, shardings
 from jaxdec.engines.asynchronous.replica import Event, ModelCopy, Replica, Snapshot
-from jaxdec.engines.asynchronous.trace import Mark, Trace, config_of, digest, load
+from jaxdec.engines.asynchronous.trace import Mark, Trace, config_of, digest, load, this_machine
 from jaxdec.engines.node import Model, make_gradient_fn, stacked
-from jaxdec.errors import ConfigError
+from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
-from jaxdec.training.checkpointing import frozen, restore
+from jaxdec.training.checkpointing import frozen, migration, restore, stored
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.tasks.task import announce_stored_code
+
+TOLERANCE = 2e-3  # The default for the relative difference between two models.
 
 
 class Replay:
@@ -143,6 +153,19 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
     Raises:
       ValueError: If the traces are incomplete.
     """
+    return next(filter(None, (_mismatches(*each) for each in _replayed(run, legs))), [])
+
+
+def _mismatches(mark: Mark, models: Sequence[Model]) -> list[str]:
+    return [
+        f"at step {mark.step}: the model of worker {worker} differs from the recorded one"
+        for worker, model in enumerate(models)
+        if digest(model) != mark.hashes[worker]
+    ]
+
+
+def _replayed(run: Run, legs: Sequence[Trace]) -> Iterator[tuple[Mark, list[Model]]]:
+    """Replays a run, and yields each record of checksums with the workers' models at that point."""
     for leg in legs:
         if len(leg.gradients) != run.config.nodes:
             raise ValueError(
@@ -178,15 +201,8 @@ def differences(run: Run, legs: Sequence[Trace]) -> list[str]:
         replay = Replay(replicas, leg.events, gradient)
         for mark in track(marks_of(leg, end), f"from step {leg.start}", transient=True):
             replay.until([_end(events, mark.cut) for events in leg.events])
-            found = [
-                f"at step {mark.step}: the model of worker {worker} differs from the recorded one"
-                for worker, replica in enumerate(replicas)
-                if digest(replica.model) != mark.hashes[worker]
-            ]
-            if found:
-                return found
+            yield mark, [replica.model for replica in replicas]
         state = stacked([replica.model for replica in replicas], leg.marks[-1].step)
-    return []
 
 
 def _end(events: Sequence[Event], cut: int) -> int:
@@ -199,33 +215,117 @@ def _end(events: Sequence[Event], cut: int) -> int:
     )
 
 
-def main(argv: Sequence[str]) -> int:
-    """Replays an asynchronous run to the end of the event log `argv[1]`, and returns an exit code.
+def _why_inexact(leg: Trace) -> str | None:
+    """Returns why a correct replay of `leg` may round differently, or None if it must be exact."""
+    recorded, here = leg.machine, this_machine()
+    if recorded is None:
+        return "the trace does not say which hardware recorded it"
+    if recorded != here:
+        return (
+            f"the run was recorded on {recorded.device} with JAX {recorded.jax}, and replayed on "
+            f"{here.device} with JAX {here.jax}"
+        )
+    if recorded.platform == "gpu" and not _is_deterministic(leg):
+        return "the run was recorded on a GPU without config.deterministic=True"
+    return None
 
-    The code is 0 if the replayed models equal the recorded ones, 1 if not, and 2 on bad input.
+
+def _is_deterministic(leg: Trace) -> bool:
+    return bool(leg.config.get("deterministic"))  # Earlier versions do not have the field.
+
+
+def _relative_difference(run: Run, models: Sequence[Model], saved: stored.StoredState) -> float:
+    """Returns the largest ‖replayed − saved‖ / ‖saved‖ of a worker's parameters or statistics.
+
+    Each norm covers all arrays, because an array that is nearly zero may hold only rounding errors.
     """
-    console = screen()
-    if len(argv) != 2 or "--help" in argv:
-        console.print(str(__doc__))
+    like, found = run.abstract_state(), [0.0]
+    arrays = saved.arrays(like)
+    for worker, model in enumerate(models):
+        for part in ({"params": model.params}, {"statistics": model.statistics}):
+            error = size = 0.0
+            for name, x in migration.named_leaves(part).items():
+                if jnp.issubdtype(x.dtype, jnp.floating):
+                    y = np.asarray(saved.node(arrays[name], worker), np.float64)
+                    error += np.sum(np.square(np.asarray(x, np.float64) - y))
+                    size += np.sum(np.square(y))
+            found.append(math.sqrt(error / size if size else error))
+    return float(np.max(found))  # Unlike `max`, this keeps a NaN.
+
+
+def _check(run: Run, legs: Sequence[Trace], workdir: storage.Path, tolerance: float) -> int:
+    """Replays a run, prints how well it agrees with the recorded one, and returns an exit code."""
+    reason = next(filter(None, map(_why_inexact, legs)), None)
+    stops_early = reason is None and all(map(_is_deterministic, legs))
+    found: list[str] = []
+    measured: dict[int, float] = {}  # by step
+    for mark, models in _replayed(run, legs):
+        found = found or _mismatches(mark, models)
+        if found and stops_early:
+            print(*found, sep="\n")
+            return 1
+        if found and mark.step not in measured and mark.step in stored.steps(workdir):
+            saved = stored.StoredState(workdir, mark.step)
+            measured[mark.step] = _relative_difference(run, models, saved)
+    gradients = sum(event.kind == "apply" for leg in legs for own in leg.events for event in own)
+    size = f"{len(legs[-1].gradients)} workers, {gradients} gradients"
+    if not found:
+        print(f"bitwise equal: {size}")
+        return 0
+    if not measured:
+        print(*found, f"{workdir} has no checkpoint from that step on to compare with", sep="\n")
+        return 1
+    largest = np.max(list(measured.values()))
+    difference = (
+        f"the largest relative difference from the checkpoints up to step {max(measured)} is "
+        f"{largest:.2g}"
+    )
+    if reason is None:
+        print(*found, f"{difference}, but on this hardware the replay must be exact", sep="\n")
+        return 1
+    print(f"note: the checksums differ, which is expected because {reason}")
+    if largest <= tolerance:
+        print(f"equal within a tolerance of {tolerance:g}: {size}; {difference}")
+        return 0
+    print(
+        f"the models differ: {difference}, above --tolerance={tolerance:g}; rounding errors grow "
+        "in long or low-precision runs, so replay a shorter run or raise the tolerance"
+    )
+    return 1
+
+
+def _tolerance(flags: Sequence[str]) -> float:
+    """Returns the value of the last of `flags`, which have the form --tolerance=X."""
+    text = flags[-1].removeprefix("--tolerance=") if flags else TOLERANCE
+    with contextlib.suppress(ValueError):
+        if 0 <= float(text) < math.inf:
+            return float(text)
+    raise ValueError(f"--tolerance={text} is not a non-negative number; use one such as 0.01")
+
+
+def main(argv: Sequence[str]) -> int:
+    """Replays an asynchronous run to the end of the event log in `argv`, and returns an exit code.
+
+    The code is 0 if the replayed models agree with the recorded ones, 1 if not, and 2 on bad input.
+    """
+    flags = [each for each in argv[1:] if each.startswith("--tolerance=")]
+    paths = [each for each in argv[1:] if each not in flags]
+    if len(paths) != 1 or "--help" in argv:
+        screen().print(str(__doc__), markup=False)
         return 0 if "--help" in argv else 2
     try:
-        path = storage.path(argv[1], "TRACE")
+        tolerance = _tolerance(flags)
+        path = storage.path(paths[0], "TRACE")
         last = load(path)
         legs = [load(leg) for leg in sorted(path.parent.glob("trace_*.npz")) if leg < path]
         legs.append(last)
         config = config_of(last)
         announce_stored_code(config, path)
         run = frozen.restored(build_run(config), path.parent)
-        found = differences(run, legs)
-    except (ValueError, ConfigError) as error:
+        return _check(run, legs, path.parent, tolerance)
+    except (ValueError, ConfigError, CheckpointError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    gradients = sum(event.kind == "apply" for leg in legs for own in leg.events for event in own)
-    if found:
-        print(*found, sep="\n")
-        return 1
-    print(f"bitwise equal: {len(last.gradients)} workers, {gradients} gradients")
-    return 0
 
 
 def start() -> int:

@@ -1,10 +1,15 @@
-"""The event log (trace) of an asynchronous run, from which `jaxdec replay` repeats it bitwise."""
+"""The event log (trace) of an asynchronous run, from which `jaxdec replay` repeats it."""
 
+import contextlib
 import dataclasses
+import functools
 import hashlib
 import io
 import json
 import os
+import pathlib
+import platform
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,6 +21,29 @@ from jaxdec import storage
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.node import Model
 from jaxdec.training.configuration import serialization
+
+
+@dataclasses.dataclass(frozen=True)
+class Machine:
+    """The hardware and the compiler, which determine how a computation rounds."""
+
+    platform: str  # "cpu", "gpu" or "tpu".
+    device: str  # The model of the accelerator or processor.
+    jax: str  # The version of JAX.
+
+
+@functools.cache
+def this_machine() -> Machine:
+    """Describes the default device of this process."""
+    device = jax.local_devices()[0]
+    kind = device.device_kind
+    if device.platform == "cpu":
+        kind = platform.machine()
+        with contextlib.suppress(OSError):
+            text = pathlib.Path("/proc/cpuinfo").read_text()
+            if found := re.search(r"(?:model name|CPU part)\s*: (.+)", text):
+                kind = found[1]
+    return Machine(device.platform, kind, jax.__version__)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,6 +68,7 @@ class Trace:
       events: The events of each worker.
       marks: The hashes of the workers' models at each checkpoint, in order.
       lost: The workers that died or stopped responding. Their last events are unknown.
+      machine: Where the segment was recorded. None for the traces of earlier jaxdec versions.
     """
 
     config: dict[str, Any]
@@ -48,6 +77,7 @@ class Trace:
     events: Sequence[Events]
     marks: list[Mark]
     lost: list[int]
+    machine: Machine | None = dataclasses.field(default_factory=this_machine)
 
     def save(self, folder: storage.Path) -> None:
         """Writes this event log atomically to `folder`/trace_N.npz, where N is its first step."""
@@ -57,6 +87,7 @@ class Trace:
             "taken": self.gradients,
             "marks": [dataclasses.astuple(mark) for mark in self.marks],
             "lost": self.lost,
+            "machine": self.machine and dataclasses.astuple(self.machine),
         }
         columns: Any = {
             f"{name}_{worker}": np.asarray(column)
@@ -85,7 +116,10 @@ def load(path: str | os.PathLike[str]) -> Trace:
                 for worker in range(len(head["taken"]))
             ]
             marks = [Mark(*mark) for mark in head["marks"]]
-            return Trace(head["config"], head["start"], head["taken"], events, marks, head["lost"])
+            machine = Machine(*head["machine"]) if head.get("machine") else None
+            return Trace(
+                head["config"], head["start"], head["taken"], events, marks, head["lost"], machine
+            )
     except Exception as error:  # zipfile and NumPy raise many different types.
         reason = " ".join(str(error).split())
         raise ValueError(
