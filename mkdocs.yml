@@ -73,6 +73,7 @@ nav:
       - Local steps for slow links: slow-links.md
       - Asynchronous workers and slow links: asynchronous.md
       - Checking overlap: overlap.md
+      - Optimizations: passes.md
       - Predicting the speed-up: pays.md
   - Reference:
       - API: api.md

@@ -27,7 +27,7 @@ COMMANDS = {
     "launch": Command(
         "jaxdec.tools.launch.command", "main", "start several processes, or print a job file"
     ),
-    "check": Command("jaxdec.tools.check", "start", "test the links between the hosts of a job"),
+    "check": Command("jaxdec.tools.check", "start", "test a config on this machine or cluster"),
     "sweep": Command("jaxdec.tools.sweep", "main", "run a config's hyperparameter sweep"),
     "compare": Command("jaxdec.tools.compare.command", "main", "tabulate and plot existing runs"),
     "audit": Command(

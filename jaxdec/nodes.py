@@ -6,7 +6,7 @@ A per-node function is written for a single node, so its arrays have no node axi
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import jax
@@ -15,7 +15,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdec._typing import PyTree
 from jaxdec.gossip.wire import sum_dtype
-from jaxdec.xla import device_order, replicated
+from jaxdec.xla import cudnn, device_order, passes, replicated
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.per_node import Simulated
 
@@ -30,6 +30,7 @@ def simulate(
     donate_argnums: int | Sequence[int] = 0,
     vmapped: bool | None = None,
     compiler_options: dict[str, Any] | None = None,
+    disable_passes: str | Collection[str] = (),
 ) -> Simulated:
     """Compiles a per-node function to run all nodes on one device.
 
@@ -48,7 +49,8 @@ def simulate(
       vmapped: If True, the whole function runs under `jax.vmap`. If False, local computation runs
         node by node, on one thread per core. The rest of `f`, typically gossip and the optimizer,
         is still vmapped. None chooses the mode that is expected to be faster.
-      compiler_options: XLA options, used if the whole function is vmapped.
+      compiler_options: XLA options. On CPUs, they apply only if the whole function is vmapped.
+      disable_passes: The names of optimizations to turn off, or "all".
 
     Returns:
       A compiled function that takes and returns arrays stacked over nodes.
@@ -60,7 +62,9 @@ def simulate(
       >>> deviation(jnp.array([1.0, 3.0]))
       Array([-1.,  1.], dtype=float32)
     """
-    return Simulated(f, in_axes, out_axes, donate_argnums, vmapped, compiler_options)
+    cudnn.register_rules()
+    disabled = passes.parse(disable_passes)
+    return Simulated(f, in_axes, out_axes, donate_argnums, vmapped, compiler_options, disabled)
 
 
 def on_mesh(
@@ -72,6 +76,7 @@ def on_mesh(
     donate_argnums: int | Sequence[int] = 0,
     out_shardings: PyTree = None,
     compiler_options: dict[str, Any] | None = None,
+    disable_passes: str | Collection[str] = (),
 ) -> Lifted:
     """Compiles a per-node function to run each node on its own device or group of devices.
 
@@ -91,6 +96,7 @@ def on_mesh(
       donate_argnums: The arguments to donate, by default the first.
       out_shardings: The shardings of the stacked results. By default the compiler chooses them.
       compiler_options: XLA options, such as those from `jaxdec.xla.compiler.options`.
+      disable_passes: The names of optimizations to turn off, or "all".
 
     Returns:
       A compiled function that takes and returns arrays stacked over nodes.
@@ -107,6 +113,7 @@ def on_mesh(
       >>> int(total(shard(jnp.ones(n), mesh))) == n
       True
     """
+    cudnn.register_rules()
     manual = _manual_axes(mesh)
     spec = functools.partial(_axis_spec, manual=manual)
     in_axes, out_axes = (
@@ -133,7 +140,7 @@ def on_mesh(
         )(*args)
 
     return Lifted(
-        lifted, donate_argnums, out_shardings=out_shardings, compiler_options=compiler_options
+        lifted, donate_argnums, out_shardings, compiler_options, passes.parse(disable_passes)
     )
 
 

@@ -79,7 +79,7 @@ def test_phase_is_static(lift):
     lifted = execution_modes.lift(f, lift, 2)
     for phase in (1, 2, 1, 2):
         np.testing.assert_array_equal(lifted(np.ones(2, np.float32), phase=phase), phase)
-    assert seen == [1, 2]
+    assert seen == [1, 2, 2]  # One trace finds out how `phase` is used.
 
 
 def test_randomness_is_the_same_in_both_execution_modes():

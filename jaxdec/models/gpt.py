@@ -269,7 +269,8 @@ class Block(nnx.Module):
         batch, length, width = x_BxTxD.shape
         # Columns are grouped by key-value head, as (queries..., key, value), so that tensor
         # parallelism can shard them.
-        qkv = self.qkv(x_BxTxD).reshape(batch, length, self.kv_heads, -1, width // self.heads)
+        qkv = self.qkv(x_BxTxD).astype(self.dtype)  # A LoRA adapter may return float32.
+        qkv = qkv.reshape(batch, length, self.kv_heads, -1, width // self.heads)
         group = self.heads // self.kv_heads
         q, k, v = (
             x.reshape(batch, length, -1, width // self.heads)

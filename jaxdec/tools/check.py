@@ -1,12 +1,12 @@
-"""Test the links that a config needs: jaxdec check --config=NAME [--config.FIELD=VALUE].
+"""Test whether this machine trains a config correctly: jaxdec check --config=NAME.
 
-Launch the check in the same way as you would launch training, for example: jaxdec launch
+Launch the check with the same flags and in the same way as training, for example: jaxdec launch
 --processes=2 --devices=4 check --config=quickstart
 
 It runs every `ppermute` that the topology's gossip uses and an all-reduce, checks their results
 against NumPy, and times them. Then it times each link between two processes, and training steps
-with and without gossip. It writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and
-2 if the config cannot run.
+with and without gossip, and compares a few steps with and without jaxdec's optimization passes. It
+writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and 2 if the config cannot run.
 
 --sizes=64,1024,16384,65536 lists the message sizes in KiB. --repeats=10 sets the number of timings
 per size, of which the fastest is used. --steps=20 sets the number of training steps to time.
@@ -15,6 +15,9 @@ per size, of which the fastest is used. --steps=20 sets the number of training s
 
 import dataclasses
 import functools
+import importlib.metadata
+import os
+import platform
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -23,21 +26,29 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from absl import flags
+from flax.traverse_util import flatten_dict
 from jax.experimental import multihost_utils
 from jax.sharding import AxisType, Mesh
 from ml_collections import ConfigDict
+from rich.console import Console
 from rich.table import Table
 
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
-from jaxdec.tools import command
+from jaxdec.tools import check_steps, command
 from jaxdec.training import build as runs
 from jaxdec.training import consistency
+from jaxdec.training.configuration import serialization
+from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting.console import screen
 from jaxdec.xla import compiler
 
 Exchange = Callable[[jax.Array], jax.Array]
+PACKAGES = (
+    *("jaxdec", "jax", "jaxlib", "jax-cuda12-plugin", "jax-cuda13-plugin", "libtpu"),
+    *("flax", "optax", "orbax-checkpoint", "numpy"),
+)
 
 
 def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
@@ -147,23 +158,48 @@ class Check:
         return self._slowest(min(times))
 
     def step(self, run: runs.Run, steps: int) -> float:
-        """Returns the median training step time of the slowest process, in seconds."""
-        state, train_step, batches = run.initial_state(), run.train_step(), run.batches()
-        times: list[float] = []
-        for t in range(len(run.phases) + steps):
-            batch = run.placement.put_batch(next(batches))
-            start = time.perf_counter()
-            state, metrics = train_step(state, batch, phase=run.phases[t % len(run.phases)])
-            jax.block_until_ready((state, metrics))
-            times.append(time.perf_counter() - start)
+        """Returns the training step time of the slowest process, in seconds."""
+        seconds, metrics = check_steps.time_steps(run, steps)
         norms = run.placement.fetch(metrics["train/gradient_norm_nodes"])
         bad = np.flatnonzero(~np.isfinite(norms))
         if len(bad):
             self.problems.append(
-                f"after {len(times)} steps on {run.topology.name} the gradient of node "
-                f"{', '.join(map(str, bad))} is not finite"
+                f"after {check_steps.timed_steps(run, steps)} steps on {run.topology.name} the "
+                f"gradient of node {', '.join(map(str, bad))} is not finite"
             )
-        return self._slowest(float(np.median(times[len(run.phases) :])))
+        return self._slowest(seconds)
+
+    def gossip_cost(self, run: runs.Run, steps: int) -> str:
+        """Returns lines that say how much time gossip adds to a step, and how much is hidden."""
+        with_gossip = self.step(run, steps)
+        if run.placement.mesh is None or not run.settings.algorithm.gossips:
+            return f"a step takes {1e3 * with_gossip:.2f} ms"
+        isolated = runs.build(_isolated(run.config))
+        without = self.step(isolated, steps)
+        update, bare = (self._slowest(check_steps.time_updates(x, steps)) for x in (run, isolated))
+        return (
+            f"a step takes {1e3 * with_gossip:.2f} ms, and {1e3 * without:.2f} ms without gossip: "
+            f"gossip costs {1e3 * (with_gossip - without):.2f} ms\n"
+            + check_steps.hidden_share(with_gossip - without, update - bare)
+        )
+
+    def passes(self, run: runs.Run) -> str:
+        """Compares steps with and without the optimization passes, and returns a line to print."""
+        try:
+            difference = check_steps.difference_without_passes(run)
+        except jax.errors.JaxRuntimeError as error:
+            if "RESOURCE_EXHAUSTED" not in str(error):
+                raise
+            return "not compared, because the step does not fit in memory; try a smaller model"
+        if not difference <= check_steps.TOLERANCE:
+            self.problems.append(
+                "the optimization passes change the results, or these are not finite; train with "
+                "--config.disable_passes=all, and report this output as a bug if that helps"
+            )
+        return (
+            f"{check_steps.COMPARED_STEPS} steps with and without optimization passes differ by "
+            f"{difference:.1e} (relative; the limit is {check_steps.TOLERANCE})"
+        )
 
     def _slowest(self, seconds: float) -> float:
         if jax.process_count() == 1:
@@ -172,7 +208,7 @@ class Check:
 
 
 def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, slow: float) -> int:
-    """Tests the links that `config` uses, prints the results, and returns the exit code.
+    """Tests `config` on this job's devices, prints the results, and returns the exit code.
 
     Args:
       config: The config of the planned run.
@@ -187,21 +223,61 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
             f"config.engine={config.engine!r} does not use the JAX collectives that jaxdec check "
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"
         )
-    config.lift = "mesh"
-    config.steps = max(config.steps, steps + config.max_executables)
-    run = consistency.build_alike(config)
-    config = run.config
-    mesh = run.placement.mesh
+    run = consistency.build_alike(_with_enough_steps(config, steps))
+    for line in _description(run, config):
+        console.print(line, soft_wrap=True)
+    checks = Check(run.placement, sizes, repeats)
+    if run.placement.mesh is None:
+        console.print("one device simulates all nodes, so there are no links to test")
+    else:
+        checks.problems += _check_links(run, sizes, repeats, slow, console)
+    console.print("measuring training steps", style="dim")
+    console.print(checks.gossip_cost(run, steps), soft_wrap=True)
+    console.print("comparing steps with and without optimization passes", style="dim")
+    console.print(checks.passes(run), soft_wrap=True)
+    for problem in checks.problems:
+        console.print(f"not healthy: {problem}", style="bold red", soft_wrap=True)
+    if not checks.problems:
+        console.print("healthy", style="bold green")
+    return 1 if checks.problems else 0
+
+
+def _with_enough_steps(config: ConfigDict, steps: int) -> ConfigDict:
+    """Returns a copy of `config` that has batches for `steps` steps and two periods."""
+    config = config.copy_and_resolve_references()
+    period = config.max_executables * (config.local_steps or 1)
+    config.steps = max(config.steps, steps + 2 * period)
+    return config
+
+
+def _description(run: runs.Run, config: ConfigDict) -> Iterator[str]:
+    """Yields the lines that describe the machine, its software and the config."""
+    yield (
+        f"{run.topology.name}: {run.settings.nodes} nodes on {jax.process_count()} processes × "
+        f"{jax.local_device_count()} {jax.devices()[0].device_kind}"
+    )
+    installed = {each.name: each.version for each in importlib.metadata.distributions()}
+    versions = ", ".join(f"{name} {installed[name]}" for name in PACKAGES if name in installed)
+    yield f"Python {platform.python_version()} on {platform.platform()}; {versions}"
+    backend = " ".join(jax.devices()[0].client.platform_version.split())
+    yield f"backend: {backend}; XLA_FLAGS={os.environ.get('XLA_FLAGS', '')}"
+    ours, defaults = (
+        flatten_dict(serialization.fields_of(each), sep=".") for each in (config, default_config())
+    )
+    changed = (name for name in ours if ours[name] != defaults.get(name) and name != "task.source")
+    yield "config: " + " ".join(f"{name}={ours[name]}" for name in changed)
+
+
+def _check_links(
+    run: runs.Run, sizes: Sequence[int], repeats: int, slow: float, console: Console
+) -> list[str]:
+    """Verifies and times the run's collectives, prints a table, and returns any problems."""
+    config, mesh = run.config, run.placement.mesh
     assert mesh is not None
     # The run's own device order. All devices of a node exchange with their counterparts.
     by_node = mesh.devices.reshape(config.nodes, -1)
     flat = Placement(config.nodes, Mesh(by_node, ("node", "data"), (AxisType.Auto,) * 2))
     process_of = [device.process_index for device in by_node[:, 0]]
-    devices = jax.devices()
-    console.print(
-        f"{run.topology.name}: {config.nodes} nodes on {jax.process_count()} processes × "
-        f"{jax.local_device_count()} {devices[0].device_kind}, jax {jax.__version__}"
-    )
     table = Table(title="pod check", title_justify="left")
     table.add_column("collective")
     table.add_column("nodes", justify="right")
@@ -244,21 +320,8 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
         lambda x: np.broadcast_to(x.mean(axis=0), x.shape),
     )
     row("all-reduce", config.nodes, seconds)
-    console.print("measuring training steps", style="dim")
-    with_gossip = checks.step(run, steps)
-    without = checks.step(runs.build(_isolated(config)), steps)
-    checks.problems += slow_links(speed, slow)
-
     console.print(table)
-    console.print(
-        f"a step takes {1e3 * with_gossip:.2f} ms, and {1e3 * without:.2f} ms without gossip: "
-        f"gossip costs {1e3 * (with_gossip - without):.2f} ms"
-    )
-    for problem in checks.problems:
-        console.print(f"not healthy: {problem}", style="bold red", soft_wrap=True)
-    if not checks.problems:
-        console.print("healthy", style="bold green")
-    return 1 if checks.problems else 0
+    return [*checks.problems, *slow_links(speed, slow)]
 
 
 def _isolated(config: ConfigDict) -> ConfigDict:

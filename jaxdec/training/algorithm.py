@@ -25,8 +25,7 @@ from jaxdec.topology import isolated
 from jaxdec.training.configuration import factories
 from jaxdec.training.optimizer_layout import Layout, layouts
 from jaxdec.training.tasks.objective import WEIGHT, Objective
-from jaxdec.xla.jaxprs import axis_names, inner_of
-from jaxdec.xla.overlap import COLLECTIVES, SUMS
+from jaxdec.xla.jaxprs import SUMS, axis_names, is_collective, walk
 
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
 Optimizer: TypeAlias = (
@@ -356,15 +355,12 @@ def _gossips(tx: optax.GradientTransformation) -> bool:
 
 
 def _collectives(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:
-    for equation in equations:
-        if equation.primitive.name in COLLECTIVES:
-            yield equation
-        yield from _collectives(inner_of(equation))
+    return filter(is_collective, walk(equations))
 
 
 def _bytes(equation: core.JaxprEqn, n: int) -> float:
-    operands: list[Any] = [v.aval for v in equation.invars]
+    operands = [v.aval for v in equation.invars if isinstance(v.aval, jax.core.ShapedArray)]
     size = sum(x.size * x.dtype.itemsize for x in operands)
-    if equation.primitive.name in SUMS:
+    if equation.primitive.name in SUMS | {"pmax", "pmin"}:
         return 2 * (n - 1) / n * size
     return size * len(equation.params.get("perm", range(n))) / n

@@ -112,6 +112,8 @@ def parse(
         graph = _as_topology(fields["topology"])
         fields["topology"] = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
         fields.setdefault("nodes", graph.n)
+    if isinstance(fields.get("disable_passes"), list | tuple | set):
+        fields["disable_passes"] = ",".join(sorted(map(str, fields["disable_passes"])))
     options, own_outer = _parse_outer(outer)
     fields["outer"] = {"delay": delay, "fragments": fragments} | options
     config, own = make_config(optimizer, {"engine": script.default_engine()} | fields)

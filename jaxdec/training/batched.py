@@ -14,6 +14,7 @@ from jaxdec._typing import PyTree
 from jaxdec.data.sources import UserData
 from jaxdec.data.streams import Stream
 from jaxdec.training.build import Run
+from jaxdec.training.communication import deterministic_options
 from jaxdec.training.configuration import factories
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.state import AXES, TrainState
@@ -102,7 +103,12 @@ class BatchedRuns:
             )(state, batch, frozen, phase=phase)
 
         one = nodes.simulate(
-            node_step, (AXES, 0, None, None), (AXES, 0), vmapped=run.settings.vmapped
+            node_step,
+            (AXES, 0, None, None),
+            (AXES, 0),
+            vmapped=run.settings.vmapped,
+            compiler_options=deterministic_options(run.settings, run.placement.platform),
+            disable_passes=run.settings.disable_passes,
         )
 
         def step_all(*arguments: Any, phase: int) -> Any:

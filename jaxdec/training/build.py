@@ -74,7 +74,12 @@ class Run:
     @property
     def mesh_objective(self) -> MeshObjective:
         """The model and loss as a pure function, adapted to inputs that are sharded on a mesh."""
-        return MeshObjective(**vars(self.objective), gathers=self._is_fsdp, specs=self.gossip.specs)
+        return MeshObjective(
+            **vars(self.objective),
+            gathers=self._is_fsdp,
+            specs=self.gossip.specs,
+            disable_passes=self.settings.disable_passes,
+        )
 
     @property
     def model(self) -> Pure:
@@ -126,7 +131,9 @@ class Run:
             overlapped=overlapped,
             extra_args=self.algorithm.extra_args,
         )
-        if hierarchical or self.gossip.parts > 1:
+        if (
+            hierarchical or self.gossip.parts > 1
+        ) and "overlap" not in self.settings.disable_passes:
             step = interleave(step)
         # The output keeps the input's sharding, so the next step does not recompile.
         state = dataclasses.replace(
@@ -581,6 +588,16 @@ def _objective(
 
 
 def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
+    placement = _assign_devices(settings, devices)
+    options = placement.compiler_options
+    if deterministic := communication.deterministic_options(settings, placement.platform):
+        options = deterministic | (options or {})
+    return dataclasses.replace(
+        placement, compiler_options=options, disable_passes=settings.disable_passes
+    )
+
+
+def _assign_devices(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
     if settings.is_one_node and settings.engine == "host" and settings.mesh.devices_per_node > 1:
         sizes = settings.mesh
         if sizes.devices_per_node > jax.local_device_count():

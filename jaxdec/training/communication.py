@@ -75,6 +75,7 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (
         settings.lift == "mesh"
+        and "overlap" not in settings.disable_passes
         and settings.sync is None
         and platform in compiler.PARTS
         and settings.algorithm.name in OVERLAPPING
@@ -99,6 +100,11 @@ def compiler_options(settings: Settings, platform: str = "") -> compiler.Options
             and _is_grouped(settings.topology),
             sharded=mesh.model > 1,
         )
+
+
+def deterministic_options(settings: Settings, platform: str) -> compiler.Options | None:
+    """Returns the XLA options that `config.deterministic` needs on `platform`, if any."""
+    return compiler.IF_DETERMINISTIC.get(platform) if settings.deterministic else None
 
 
 def _max_exchanges(settings: Settings) -> int:

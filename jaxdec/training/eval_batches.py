@@ -11,6 +11,7 @@ from jax.extend import core
 from jaxdec._typing import PyTree
 from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH
 from jaxdec.training.tasks.objective import Objective
+from jaxdec.xla.jaxprs import jaxprs_of
 
 # A test batch exceeds the training microbatch only while its activations stay below this size.
 SMALL_BYTES = 2**28
@@ -41,7 +42,7 @@ def _intermediate_bytes(jaxpr: core.Jaxpr) -> int:
     for equation in jaxpr.eqns:
         arrays = (v.aval for v in equation.outvars if isinstance(v.aval, jax.core.ShapedArray))
         total += sum(x.size * x.dtype.itemsize for x in arrays)
-        total += sum(map(_intermediate_bytes, core.jaxprs_in_params(equation.params)))
+        total += sum(map(_intermediate_bytes, jaxprs_of(equation)))
     return total
 
 

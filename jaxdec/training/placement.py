@@ -33,6 +33,7 @@ class Placement:
       compiler_options: The XLA options with which `lift` and `jit` compile functions.
       vmapped: Whether nodes on one device run under `jax.vmap` or in turn. None chooses
         automatically.
+      disable_passes: The optimizations that `lift` leaves out. See `xla.passes`.
 
     Examples:
       Give each of four nodes a number, double it on every node, and copy the results to the host:
@@ -47,18 +48,17 @@ class Placement:
     batch_axes: tuple[str, ...] = ("data",)
     compiler_options: compiler.Options | None = None
     vmapped: bool | None = None
+    disable_passes: frozenset[str] = frozenset()
 
     def lift(self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any) -> Lifted:
         """Turns `f`, a function of one node's arrays, into a function that runs on all nodes.
 
         It uses `nodes.on_mesh` if there is a mesh, and `nodes.simulate` otherwise.
         """
-        options = self.compiler_options
+        kwargs |= dict(compiler_options=self.compiler_options, disable_passes=self.disable_passes)
         if self.mesh is None:
-            return nodes.simulate(f, vmapped=self.vmapped, compiler_options=options, **kwargs)
-        return nodes.on_mesh(
-            f, self.mesh, out_shardings=out_shardings, compiler_options=options, **kwargs
-        )
+            return nodes.simulate(f, vmapped=self.vmapped, **kwargs)
+        return nodes.on_mesh(f, self.mesh, out_shardings=out_shardings, **kwargs)
 
     def jit(self, f: Callable[..., Any]) -> Any:
         """Compiles a function of one model for all devices, with replicated results."""

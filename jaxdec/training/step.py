@@ -323,7 +323,7 @@ def make_node_step(
             WEIGHT: metrics.get(WEIGHT),
         }
         extra = {"phase": phase, "key": shared_key} | {name: offered[name] for name in extra_args}
-        if isinstance(objective, MeshObjective) and objective.specs is not None:
+        if isinstance(objective, MeshObjective) and objective.orders_products:
             update = with_sequential_products(update)
         updates, opt_state = update(grads, state.opt_state, params, **extra)
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}

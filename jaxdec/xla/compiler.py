@@ -59,6 +59,9 @@ KEEP_CPU_BARRIERS: Options = {"xla_disable_hlo_passes": "cse_barrier_expander"}
 # Overrides for sharded models. FSDP relies on barriers to gather only a few weights at a time.
 IF_SHARDED: dict[str, Options] = {"cpu": KEEP_CPU_BARRIERS}
 
+# Overrides for `config.deterministic`. CPUs and TPUs are always deterministic.
+IF_DETERMINISTIC: dict[str, Options] = {"gpu": {"xla_gpu_deterministic_ops": True}}
+
 # The number of packed transfers per round. The TPU compiler overlaps a few large transfers with the
 # backward pass, but runs many small ones after it. The GPU compiler combines them itself.
 TRANSFERS = {"tpu": 4}

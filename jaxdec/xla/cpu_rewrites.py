@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import compiler, internals
+from jaxdec.xla import compiler, internals, passes
 from jaxdec.xla.jaxprs import work_of
 
 # Compile the result with these options.
@@ -38,6 +38,10 @@ def rewrite(closed: core.ClosedJaxpr) -> core.ClosedJaxpr:
 
     The bodies of `jit` and `scan` are rewritten too.
     """
+    return _rewrite(closed) if passes.understands("cpu_rewrites", closed.jaxpr) else closed
+
+
+def _rewrite(closed: core.ClosedJaxpr) -> core.ClosedJaxpr:
     equations = [_rewrite_equation(each) for each in closed.jaxpr.eqns]
     return core.ClosedJaxpr(internals.replace_jaxpr(closed.jaxpr, eqns=equations), closed.consts)
 
@@ -46,7 +50,7 @@ def _rewrite_equation(equation: core.JaxprEqn) -> core.JaxprEqn:
     if work_of(equation) < MIN_FLOPS:
         return equation
     if equation.primitive.name in ("jit", "scan"):
-        body = rewrite(equation.params["jaxpr"])
+        body = _rewrite(equation.params["jaxpr"])
         return equation.replace(params=equation.params | {"jaxpr": body})
     if (rule := _choose_rule(equation)) is None:
         return equation

@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import math
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, Protocol
 
@@ -88,9 +88,9 @@ def period_of(f: Callable[[int], Any]) -> int | None:
 
     The result is None if `f` uses the step number in any other way than modulo an integer.
     """
-    phase = _RecordingInt(0)
+    phase: Any = _RecordingInt(0)
     with recording(None):
-        jax.eval_shape(lambda: f(phase))
+        phase.call(lambda: jax.eval_shape(lambda: f(phase)))
     return math.lcm(*phase.uses) or None
 
 
@@ -105,6 +105,7 @@ class Lifted:
       donate_argnums: The arguments to donate, as in `jax.jit`.
       out_shardings: The shardings of the results, as in `jax.jit`.
       compiler_options: XLA options. They are ignored inside another JAX transformation.
+      disable_passes: The optimizations to leave out. See `passes`.
 
     Examples:
       `simulate` returns a `Lifted`. `gossip(x, phase)` returns the change that averaging with the
@@ -126,18 +127,18 @@ class Lifted:
         donate_argnums: int | Sequence[int],
         out_shardings: Any = None,
         compiler_options: Options | None = None,
+        disable_passes: Collection[str] = (),
     ):
         self._donates = {donate_argnums} if isinstance(donate_argnums, int) else {*donate_argnums}
         self._topologies: list[Schedule] = []
         self._first: dict[tuple[int, ...], int] = {}  # Maps rounds to their compiled phase.
         # Whether `phase` only selects rounds. None until that has been checked.
         self._shares_executables: bool | None = None
-        self._watched: _RecordingInt | None = None
+        if "shared_executables" in disable_passes:
+            self._shares_executables = False
 
         @functools.wraps(lifted)
         def traced(*args: Any, **static: Any) -> Any:
-            if self._watched is not None:
-                static["phase"] = self._watched
             with recording(self._topologies):
                 return lifted(*args, **static)
 
@@ -148,6 +149,7 @@ class Lifted:
             donate_argnums=donate_argnums,
             out_shardings=out_shardings,
         )
+        self._traced = traced
         self._jit = jitted(compiler_options=compiler_options)
         self._inner = jitted()  # A nested `jax.jit` does not accept compiler options.
 
@@ -201,18 +203,19 @@ class Lifted:
 
         `first` and `phase` are two step numbers that have the same mixing matrices. The jitted
         function is lowered for each of them, with `args` and `kwargs`. Two conditions must hold.
-        The lowered code must be identical. And the step number may appear only as `step % p`, where
+        The programs must be identical. And the step number may appear only as `step % p`, where
         p is a topology's period or its interval between global averages.
         """
-        self._watched = watched = _RecordingInt(phase)
-        try:
-            text = self._jit.lower(*args, **kwargs).as_text()
-        finally:
-            self._watched = None
+        watched = _RecordingInt(phase)
+        # A separate `jit`, so that no step ever runs code that was traced with the stand-in.
+        trial = jax.jit(functools.partial(self._traced, phase=watched))
+        others = {name: value for name, value in kwargs.items() if name != "phase"}
+        watched.call(lambda: trial.trace(*args, **others))
         periods = {every for t in self._topologies for every in (t.period, t.mean_every) if every}
         if watched.uses - periods:
             return False
-        return text == self._jit.lower(*args, **kwargs | {"phase": first}).as_text()
+        lowered = (self._jit.lower(*args, **others, phase=each) for each in (first, phase))
+        return len(set(map(internals.program_key, lowered))) == 1
 
     def _copy_aliased(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
         """Copies donated arrays that occur more than once in `args`, which XLA would reject."""
@@ -272,33 +275,47 @@ def _is_concrete(x: Any) -> bool:
     return isinstance(x, jax.Array) and not isinstance(x, jax.core.Tracer)
 
 
-class _RecordingInt(int):
-    """An int that records the operations applied to it, to detect periodic use of a step number.
+class _RecordingInt:
+    """Acts as an int, and records the operations on it, to detect periodic use of a step number.
 
     `x % d` adds the period d to the set `x.uses`. Any other operation adds 0 to the set, as a
-    marker for a use that may not be periodic.
+    marker for a use that may not be periodic. The class passes `isinstance(x, int)` without being
+    a subclass, whose value C code such as `table[x]` would read unnoticed.
     """
 
-    uses: set[int]
+    __class__ = int  # type: ignore[assignment]
 
-    def __new__(cls, value: int) -> "_RecordingInt":
-        watched = super().__new__(cls, value)
-        watched.uses = set()
-        return watched
+    def __init__(self, value: int):
+        self._value = value
+        self.uses: set[int] = set()
 
     def __mod__(self, divisor: Any) -> Any:
         self.uses.add(divisor if isinstance(divisor, int) else 0)
-        return int.__mod__(self, divisor)
+        return self._value % divisor
+
+    def __repr__(self) -> str:
+        return repr(self._value)
+
+    def __format__(self, spec: str) -> str:
+        return format(self._value, spec)
+
+    def call(self, f: Callable[[], Any]) -> Any:
+        """Returns `f()`. If that fails, as code that needs a true int does, it records a use."""
+        try:
+            return f()
+        except Exception:  # A fault in `f` itself is raised again when it runs with a true int.
+            self.uses.add(0)
+            return None
 
 
 def _recording_method(name: str) -> Callable[..., Any]:
     def method(self: _RecordingInt, *args: Any) -> Any:
         self.uses.add(0)
-        return getattr(int, name)(self, *args)
+        return getattr(self._value, name)(*args)
 
     return method
 
 
-_UNRECORDED = {"__new__", "__getattribute__", "__repr__", "__format__", "__doc__", "__mod__"}
-for _name in {name for name in vars(int) if name.startswith("__")} - _UNRECORDED:
-    setattr(_RecordingInt, _name, _recording_method(_name))
+for _name in vars(int).keys() - vars(_RecordingInt).keys() - {"__new__", "__getattribute__"}:
+    if _name.startswith("__"):
+        setattr(_RecordingInt, _name, _recording_method(_name))

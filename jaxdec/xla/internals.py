@@ -1,10 +1,13 @@
 """Wraps the JAX APIs that have no stability guarantee, so that an upgrade affects one file."""
 
 import functools
-from collections.abc import Sequence
+import hashlib
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import jax
+import numpy as np
 from jax.extend import core
 from jax.interpreters import partial_eval
 
@@ -35,6 +38,53 @@ def replace_jaxpr(jaxpr: core.Jaxpr, **fields: Any) -> core.Jaxpr:
 def jit_cache_size(jitted: Any) -> int:
     """Returns the number of input signatures for which a jitted function has been compiled."""
     return jitted._cache_size()
+
+
+def program_key(lowered: jax.stages.Lowered) -> Hashable:
+    """Returns a value that is equal for two lowered functions only if they compute the same.
+
+    The text alone is not enough. From JAX 0.12 on, large constants are hidden arguments.
+    """
+
+    def digest(x: Any) -> bytes:
+        is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+        x = jax.random.key_data(x) if is_key else x
+        parts = [each.data for each in x.addressable_shards] if isinstance(x, jax.Array) else [x]
+        return b"".join(hashlib.sha256(np.asarray(part).tobytes()).digest() for part in parts)
+
+    return lowered.as_text(), *map(digest, lowered._lowering.const_args)
+
+
+def params_of(equation: core.JaxprEqn) -> dict[str, Any]:
+    """Returns an equation's parameters, also if its primitive is defined by a `hijax` object."""
+    return equation.params["_prim"].params if is_hijax(equation) else equation.params
+
+
+def with_params(equation: core.JaxprEqn, **new: Any) -> core.JaxprEqn:
+    """Returns `equation` with new values for some of the parameters that `params_of` lists."""
+    if is_hijax(equation):
+        new = {"_prim": type(equation.params["_prim"])(**params_of(equation) | new)}
+    return equation.replace(params=equation.params | new)
+
+
+def is_hijax(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation applies a `hijax` object, which JAX expands only later."""
+    return "_prim" in equation.params
+
+
+def is_checkpoint(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation is a `jax.checkpoint`, with or without the flag jax_remat3."""
+    is_new = type(equation.params.get("_prim")).__name__ == "RematTraced"
+    return is_new or equation.primitive is core.primitives.remat_p
+
+
+def cudnn_attention() -> list[tuple[core.Primitive, Callable[..., Any]]]:
+    """Returns the forward and backward primitives of cuDNN attention, with JAX's lowerings."""
+    from jax._src.cudnn import fused_attention_stablehlo as module
+    from jax._src.interpreters import mlir
+
+    names = (f"_dot_product_attention_{way}_p_wrapper" for way in ("fwd", "bwd"))
+    return [(p := getattr(module, name), mlir._lowerings[p].rule) for name in names]
 
 
 def is_tracing() -> bool:

@@ -7,10 +7,11 @@ import jax
 from jax.extend import core
 from jax.extend.core import primitives
 
+from jaxdec.xla import internals
+
 # The parameter in which each of these primitives holds its body.
 _BODIES = {
     primitives.jit_p: "jaxpr",
-    primitives.remat_p: "jaxpr",
     primitives.scan_p: "jaxpr",
     primitives.while_p: "body_jaxpr",
     primitives.cond_p: "branches",
@@ -19,18 +20,23 @@ _BODIES = {
 
 def bodies_of(equation: core.JaxprEqn) -> list[core.Jaxpr]:
     """Returns the bodies of a jitted call, checkpoint, loop or conditional, and otherwise []."""
-    name = _BODIES.get(equation.primitive)
-    return [] if name is None else list(core.jaxprs_in_params({name: equation.params[name]}))
+    name, params = _body_name(equation), internals.params_of(equation)
+    return [] if name is None else list(core.jaxprs_in_params({name: params[name]}))
+
+
+def _body_name(equation: core.JaxprEqn) -> str | None:
+    return "jaxpr" if internals.is_checkpoint(equation) else _BODIES.get(equation.primitive)
 
 
 def with_bodies(equation: core.JaxprEqn, bodies: Iterable[core.Jaxpr]) -> core.JaxprEqn:
     """Returns `equation` with replacements for the jaxprs that `bodies_of` lists."""
-    name, new = _BODIES[equation.primitive], iter(bodies)
+    name, new = _body_name(equation), iter(bodies)
+    assert name is not None
     replaced = jax.tree.map(
         lambda old: next(new) if isinstance(old, core.Jaxpr) else old.replace(jaxpr=next(new)),
-        equation.params[name],
+        internals.params_of(equation)[name],
     )
-    return equation.replace(params=equation.params | {name: replaced})
+    return internals.with_params(equation, **{name: replaced})
 
 
 def with_inputs(equation: core.JaxprEqn, new: dict[Any, Any]) -> core.JaxprEqn:

@@ -7,7 +7,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxprs import bytes_of, inner_of, inputs_of, work_of
+from jaxdec.xla.jaxprs import axis_names, bytes_of, inputs_of, walk, work_of
 
 # Capacities in the flow graph must fit in int32. UNCUT marks an edge that must not be cut, and
 # array sizes are counted in multiples of UNIT bytes.
@@ -81,12 +81,7 @@ def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
 
 def _communicates(equation: core.JaxprEqn) -> bool:
     """Returns whether an equation, or one nested in it, uses a named axis or has a side effect."""
-    axes = equation.params.get("axis_name", equation.params.get("axes"))
-    if equation.effects or any(
-        isinstance(axis, str) for axis in (axes if isinstance(axes, tuple) else (axes,))
-    ):
-        return True
-    return any(map(_communicates, inner_of(equation)))
+    return any(each.effects or axis_names(each) for each in walk([equation]))
 
 
 def _sub_jaxpr(

@@ -1,11 +1,27 @@
 """Helpers for inspecting jaxpr equations."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
 from jax.extend import core
+
+from jaxdec.xla import internals
+
+SUMS = frozenset(("psum", "psum_invariant"))
+# The collectives whose results are the same on all nodes, and all that the passes know.
+REPLICATING = SUMS | {"all_gather", "all_gather_invariant", "pbroadcast", "pmax", "pmin"}
+COLLECTIVES = REPLICATING | {"all_to_all", "ppermute", "ragged_all_to_all", "reduce_scatter"}
+# Primitives that name an axis without sending anything.
+_LOCAL = ("axis_index", "pvary", "preduced", "reduced_vary_cast", "vary_unreduced_cast")
+# Prefixes of the primitives with nested jaxprs that the passes know. They rewrite the bodies of
+# those in the first line, and treat each of the others as one operation.
+_NESTING = (
+    *("cond", "jit", "scan", "while"),
+    *("closed_call", "custom_", "eval_jaxpr", "linear_call", "pallas_call", "shard_map"),
+    *("reduce", "scatter", "select_and_scatter"),
+)
 
 
 def inputs_of(equation: core.JaxprEqn) -> list[Any]:
@@ -15,7 +31,39 @@ def inputs_of(equation: core.JaxprEqn) -> list[Any]:
 
 def inner_of(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
     """Returns the equations nested directly in an equation, such as the body of a loop."""
-    return [each for jaxpr in core.jaxprs_in_params(equation.params) for each in jaxpr.eqns]
+    return [each for jaxpr in jaxprs_of(equation) for each in jaxpr.eqns]
+
+
+def jaxprs_of(equation: core.JaxprEqn) -> list[core.Jaxpr]:
+    """Returns all jaxprs among an equation's parameters."""
+    return list(core.jaxprs_in_params(internals.params_of(equation)))
+
+
+def walk(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:
+    """Yields the equations, and those nested in them at any depth."""
+    for each in equations:
+        yield each
+        yield from walk(inner_of(each))
+
+
+def is_collective(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation communicates, which is assumed of any that names an axis."""
+    return bool(axis_names(equation)) and not equation.primitive.name.startswith(_LOCAL)
+
+
+def first_unknown(equations: Iterable[core.JaxprEqn]) -> core.JaxprEqn | None:
+    """Returns the first equation that communicates or nests code in a way that no pass knows.
+
+    Any other primitive is a function of its operands, which a pass can move without knowing it.
+    """
+    for each in walk(equations):
+        name = each.primitive.name
+        if is_collective(each) and name not in COLLECTIVES:
+            return each
+        nests = internals.is_hijax(each) or jaxprs_of(each)
+        if nests and not (name.startswith(_NESTING) or internals.is_checkpoint(each)):
+            return each
+    return None
 
 
 def ancestors(
@@ -33,7 +81,8 @@ def ancestors(
 
 def axis_names(equation: core.JaxprEqn) -> frozenset[str]:
     """Returns the named axes over which a collective runs."""
-    return frozenset(jax.tree.leaves(equation.params.get("axes", equation.params.get("axis_name"))))
+    axes = equation.params.get("axis_name", equation.params.get("axes"))
+    return frozenset(axis for axis in jax.tree.leaves(axes) if isinstance(axis, str))
 
 
 def size_of(values: Sequence[Any]) -> int:
@@ -81,7 +130,4 @@ def bytes_written(equations: Sequence[core.JaxprEqn]) -> int:
 
 def has_convolution(equations: Sequence[core.JaxprEqn]) -> bool:
     """Returns whether the equations, including nested ones, contain a convolution."""
-    return any(
-        each.primitive.name == "conv_general_dilated" or has_convolution(inner_of(each))
-        for each in equations
-    )
+    return any(each.primitive.name == "conv_general_dilated" for each in walk(equations))

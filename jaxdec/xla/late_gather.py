@@ -18,9 +18,8 @@ from typing import Any, NamedTuple
 
 import jax
 from jax.extend import core
-from jax.extend.core import primitives
 
-from jaxdec.xla import internals
+from jaxdec.xla import internals, passes
 from jaxdec.xla.barrier import barrier
 from jaxdec.xla.jaxpr_edit import bodies_of, is_in, make_equation, with_bodies, with_inputs
 from jaxdec.xla.jaxprs import bytes_of, inputs_of, size_of, work_of
@@ -34,8 +33,20 @@ def insert(
     jaxpr: core.Jaxpr, sharded: Collection[Any], gather: Callable[[jax.Array], jax.Array]
 ) -> core.Jaxpr:
     """Returns `jaxpr` with `gather` applied to its inputs in `sharded` where they are used."""
+    if not passes.understands("late_gather", jaxpr):
+        return gather_first(jaxpr, sharded, gather)
     rewriter = _Rewriter(gather, _MAX_BLOCK_SHARE * bytes_of(list(sharded)))
     return rewriter.rewrite(jaxpr, sharded).jaxpr
+
+
+def gather_first(
+    jaxpr: core.Jaxpr, sharded: Collection[Any], gather: Callable[[jax.Array], jax.Array]
+) -> core.Jaxpr:
+    """Returns `jaxpr` with `gather` applied to its inputs in `sharded` before anything else."""
+    shards = {v: core.Var(v.aval) for v in sharded if _shape(v)}
+    gathers = [make_equation(gather, [shard], [v]) for v, shard in shards.items()]
+    inputs = [shards.get(v, v) for v in jaxpr.invars]
+    return jaxpr.replace(invars=inputs, eqns=[*gathers, *jaxpr.eqns])
 
 
 class _Rewritten(NamedTuple):
@@ -89,7 +100,7 @@ class _Rewriter:
     ) -> tuple[core.JaxprEqn, list[Any], bool]:
         """Returns a rewritten block, its outputs that are weights, and whether it has layers."""
         inner = self
-        if equation.primitive is primitives.remat_p and bytes_of(used) <= self.max_block_bytes:
+        if internals.is_checkpoint(equation) and bytes_of(used) <= self.max_block_bytes:
             inner = dataclasses.replace(self, in_checkpoint=True)
         results = []
         for body in bodies_of(equation):

@@ -16,11 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
 
-from jaxdec.xla import internals
-from jaxdec.xla.jaxprs import ancestors, bytes_of, inputs_of, work_of
+from jaxdec.xla import internals, passes
+from jaxdec.xla.jaxprs import COLLECTIVES, SUMS, ancestors, bytes_of, inputs_of, work_of
 
-SUMS = frozenset(("psum", "psum_invariant"))
-COLLECTIVES = SUMS | {"all_gather", "all_to_all", "ppermute", "reduce_scatter"}
 # The number of candidate barrier positions between two matrix products.
 CUTS = 6
 # The ratio of FLOP/s to memory bandwidth. Current accelerators have 150 to 560.
@@ -103,6 +101,8 @@ def _evaluate(
     edge: float | None,
     prepares_again: bool,
 ) -> list[Any]:
+    if not passes.understands("overlap", closed.jaxpr):
+        return core.jaxpr_as_fun(closed)(*arguments)
     # Remove dead code first. XLA will drop it, so nothing can overlap with it.
     jaxpr, _ = internals.dce_jaxpr(closed.jaxpr, instantiate=True)
     parts = _group_equations(jaxpr.eqns)

@@ -10,7 +10,7 @@ import functools
 import itertools
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -20,7 +20,7 @@ import numpy as np
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import compiler, cpu_rewrites, internals, memory
+from jaxdec.xla import compiler, cpu_rewrites, internals, memory, passes
 from jaxdec.xla.dispatch import Lifted, bind_keywords, recording
 from jaxdec.xla.jaxpr_split import Halves, split
 from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution
@@ -50,7 +50,8 @@ class Simulated(Lifted):
       donate_argnums: The arguments to donate, as in `jax.jit`.
       vmapped: Whether to use `jax.vmap` for the whole function. If None, the first call estimates
         whether `jax.vmap` is faster, and later calls keep that choice.
-      compiler_options: XLA options for the vmapped function.
+      compiler_options: XLA options. On CPUs, they apply only to the vmapped function.
+      disable_passes: The optimizations to leave out. See `passes`.
     """
 
     def __init__(
@@ -61,16 +62,18 @@ class Simulated(Lifted):
         donate_argnums: int | Sequence[int],
         vmapped: bool | None,
         compiler_options: compiler.Options | None,
+        disable_passes: Collection[str] = (),
     ):
         def lifted(*args: Any, **static: Any) -> Any:
             per_node = bind_keywords(f, static, AXIS)
             return jax.vmap(per_node, in_axes, out_axes, axis_name=AXIS)(*args)
 
-        super().__init__(lifted, donate_argnums, compiler_options=compiler_options)
-        self.vmapped = vmapped
+        super().__init__(lifted, donate_argnums, None, compiler_options, disable_passes)
+        self.vmapped = "node_by_node" in disable_passes or vmapped
+        self._options, self._rewrites = compiler_options, "cpu_rewrites" not in disable_passes
         self._f, self._in_axes, self._out_axes = f, in_axes, out_axes
         self._programs: dict[Any, _Programs | None] = {}
-        self._known: dict[str, jax.stages.Compiled] = {}
+        self._known: dict[Hashable, jax.stages.Compiled] = {}
 
     @property
     def note(self) -> str | None:
@@ -124,10 +127,22 @@ class Simulated(Lifted):
         donated = [i in self._donates for i, arg in enumerate(args) for _ in jax.tree.leaves(arg)]
         f = functools.partial(self._f, **static)
         with recording(self._topologies):
-            programs = _Programs(f, args, axes, self._out_axes, donated, sizes[0][0], self._known)
+            programs = _Programs(
+                f,
+                args,
+                axes,
+                self._out_axes,
+                donated,
+                sizes[0][0],
+                self._known,
+                self._options,
+                self._rewrites,
+            )
         if self.vmapped is None:
             self.vmapped = not programs.is_faster
-        return None if self.vmapped or not programs.values else programs
+        if self.vmapped or not passes.understands("node_by_node", programs.jaxpr):
+            return None
+        return programs if programs.values else None
 
 
 class _Programs:
@@ -146,7 +161,9 @@ class _Programs:
         out_axes: Any,
         donated: Sequence[bool],
         nodes: int,
-        compiled: dict[str, jax.stages.Compiled],
+        compiled: dict[Hashable, jax.stages.Compiled],
+        accelerator_options: compiler.Options | None,
+        rewrites: bool,
     ):
         leaves, structure = jax.tree.flatten(args)
         self._out_axes, self._nodes, self._known = out_axes, nodes, compiled
@@ -163,12 +180,14 @@ class _Programs:
             constvars=[],
             invars=[*closed.jaxpr.constvars, *closed.jaxpr.invars],
         )
-        self._closed = core.ClosedJaxpr(jaxpr, [])
+        self.jaxpr, self._closed = jaxpr, core.ClosedJaxpr(jaxpr, [])
         self._axes = [*[None] * len(self._constants), *axes]
         self._shapes = list(map(_shape, [*self._constants, *leaves]))
         first = 1 + len(self._constants)
         self._donated = [i for i, is_donated in enumerate(donated, first) if is_donated]
         self._is_cpu = jax.default_backend() == "cpu"
+        self._options = None if self._is_cpu else accelerator_options
+        self._rewrites = rewrites and self._is_cpu
         self._at_once = min(nodes, cores() if self._is_cpu else 1)
 
     @functools.cached_property
@@ -235,8 +254,8 @@ class _Programs:
 
         It takes the node's index, and the arguments stacked over all nodes.
         """
-        closed, options = self._halves.alone, None
-        if self._is_cpu:
+        closed, options = self._halves.alone, self._options
+        if self._rewrites:
             closed, options = cpu_rewrites.rewrite(closed), cpu_rewrites.OPTIONS
         function = core.jaxpr_as_fun(closed)
         axes = [*itertools.compress(self._axes, self._halves.takes)]
@@ -266,10 +285,10 @@ class _Programs:
         self, lowered: jax.stages.Lowered, options: compiler.Options | None = None
     ) -> jax.stages.Compiled:
         """Compiles `lowered`, or reuses the executable if identical code was compiled before."""
-        text = lowered.as_text()
-        if text not in self._known:
-            self._known[text] = lowered.compile(options)
-        return self._known[text]
+        key = internals.program_key(lowered)
+        if key not in self._known:
+            self._known[key] = lowered.compile(options)
+        return self._known[key]
 
     @functools.cached_property
     def _together(self) -> jax.stages.Compiled:
@@ -285,7 +304,7 @@ class _Programs:
         together = jax.vmap(of_node, (0, *self._axes), self._out_axes, axis_name=AXIS)
         program = jax.jit(together, donate_argnums=self._donated)
         lowered = program.lower(self.values, *self._shapes)
-        return lowered.compile(IN_PLACE if self._is_cpu else None)
+        return lowered.compile(IN_PLACE if self._is_cpu else self._options)
 
 
 def cores() -> int:

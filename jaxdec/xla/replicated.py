@@ -13,13 +13,9 @@ import jax
 from jax.extend import core
 
 from jaxdec._typing import PyTree
-from jaxdec.xla.jaxprs import axis_names
+from jaxdec.xla.jaxprs import REPLICATING, axis_names, is_collective, jaxprs_of, walk
 
 Axes = frozenset[str]  # The mesh axes along which a value differs.
-
-# Collectives whose result is the same along their axes, and those whose result is not.
-_REPLICATING = frozenset(("psum", "psum_invariant", "pmax", "pmin", "all_gather"))
-_SCATTERING = frozenset(("ppermute", "all_to_all", "reduce_scatter"))
 
 
 def call(
@@ -98,12 +94,9 @@ def _equation(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> lis
         return [Axes()]
     if name == "axis_index":
         return [axis_names(equation)]
-    if name in _REPLICATING or name in _SCATTERING:
-        axes = axis_names(equation)
-        if axes & control:
-            raise divergent_exchange("cond, switch or while_loop", max(axes & control))
-        replicates = name in _REPLICATING and params.get("axis_index_groups") is None
-        return [x - axes if replicates else x | axes for x in inputs]
+    if _replicates(equation):
+        _check_reached_by_all(equation, control)
+        return [x - axis_names(equation) for x in inputs]
     if name == "cond":
         index, *operands = inputs
         branches = [_propagate(each, operands, control | index) for each in params["branches"]]
@@ -112,10 +105,26 @@ def _equation(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> lis
         return _while(equation, inputs, control)
     if name == "scan":
         return _scan(equation, inputs, control)
-    called = list(core.jaxprs_in_params(params))
+    called = jaxprs_of(equation)
     if [(len(f.invars), len(f.outvars)) for f in called] == [(len(inputs), len(equation.outvars))]:
         return _propagate(called[0], inputs, control)
-    return [Axes().union(*inputs)] * len(equation.outvars)
+    # Anything else, also a primitive of a later JAX, may differ along each axis that it names.
+    varying = Axes().union(*inputs)
+    for each in walk([equation]):
+        _check_reached_by_all(each, control)
+        if not _replicates(each):
+            varying |= axis_names(each)
+    return [varying] * len(equation.outvars)
+
+
+def _replicates(equation: core.JaxprEqn) -> bool:
+    is_grouped = equation.params.get("axis_index_groups") is not None
+    return equation.primitive.name in REPLICATING and not is_grouped
+
+
+def _check_reached_by_all(equation: core.JaxprEqn, control: Axes) -> None:
+    if is_collective(equation) and (axes := axis_names(equation) & control):
+        raise divergent_exchange("cond, switch or while_loop", max(axes))
 
 
 def _while(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Axes]:

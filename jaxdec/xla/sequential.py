@@ -10,6 +10,7 @@ from typing import Any
 import jax
 from jax.extend import core
 
+from jaxdec.xla import passes
 from jaxdec.xla.barrier import barrier
 from jaxdec.xla.jaxpr_edit import bodies_of, is_in, make_equation, with_bodies, with_inputs
 from jaxdec.xla.jaxprs import inputs_of, work_of
@@ -20,7 +21,9 @@ def with_sequential_products(f: Callable[..., Any]) -> Callable[..., Any]:
 
     def sequential(*args: Any, **kwargs: Any) -> Any:
         closed, shapes = jax.make_jaxpr(lambda: f(*args, **kwargs), return_shape=True)()
-        results = core.jaxpr_as_fun(core.ClosedJaxpr(_chain(closed.jaxpr), closed.consts))()
+        if passes.understands("sequential_products", closed.jaxpr):
+            closed = core.ClosedJaxpr(_chain(closed.jaxpr), closed.consts)
+        results = core.jaxpr_as_fun(closed)()
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return sequential

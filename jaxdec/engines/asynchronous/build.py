@@ -19,6 +19,7 @@ from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, W
 from jaxdec.engines.node import GradientFn, Model, needs_value
 from jaxdec.gossip import Gossip
 from jaxdec.training.build import Run
+from jaxdec.training.communication import deterministic_options
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
@@ -57,7 +58,9 @@ def make_update_fn(run: Run, *, donate: bool = False) -> Update:
     shared = run.settings.schedule
     is_shared = run.settings.asynchronous.schedule == "global"
 
-    @functools.partial(jax.jit, donate_argnums=(0, 1) if donate else ())
+    options = deterministic_options(run.settings, run.placement.platform)
+
+    @functools.partial(jax.jit, donate_argnums=(0, 1) if donate else (), compiler_options=options)
     def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int) -> Any:
         schedule = (lambda _: shared(step)) if is_shared else shared
         tx = run.algorithm(alone, schedule)

@@ -203,8 +203,8 @@ def locked(workdir: storage.Path) -> Iterator[None]:
 
 def _compared(config: dict[str, Any]) -> dict[str, Any]:
     """Returns a config without the fields that may change when its run is resumed."""
-    ignored = dict.fromkeys(("elastic", "check_workdir", "eval_batch"))
-    return config | ignored | {"task": task.label(config["task"])}
+    ignored = ("elastic", "check_workdir", "eval_batch", "disable_passes", "deterministic")
+    return config | dict.fromkeys(ignored) | {"task": task.label(config["task"])}
 
 
 def _shape_of(config: dict[str, Any]) -> dict[str, Any]:

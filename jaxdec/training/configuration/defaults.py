@@ -66,6 +66,15 @@ FIELDS: dict[str, tuple[object, str]] = {
         "tensor parallelism.",
     ),
     "compiler_options": (str, "Extra XLA options on a mesh, as 'name=value,name=value'."),
+    "disable_passes": (
+        str,
+        "Optimizations to turn off, as 'name,name' or 'all'. An unknown name lists the choices.",
+    ),
+    "deterministic": (
+        False,
+        "Use only deterministic GPU operations in training steps. They are slower, but a run on "
+        "GPUs needs them to resume or replay bitwise.",
+    ),
     "asynchronous": (ConfigDict, "Options of engine 'async'."),
     "asynchronous.mode": (
         "delta",

@@ -15,6 +15,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.data.sources import UserData
 from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories
+from jaxdec.xla import passes
 
 
 @dataclasses.dataclass(frozen=True)
@@ -119,6 +120,8 @@ class Settings:
     asynchronous: AsyncSettings
     sync: SyncSchedule | None  # When the exchanges happen, if the run has local steps.
     is_one_node: bool = False  # Whether this is an MPI process, which holds only its own node.
+    disable_passes: frozenset[str] = frozenset()
+    deterministic: bool = False
 
     @property
     def is_bucketed(self) -> bool:
@@ -180,6 +183,7 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
         schedule = factories.make_schedule(config)
         every, outer = config.local_steps, config.outer
         sync = None if every is None else SyncSchedule(every, outer.delay, outer.fragments)
+        disable_passes = passes.parse(config.disable_passes)
     return Settings(
         engine=config.engine,
         lift=_execution_mode(config, mesh),
@@ -199,6 +203,8 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
         schedule=schedule,
         asynchronous=AsyncSettings(workers.mode, workers.schedule, workers.slow_factor),
         sync=sync,
+        disable_passes=disable_passes,
+        deterministic=config.deterministic,
     )
 
 

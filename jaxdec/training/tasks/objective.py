@@ -106,10 +106,17 @@ class MeshObjective(Objective):
         If False, the parameters stay sharded and devices exchange activations, as in tensor
         parallelism.
       specs: The PartitionSpecs of the parameters, or None if they are not sharded.
+      disable_passes: The optimizations to leave out. See `xla.passes`.
     """
 
     gathers: bool = False
     specs: PyTree = None
+    disable_passes: frozenset[str] = frozenset()
+
+    @property
+    def orders_products(self) -> bool:
+        """Whether the optimizer should compute its matrix products one after another."""
+        return self.specs is not None and "sequential_products" not in self.disable_passes
 
     def __call__(
         self,
@@ -129,6 +136,8 @@ class MeshObjective(Objective):
         def gather(jaxpr: core.Jaxpr) -> core.Jaxpr:
             is_weight = jax.tree.leaves(jax.tree.broadcast((True, False, True, False, False), args))
             weights = list(itertools.compress(jaxpr.invars, is_weight))
+            if "late_gather" in self.disable_passes:
+                return late_gather.gather_first(jaxpr, weights, node_mesh.gather)
             return late_gather.insert(jaxpr, weights, node_mesh.gather)
 
         with node_mesh.recorded(fsdp=self.gathers):

@@ -1,0 +1,104 @@
+"""The parts of `jaxdec check` that run training steps."""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdec.training.build import Run, build
+from jaxdec.training.evaluate import consensus_distance
+
+COMPARED_STEPS = 4
+# A few steps in bfloat16 or TensorFloat-32 amplify differences in rounding to less than this.
+TOLERANCE = 0.02
+
+
+def difference_without_passes(run: Run) -> float:
+    """Trains a few steps with `run`, and again with all optimization passes turned off.
+
+    Returns:
+      The largest relative difference in the nodes' losses and gradient norms at any step, and in
+      the final consensus distance. It is NaN if one of these is not finite.
+    """
+    config = run.config.copy_and_resolve_references()
+    config.disable_passes = "all"
+    pairs = zip(_measurements(run), _measurements(build(config)), strict=True)
+    # With all-reduce, the consensus distance is zero up to rounding.
+    return float(np.max([np.abs(x - y).max() / max(np.abs(y).max(), 1e-4) for x, y in pairs]))
+
+
+def _measurements(run: Run) -> list[np.ndarray]:
+    state, train_step, batches = run.initial_state(), run.train_step(), run.batches()
+    found = []
+    for t in range(COMPARED_STEPS):
+        batch = run.placement.put_batch(next(batches))
+        state, metrics = train_step(state, batch, phase=run.phases[t % len(run.phases)])
+        found += [metrics["train/loss_nodes"], metrics["train/gradient_norm_nodes"]]
+        jax.block_until_ready(found)
+    distance = jax.jit(consensus_distance, out_shardings=run.placement.replicated)(state.params)
+    return list(map(run.placement.fetch, [*found, distance]))
+
+
+def time_steps(run: Run, steps: int) -> tuple[float, dict[str, jax.Array]]:
+    """Returns the seconds per training step, and the metrics of the last step."""
+    state, train_step, batches = run.initial_state(), run.train_step(), run.batches()
+    metrics: dict[str, jax.Array] = {}
+
+    def step(batch: Any, phase: int) -> Any:
+        nonlocal state, metrics
+        state, metrics = train_step(state, batch, phase=phase)
+        return state, metrics
+
+    seconds = _seconds(run, steps, lambda: run.placement.put_batch(next(batches)), step)
+    return seconds, metrics
+
+
+def time_updates(run: Run, steps: int) -> float:
+    """Returns the seconds per optimizer update, whose gossip has no gradient to overlap with."""
+    extra = dict.fromkeys(run.algorithm.extra_args, jnp.float32(1))
+
+    def update(arguments: tuple[Any, Any, Any], *, phase: int) -> tuple[Any, Any]:
+        return run.tx.update(*arguments, phase=phase, key=jax.random.key(0), **extra)
+
+    state, lifted = run.initial_state(), run.placement.lift(update, donate_argnums=())
+    return _seconds(run, steps, lambda: (state.params, state.opt_state, state.params), lifted)
+
+
+def _seconds(run: Run, steps: int, prepare: Callable[[], Any], step: Callable[..., Any]) -> float:
+    """Times `step(prepare(), phase=)`, and averages the median of each phase over a period."""
+    times: dict[int, list[float]] = {phase: [] for phase in run.phases}
+    for t in range(timed_steps(run, steps)):
+        phase, argument = run.phases[t % len(run.phases)], jax.block_until_ready(prepare())
+        start = time.perf_counter()
+        jax.block_until_ready(step(argument, phase=phase))
+        times[phase].append(time.perf_counter() - start)
+    return float(np.mean([np.median(times[phase][1:]) for phase in run.phases]))  # [0] compiles.
+
+
+def timed_steps(run: Run, steps: int) -> int:
+    """Returns how many steps run in order to time `steps` steps, and each phase at least once."""
+    return len(run.phases) + max(steps, len(run.phases))
+
+
+def hidden_share(exposed: float, alone: float) -> str:
+    """Says how much of the gossip overlaps with computation.
+
+    Args:
+      exposed: The seconds that gossip adds to a training step.
+      alone: The seconds that it adds to an optimizer update, with which it cannot overlap.
+
+    >>> hidden_share(0.001, 0.004)
+    'gossip alone takes 4.00 ms: 75 % of it is hidden behind computation'
+    """
+    if alone <= 0:
+        return "gossip alone is too short to measure"
+    if exposed < -0.2 * alone:
+        return "gossip alone cannot be compared, because timings vary too much; raise --steps"
+    share = np.clip(1 - exposed / alone, 0, 1)
+    return (
+        f"gossip alone takes {1e3 * alone:.2f} ms: {100 * share:.0f} % of it is hidden behind "
+        "computation"
+    )

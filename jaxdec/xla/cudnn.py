@@ -1,0 +1,109 @@
+"""Lets JAX's cuDNN attention run on simulated nodes, and on nodes with several devices.
+
+JAX's own rules fail in both places. Its `vmap` rule needs the mapped axis in front, and in JAX 0.10
+on every operand, which frozen parameters or a shared test batch prevent. Its partitioning rule
+fails inside a `shard_map` that leaves some mesh axes to the compiler. The rules here use only that
+the examples of a batch are independent.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend import core
+from jax.interpreters import batching, mlir
+from jax.sharding import AxisType, PartitionSpec
+
+from jaxdec.xla import internals
+
+# The position of the bias among the operands, and of its gradient among the results.
+_BIAS = 3
+
+
+@functools.cache
+def register_rules() -> None:
+    """Extends the rules of the forward and the backward kernel, for the whole process."""
+    for primitive, lowering in internals.cudnn_attention():
+        fallback = batching.fancy_primitive_batchers[primitive]
+        batching.fancy_primitive_batchers[primitive] = functools.partial(_vmap, primitive, fallback)
+        mlir.register_lowering(primitive, functools.partial(_lower, primitive, lowering))
+
+
+def _vmap(
+    primitive: core.Primitive,
+    fallback: Callable[..., Any],
+    axis: Any,
+    operands: Sequence[jax.Array],
+    dims: Sequence[int | None],
+    **params: Any,
+) -> Any:
+    """Merges the mapped axis into the batch axis."""
+    if all(dim is None for dim in dims) or not _is_per_example(operands, params):
+        return fallback(axis, operands, dims, **params)
+    pairs = zip(operands, dims, strict=True)
+    stacked = [batching.bdim_at_front(x, dim, axis.size) for x, dim in pairs]
+    rows, bias_rows = stacked[0].shape[1], stacked[_BIAS].shape[1]
+
+    def merged(x: jax.Array) -> jax.Array:
+        if not x.size:  # JAX passes empty arrays for operands that are not used.
+            return x[0]
+        return jnp.broadcast_to(x, (axis.size, rows, *x.shape[2:])).reshape(-1, *x.shape[2:])
+
+    inputs = list(map(merged, stacked))
+    _, has_bias_gradient = params["variadic_args"]
+    if dims[_BIAS] is None and bias_rows == 1 and not has_bias_gradient:
+        inputs[_BIAS] = operands[_BIAS]  # The kernel broadcasts it without a copy.
+    results = [x.reshape(axis.size, rows, *x.shape[1:]) for x in primitive.bind(*inputs, **params)]
+    if len(results) > _BIAS and bias_rows == 1:
+        results[_BIAS] = results[_BIAS].sum(axis=1, keepdims=True)
+    return results, [0] * len(results)
+
+
+def _lower(
+    primitive: core.Primitive,
+    fallback: Callable[..., Any],
+    context: Any,
+    *values: Any,
+    **params: Any,
+) -> Any:
+    """Inside a partly manual `shard_map`, runs the kernel on each device's share of the batch."""
+    axes = context.module_context.axis_context
+    manual = getattr(axes, "manual_axes", ())
+    automatic = [name for name in axes.mesh.axis_names if name not in manual] if manual else []
+    if not automatic:
+        return fallback(context, *values, **params)
+    mesh = axes.mesh.abstract_mesh.update_axis_types(dict.fromkeys(manual, AxisType.Manual))
+    rows = left = context.avals_in[0].shape[0]
+    split = []
+    for name in automatic if _is_per_example(context.avals_in, params) else ():
+        if left % mesh.shape[name] == 0:
+            split.append(name)
+            left //= mesh.shape[name]
+
+    def spec(x: Any) -> PartitionSpec:
+        return PartitionSpec(tuple(split)) if x.shape[:1] == (rows,) else PartitionSpec()
+
+    def on_device(*operands: jax.Array) -> list[jax.Array]:
+        # The gradient of a bias that all examples share is a sum over the devices.
+        pairs = zip(primitive.bind(*operands, **params), context.avals_out, strict=True)
+        return [x if like.shape[0] == rows else jax.lax.psum(x, tuple(split)) for x, like in pairs]
+
+    def on_devices(*operands: jax.Array) -> list[jax.Array]:
+        return jax.shard_map(
+            on_device,
+            in_specs=tuple(map(spec, operands)),
+            out_specs=list(map(spec, context.avals_out)),
+            axis_names=set(automatic),
+            check_vma=False,
+        )(*operands)
+
+    with jax.sharding.use_abstract_mesh(mesh):
+        return mlir.lower_fun(on_devices)(context, *values)
+
+
+def _is_per_example(operands: Sequence[Any], params: dict[str, Any]) -> bool:
+    """Returns False for paged attention and `score_mod`, whose operands have no batch axis."""
+    page_table = operands[8]
+    return not page_table.size and params.get("score_mod") is None

@@ -1,0 +1,85 @@
+"""Models with cuDNN attention train and evaluate as they do with XLA's attention."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import jaxdec
+from tests import cudnn
+
+DATA = {"x": np.random.default_rng(0).normal(size=(20, 4, 16)).astype(np.float32)}
+PLACEMENTS = {
+    "simulated": dict(lift="simulate"),
+    "node by node": dict(lift="simulate", vmapped=False),
+    "mesh": dict(lift="mesh"),
+    "data": dict(lift="mesh", mesh={"data": 2}),
+    "fsdp": dict(lift="mesh", mesh={"data": 2, "model": 2}),
+    "tensor": dict(lift="mesh", mesh={"model": 2}, model_parallel="tensor"),
+}
+
+
+@pytest.fixture(autouse=True)
+def stand_in(monkeypatch):
+    cudnn.install(monkeypatch)
+
+
+class Attention(nnx.Module):
+    def __init__(self):
+        init = nnx.with_partitioning(nnx.initializers.normal(0.3), (None, "model"))
+        with nnx.use_eager_sharding(False):
+            linear = functools.partial(nnx.Linear, 16, 16, kernel_init=init, rngs=nnx.Rngs(0))
+            self.q, self.k, self.v = linear(), linear(), linear()
+        self.bias = nnx.Param(jnp.zeros((1, 2, 4, 4)))
+
+
+def loss(implementation, model, batch):
+    projected = (layer(batch["x"]) for layer in (model.q, model.k, model.v))
+    q, k, v = (x.reshape(-1, 4, 2, 8).astype(jnp.bfloat16) for x in projected)
+    bias = model.bias[...].astype(jnp.bfloat16)
+    y = jax.nn.dot_product_attention(q, k, v, bias, is_causal=True, implementation=implementation)
+    return ((y.astype(jnp.float32).reshape(batch["x"].shape) - batch["x"]) ** 2).mean()
+
+
+@functools.cache
+def trained(implementation, placement, frozen):
+    """Returns the change of each parameter, and the test loss."""
+    result = jaxdec.fit(
+        Attention(),
+        functools.partial(loss, implementation),
+        train=DATA,
+        test=DATA,
+        trainable=nnx.PathContains("q") if frozen else None,
+        optimizer=optax.sgd(0.5),
+        nodes=2,
+        batch_size=16,
+        steps=2,
+        verbose=False,
+        **PLACEMENTS[placement],
+    )
+    before, after = (jax.tree.leaves(nnx.state(each)) for each in (Attention(), result.model))
+    changes = [np.asarray(y) - x for x, y in zip(before, after, strict=True)]
+    return changes, result.summary["eval/loss"]
+
+
+@pytest.mark.parametrize("frozen", [False, True], ids=["all", "frozen"])
+@pytest.mark.parametrize("placement", PLACEMENTS)
+def test_own_cudnn_attention_trains_like_xla(placement, frozen):
+    changes, test_loss = trained("cudnn", placement, frozen)
+    expected, expected_loss = trained("xla", "simulated", frozen)
+    np.testing.assert_allclose(test_loss, expected_loss, rtol=2e-3)
+    for ours, theirs in zip(changes, expected, strict=True):  # bfloat16 has 8 significant bits.
+        np.testing.assert_allclose(ours, theirs, atol=0.03 * np.abs(theirs).max() + 1e-3)
+
+
+def test_lora_in_bfloat16_keeps_flash_attention():
+    rngs = nnx.Rngs(0)
+    gpt = jaxdec.models.Gpt((8,), 32, layers=1, heads=2, width=16, dtype="bfloat16", rngs=rngs)
+    gpt.blocks[0].qkv = nnx.LoRA(16, 2, 48, base_module=gpt.blocks[0].qkv, rngs=rngs)
+    traced = jax.make_jaxpr(lambda model, x: model(x))(gpt, np.zeros((1, 8), np.int32))
+    assert "dot_product_attention_fwd" in str(traced)
+    assert gpt.describe_attention() == "attention: cuDNN flash attention"
