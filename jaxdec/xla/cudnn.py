@@ -2,8 +2,8 @@
 
 JAX's own rules fail in both places. Its `vmap` rule needs the mapped axis in front, and in JAX 0.10
 on every operand, which frozen parameters or a shared test batch prevent. Its partitioning rule
-fails inside a `shard_map` that leaves some mesh axes to the compiler. The rules here use only that
-the examples of a batch are independent.
+fails inside a `shard_map` that leaves some mesh axes to the compiler, and with a bias for each
+head if heads are sharded. The rules here use only that the examples of a batch are independent.
 """
 
 import functools
@@ -68,13 +68,15 @@ def _lower(
     *values: Any,
     **params: Any,
 ) -> Any:
-    """Inside a partly manual `shard_map`, runs the kernel on each device's share of the batch."""
-    axes = context.module_context.axis_context
-    manual = getattr(axes, "manual_axes", ())
-    automatic = [name for name in axes.mesh.axis_names if name not in manual] if manual else []
-    if not automatic:
+    """Runs the kernel on each device's share of the batch, where JAX cannot partition it."""
+    _, has_bias_per_head = params["variadic_args"]
+    axes, mesh = context.module_context.axis_context, None
+    if manual := getattr(axes, "manual_axes", ()):
+        mesh = axes.mesh.abstract_mesh.update_axis_types(dict.fromkeys(manual, AxisType.Manual))
+    elif has_bias_per_head:
+        mesh = getattr(axes, "abstract_mesh", None)
+    if mesh is None or not (automatic := mesh.auto_axes):
         return fallback(context, *values, **params)
-    mesh = axes.mesh.abstract_mesh.update_axis_types(dict.fromkeys(manual, AxisType.Manual))
     rows = left = context.avals_in[0].shape[0]
     split = []
     for name in automatic if _is_per_example(context.avals_in, params) else ():

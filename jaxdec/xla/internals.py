@@ -2,7 +2,7 @@
 
 import functools
 import hashlib
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -40,19 +40,19 @@ def jit_cache_size(jitted: Any) -> int:
     return jitted._cache_size()
 
 
-def program_key(lowered: jax.stages.Lowered) -> Hashable:
-    """Returns a value that is equal for two lowered functions only if they compute the same.
+def program_key(lowered: jax.stages.Lowered) -> str:
+    """Returns text that is equal for two lowered functions only if they compute the same.
 
-    The text alone is not enough. From JAX 0.12 on, large constants are hidden arguments.
+    The lowered code alone is not enough. From JAX 0.12 on, large constants are hidden arguments.
     """
 
-    def digest(x: Any) -> bytes:
+    def digest(x: Any) -> str:
         is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
         x = jax.random.key_data(x) if is_key else x
         parts = [each.data for each in x.addressable_shards] if isinstance(x, jax.Array) else [x]
-        return b"".join(hashlib.sha256(np.asarray(part).tobytes()).digest() for part in parts)
+        return "".join(hashlib.sha256(np.asarray(part).tobytes()).hexdigest() for part in parts)
 
-    return lowered.as_text(), *map(digest, lowered._lowering.const_args)
+    return lowered.as_text() + "".join(map(digest, lowered._lowering.const_args))
 
 
 def params_of(equation: core.JaxprEqn) -> dict[str, Any]:

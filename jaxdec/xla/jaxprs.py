@@ -19,7 +19,15 @@ _LOCAL = ("axis_index", "pvary", "preduced", "reduced_vary_cast", "vary_unreduce
 # those in the first line, and treat each of the others as one operation.
 _NESTING = (
     *("cond", "jit", "scan", "while"),
-    *("closed_call", "custom_", "eval_jaxpr", "linear_call", "pallas_call", "shard_map"),
+    *(
+        "closed_call",
+        "composite",
+        "custom_",
+        "eval_jaxpr",
+        "linear_call",
+        "pallas_call",
+        "shard_map",
+    ),
     *("reduce", "scatter", "select_and_scatter"),
 )
 

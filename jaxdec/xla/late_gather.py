@@ -22,7 +22,7 @@ from jax.extend import core
 from jaxdec.xla import internals, passes
 from jaxdec.xla.barrier import barrier
 from jaxdec.xla.jaxpr_edit import bodies_of, is_in, make_equation, with_bodies, with_inputs
-from jaxdec.xla.jaxprs import bytes_of, inputs_of, size_of, work_of
+from jaxdec.xla.jaxprs import bytes_of, inputs_of, size_of, walk, work_of
 
 # A block that the user has checkpointed counts as one layer if it has at most this share of the
 # model. Its recomputation and its backward pass then share one gather.
@@ -93,7 +93,10 @@ class _Rewriter:
         if not self.in_checkpoint:
             equations = _with_barriers(equations, layers)
         returns_weight = [is_in(v, weights) for v in jaxpr.outvars]
-        return _Rewritten(jaxpr.replace(eqns=equations), returns_weight, bool(layers))
+        is_high = jaxpr.is_high or any(map(internals.is_hijax, walk(equations)))  # A checkpoint.
+        return _Rewritten(
+            jaxpr.replace(eqns=equations, is_high=is_high), returns_weight, bool(layers)
+        )
 
     def _rewrite_block(
         self, equation: core.JaxprEqn, used: list[Any]

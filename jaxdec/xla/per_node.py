@@ -10,7 +10,7 @@ import functools
 import itertools
 import os
 import threading
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -73,7 +73,7 @@ class Simulated(Lifted):
         self._options, self._rewrites = compiler_options, "cpu_rewrites" not in disable_passes
         self._f, self._in_axes, self._out_axes = f, in_axes, out_axes
         self._programs: dict[Any, _Programs | None] = {}
-        self._known: dict[Hashable, jax.stages.Compiled] = {}
+        self._known: dict[str, jax.stages.Compiled] = {}
 
     @property
     def note(self) -> str | None:
@@ -161,7 +161,7 @@ class _Programs:
         out_axes: Any,
         donated: Sequence[bool],
         nodes: int,
-        compiled: dict[Hashable, jax.stages.Compiled],
+        compiled: dict[str, jax.stages.Compiled],
         accelerator_options: compiler.Options | None,
         rewrites: bool,
     ):

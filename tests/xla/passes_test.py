@@ -51,7 +51,7 @@ def loss(weights, x):
     return jnp.mean(x**2)
 
 
-def train(muon=False, **fields):
+def train(muon=False, loss=loss, **fields):
     tx = optax.contrib.muon(0.02, ns_steps=2) if muon else optax.sgd(0.1, momentum=0.9)
     fields = dict(optimizer=tx, nodes=2, batch_size=512, steps=3, verbose=False) | fields
     return np.stack(jaxdec.fit(WEIGHTS, loss, train=X, **fields).model) - WEIGHTS
@@ -80,11 +80,15 @@ def test_a_pass_changes_results_only_by_rounding(name, monkeypatch):
 
 
 def test_fsdp_sees_into_the_new_implementation_of_checkpoint(monkeypatch):
-    expected = train(lift="simulate")
+    def scanned(weights, x):
+        x, _ = lax.scan(lambda h, w: (jnp.tanh(h @ w), None), x, jnp.stack(weights))
+        return loss(weights, x)
+
+    expected = train(lift="simulate", loss=scanned)
     calls = count_calls(monkeypatch, "late_gather.with_bodies")
     jax.config.update("jax_remat3", True)
     try:
-        np.testing.assert_allclose(train(**FSDP), expected, atol=1e-6)
+        np.testing.assert_allclose(train(**FSDP, loss=scanned), expected, atol=1e-6)
     finally:
         jax.config.update("jax_remat3", False)
     assert calls
