@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from jaxdec.training.build import Run, build
@@ -58,9 +57,9 @@ def time_steps(run: Run, steps: int) -> tuple[float, dict[str, jax.Array]]:
 
 def time_updates(run: Run, steps: int) -> float:
     """Returns the seconds per optimizer update, whose gossip has no gradient to overlap with."""
-    extra = dict.fromkeys(run.algorithm.extra_args, jnp.float32(1))
 
     def update(arguments: tuple[Any, Any, Any], *, phase: int) -> tuple[Any, Any]:
+        extra = run.algorithm.example_args(arguments[0])
         return run.tx.update(*arguments, phase=phase, key=jax.random.key(0), **extra)
 
     state, lifted = run.initial_state(), run.placement.lift(update, donate_argnums=())
