@@ -108,9 +108,13 @@ def parse(
             f"callbacks={callbacks!r} must be a list of functions, or of objects such as "
             "jaxdec.EarlyStopping()"
         )
-    if not isinstance(fields.get("topology", ""), str | Mapping | ConfigDict):
-        graph = _as_topology(fields["topology"])
-        fields["topology"] = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
+    given, others = fields.get("topology", ""), {}
+    if _has_array_of_matrices(given):
+        given, others = given["matrices"], {k: v for k, v in given.items() if k != "matrices"}
+    if not isinstance(given, str | Mapping | ConfigDict):
+        graph = _as_topology(given)
+        saved = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
+        fields["topology"] = others | saved
         fields.setdefault("nodes", graph.n)
     if isinstance(fields.get("disable_passes"), list | tuple | set):
         fields["disable_passes"] = ",".join(sorted(map(str, fields["disable_passes"])))
@@ -144,6 +148,13 @@ def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:
     except ConfigError as error:
         raise ConfigError(str(error).replace("optimizer", "outer")) from error
     return {"name": name}, factory
+
+
+def _has_array_of_matrices(options: Any) -> bool:
+    """Returns whether `options` gives "from_matrices" an array, which a config cannot hold."""
+    if not isinstance(options, Mapping) or options.get("name") != "from_matrices":
+        return False
+    return not isinstance(options.get("matrices"), str | os.PathLike | None)
 
 
 def _as_topology(graph: Any) -> Topology:
@@ -194,20 +205,10 @@ def make_config(
             raise ConfigError(
                 f"{name}={_short(value)} is not an option of fit; {_remedy(config, name, value)}"
             )
-        if not isinstance(config[name], ConfigDict):
-            value = {name: value}
-        elif isinstance(value, str):
-            value = {name: {"name": value}}
+        if isinstance(config[name], ConfigDict):
+            _set_group(config[name], name, value, optimizer)
         else:
-            value = {name: dict(value)}
-        try:
-            # The options of a registered function are checked against its signature later.
-            is_open = _is_registered(name, value[name], optimizer)
-            with config.unlocked() if is_open else contextlib.nullcontext():
-                config.update(value)
-        except (AttributeError, KeyError, TypeError, ValueError) as error:
-            reason = " ".join(str(error).replace("\\n", " ").split())
-            raise ConfigError(f"{name}={fields[name]!r}: {reason}") from error
+            _set(config, name, value, name)
     for name in fields.get("data", {}):
         if name not in OF_DATA:
             raise ConfigError(f"data.{name} does not apply when you pass train and test; remove it")
@@ -235,6 +236,33 @@ def make_config(
     return config, own
 
 
+def _set_group(group: ConfigDict, name: str, value: Any, optimizer: object) -> None:
+    """Sets the fields of a group from a dict, or its "name" from a string."""
+    try:
+        options = {"name": value} if isinstance(value, str) and "name" in group else dict(value)
+    except (TypeError, ValueError) as error:
+        kinds = "a name or a dict" if "name" in group else "a dict"
+        raise ConfigError(f"{name}={_short(value)} must be {kinds}") from error
+    # The options of a registered function are checked against its signature later.
+    is_open = _is_registered(name, options, optimizer)
+    for field, each in options.items():
+        if field not in group and not is_open:
+            raise ConfigError(
+                f"{name}.{field}={_short(each)} is not an option of {name}; "
+                + errors.suggestion(str(field), list(group))
+            )
+        with group.unlocked():
+            _set(group, field, each, f"{name}.{field}")
+
+
+def _set(config: ConfigDict, field: str, value: Any, path: str) -> None:
+    try:
+        config[field] = value
+    except TypeError as error:
+        kind = config.get_type(field).__name__
+        raise ConfigError(f"{path}={_short(value)} must have the type {kind}") from error
+
+
 def _is_registered(group: str, options: Any, optimizer: object) -> bool:
     """Returns whether `options` names an algorithm or topology that the user has registered.
 
@@ -242,10 +270,11 @@ def _is_registered(group: str, options: Any, optimizer: object) -> bool:
     "name", `optimizer` is used instead, because `fit` accepts an algorithm's name as its
     `optimizer`.
     """
-    module = {"algorithm": table, "topology": topologies}.get(group)
+    module = {"algorithm": table, "outer": table, "topology": topologies}.get(group)
     if module is None:
         return False
-    return str(options.get("name", optimizer)) in module.NAMES.keys() - module.BUILTIN
+    default = optimizer if group == "algorithm" else None
+    return str(options.get("name", default)) in module.NAMES.keys() - module.BUILTIN
 
 
 def _remedy(config: ConfigDict, name: str, value: Any) -> str:

@@ -6,6 +6,7 @@ Every error is a `ConfigError` that gives the field, its value and a remedy.
 import collections
 import importlib.util
 import itertools
+import warnings
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -329,6 +330,13 @@ def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
             f"more compiled steps than config.max_executables={limit} (the training step is "
             "compiled once per matrix and batch shape); use a topology with a "
             f"shorter period, or set config.max_executables={rounds * shapes}"
+        )
+    if settings.sync and (count := len(set(settings.phases)) * shapes) > limit:
+        warnings.warn(
+            f"outer.fragments={settings.sync.fragments} on {settings.topology.name} needs {count} "
+            f"compilations of the step, more than max_executables={limit}; use fewer fragments, or "
+            f"set max_executables={count} to silence this warning",
+            stacklevel=2,
         )
 
 
