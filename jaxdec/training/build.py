@@ -271,9 +271,26 @@ class Run:
 
     def mean_bytes_sent(self) -> float:
         """Returns the bytes that a node sends per step, averaged over nodes and steps."""
+        return float(np.mean(self._bytes_by_step))
+
+    def relative_traffic(self, steps: int) -> float:
+        """Returns the bytes sent in the first `steps` steps, relative to as many average steps.
+
+        It differs from 1 if those steps end within a period, such as between two exchanges.
+        """
+        sent = self._bytes_by_step
+        periods, rest = divmod(steps, len(sent))
+        if not rest or len(set(sent)) == 1:
+            return 1.0
+        return (periods + sum(sent[:rest]) / sum(sent)) * len(sent) / steps
+
+    @functools.cached_property
+    def _bytes_by_step(self) -> list[float]:
+        """The bytes that a node sends in each step of a period."""
+        phases = range(self.topology.period) if self.settings.is_bucketed else self.phases
         # Each call may trace the optimizer, and local steps repeat a few phases many times.
-        by_phase = {phase: self.bytes_sent(phase) for phase in set(self.phases)}
-        return float(np.mean([by_phase[phase] for phase in self.phases]))
+        by_phase = {phase: self.bytes_sent(phase) for phase in set(phases)}
+        return [by_phase[phase] for phase in phases]
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
         """Returns the batches of this process's nodes, beginning at step `start`."""

@@ -79,7 +79,8 @@ class EarlyStopping:
             raise errors.ConfigError(f"{self} needs patience >= 1 and min_delta >= 0")
 
     def __call__(self, progress: Progress) -> None:
-        if _since_best(progress, self.metric, self.mode, self.min_delta) >= self.patience:
+        count = _since_best(progress, self.metric, self.mode, self.min_delta)
+        if count is not None and count >= self.patience:
             progress.stop()
 
 
@@ -116,8 +117,16 @@ def _sign(metric: str, mode: Mode | None) -> int:
     )
 
 
-def _since_best(progress: Progress, metric: str, mode: Mode | None, min_delta: float = 0) -> int:
-    """Counts the evaluations since the metric last improved. NaN is never an improvement."""
+def _since_best(
+    progress: Progress, metric: str, mode: Mode | None, min_delta: float = 0
+) -> int | None:
+    """Counts the evaluations since the metric last improved. NaN is never an improvement.
+
+    Training metrics have their own interval, so an evaluation may have no new value. It then does
+    not count. The result is None if that holds for the latest evaluation.
+    """
+    if metric.startswith("train/") and "train/loss" not in progress.history:
+        return None
     scalars = [name for name in progress.history if not name.endswith("_nodes")]
     if metric not in scalars:
         raise errors.ConfigError(
@@ -125,9 +134,13 @@ def _since_best(progress: Progress, metric: str, mode: Mode | None, min_delta: f
             + errors.suggestion(metric, scalars)
         )
     values, evaluations = progress.history[metric], progress.history["consensus_distance"]
-    best, value, count = math.inf, math.nan, 0
-    for step in sorted({*values, *evaluations}):  # Training metrics have their own interval.
+    best, count, is_new = math.inf, 0, False
+    value: float | None = None
+    for step in sorted({*values, *evaluations}):
         value = _sign(metric, mode) * values[step] if step in values else value
         if step in evaluations:
-            best, count = (value, 0) if value < best - min_delta else (best, count + 1)
-    return count
+            is_new = value is not None
+            if value is not None:
+                best, count = (value, 0) if value < best - min_delta else (best, count + 1)
+            value = None
+    return count if is_new else None

@@ -212,10 +212,11 @@ def _running(
         console.print(skipped, soft_wrap=True)
     if start == 0 and writes and folder is not None:
         best.remove(folder)
-    board = None
+    board, finishing = None, contextlib.ExitStack()
     if config.wandb is not None and folder is not None and not console.quiet:
-        board = wandb_board(config.wandb, folder, config.to_dict())
+        board = wandb_board(config.wandb, folder, config.to_dict(), finishing)
     with (
+        finishing,
         Sigterm() as terminated,
         contextlib.nullcontext() if folder is None else deferred_interrupt(terminated),
         checkpoints,

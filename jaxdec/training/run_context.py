@@ -162,13 +162,19 @@ class Trace:
         self._tracing.close()
 
 
-def wandb_board(project: str, folder: storage.Path, config: Record) -> Callable[[Record], None]:
-    """Returns a function that logs records to Weights & Biases, as one W&B run per workdir."""
+def wandb_board(
+    project: str, folder: storage.Path, config: Record, stack: contextlib.ExitStack | None = None
+) -> Callable[[Record], None]:
+    """Returns a function that logs records to Weights & Biases, as one W&B run per workdir.
+
+    Closing `stack` finishes that run. A run that the user's script has started is left open.
+    """
     import wandb
 
     own = folder / "wandb_id"
     if not own.exists():
         write_whole(own, secrets.token_hex(8))
+    active = wandb.run
     board = wandb.init(
         project=project,
         dir=None if storage.is_remote(folder) else folder,
@@ -177,6 +183,8 @@ def wandb_board(project: str, folder: storage.Path, config: Record) -> Callable[
         name=folder.name,
         resume="allow",
     )
+    if stack is not None and board is not active:
+        stack.push(lambda raised, *_: board.finish(exit_code=int(raised is not None)))
 
     def log(record: Record) -> None:
         board.log({k: v for k, v in record.items() if k != "step"}, step=record["step"])

@@ -732,9 +732,12 @@ def test_steps_are_traced_when_asked(tmp_path):
 
 
 def test_records_go_to_wandb_when_asked(tmp_path, monkeypatch):
-    logged, ids = [], []
+    logged, ids, finished = [], [], []
 
     class Board:
+        def finish(self, exit_code):
+            finished.append((len(logged), exit_code))
+
         def log(self, record, step):
             logged.append((step, record))
 
@@ -744,7 +747,8 @@ def test_records_go_to_wandb_when_asked(tmp_path, monkeypatch):
         assert settings["config"]["nodes"] == 8
         return Board()
 
-    board = types.SimpleNamespace(init=init, __spec__=importlib.machinery.ModuleSpec("wandb", None))
+    spec = importlib.machinery.ModuleSpec("wandb", None)
+    board = types.SimpleNamespace(init=init, run=None, __spec__=spec)
     monkeypatch.setitem(sys.modules, "wandb", board)
     config = _config(steps=12, wandb="mine", lift="simulate")
     train_and_evaluate(config, tmp_path / "run")
@@ -755,6 +759,7 @@ def test_records_go_to_wandb_when_asked(tmp_path, monkeypatch):
     shutil.rmtree(tmp_path / "run")
     train_and_evaluate(config, tmp_path / "run")
     assert ids[0] == ids[1] != ids[2]
+    assert finished == [(3, 0), (6, 0)]  # Or else W&B adds the second run to the first.
     monkeypatch.setitem(sys.modules, "wandb", None)
     with pytest.raises(ConfigError, match=r"pip install 'jaxdec\[wandb\]'"):
         train_and_evaluate(config, tmp_path / "other")

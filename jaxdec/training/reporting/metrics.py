@@ -319,7 +319,9 @@ class RunLog:
         """Logs the evaluation at `step`. Each metric is a scalar or has one value per node."""
         self.record(step, metrics)
         if not (self.quiet or self._progress.is_shown):
-            self._console.print(f"step {step}  {self._shown()}", soft_wrap=True, markup=False)
+            self._console.print(
+                f"step {step}  {self._shown(self._latest)}", soft_wrap=True, markup=False
+            )
 
     def record(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs metrics at `step`. Each is a scalar or a per-node list, which may contain None."""
@@ -339,7 +341,9 @@ class RunLog:
             self._board(record)
         labels = SHOWN | dict(_scores(record)[:SHOWN_SCORES])
         self._latest |= {label: record[name] for name, label in labels.items() if name in record}
-        self._progress.set_status(self._shown())
+        # A narrow terminal drops the last fields, so the loss and the test metrics come first.
+        ordered = sorted(self._latest, key=lambda label: label in ("consensus", "ex/s"))
+        self._progress.set_status(self._shown(ordered))
 
     def _write_events(self, record: Mapping[str, Any]) -> None:
         for name, value in record.items():
@@ -359,8 +363,8 @@ class RunLog:
         record = next(record for record in reversed(self.history) if "consensus_distance" in record)
         return {name: value for name, value in record.items() if name != "step"}
 
-    def _shown(self) -> str:
-        return "  ".join(f"{label} {value:.4g}" for label, value in self._latest.items())
+    def _shown(self, labels: Iterable[str]) -> str:
+        return "  ".join(f"{label} {self._latest[label]:.4g}" for label in labels)
 
 
 def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:

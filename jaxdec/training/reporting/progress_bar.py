@@ -22,6 +22,9 @@ class ProgressBar:
     def __init__(self, console: Console, title: str, total: int, completed: int = 0):
         self.completed = completed
         self.is_shown = not console.quiet and (console.is_terminal or console.is_jupyter)
+        # The other columns take this much, with a short bar. Rich would shorten all of them.
+        others = len(f"{title} ━━━━━ {total}/{total}  0:00:00 ETA 0:00:00")
+        self._room = None if console.is_jupyter else console.width - others
         self._progress = progress.Progress(
             progress.TextColumn("{task.description}", markup=False),
             progress.BarColumn(bar_width=None),
@@ -58,7 +61,12 @@ class ProgressBar:
                 self._draw_in_notebook()
 
     def set_status(self, status: str) -> None:
-        """Replaces the text next to the bar."""
+        """Replaces the text next to the bar, without the last fields if they do not fit.
+
+        Fields are separated by two spaces.
+        """
+        while status and self._room is not None and len(status) > self._room:
+            status = status.rpartition("  ")[0]
         self._progress.update(self._task, status=status)
 
     def _draw_in_notebook(self) -> None:

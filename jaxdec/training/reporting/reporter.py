@@ -91,12 +91,12 @@ class Reporter:
         `stops` means that the run is ending early, in which case the state is always saved.
 
         Saving comes first, so that a failed evaluation loses nothing. `sent` is the number of bytes
-        that a node sends per step. The log records the total so far, `sent * self.step`.
+        that a node sends per step on average. The log records the total so far.
         """
         if self.due.saves or stops:
             self.save(self.step, state, self.window.entries())
         if self.due.evaluates:
-            self.evaluate(self.step, state, sent * self.step)
+            self.evaluate(self.step, state, sent * self.step * self._traffic)
             self._run_callbacks(state)
 
     def catch_up(self, sent: float) -> None:
@@ -104,7 +104,7 @@ class Reporter:
 
         This happens if the run stopped after saving a step's checkpoint but before evaluating that
         step. The step's callbacks run again too, because they may not have finished. `sent` is the
-        number of bytes that a node has sent so far.
+        number of bytes that a node sends in as many average steps.
         """
         session = self._session
         if (
@@ -113,8 +113,12 @@ class Reporter:
         ):
             return
         if self._any_process(not session.log.has_evaluation(self.step)):
-            self.evaluate(self.step, session.state, sent)
+            self.evaluate(self.step, session.state, sent * self._traffic)
         self._run_callbacks(session.state)
+
+    @property
+    def _traffic(self) -> float:
+        return self._run.relative_traffic(self.step)
 
     def _run_callbacks(self, state: TrainState) -> None:
         """Runs the callbacks, and saves `state` if they stop the run or raise."""

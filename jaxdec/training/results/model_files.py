@@ -59,6 +59,8 @@ def _write_safetensors(arrays: PyTree, out: storage.Path) -> None:
     # Serializing in memory would need two more copies of the model.
     with tempfile.TemporaryDirectory(dir=None if storage.is_remote(out) else out.parent) as folder:
         partial = pathlib.Path(folder, out.name)
+        partial.touch()
+        mode = partial.stat().st_mode  # Follows the umask, which safetensors ignores.
         try:
             safetensors.numpy.save_file(tensors, partial)
         except safetensors.SafetensorError as error:
@@ -66,4 +68,5 @@ def _write_safetensors(arrays: PyTree, out: storage.Path) -> None:
         if storage.is_remote(out):
             storage.write_atomically(out, partial.read_bytes())
         else:
+            partial.chmod(mode)
             partial.replace(out)
