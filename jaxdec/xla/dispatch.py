@@ -132,10 +132,10 @@ class Lifted:
         self._donates = {donate_argnums} if isinstance(donate_argnums, int) else {*donate_argnums}
         self._topologies: list[Schedule] = []
         self._first: dict[tuple[int, ...], int] = {}  # Maps rounds to their compiled phase.
-        # Whether `phase` only selects rounds. None until that has been checked.
-        self._shares_executables: bool | None = None
-        if "shared_executables" in disable_passes:
-            self._shares_executables = False
+        self._shares_executables = "shared_executables" not in disable_passes
+        # The compiled phases that use `phase` only to select their round. Each is checked
+        # separately, because the function may branch on the round.
+        self._checked: set[int] = set()
 
         @functools.wraps(lifted)
         def traced(*args: Any, **static: Any) -> Any:
@@ -192,7 +192,8 @@ class Lifted:
         If there is none, `phase` itself is returned.
         """
         first = self._first.get(self._rounds(phase), phase)
-        if first != phase and self._shares_executables is None:
+        if first != phase and self._shares_executables and first not in self._checked:
+            self._checked.add(first)
             self._shares_executables = self._phase_only_selects_rounds(first, phase, args, kwargs)
         return first if self._shares_executables else phase
 

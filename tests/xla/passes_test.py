@@ -130,6 +130,16 @@ def test_each_step_reads_its_own_row_of_a_table(kind, values, vmapped):
     assert [step(jnp.ones((4, 32)), phase=t)[0, 0] / 32 for t in range(4)] == list(values)
 
 
+def test_a_table_that_only_some_rounds_read_is_noticed():
+    gossip, table = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(4)), [0, 1, 0, 3, 0, 5]
+
+    def step(x, *, phase):
+        return gossip(x, phase) + (table[phase] if phase % 2 else 0)
+
+    step = nodes.simulate(step, donate_argnums=())
+    assert [step(jnp.ones(4), phase=t)[0] for t in range(6)] == table
+
+
 # Stands for a primitive of a later JAX, which holds a linear function as its body.
 future_p = core.Primitive("future_call")
 future_p.def_abstract_eval(lambda x, body: x)
