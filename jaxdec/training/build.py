@@ -131,9 +131,8 @@ class Run:
             overlapped=overlapped,
             extra_args=self.algorithm.extra_args,
         )
-        if (
-            hierarchical or self.gossip.parts > 1
-        ) and "overlap" not in self.settings.disable_passes:
+        has_stages = hierarchical or self.gossip.parts > 1
+        if has_stages and "overlap" not in self.settings.disable_passes:
             step = interleave(step)
         # The output keeps the input's sharding, so the next step does not recompile.
         state = dataclasses.replace(
@@ -271,26 +270,26 @@ class Run:
 
     def mean_bytes_sent(self) -> float:
         """Returns the bytes that a node sends per step, averaged over nodes and steps."""
-        return float(np.mean(self._bytes_by_step))
+        return float(np.mean([size for _, size in self.bytes_by_step]))
 
     def relative_traffic(self, steps: int) -> float:
         """Returns the bytes sent in the first `steps` steps, relative to as many average steps.
 
         It differs from 1 if those steps end within a period, such as between two exchanges.
         """
-        sent = self._bytes_by_step
+        sent = [size for _, size in self.bytes_by_step]
         periods, rest = divmod(steps, len(sent))
         if not rest or len(set(sent)) == 1:
             return 1.0
         return (periods + sum(sent[:rest]) / sum(sent)) * len(sent) / steps
 
     @functools.cached_property
-    def _bytes_by_step(self) -> list[float]:
-        """The bytes that a node sends in each step of a period."""
+    def bytes_by_step(self) -> list[tuple[int, float]]:
+        """The phase of each step of a period, and the bytes that a node sends in that step."""
         phases = range(self.topology.period) if self.settings.is_bucketed else self.phases
         # Each call may trace the optimizer, and local steps repeat a few phases many times.
         by_phase = {phase: self.bytes_sent(phase) for phase in set(phases)}
-        return [by_phase[phase] for phase in phases]
+        return [(phase, by_phase[phase]) for phase in phases]
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
         """Returns the batches of this process's nodes, beginning at step `start`."""

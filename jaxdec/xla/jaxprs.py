@@ -15,20 +15,23 @@ REPLICATING = SUMS | {"all_gather", "all_gather_invariant", "pbroadcast", "pmax"
 COLLECTIVES = REPLICATING | {"all_to_all", "ppermute", "ragged_all_to_all", "reduce_scatter"}
 # Primitives that name an axis without sending anything.
 _LOCAL = ("axis_index", "pvary", "preduced", "reduced_vary_cast", "vary_unreduced_cast")
-# Prefixes of the primitives with nested jaxprs that the passes know. They rewrite the bodies of
-# those in the first line, and treat each of the others as one operation.
+# Prefixes of the primitives with nested jaxprs that the passes know. The passes rewrite the bodies
+# of jitted calls and control flow, and treat each of the others as one operation.
 _NESTING = (
-    *("cond", "jit", "scan", "while"),
-    *(
-        "closed_call",
-        "composite",
-        "custom_",
-        "eval_jaxpr",
-        "linear_call",
-        "pallas_call",
-        "shard_map",
-    ),
-    *("reduce", "scatter", "select_and_scatter"),
+    "closed_call",
+    "composite",
+    "cond",
+    "custom_",
+    "eval_jaxpr",
+    "jit",
+    "linear_call",
+    "pallas_call",
+    "reduce",
+    "scan",
+    "scatter",
+    "select_and_scatter",
+    "shard_map",
+    "while",
 )
 
 

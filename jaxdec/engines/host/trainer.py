@@ -60,9 +60,7 @@ def _bytes_sent(run: Run) -> tuple[float, float]:
     They are counted separately because `config.wire_compression` compresses only the gossip
     messages.
     """
-    phases = range(run.topology.period) if run.settings.is_bucketed else run.phases
-    by_phase = {phase: run.bytes_sent(phase) for phase in set(phases)}
-    sent = [0.0, 0.0]
-    for phase in phases:
-        sent[run.topology.is_mean(phase)] += by_phase[phase]
-    return sent[0] / len(phases), sent[1] / len(phases)
+    sent, period = [0.0, 0.0], len(run.bytes_by_step)
+    for phase, size in run.bytes_by_step:
+        sent[run.topology.is_mean(phase)] += size
+    return sent[0] / period, sent[1] / period
