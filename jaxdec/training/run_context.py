@@ -42,6 +42,7 @@ class RunContext:
       callbacks: Runs the user's callbacks, if there are any.
       snapshots: In-memory copies of recent states, to which a synchronous MPI run rolls back if a
         process dies. None if the run does not continue after a process dies.
+      bytes_offset: What to add to the bytes sent, if earlier steps had another graph or schedule.
     """
 
     run: Run
@@ -54,6 +55,7 @@ class RunContext:
     terminated: threading.Event
     callbacks: CallbackRunner | None = None
     snapshots: Snapshots | None = None
+    bytes_offset: float = 0.0
 
 
 def keep_compiled() -> None:

@@ -147,6 +147,7 @@ class Reporter:
         scores = self._evaluation(state.params, state.statistics, step, state.node_weights)
         if step == self._run.config.steps:
             scores |= self._run.final_scores(self._evaluation, state)
+        sent += self._session.bytes_offset
         self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
 
     def save(self, step: int, state: TrainState, window: Entries) -> None:
