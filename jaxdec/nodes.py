@@ -2,6 +2,9 @@
 
 A per-node function is written for a single node, so its arrays have no node axis. `simulate` and
 `on_mesh` turn it into a compiled function of stacked arrays, whose shape is [nodes, ...].
+
+As under `nnx.jit`, changes that the function makes to the NNX objects among its arguments reach the
+caller's objects. Objects that the function returns are the exception: the caller gets the new ones.
 """
 
 import functools
@@ -15,7 +18,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdec._typing import PyTree
 from jaxdec.gossip.wire import sum_dtype
-from jaxdec.xla import cudnn, device_order, passes, replicated
+from jaxdec.xla import cudnn, device_order, in_place, passes, replicated
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.per_node import Simulated
 
@@ -122,6 +125,7 @@ def on_mesh(
     for field, axes in (("in_axes", in_axes), ("out_axes", out_axes)):
         if any(axis < 0 for axis in jax.tree.leaves(axes)):
             raise ValueError(f"{field}={axes} has a negative axis; on a mesh, count axes from 0")
+    f, out_axes = in_place.reporting(f, in_axes, donate_argnums), (out_axes, in_axes)
 
     def lifted(*args: Any, **static: Any) -> Any:
         def per_device(*blocks: Any) -> Any:
@@ -130,7 +134,7 @@ def on_mesh(
             result = replicated.call(per_node, args, in_axes, out_axes, manual)
             return _map_prefix(lambda axis, x: jnp.expand_dims(x, axis), out_axes, result)
 
-        return jax.shard_map(
+        result, changed = jax.shard_map(
             per_device,
             mesh=mesh,
             in_specs=_map_axes(spec, in_axes),
@@ -138,6 +142,12 @@ def on_mesh(
             axis_names=set(manual),
             check_vma=False,  # `replicated.call` checks instead
         )(*args)
+        if out_shardings is not None and jax.tree.leaves(changed):
+            raise ValueError(
+                "out_shardings covers only results, but the function updates NNX objects in "
+                "place; return those objects, or leave out out_shardings"
+            )
+        return in_place.joined(result, changed)
 
     return Lifted(
         lifted, donate_argnums, out_shardings, compiler_options, passes.parse(disable_passes)

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 from jax import lax
@@ -277,3 +278,64 @@ def test_shared_results_are_told_from_others_through_control_flow(f):
     assert (shared.shape, own.shape) == ((), (2,))
     with pytest.raises(ValueError, match=r"result\[1\] differs between nodes"):
         jaxdec.nodes.on_mesh(f, mesh, out_axes=None).eval_shape(x)
+
+
+class Net(nnx.Module):
+    def __init__(self):
+        self.frozen, self.head = (nnx.Linear(2, 2, rngs=nnx.Rngs(i)) for i in range(2))
+        self.norm = nnx.BatchNorm(2, rngs=nnx.Rngs(0))
+        self.calls = jnp.zeros(())
+
+    def __call__(self, x):
+        self.calls += 1
+        return self.head(self.norm(self.frozen(x)))
+
+
+HEAD = nnx.PathContains("head")
+ROWS = np.random.default_rng(0).normal(size=(4, 5, 2)).astype(np.float32)
+
+
+def in_place_step(model, optimizer, x):
+    gradient = nnx.value_and_grad(lambda m: (m(x) ** 2).mean(), argnums=nnx.DiffState(0, HEAD))
+    loss, grads = gradient(model)
+    optimizer.update(model, grads)
+    return loss
+
+
+def model_and_optimizer():
+    model = Net()
+    return model, nnx.Optimizer(model, optax.sgd(0.1, 0.9), wrt=HEAD)
+
+
+@pytest.mark.parametrize("lift", execution_modes.LIFTS)
+def test_nnx_objects_are_updated_in_place_as_under_nnx_jit(lift):
+    state, expected = jaxdec.nodes.stack(model_and_optimizer(), 4), model_and_optimizer()
+    step, plain = execution_modes.lift(in_place_step, lift, 4), nnx.jit(in_place_step)
+    for _ in range(3):
+        np.testing.assert_allclose(step(*state, ROWS)[3], plain(*expected, ROWS[3]), rtol=1e-5)
+    for ours, theirs in zip(*map(jax.tree.leaves, (state, expected)), strict=True):
+        np.testing.assert_allclose(ours[3], theirs, atol=1e-6)
+
+
+def test_nnx_objects_that_are_returned_stay_unchanged():
+    def step(model, x):
+        model(x)
+        return model
+
+    model = jaxdec.nodes.stack(Net(), 4)
+    new = jaxdec.nodes.simulate(step, donate_argnums=())(model, ROWS)
+    assert (model.calls.tolist(), new.calls.tolist()) == ([0] * 4, [1] * 4)
+
+
+def test_a_change_to_a_shared_nnx_object_warns():
+    step = jaxdec.nodes.simulate(lambda model, x: model(x), (None, 0), donate_argnums=())
+    with pytest.warns(UserWarning, match="changes .calls of an NNX object that all nodes share"):
+        step(Net(), ROWS)
+
+
+def test_updates_in_place_are_refused_with_out_shardings():
+    mesh = jaxdec.nodes.make_mesh(4)
+    sharding = jax.NamedSharding(mesh, P("node"))
+    step = jaxdec.nodes.on_mesh(lambda model, x: model(x), mesh, out_shardings=sharding)
+    with pytest.raises(ValueError, match="return those objects"):
+        step(jaxdec.nodes.stack(Net(), 4), ROWS)

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from jax import lax
 
-from jaxdec.xla import internals
+from jaxdec.xla import in_place, internals
 from jaxdec.xla.compiler import Options
 
 
@@ -154,9 +154,11 @@ class Lifted:
         self._inner = jitted()  # A nested `jax.jit` does not accept compiler options.
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Calls the function. Donated arguments cannot be used afterwards."""
+        """Calls the function. Donated arrays cannot be used afterwards."""
+        return in_place.write_back(args, self._call(self._copy_aliased(args), kwargs))
+
+    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         run = self._inner if internals.is_tracing() else self._run
-        args = self._copy_aliased(args)
         phase = kwargs.get("phase")
         if not isinstance(phase, int | np.integer):
             return run(*args, **kwargs)

@@ -20,7 +20,7 @@ import numpy as np
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import compiler, cpu_rewrites, internals, memory, passes
+from jaxdec.xla import compiler, cpu_rewrites, in_place, internals, memory, passes
 from jaxdec.xla.dispatch import Lifted, bind_keywords, recording
 from jaxdec.xla.jaxpr_split import Halves, split
 from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution
@@ -64,9 +64,12 @@ class Simulated(Lifted):
         compiler_options: compiler.Options | None,
         disable_passes: Collection[str] = (),
     ):
+        in_axes = tuple(in_axes) if isinstance(in_axes, list) else in_axes
+        f, out_axes = in_place.reporting(f, in_axes, donate_argnums), (out_axes, in_axes)
+
         def lifted(*args: Any, **static: Any) -> Any:
             per_node = bind_keywords(f, static, AXIS)
-            return jax.vmap(per_node, in_axes, out_axes, axis_name=AXIS)(*args)
+            return in_place.joined(*jax.vmap(per_node, in_axes, out_axes, axis_name=AXIS)(*args))
 
         super().__init__(lifted, donate_argnums, None, compiler_options, disable_passes)
         self.vmapped = "node_by_node" in disable_passes or vmapped
@@ -99,7 +102,7 @@ class Simulated(Lifted):
         programs = self._chosen(args, static)
         if programs is None:
             return super()._run(*args, **static)
-        return programs(jax.tree.leaves(args))
+        return in_place.joined(*programs(jax.tree.leaves(args)))
 
     def _chosen(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_Programs | None":
         if self.vmapped or set(static) - {"phase"}:

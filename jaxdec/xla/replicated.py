@@ -24,7 +24,7 @@ def call(
     """Calls a per-node function inside `shard_map`, after checking its jaxpr.
 
     Args:
-      f: The function.
+      f: The function. It returns a pair, as from `in_place.reporting`.
       args: One node's arguments.
       in_axes: A prefix tree of the arguments, in which None marks those that all nodes share.
       out_axes: A prefix tree of the results. None marks those that must be equal on all nodes.
@@ -40,7 +40,7 @@ def call(
     for path, axis, varying in zip(paths, leaf_axes(out_axes, shapes), outputs, strict=True):
         if axis is None and not varying.isdisjoint(mesh_axes):
             raise ValueError(
-                f"result{jax.tree_util.keystr(path)} differs between nodes, but its out_axes "
+                f"result{jax.tree_util.keystr(path[1:])} differs between nodes, but its out_axes "
                 "is None; set out_axes=0, or return jax.lax.pmean(result, 'node')"
             )
     results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
