@@ -250,7 +250,11 @@ class NodeBatches:
         return abstract_batch(self._source.take(np.zeros(1, int)), self._batch_size)
 
     def _batch(self, node: int, step: int) -> Batch:
-        chosen = self._streams[node].take(step * self._batch_size, self._batch_size)
+        stream, first = self._streams[node], step * self._batch_size
+        chosen = stream.take(first, self._batch_size)
+        if getattr(self._source, "redraws", False):  # See `Indexed`.
+            epochs = np.arange(first, first + self._batch_size) // len(stream.pool)
+            chosen = chosen + epochs * len(self._source)
         return self._source.take(
             chosen, np.random.default_rng([self._seed, node, step, _AUGMENTATION])
         )

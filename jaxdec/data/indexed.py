@@ -1,6 +1,8 @@
 """Random access to a user's in-memory arrays and indexable sources."""
 
 import contextlib
+import copy
+import functools
 import threading
 import warnings
 from collections.abc import Iterable, Iterator
@@ -29,6 +31,9 @@ from jaxdec.errors import ConfigError
 LABELS = ("label", "labels")
 ENDLESS = 2**40  # a source that reports at least this length repeats forever
 SCANNED_BYTES = 2**30  # larger arrays, which may be on disk, are only sampled before training
+# grain does not export the types of its steps.
+_BATCH = type(grain.MapDataset.range(1).batch(1))
+_RANDOM_MAP = type(grain.MapDataset.range(1).random_map(lambda x, rng: x, seed=0))
 
 
 class Arrays:
@@ -84,6 +89,10 @@ class Indexed:
 
     Text columns, such as file names, are dropped. Reads are serialized by a lock, except for a
     `grain.MapDataset`, which is thread-safe.
+
+    Attributes:
+      redraws: Whether the source is a grain pipeline with a `random_map`. If so, the index
+        `epoch * len(source) + i` gives example i with that epoch's random numbers.
     """
 
     classes = None
@@ -98,6 +107,8 @@ class Indexed:
                 "non-empty source without repeat(), since jaxdec repeats and reshuffles the data"
             )
         self.groups = np.zeros(len(source), int)
+        self.redraws = _has_step(source, _RANDOM_MAP)
+        self._in_epoch = functools.lru_cache(8)(functools.partial(_in_epoch, source, len(source)))
 
     def __len__(self) -> int:
         return len(self.groups)
@@ -105,7 +116,7 @@ class Indexed:
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         del rng
         with self._reading:
-            found = [self._normalizer.example(self.source[int(i)], self._name) for i in indices]
+            found = [self._normalizer.example(self._read(int(i)), self._name) for i in indices]
         try:
             batch = jax.tree.map(lambda *rows: np.stack(rows), *found)
         except ValueError as error:
@@ -114,6 +125,10 @@ class Indexed:
                 "pass an iterator of batches"
             ) from error
         return self._normalizer.check_integers(batch, self._name)
+
+    def _read(self, index: int) -> Any:
+        epoch, i = divmod(index, len(self))
+        return self._in_epoch(epoch)[i] if epoch else self.source[i]
 
     def warn_if_misread(self, batch_size: int) -> None:
         """Warns if the first item of the user's dataset does not look like a single example.
@@ -153,7 +168,8 @@ def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> An
     is_tree = is_container(source) and not isinstance(source, list | None)
     if is_tree or is_table(source) or isinstance(source, np.ndarray | jax.Array):
         return Arrays(source, name, normalizer)
-    if hasattr(source, "__len__") and hasattr(source, "__getitem__") and not _is_batched(source):
+    is_indexable = hasattr(source, "__len__") and hasattr(source, "__getitem__")
+    if is_indexable and not _has_step(source, _BATCH):
         return Indexed(source, name, normalizer)
     if isinstance(source, Iterable):
         return None
@@ -163,12 +179,45 @@ def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> An
     )
 
 
-def _is_batched(source: Any) -> bool:
-    """Returns whether a source is a grain pipeline with a `batch` step."""
+def _has_step(source: Any, kind: type) -> bool:
+    """Returns whether a source is a grain pipeline with a step of the given type."""
     if not isinstance(source, grain.MapDataset):
         return False
-    batched = type(grain.MapDataset.range(1).batch(1))
-    return isinstance(source, batched) or any(map(_is_batched, source.parents))
+    # A user's subclass that does not call `super().__init__` has no parents.
+    parents = getattr(source, "parents", ())
+    return isinstance(source, kind) or any(_has_step(each, kind) for each in parents)
+
+
+class _Shifted(grain.MapDataset):
+    """A grain pipeline whose element i is element `i + offset` of `parent`."""
+
+    def __init__(self, parent: grain.MapDataset, offset: int):
+        super().__init__(parent)
+        self._offset = offset
+
+    def __len__(self) -> int:
+        return len(self._parent)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._parent[index + self._offset]
+
+
+def _in_epoch(step: grain.MapDataset, length: int, epoch: int) -> grain.MapDataset:
+    """Returns a copy of a pipeline of `length` examples, with the random numbers of an epoch.
+
+    grain seeds `random_map` by the index, which keeps growing under `repeat()`. Only those steps
+    see the larger index here. A `shuffle` would otherwise move examples between nodes, or between
+    slices that hold the training and the test data.
+    """
+    if not _has_step(step, _RANDOM_MAP):
+        return step
+    step, parents = copy.copy(step), [_in_epoch(each, length, epoch) for each in step.parents]
+    if not isinstance(step, _RANDOM_MAP):
+        step._parents = tuple(parents)
+        return step
+    offset = epoch * max(length, known_length(step) or 0)
+    step._parents = (_Shifted(parents[0], -offset),)
+    return _Shifted(step, offset)
 
 
 def known_length(source: Any) -> int | None:

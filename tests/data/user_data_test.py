@@ -198,3 +198,29 @@ def test_large_integers_reach_the_loss_in_64_bit_mode():
     with jax.enable_x64(True):
         result = fit(reads_time, train=LARGE, optimizer=optax.sgd(0.5), steps=1)
         assert result.model[0] == pytest.approx(1.7)
+
+
+def _draws(pipeline, nodes, steps, start=0):
+    """Returns rows of (example, random number), with the axes [step, node, row]."""
+    data = sources.UserData(pipeline, None, 2 * nodes)
+    parts = np.split(np.arange(len(pipeline)), nodes)
+    return np.array(list(sources.drawn(data.batches(parts, 2, 0, steps), start)))
+
+
+def _augmented(pipeline):
+    return pipeline.random_map(lambda i, rng: np.array([i, rng.random()]), seed=1)
+
+
+def test_random_map_draws_what_a_repeated_grain_pipeline_draws():
+    pipeline = _augmented(grain.MapDataset.range(6)).map(np.negative)
+    found = _draws(pipeline, nodes=2, steps=6)  # Some batches span two of the four epochs.
+    assert sorted(found.reshape(-1, 2).tolist()) == sorted(x.tolist() for x in pipeline.repeat(4))
+    np.testing.assert_array_equal(_draws(pipeline, 2, 6, start=4), found[4:])
+
+
+def test_random_map_redraws_without_moving_examples_between_nodes_or_slices():
+    pipeline = _augmented(grain.MapDataset.range(12).shuffle(0)).shuffle(1)[:8]
+    found = _draws(pipeline, nodes=2, steps=6)
+    assert len(set(found[..., 1].flat)) == 24
+    for node in range(2):
+        assert set(found[:, node, :, 0].flat) == {pipeline[4 * node + i][0] for i in range(4)}
