@@ -6,7 +6,7 @@ Each device can then initialize just its own shard of the parameters.
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
@@ -57,7 +57,10 @@ def call(builder: Callable[..., Any], seed: int) -> Any:
 
 
 def take_apart_lazily(
-    build: Callable[[], Any], trainable: Any = None, use: Use | None = None
+    build: Callable[[], Any],
+    trainable: Any = None,
+    use: Use | None = None,
+    state: Collection[str] = (),
 ) -> Pure:
     """Splits the model that `build()` returns into arrays and functions, allocating no parameters.
 
@@ -65,12 +68,13 @@ def take_apart_lazily(
     `result.initialize()` to compute their values.
 
     `trainable` selects the parameters to train. `use` is a function that calls the model in the
-    same way as the training step. Both are passed to `take_apart`.
+    same way as the training step. `state` names parameters that count as state. All three are
+    passed to `take_apart`.
     """
     traced: list[Pure] = []
 
     def arrays() -> PyTree:
-        pure = take_apart(build(), trainable, use)
+        pure = take_apart(build(), trainable, use, state)
         traced.append(pure)
         graph = _nnx_adapter(pure)
         return (pure.params, pure.frozen), (pure.statistics, graph and graph.streams)

@@ -1,7 +1,7 @@
 """Converts NNX modules, Linen modules and pytrees to pure functions of their arrays."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 import flax.linen as nn
@@ -73,7 +73,9 @@ def outputs(module: Any, inputs: Any, key: jax.Array | None) -> Any:
     return module(inputs, rngs=key) if needs_key else module(inputs)
 
 
-def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pure:
+def take_apart(
+    model: Any, trainable: Any = None, use: Use | None = None, state: Collection[str] = ()
+) -> Pure:
     """Splits a model into trained parameters, state, frozen parameters and pure functions.
 
     Args:
@@ -84,6 +86,7 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
       use: A function that calls the model as training will. Tracing it shows which variables are
         persistent state, and which only hold values recorded with Flax's `sow`. With None, all
         variables that are not parameters count as state.
+      state: The dotted names of NNX parameters that count as state, such as moving averages.
 
     Raises:
       ConfigError: no parameter is selected, or a selected one is not floating-point.
@@ -99,11 +102,11 @@ def take_apart(model: Any, trainable: Any = None, use: Use | None = None) -> Pur
     adapter: Adapter
     chosen = as_filter(trainable)
     if isinstance(model, nnx.Module):
-        adapter, parts = flax_nnx.split(model, chosen, use)
+        adapter, parts = flax_nnx.split(model, chosen, use, state)
     elif flax_linen.module_of(model) is not None:
         adapter, parts = flax_linen.split(model, chosen, use)
     elif container.modules_in(model):
-        adapter, parts = container.split(model, chosen, use)
+        adapter, parts = container.split(model, chosen, use, state)
     else:
         adapter, parts = pytree.split(model, chosen, use)
     _check(parts.params, type(model).__name__, trainable)

@@ -12,6 +12,7 @@ import numpy as np
 from jaxdec import nodes
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
+from jaxdec.models.adapters.base import by_name
 from jaxdec.training.eval_batches import row_count
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.metrics import weighted_mean
@@ -71,7 +72,9 @@ class Evaluation:
 
         def recalibrated(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
             key = jax.random.key(0)
-            return objective(params, statistics, frozen, batch, key, train=True)[2]
+            after = objective(params, statistics, frozen, batch, key, train=True)[2]
+            kept = {k: x for k, x in by_name(statistics).items() if k in objective.assigned_state}
+            return jax.tree.unflatten(jax.tree.structure(after), (by_name(after) | kept).values())
 
         replicated = placement.replicated
         lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
@@ -234,6 +237,7 @@ def consensus_distance(params: PyTree) -> jax.Array:
     """
 
     def squared(x: jax.Array) -> jax.Array:
-        return jnp.sum((x - jnp.mean(x, axis=0, keepdims=True)) ** 2) / len(x)
+        mean = jnp.mean(x, axis=0, keepdims=True)
+        return jnp.sum(jnp.where(x == mean, 0, x - mean) ** 2) / len(x)  # ∞ − ∞ would be NaN.
 
     return jnp.sqrt(sum(map(squared, jax.tree.leaves(params))))

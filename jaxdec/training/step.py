@@ -11,7 +11,9 @@ import optax
 from jaxdec._typing import PyTree
 from jaxdec.gossip import Delivered, Gossip
 from jaxdec.training.configuration.factories import MAX_UNROLLED_MICROBATCHES
+from jaxdec.training.optimizer_noise import NODE
 from jaxdec.training.state import TrainState
+from jaxdec.training.tasks.assignments import ASSIGNED, Assigning, no_changes
 from jaxdec.training.tasks.objective import REPORTED, WEIGHT, MeshObjective, Metrics, Objective
 from jaxdec.xla.overlap import after
 from jaxdec.xla.sequential import with_sequential_products
@@ -84,6 +86,8 @@ def make_gradient(
     parameters. With many microbatches, one chunk is gossiped per microbatch. The gradient uses a
     copy of the parameters in their compute dtypes, so gossip can overwrite the originals.
 
+    If the loss assigns to trained parameters, the metrics include the changes, under `ASSIGNED`.
+
     Args:
       objective: The model and its loss.
       accumulate: The number of equal microbatches, which run sequentially to save memory.
@@ -138,7 +142,12 @@ def make_gradient(
         )
         return _cast_gradients(sums, params), statistics, mixed
 
-    return gradient
+    def with_changes(params: PyTree, statistics: PyTree, *args: Any) -> Any:
+        before = Assigning(statistics, no_changes(params, objective.assigned))
+        (metrics, grads), after, mixed = gradient(params, before, *args)
+        return ({**metrics, ASSIGNED: after.changes}, grads), after.statistics, mixed
+
+    return with_changes if objective.assigned else gradient
 
 
 def _reporting_value(objective: Objective) -> Objective:
@@ -291,8 +300,11 @@ def make_node_step(
       overlapped: Overlaps gossip with the gradient. If None, gossip happens inside `tx.update`.
       extra_args: Which of "value", "grad", "value_fn" and "weight" to pass to `tx.update`. The
         first three are as in optax. "weight" is a metric of the loss, such as the batch's token
-        count.
+        count. It may also list `NODE`, the node's index, and `ASSIGNED`, the changes that the loss
+        made to the parameters.
     """
+    if objective.assigned or objective.has_infinite:
+        overlapped = None  # It would send the parameters before `tx` has prepared them.
     interleave = {} if overlapped is None else {"interleave": overlapped.interleave}
     gradient = make_gradient(
         objective,
@@ -321,6 +333,8 @@ def make_node_step(
             "grad": grads,
             "value_fn": lambda params: objective(params, *given[1:], train=True)[0],
             WEIGHT: metrics.get(WEIGHT),
+            ASSIGNED: metrics.pop(ASSIGNED, None),
+            NODE: jax.lax.axis_index(axes) if NODE in extra_args else None,
         }
         extra = {"phase": phase, "key": shared_key} | {name: offered[name] for name in extra_args}
         if isinstance(objective, MeshObjective) and objective.orders_products:

@@ -56,6 +56,13 @@ class Adapter(abc.ABC):
         common structure comes first.
         """
 
+    def assignable(self, model: Any) -> dict[str, Any]:
+        """Returns the current values of the arrays that a loss can assign to in `model`, by name.
+
+        Only NNX modules have any. Under `jax.grad`, changes to a plain pytree are lost too.
+        """
+        return {}
+
     def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
         """Merges `state`, which the user's loss returned, into the previous model state `before`.
 

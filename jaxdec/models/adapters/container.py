@@ -1,7 +1,7 @@
 """The adapter for dicts, lists and other pytrees that contain NNX modules."""
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import jax
@@ -35,6 +35,9 @@ class ContainerAdapter(Adapter):
         nested = jax.tree.map(before.get, self.names.statistics)
         return before | by_name(self.modules.statistics_after(modules_in(model), nested))
 
+    def assignable(self, model: Any) -> dict[str, Any]:
+        return self.modules.assignable(modules_in(model))
+
     def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
         explicit = {name: x for name, x in before.items() if name in self.rest.constants}
         return before | self.rest.with_returned_state(state, explicit)
@@ -56,7 +59,7 @@ class _Module:
 
 
 def _is_module(x: Any) -> bool:
-    return isinstance(x, nnx.Module | nnx.Rngs)
+    return isinstance(x, nnx.Module | nnx.Rngs | nnx.EMA)
 
 
 def _filled(tree: PyTree, modules: Any) -> PyTree:
@@ -68,14 +71,17 @@ def modules_in(tree: PyTree) -> dict[str, Any]:
     return {name: x for name, x in by_name(tree, _is_module).items() if _is_module(x)}
 
 
-def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[ContainerAdapter, Arrays]:
+def split(
+    tree: PyTree, trainable: Any, use: Use | None, state: Collection[str] = ()
+) -> tuple[ContainerAdapter, Arrays]:
     """Splits a pytree that contains NNX modules into its static structure and its arrays.
 
     The filter `trainable` selects the parameters to train by their paths. For example, if `tree` is
     a list of layers, the first layer's kernel has the path ("0", "kernel", "value").
 
     `use(model)` computes the training loss. If given, it is traced to find the variables recorded
-    with `sow`, and to see whether the loss returns a new model state.
+    with `sow`, and to see whether the loss returns a new model state. `state` names parameters
+    of the modules that count as state instead.
     """
     modules = modules_in(tree)
     leaves = [_Module(n) if n in modules else x for n, x in by_name(tree, _is_module).items()]
@@ -89,7 +95,7 @@ def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[ContainerAdapt
 
     use_modules = None if use is None else lambda modules: use(_filled(marked, modules))
     use_rest = None if use is None else lambda rest: use(_filled(rest, nnx.clone(modules)))
-    graph, nested = flax_nnx.split(modules, is_trained, use_modules)
+    graph, nested = flax_nnx.split(modules, is_trained, use_modules, state)
     rest, flat = pytree.split(marked, trainable, use_rest)
     names = Arrays(*(jax.tree.unflatten(jax.tree.structure(x), list(by_name(x))) for x in nested))
     arrays = Arrays(

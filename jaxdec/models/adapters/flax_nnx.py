@@ -14,6 +14,7 @@ from jaxdec.models.adapters.base import (
     Arrays,
     PyTree,
     Use,
+    by_name,
     is_key,
     selects,
     trace_on_one_node,
@@ -61,8 +62,12 @@ class NnxAdapter(Adapter):
             lambda path, x: x if isinstance(x, nnx.Intermediate) else after.get(path, x), before
         )
 
+    def assignable(self, model: Any) -> dict[str, Any]:
+        return by_name(nnx.state(model))
+
     def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
-        for state in (arrays.params, nnx.merge_state(arrays.params, arrays.frozen)):
+        assigned = nnx.filter_state(arrays.statistics, nnx.Param)
+        for state in (arrays.params, nnx.merge_state(arrays.params, arrays.frozen, assigned)):
             yield state
             yield nnx.State(nnx.to_pure_dict(state))
             yield nnx.to_pure_dict(state)
@@ -81,20 +86,30 @@ class NnxAdapter(Adapter):
         return nnx.map_state(dtypes, arrays.params)
 
 
-def split(model: Any, trainable: Any, use: Use | None) -> tuple[NnxAdapter, Arrays]:
+def split(
+    model: Any, trainable: Any, use: Use | None, state: Collection[str] = ()
+) -> tuple[NnxAdapter, Arrays]:
     """Splits an NNX module, or a dict of modules, into its static structure and its arrays.
 
     The filter `trainable` selects the parameters to train, by default every `nnx.Param`.
 
-    `use` is a function that calls the model in the same way as a training step.
+    `use` is a function that calls the model in the same way as a training step. `state` names
+    parameters that count as state instead.
     """
     sown_paths = _sown_paths(model, use)
 
+    def is_state(path: Path, x: Any) -> bool:
+        name = ".".join(map(str, path))
+        return name in state or f"{name}.value" in state
+
     def is_trained(path: Path, x: Any) -> bool:
         chosen = nnx.Param if trainable is None else trainable
-        return not isinstance(x, _NEVER_TRAINED) and selects(chosen, path, x)
+        return not (isinstance(x, _NEVER_TRAINED) or is_state(path, x)) and selects(chosen, path, x)
 
-    filters: Any = (nnx.filterlib.PathIn(*sown_paths), is_trained, nnx.RngState, nnx.Param, ...)
+    def is_frozen(path: Path, x: Any) -> bool:
+        return isinstance(x, nnx.Param) and not is_state(path, x)
+
+    filters: Any = (nnx.filterlib.PathIn(*sown_paths), is_trained, nnx.RngState, is_frozen, ...)
     graph, sown, params, streams, frozen, statistics = nnx.split(model, *filters)  # type: ignore[misc]
     # Variables may hold Python numbers, as in `nnx.Param(1.0)`.
     arrays = jax.tree.map(
@@ -102,7 +117,8 @@ def split(model: Any, trainable: Any, use: Use | None) -> tuple[NnxAdapter, Arra
         Arrays(params, statistics, frozen),
     )
     emptied = nnx.map_state(lambda _, variable: variable.replace(()), sown)
-    pinned = _pinned(model, nnx.to_flat_state(params).paths, nnx.to_flat_state(frozen).paths)
+    untrained = nnx.merge_state(frozen, nnx.filter_state(statistics, nnx.Param))
+    pinned = _pinned(model, nnx.to_flat_state(params).paths, nnx.to_flat_state(untrained).paths)
     return NnxAdapter(graph, streams, emptied, frozenset(pinned)), arrays
 
 

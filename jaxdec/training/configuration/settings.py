@@ -13,6 +13,7 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms, data
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.data.sources import UserData
+from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories
 from jaxdec.xla import passes
@@ -122,6 +123,17 @@ class Settings:
     is_one_node: bool = False  # Whether this is an MPI process, which holds only its own node.
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
+    assigns: bool = False  # Whether the loss assigns to trained parameters.
+    has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
+
+    def for_model(self, *, assigns: bool, has_infinite: bool) -> "Settings":
+        """Returns the settings with the two attributes that depend on the model and its loss."""
+        if assigns and self.wire_compression:
+            raise ConfigError(
+                "config.wire_compression=True sends parameters before the loss runs, but the loss "
+                "assigns to trained parameters; set config.wire_compression=False"
+            )
+        return dataclasses.replace(self, assigns=assigns, has_infinite=has_infinite)
 
     @property
     def is_bucketed(self) -> bool:
@@ -129,7 +141,7 @@ class Settings:
         name = self.algorithm.name
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
         is_plain = self.engine == "host" and self.sync is None and self.mesh.devices_per_node == 1
-        return is_plain and (overlaps or name == "allreduce")
+        return is_plain and not self.assigns and (overlaps or name == "allreduce")
 
     @property
     def phases(self) -> tuple[int, ...]:

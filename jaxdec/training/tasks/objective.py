@@ -11,14 +11,17 @@ from typing import Any, NamedTuple
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend import core
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders, node_mesh
-from jaxdec.models.adapters.base import is_key
+from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.training.placement import to_host
+from jaxdec.training.tasks import assignments
+from jaxdec.training.tasks.assignments import ASSIGNED, Assigning
 from jaxdec.xla import late_gather, meshless
 
 Metrics = dict[str, jax.Array]
@@ -48,6 +51,10 @@ class Objective:
       metrics: The shapes and dtypes of the training metrics.
       spans_nodes: Whether the model or loss uses the axis "node", as synchronized BatchNorm does.
       takes_step: Whether `loss` takes the step number as a fifth argument. See `at_step`.
+      assigned: The names of the trained parameters to which the loss assigns.
+      assigned_state: The names of the parameters that are kept in `pure.statistics`, because the
+        loss assigns to them and they are not trained.
+      has_infinite: Whether the trained parameters begin with infinite entries.
     """
 
     pure: Pure
@@ -55,6 +62,9 @@ class Objective:
     metrics: Mapping[str, jax.ShapeDtypeStruct]
     spans_nodes: bool = False
     takes_step: bool = False
+    assigned: frozenset[str] = frozenset()
+    assigned_state: frozenset[str] = frozenset()
+    has_infinite: bool = False
 
     def at_step(self, frozen: PyTree, step: Any) -> PyTree:
         """Bundles `step` with the frozen parameters, if the loss takes the step number.
@@ -76,21 +86,31 @@ class Objective:
     ) -> tuple[jax.Array, Metrics, PyTree]:
         """Returns the loss, the metrics and the updated `statistics` for one node's batch.
 
-        `statistics` is the model's mutable state, such as BatchNorm's running averages.
+        `statistics` is the model's mutable state, such as BatchNorm's running averages. Wrap it in
+        `Assigning` to also get the changes that the loss makes to parameters.
         """
         frozen, *step = frozen if isinstance(frozen, _AtStep) else (frozen,)
+        statistics, changes = statistics if isinstance(statistics, Assigning) else (statistics, {})
+        adapter = self.pure.adapter
 
-        def of_model(model: Any) -> tuple[jax.Array, Metrics]:
-            return self.loss(model, batch, key, train, *step)
+        def of_model(model: Any) -> tuple[jax.Array, Metrics, assignments.Changes]:
+            if not changes or adapter is None:
+                return *self.loss(model, batch, key, train, *step), changes
+            old = adapter.assignable(model)
+            value, metrics = self.loss(model, batch, key, train, *step)
+            new = adapter.assignable(model)
+            total = {k: assignments.accumulated(x, old[k], new[k]) for k, x in changes.items()}
+            return value, metrics, total
 
         def compute() -> tuple[jax.Array, Metrics, PyTree]:
-            (value, metrics), after = self.pure.call(
-                of_model, params, statistics, frozen, key, train
+            current = assignments.changed(params, changes) if changes else params
+            (value, metrics, total), after = self.pure.call(
+                of_model, current, statistics, frozen, key, train
             )
             returned = metrics.pop(_STATE, None)
-            if train and self.pure.adapter is not None:
-                after = self.pure.adapter.with_returned_state(returned, after)
-            return value, metrics, after
+            if train and adapter is not None:
+                after = adapter.with_returned_state(returned, after)
+            return value, metrics, Assigning(after, total) if changes else after
 
         return _with_node_axis(compute) if self.spans_nodes else compute()
 
@@ -260,16 +280,65 @@ def _traced(
         return to_host(x) if lazy or isinstance(x.sharding, jax.NamedSharding) else x
 
     if lazy and (builders.is_builder(model) or _is_unbound(model)):
-        pure = builders.take_apart_lazily(create, trainable, use)
+        split = functools.partial(builders.take_apart_lazily, create, trainable, use)
     else:
-        pure = take_apart(create(), trainable, use)
-    params, statistics, frozen = jax.tree.map(unplaced, (pure.params, pure.statistics, pure.frozen))
-    pure = pure._replace(params=params, statistics=statistics, frozen=frozen)
-    found = Objective(pure, loss, {}, spans_nodes)
+        split = functools.partial(take_apart, create(), trainable, use)
+
+    def with_state(names: frozenset[str]) -> Objective:
+        pure = split(names)
+        arrays = jax.tree.map(unplaced, (pure.params, pure.statistics, pure.frozen))
+        pure = pure._replace(params=arrays[0], statistics=arrays[1], frozen=arrays[2])
+        return _inspected(Objective(pure, loss, {}, spans_nodes, assigned_state=names), batch)
+
+    found = with_state(frozenset())
+    if untrained := _assigned_without_gradient(found, batch):
+        found = with_state(untrained)
+    known = (x for x in jax.tree.leaves(found.pure.params) if isinstance(x, jax.Array | np.ndarray))
+    return dataclasses.replace(
+        found, has_infinite=any(np.isinf(np.asarray(x)).any() for x in known)
+    )
+
+
+def _inspected(found: Objective, batch: PyTree) -> Objective:
+    """Traces the loss to fill in its metrics, the dtypes of its state, and what it assigns to."""
+    pure, adapter = found.pure, found.pure.adapter
+    assert adapter is not None
+    parameters = by_name(pure.params).keys() | by_name(pure.frozen).keys()
+
+    def watched(model: Any, *args: Any) -> tuple[jax.Array, Metrics]:
+        old = adapter.assignable(model)
+        value, metrics = found.loss(model, *args)
+        new = adapter.assignable(model)
+        written = (k for k in parameters & old.keys() & new.keys() if new[k] is not old[k])
+        return value, metrics | {ASSIGNED: {k: (old[k], new[k]) for k in written}}
+
+    def trace(*given: Any) -> Any:
+        _, metrics, after = dataclasses.replace(found, loss=watched)(*given, train=True)
+        return metrics.pop(ASSIGNED), metrics, after
+
     given = pure.params, pure.statistics, pure.frozen, batch, jax.random.key(0)
-    _, metrics, after = jax.eval_shape(functools.partial(found, train=True), *given)
-    statistics = _like_after_a_step(pure.statistics, after)
-    return Objective(pure._replace(statistics=statistics), loss, metrics, spans_nodes)
+    traced, (written, metrics, after) = jax.make_jaxpr(trace, return_shape=True)(*given)
+    sources = assignments.sources(traced.jaxpr) if written else []
+    return dataclasses.replace(
+        found,
+        pure=pure._replace(statistics=_like_after_a_step(pure.statistics, after)),
+        metrics=metrics,
+        assigned=frozenset(
+            name for i, name in enumerate(written) if sources[2 * i] is not sources[2 * i + 1]
+        ),
+    )
+
+
+def _assigned_without_gradient(found: Objective, batch: PyTree) -> frozenset[str]:
+    """Returns the names of the parameters that only assignments in the loss change."""
+    pure = found.pure
+    trained = by_name(pure.params).keys()
+    if found.assigned.isdisjoint(trained):
+        return found.assigned
+    given = pure.params, pure.statistics, pure.frozen, batch, jax.random.key(0)
+    with_gradient = assignments.with_gradient(lambda *args: found(*args, train=True)[0], *given)
+    untrained = found.assigned - with_gradient
+    return untrained if trained - untrained else untrained - trained  # Some must stay parameters.
 
 
 def _is_unbound(model: Any) -> bool:

@@ -1,0 +1,36 @@
+"""Keeps infinite entries of the parameters, as in an attention mask, out of optimizer and gossip.
+
+Gossip subtracts one model from another, and ∞ − ∞ is NaN. The optimizer and the neighbours
+therefore see zero in place of such an entry. Adding their finite update leaves the entry infinite.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdec._typing import PyTree
+
+
+def zeroed(tree: PyTree) -> PyTree:
+    """Returns `tree` with zero in place of its infinite entries.
+
+    >>> zeroed(jnp.array([1, -jnp.inf])).tolist()
+    [1.0, 0.0]
+    """
+    return jax.tree.map(lambda x: jnp.where(jnp.isinf(x), 0, x), tree)
+
+
+def hidden_from(tx: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
+    """Returns a transform that calls `tx` with zero in place of infinite parameters."""
+
+    def update(updates: PyTree, state: Any, params: PyTree, **extra: Any) -> Any:
+        def restored(tree: PyTree) -> PyTree:
+            return jax.tree.map(lambda x, y: jnp.where(jnp.isinf(x), x, y), params, tree)
+
+        if value_fn := extra.get("value_fn"):
+            extra["value_fn"] = lambda tree: value_fn(restored(tree))
+        return tx.update(updates, state, zeroed(params), **extra)
+
+    return optax.GradientTransformationExtraArgs(lambda params: tx.init(zeroed(params)), update)
