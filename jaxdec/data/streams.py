@@ -35,6 +35,7 @@ class Stream:
         self._normalizer = normalizer or Normalizer()
         self._iterator, self._position = iter(source), 0
         self._ahead: list[Batch] = []
+        self.is_skipping = False  # Whether `after` is reading batches that an earlier run used.
 
     @functools.cached_property
     def first(self) -> Batch:
@@ -87,7 +88,7 @@ class Stream:
         """
         shapes = set()
         for step in range(min(start, self._position), steps):
-            self._position = step + 1
+            self._position, self.is_skipping = step + 1, step < start
             batch: Batch | None = self.first
             if step:
                 batch = self._ahead.pop(0) if self._ahead else self._read()
