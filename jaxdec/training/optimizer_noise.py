@@ -17,6 +17,7 @@ from jax.extend import core
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
+from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import is_key
 from jaxdec.xla.jaxprs import walk
 
@@ -50,6 +51,18 @@ def independent(
         mask = jnp.asarray(node).astype(jnp.uint32) * jnp.uint32(_SPREAD)
         updates, state = tx.update(updates, toggled(state, mask, not only_optax), params, **extra)
         return updates, toggled(state, mask, not only_optax)
+
+    return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
+def independent_on_axes(
+    factory: Callable[[Gossip], optax.GradientTransformationExtraArgs], gossip: Gossip
+) -> optax.GradientTransformationExtraArgs:
+    """Returns `factory(gossip)` with the random keys of the node that the mapped axes select."""
+    tx = independent(factory(gossip), only_optax=False)
+
+    def update(*args: Any, **extra: Any) -> Any:
+        return tx.update(*args, node=jax.lax.axis_index(gossip.axes), **extra)
 
     return optax.GradientTransformationExtraArgs(tx.init, update)
 
