@@ -18,8 +18,10 @@ from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training.build import Run
 from jaxdec.training.communication import deterministic_options
+from jaxdec.training.optimizer_noise import NODE
 from jaxdec.training.state import TrainState
 from jaxdec.training.step import VALUE, make_gradient
+from jaxdec.training.tasks.assignments import ASSIGNED
 
 
 class Model(NamedTuple):
@@ -70,12 +72,17 @@ def needs_value(run: Run) -> bool:
     return "value" in run.algorithm.extra_args
 
 
+def update_keywords(run: Run) -> list[str]:
+    """Returns the keywords of the optimizer's `update` that are computed with the gradient."""
+    return [name for name in ("value", NODE, ASSIGNED) if name in run.algorithm.extra_args]
+
+
 def make_gradient_fn(run: Run) -> GradientFn:
     """Returns a function that computes one node's metrics, gradient and batch statistics.
 
     Its PRNG key is derived from the node's index and the number of gradients computed so far.
     """
-    settings = run.settings
+    settings, keywords = run.settings, update_keywords(run)
     gradient = make_gradient(
         run.objective, accumulate=settings.accumulate, with_value=needs_value(run)
     )
@@ -97,8 +104,9 @@ def make_gradient_fn(run: Run) -> GradientFn:
         frozen = run.objective.at_step(frozen, number)
         (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
         metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
-        if needs_value(run):
-            grads = grads, {"value": metrics.pop(VALUE)}
+        offered = {"value": metrics.pop(VALUE, None), ASSIGNED: metrics.pop(ASSIGNED, None)}
+        if keywords:
+            grads = grads, {name: (offered | {NODE: worker})[name] for name in keywords}
         return replicate_outputs((metrics, grads, statistics), settings.mesh.data)
 
     def gradient_fn(worker: int, model: Model, batch: data.Batch, number: int) -> Any:

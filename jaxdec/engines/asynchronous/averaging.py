@@ -10,6 +10,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.engines import encoding
 from jaxdec.gossip import wire
+from jaxdec.training import infinite_entries
 
 
 @dataclasses.dataclass(frozen=True)
@@ -24,6 +25,7 @@ class PairwiseAverage:
     Attributes:
       wire_dtype: One of `jaxdec.wire.DTYPES`, or None to send models unchanged.
       seed: The seed for the stochastic rounding of "int8".
+      has_infinite: Whether the model has constant infinite entries. They are sent as zeros.
 
     Here bfloat16 rounds x from 1.001 to 1. The remainder 0.001 stays in x, so the results differ:
 
@@ -36,6 +38,7 @@ class PairwiseAverage:
 
     wire_dtype: str | None = None
     seed: int = 0
+    has_infinite: bool = False
 
     def message(self, params: PyTree, exchange: int) -> PyTree:
         """Returns `params` encoded in the wire format, ready to be sent to a neighbour.
@@ -43,6 +46,8 @@ class PairwiseAverage:
         `exchange` is an integer that identifies this averaging of two workers' models. The PRNG key
         for stochastic rounding is derived from it.
         """
+        if self.has_infinite:
+            params = jax.jit(infinite_entries.zeroed)(params)
         if self.wire_dtype is None:
             return params
         return self._message(params, np.uint32(exchange % 2**32))
@@ -55,7 +60,9 @@ class PairwiseAverage:
           own: `params` encoded in the wire format, as they were sent.
           other: The encoded parameters that the neighbour sent.
         """
-        return midpoint(own, other) if self.wire_dtype is None else self._mix(params, own, other)
+        if self.wire_dtype is None:
+            return midpoint(params, other)
+        return self._mix(params, own, other)
 
     def is_finite(self, params: PyTree, message: PyTree) -> jax.Array:
         """Returns whether the encoded parameters in `message` are all finite once decoded.

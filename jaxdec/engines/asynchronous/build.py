@@ -16,7 +16,7 @@ from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Replica, Update
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, Worker
-from jaxdec.engines.node import GradientFn, Model, needs_value
+from jaxdec.engines.node import GradientFn, Model, update_keywords
 from jaxdec.gossip import Gossip
 from jaxdec.training.build import Run
 from jaxdec.training.communication import deterministic_options
@@ -46,7 +46,7 @@ def replica(
 
 def pairwise_average(settings: Settings) -> PairwiseAverage:
     """Returns a `PairwiseAverage`, which averages two models sent in the run's `wire_dtype`."""
-    return PairwiseAverage(settings.wire_dtype, settings.seed)
+    return PairwiseAverage(settings.wire_dtype, settings.seed, settings.has_infinite)
 
 
 def make_update_fn(run: Run, *, donate: bool = False) -> Update:
@@ -61,12 +61,15 @@ def make_update_fn(run: Run, *, donate: bool = False) -> Update:
     options = deterministic_options(run.settings, run.placement.platform)
 
     @functools.partial(jax.jit, donate_argnums=(0, 1) if donate else (), compiler_options=options)
-    def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int) -> Any:
+    def compiled(grads: PyTree, opt_state: PyTree, params: PyTree, step: int, extra: Any) -> Any:
         schedule = (lambda _: shared(step)) if is_shared else shared
         tx = run.algorithm(alone, schedule)
-        grads, extra = grads if needs_value(run) else (grads, {})
         updates, opt_state = tx.update(grads, opt_state, params, phase=0, **extra)
         return optax.apply_updates(params, updates), opt_state
+
+    def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int) -> Any:
+        grads, extra = grads if update_keywords(run) else (grads, {})
+        return compiled(grads, opt_state, params, step, extra)
 
     return update
 

@@ -6,6 +6,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.replica import Cut, Replica, Snapshot, moved
 from jaxdec.engines.node import Model
+from jaxdec.models.adapters.base import is_key
 
 
 class ProcessReplica(Replica):
@@ -55,4 +56,4 @@ class ProcessReplica(Replica):
             self._model = self._model._replace(params=jax.tree.unflatten(structure, leaves))
 
     def _on_host(self) -> Model:
-        return jax.tree.map(np.array, self._model)
+        return jax.tree.map(lambda x: x.copy() if is_key(x) else np.array(x), self._model)

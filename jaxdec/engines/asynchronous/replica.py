@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.averaging import PLAIN, PairwiseAverage
@@ -100,9 +101,11 @@ def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
 
     `params` are the current parameters. `snapshot` holds the earlier ones that were sent to the
     neighbour, and `mean` is the average of `snapshot` and the neighbour's parameters. The result is
-    params + (mean − snapshot).
+    params + (mean − snapshot). Infinite entries stay as they are.
     """
-    return jax.tree.map(lambda x, s, m: x + (m - s), params, snapshot, mean)
+    return jax.tree.map(
+        lambda x, s, m: jnp.where(jnp.isinf(s), x, x + (m - s)), params, snapshot, mean
+    )
 
 
 class ModelCopy(NamedTuple):

@@ -20,6 +20,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.node import Model
+from jaxdec.models.adapters.base import is_key
 from jaxdec.training.configuration import serialization
 
 
@@ -141,5 +142,6 @@ def digest(model: Model) -> str:
     """Returns the SHA-256 of a model's parameters, optimizer state and batch statistics."""
     found = hashlib.sha256()
     for leaf in jax.tree.leaves(model):
-        found.update(np.ascontiguousarray(leaf).tobytes())
+        values = jax.random.key_data(leaf) if is_key(leaf) else leaf
+        found.update(np.ascontiguousarray(values).tobytes())
     return found.hexdigest()

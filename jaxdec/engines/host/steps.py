@@ -27,6 +27,7 @@ from jaxdec.engines.host.compression import Compressor
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.gossip import Delivered
+from jaxdec.training import infinite_entries
 from jaxdec.training.build import Run
 
 
@@ -187,6 +188,8 @@ class GossipStepper:
         """
         key = jax.random.fold_in(jax.random.key(self._settings.seed), step)
         shared = jax.random.fold_in(key, self._settings.nodes)
+        if self._settings.has_infinite:
+            part = infinite_entries.zeroed(part)
         leaves = jax.tree.leaves(part)
         form = self._run.gossip.format(leaves[0].dtype)
         indexed = zip(self._buckets.members[number], leaves, strict=True)

@@ -52,8 +52,13 @@ class MpiEvaluation(Evaluation):
 
     def _consensus_distance(self, params: PyTree, statistics: PyTree) -> np.ndarray:
         mean, _ = self._host_mean(params, statistics)
-        squares = jax.tree.map(lambda x, m: np.square(np.asarray(x) - m).sum(), params, mean)
-        own = sum(map(float, jax.tree.leaves(squares)))
+
+        def squared(x: np.ndarray, mean: np.ndarray) -> float:  # ∞ − ∞ would be NaN.
+            return float(np.square(np.subtract(x, mean, np.zeros_like(x), where=x != mean)).sum())
+
+        own = sum(
+            jax.tree.leaves(jax.tree.map(lambda x, m: squared(np.asarray(x), m), params, mean))
+        )
         return np.sqrt(self._world.reduce(own, lambda every: sum(every) / len(every)))
 
     def _evaluate(
