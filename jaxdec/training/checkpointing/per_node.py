@@ -4,9 +4,13 @@ Each node has its own folder, such as `WORKDIR/nodes/3/` for node 3. It holds or
 whose node axis has length 1. Before saving a step, each node writes a manifest, `STEP.json`, to its
 folder. The manifest lists the nodes that take part in the save. The step's checkpoint is complete
 when all of those nodes have finished saving. No process needs to see the disk of another.
+
+An elastic run can also use a checkpoint without the nodes whose disks are lost.
 """
 
+import contextlib
 import json
+import warnings
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -24,6 +28,7 @@ class Manifest(NamedTuple):
     nodes: int  # The number of nodes in the run.
     members: list[int]  # The nodes that take part. Lost asynchronous workers do not.
     segment: str  # Identifies one start of the job, so that parts of different ones are not mixed.
+    generation: int = 0  # Larger than that of every earlier start whose files this start could see.
 
 
 class Part(NamedTuple):
@@ -67,11 +72,62 @@ def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
     finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
     steps = {}
     for part in sorted(finished.values(), key=lambda x: len(x.manifest.members)):
-        nodes, members, segment = part.manifest
+        nodes, members, segment, _ = part.manifest
         keys = [(part.step, segment, i if i in members else members[0]) for i in range(nodes)]
         if all(key in finished for key in keys):
             steps[part.step] = [finished[key] for key in keys]
     return steps
+
+
+def usable(parts: Sequence[Part], *, elastic: bool) -> dict[int, list[Part]]:
+    """Returns the checkpoints that a run can continue from, in the format of `complete`.
+
+    If `elastic` is true, a checkpoint need not include the nodes that have left no files at all
+    from that start of the job. Its list then has only the other nodes.
+
+    A disk that returns after the run has gone on without it may hold a later step of the earlier
+    start. Such checkpoints are left out.
+    """
+    steps: dict[int, list[Part]] = {}
+    for generation in sorted({x.manifest.generation for x in parts}):
+        own = [x for x in parts if x.manifest.generation == generation]
+        if found := (_without_lost_disks(own) if elastic else {}) | complete(own):
+            steps = {step: x for step, x in steps.items() if step < min(found)} | found
+    return steps
+
+
+def _without_lost_disks(parts: Sequence[Part]) -> dict[int, list[Part]]:
+    """Like `complete`, but ignores each node that has no part from the same start of the job."""
+    visible = {(x.manifest.segment, x.node) for x in parts}
+    finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
+    steps = {}
+    for part in sorted(finished.values(), key=lambda x: len(x.manifest.members)):
+        _, members, segment, _ = part.manifest
+        keys = [(part.step, segment, i) for i in members if (segment, i) in visible]
+        if all(key in finished for key in keys):
+            steps[part.step] = [finished[key] for key in keys]
+    return steps
+
+
+def is_elastic(workdir: storage.Path) -> bool:
+    """Returns whether the run in a workdir has `elastic=True`."""
+    path = workdir / "config.json"
+    with contextlib.suppress(ValueError, AttributeError):  # Reading the config reports the damage.
+        return path.exists() and json.loads(path.read_text()).get("elastic") is True
+    return False
+
+
+def warn_if_partial(workdir: storage.Path, parts: Sequence[Part]) -> None:
+    """Warns if `parts`, the parts of one checkpoint, lack nodes whose disks are lost."""
+    step, _, _, manifest = parts[0]
+    if len(parts) < manifest.nodes:
+        warnings.warn(
+            f"{workdir} holds only {len(parts)} of the {manifest.nodes} nodes of step {step}, so "
+            f"the others are left out; if their disks still exist, copy {workdir / FOLDER} from "
+            "all hosts into one workdir",
+            RuntimeWarning,
+            stacklevel=1,
+        )
 
 
 def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -> None:
@@ -85,9 +141,11 @@ def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -
     that was merely interrupted has all its manifests, and is not an error.
     """
     present = {(part.step, part.node) for part in parts}
+    generation = max((x.manifest.generation for x in parts if x.step == latest), default=0)
     for part in sorted(parts, reverse=True):
         missing = [i for i in part.manifest.members if (part.step, i) not in present]
-        if part.is_finished and part.step > latest and missing:
+        is_newer = part.step > latest and part.manifest.generation >= generation
+        if part.is_finished and is_newer and missing:
             raise CheckpointError(
                 f"node {missing[0]} saved its checkpoint of step {part.step} on another disk; copy "
                 f"{workdir / FOLDER} from all hosts of that run into one workdir"
@@ -102,9 +160,13 @@ def complete_steps(workdir: storage.Path, latest: int = -1) -> dict[int, list[st
 
     Raises:
       CheckpointError: A checkpoint that is newer than both `latest` and the returned steps has
-        files on another host's disk.
+        files on another host's disk. For an elastic run, this is only a warning.
     """
     visible = list_parts(workdir)
-    steps = complete(visible)
-    check_reachable(workdir, visible, max([latest, *steps]))
+    elastic = bool(visible) and is_elastic(workdir)
+    steps = usable(visible, elastic=elastic)
+    if not elastic:
+        check_reachable(workdir, visible, max([latest, *steps]))
+    elif (newest := max(steps, default=-1)) > latest:
+        warn_if_partial(workdir, steps[newest])
     return {step: [folder_of(workdir, x.node) for x in parts] for step, parts in steps.items()}

@@ -3,8 +3,10 @@
 `jaxdec.training.checkpointing.per_node` describes the layout of the files.
 """
 
+import contextlib
 import dataclasses
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax.numpy as jnp
@@ -41,13 +43,21 @@ class NodeCheckpoints(Checkpoints):
     def __init__(
         self, world: World, disks: Disks, folder: storage.Path, start: int, is_saved: bool
     ):
-        self._world, self._token = world, disks.token
+        self._world, self._disks, self._root = world, disks, folder
         self._resumed = start if is_saved else None
         self._saving: int | None = None
+        self._cleaned_for: list[int] = []  # The members when abandoned files were last removed.
+        seen = retried(f"listing {folder}", lambda: per_node.list_parts(folder))
+        newest = max((part.manifest.generation for part in seen), default=0)
+        self._generation = world.reduce(newest, max) + 1
         # A finished save without the other nodes' manifests would look like a missing disk.
         disks.on_each(lambda: _remove(folder, start + is_saved, manifests=False), CheckpointError)
         disks.on_each(lambda: _remove(folder, start + is_saved, manifests=True), CheckpointError)
         super().__init__(per_node.folder_of(folder, world.rank))
+        # Until its first save, a node without any manifest would look like a lost disk.
+        self._placeholder: int | None = None
+        self._write_manifest(start + 1)
+        self._placeholder = start + 1
 
     def latest_step(self) -> int | None:
         """Returns the step of the newest checkpoint, which is the same on all processes."""
@@ -78,11 +88,56 @@ class NodeCheckpoints(Checkpoints):
             if len(self._world.members) < self._world.size:  # One may have died while it saved.
                 self._write_manifest(self._saving)
         self._world.meet()
+        if self._saving is not None and self._cleaned_for != (members := [*self._world.members]):
+            if self._disks.is_owner or self._world.rank == members[0]:
+                self._remove_abandoned(self._saving)
+            self._world.meet()
+            self._cleaned_for = members
+
+    def save_alone(self, states: Mapping[int, TrainState], dtypes: Any) -> None:
+        """Saves this node's `states`, keyed by step, without waiting for any other process.
+
+        No earlier checkpoint is deleted, because the others may not get to save these steps.
+        """
+        began = time.monotonic()
+        self.close()
+        with Checkpoints(self.workdir, keep=len(self.steps()) + len(states)) as own:
+            own.describe = self.describe
+            for step in sorted(states):
+                if step > (self.latest_step() or 0):
+                    self._write_manifest(step)
+                    own.save(step, states[step], [], dtypes)
+        # Once this process exits, mpirun kills the others, whose disks may be slower.
+        time.sleep(time.monotonic() - began)
+
+    def _remove_abandoned(self, step: int) -> None:
+        """Deletes the node folders on this disk that have no part in the checkpoint of `step`.
+
+        They are left behind by lost workers, by a resize, and by hosts that change their order.
+        """
+        with contextlib.suppress(OSError):  # Another process may be deleting them too.
+            parts = per_node.list_parts(self._root)
+            used = {x.node for x in parts if x.manifest.segment == self._disks.token}
+            used &= set(self._world.members)
+            # A network file system may list a folder's older content, so only old steps may go.
+            for part in parts:
+                if part.node not in used and part.step <= step:
+                    _remove_part(self._root, part, manifests=False)
+                    _remove_part(self._root, part, manifests=True)
+        for folder in (self._root / per_node.FOLDER).glob("[0-9]*"):
+            if not any(folder.glob("[0-9]*.json")):
+                for empty in (folder / checksums.FOLDER, folder / "checkpoints", folder):
+                    with contextlib.suppress(OSError):
+                        empty.rmdir()
 
     def _write_manifest(self, step: int) -> None:
-        manifest = Manifest(self._world.size, list(self._world.members), self._token)
+        world = self._world
+        manifest = Manifest(world.size, list(world.members), self._disks.token, self._generation)
         with as_checkpoint_error(f"writing a checkpoint of step {step} to {self.workdir}"):
             per_node.write_manifest(self.workdir, step, manifest)
+            if self._placeholder not in (None, step):
+                (self.workdir / f"{self._placeholder}.json").unlink()
+        self._placeholder = None
 
 
 def _remove(workdir: storage.Path, first: int, *, manifests: bool) -> None:
@@ -93,12 +148,19 @@ def _remove(workdir: storage.Path, first: int, *, manifests: bool) -> None:
     """
     with as_checkpoint_error(f"removing unfinished checkpoints in {workdir}"):
         for part in per_node.list_parts(workdir):
-            folder = per_node.folder_of(workdir, part.node)
-            if part.step >= first and manifests:
-                (folder / checksums.FOLDER / f"{part.step}.0.json").unlink(missing_ok=True)
-                (folder / f"{part.step}.json").unlink()
-            elif part.step >= first and part.is_finished:
-                epath.Path(folder, "checkpoints", str(part.step)).rmtree()
+            if part.step >= first:
+                _remove_part(workdir, part, manifests=manifests)
+
+
+def _remove_part(workdir: storage.Path, part: Part, *, manifests: bool) -> None:
+    folder = per_node.folder_of(workdir, part.node)
+    if manifests:
+        (folder / checksums.FOLDER / f"{part.step}.0.json").unlink(missing_ok=True)
+        (folder / f"{part.step}.json").unlink()
+        return
+    for path in epath.Path(folder, "checkpoints").glob(f"{part.step}*"):
+        if path.name.partition(".")[0] == str(part.step):  # An unfinished save has a suffix.
+            path.rmtree()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -116,23 +178,29 @@ class SavedNodes:
       step: The step of the checkpoint.
       locations: One pair per node: the number of the folder with that node's state, and the MPI
         ranks that can read the folder. The number is None if the states are stacked.
+      is_partial: Whether nodes are left out because their disks are lost.
     """
 
     world: World
     workdir: storage.Path
     step: int
     locations: Sequence[tuple[int | None, Sequence[int]]]
+    is_partial: bool = False
 
     @property
     def nodes(self) -> int:
         """The number of nodes whose state is in the checkpoint."""
         return len(self.locations)
 
+    def log(self) -> dict[str, Any]:
+        """Returns the JSON metadata of the checkpoint. See `StoredState.log`."""
+        is_reader = self.world.rank == self.locations[0][1][0]
+        own = self._open(0)[0].log() if is_reader else {}
+        return self.world.reduce(own, lambda logs: max(logs, key=len))
+
     def window(self) -> Window:
         """Returns the metrics that had not been logged when the checkpoint was saved."""
-        is_reader = self.world.rank == self.locations[0][1][0]
-        own = self._open(0)[0].log()["window"] if is_reader else []
-        return self.world.reduce(own, lambda windows: max(windows, key=len))
+        return [] if self.is_partial else self.log()["window"]  # They include the lost nodes.
 
     def read(self, like: PyTree, sources: Sequence[int] | None) -> dict[str, np.ndarray]:
         """Loads this process's state as {dotted path: NumPy array}, without a node axis.
@@ -192,17 +260,21 @@ class SavedNodes:
 
     def _read_node(self, like: PyTree, node: int) -> dict[str, np.ndarray]:
         saved, row = self._open(node)
-        saved.verify(models_only=isinstance(like, dict))
+        is_model = isinstance(like, dict) and not any(x.startswith("opt_state") for x in like)
+        saved.verify(models_only=is_model)
         saved.check_matches(like)
         arrays = saved.arrays(like)
         names = (name for name in migration.named_leaves(like) if name != "step")
         return {name: np.require(row_of(arrays[name], row), None, ["C", "W"]) for name in names}
 
 
-def find_latest(world: World, workdir: storage.Path, *, strict: bool = True) -> SavedNodes | None:
+def find_latest(
+    world: World, workdir: storage.Path, *, strict: bool = True, elastic: bool = False
+) -> SavedNodes | None:
     """Returns the newest checkpoint for which every node's files are visible to some process.
 
-    Returns None if there is no such checkpoint.
+    Returns None if there is no such checkpoint. If `elastic` is True or the saved run is elastic,
+    the nodes of a missing disk are left out with a warning instead of the error below.
 
     Raises:
       CheckpointError: `strict` is True, and a newer checkpoint is only partly visible. Its metadata
@@ -211,22 +283,27 @@ def find_latest(world: World, workdir: storage.Path, *, strict: bool = True) -> 
     parts = retried(f"listing {workdir}", lambda: per_node.list_parts(workdir))
     stacked = max(stored.stacked_steps(workdir), default=-1)
     nodes = stored.StoredState(workdir, stacked, [workdir]).nodes if stacked >= 0 else 0
+    elastic = world.any_process(elastic or per_node.is_elastic(workdir))
     reports = world.gather((world.rank, stacked, nodes, parts))
 
-    def choose() -> tuple[int, Sequence[tuple[int | None, list[int]]]]:
+    def choose() -> tuple[int, Sequence[tuple[int | None, list[int]]], bool]:
         seen = {
             rank: [Part(step, node, done, Manifest(*fields)) for step, node, done, fields in parts]
             for rank, _, _, parts in reports
         }
         every = [part for parts in seen.values() for part in parts]
-        complete = per_node.complete(every)
+        complete = per_node.usable(every, elastic=strict and elastic)
         stacked, nodes = max((step, nodes) for _, step, nodes, _ in reports)
         latest = max([stacked, *complete])
-        if strict:
+        if strict and not elastic:
             per_node.check_reachable(workdir, every, latest)
         if latest in complete:
-            return latest, [(x.node, [i for i in seen if x in seen[i]]) for x in complete[latest]]
-        return latest, [(None, [rank for rank, step, *_ in reports if step == latest])] * nodes
+            found = complete[latest]
+            per_node.warn_if_partial(workdir, found)
+            locations = [(x.node, [i for i in seen if x in seen[i]]) for x in found]
+            return latest, locations, len(found) < found[0].manifest.nodes
+        readers = [rank for rank, step, *_ in reports if step == latest]
+        return latest, [(None, readers)] * nodes, False
 
-    step, locations = world.on_process_0(choose, CheckpointError)
-    return None if step < 0 else SavedNodes(world, workdir, step, locations)
+    step, locations, is_partial = world.on_process_0(choose, CheckpointError)
+    return None if step < 0 else SavedNodes(world, workdir, step, locations, is_partial)

@@ -30,6 +30,7 @@ class Snapshots:
       states: The copies in host memory, keyed by step.
       lost: The number of processes that have died.
       survivors: The rank that each surviving process had at the start of the run.
+      bytes_sent: Returns the bytes that a node of the latest attempt had sent after a given step.
     """
 
     states: dict[int, TrainState] = dataclasses.field(default_factory=dict)
@@ -37,6 +38,7 @@ class Snapshots:
     _log: RunLog | None = None
     _callbacks: CallbackRunner | None = None
     survivors: Sequence[int] = ()
+    bytes_sent: Callable[[int], float] | None = None
 
     def carry_over(self, step: int, log: RunLog, callbacks: CallbackRunner | None) -> None:
         """Preserves the metrics and the best model when training restarts after a process died.

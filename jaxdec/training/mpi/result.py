@@ -51,7 +51,7 @@ def _from_memory(run: Run, world: World, memory: InMemory) -> tuple[PyTree, PyTr
 
 
 def _from_workdir(run: Run, world: World, folder: storage.Path) -> tuple[PyTree, PyTree]:
-    saved = find_latest(world, folder)
+    saved = find_latest(world, folder, elastic=run.config.elastic)
     if saved is None:
         raise CheckpointError(
             f"the checkpoints of {folder} were deleted, so the trained model cannot be loaded; "
