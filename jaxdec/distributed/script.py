@@ -157,8 +157,8 @@ def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
     _check_engine(engine)
     if (world := _world()) is not None:
         world.start_run()
-        yield world
-        world.meet()
+        with world.watching(watchdog_seconds):
+            yield world
         return
     if _connection is None and not jax.distributed.is_initialized():
         _check_unconnected(engine)

@@ -7,24 +7,30 @@ Under `mpirun --with-ft ulfm`, MPI reports a dead process at once. A hung proces
 missing heartbeats. Another process on the same host then kills the hung one, so that mpirun can
 exit. A hung process that could not be killed exits if it ever wakes up.
 
-A dead or hung process is called lost. It never rejoins a running job, because rejoining would need
-MPI calls that block all other processes.
+A silent process on another host may instead be cut off by a network outage, and both sides of an
+outage see the same silence. They wait for the network to return. If it does not, at most one side
+of an asynchronous run goes on, and all other processes raise `PeerTimeoutError`.
+
+A process that is dead, hung or cut off is called lost. It never rejoins a running job, because
+rejoining would need MPI calls that block all other processes.
 """
 
 import collections
 import contextlib
 import json
+import math
 import os
 import signal
+import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from jaxdec.distributed.heartbeat import Heartbeat
-from jaxdec.errors import LeftBehindError
+from jaxdec.errors import LeftBehindError, PeerTimeoutError
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -37,6 +43,9 @@ MIN_SLEEP, MAX_SLEEP = 1e-4, 1e-3  # Seconds between two polls.
 IDLE_SLEEP = 0.02  # The longest sleep if no transfer is in progress.
 HEARTBEAT_SECONDS = 0.5
 TIMEOUT_SECONDS = 10.0
+_MAX_TCP_RETRY_SECONDS = 120.0
+# A process may make only one MPI call at a time, whichever communicator it uses.
+_LOCK = threading.RLock()
 
 
 class Transfer(NamedTuple):
@@ -59,6 +68,26 @@ def chunks(buffer: np.ndarray, capacity: int) -> list[np.ndarray]:
     return [data[at : at + CHUNK_BYTES] for at in range(0, max(capacity, 1), CHUNK_BYTES)]
 
 
+def longest_silence(outage: float) -> float:
+    """Returns how long a peer can stay silent because of a network outage of `outage` seconds.
+
+    TCP doubles the time between its retries, so a connection recovers later than the network does.
+
+    >>> [longest_silence(seconds) for seconds in (5.0, 60.0, 600.0)]
+    [12.0, 122.0, 722.0]
+    """
+    return outage + min(outage, _MAX_TCP_RETRY_SECONDS) + 4 * HEARTBEAT_SECONDS
+
+
+def is_majority(side: Collection[int], ranks: Collection[int]) -> bool:
+    """Returns whether `side` has more than half of `ranks`, or half of them and the lowest.
+
+    >>> [is_majority(side, range(4)) for side in ([1, 2, 3], [0, 3], [1, 2], [0])]
+    [True, True, False, False]
+    """
+    return 2 * len(side) + (min(ranks) in side) > len(ranks)
+
+
 class Transport:
     """Sends and receives for one MPI process. Any thread may call any method.
 
@@ -74,7 +103,12 @@ class Transport:
       hosts: Maps each rank to its hostname and process ID. Empty until the caller fills it in.
       lost: Maps each rank that died or timed out to a description of what happened.
       failed: For each rank that reported an error: the arrival time, exit code and message.
-      timeout: Seconds of silence after which the others may consider this process lost.
+      timeout: Seconds without a heartbeat after which the others consider this process silent.
+      silent: The peers that are silent, but not lost yet.
+      unreachable: The lost processes that may be running on the other side of a network outage.
+      outage: The error message, if a network outage has ended the run for this process.
+      is_asynchronous: Whether asynchronous workers are training. A majority of them then goes on
+        after a long outage, and a silent process on this host is lost at once.
       on_lost: Called with the rank and the reason when a process is lost.
     """
 
@@ -87,8 +121,14 @@ class Transport:
         self.lost: dict[int, str] = {}
         self.failed: dict[int, tuple[float, int, str]] = {}
         self.timeout = TIMEOUT_SECONDS
+        self.silent: set[int] = set()
+        self.unreachable: set[int] = set()
+        self.outage: str | None = None
+        self.is_asynchronous = False
         self.on_lost: Callable[[int, str], None] = lambda rank, reason: None
-        self._lock, self._run = threading.RLock(), 0
+        self._lock, self._run = _LOCK, 0
+        self._watchdog, self._polled, self._woke = math.inf, 0.0, -math.inf
+        self._is_check_due = False
         self._sends: list[Transfer] = []
         self._receives: list[Transfer] = []  # Keeps alive the buffers that MPI may still write to.
         self._arriving: dict[int, list[Iterator[bool]]] = collections.defaultdict(list)
@@ -108,8 +148,15 @@ class Transport:
 
         Blocks until all ranks have called it.
         """
-        self.comm, self.timeout = self._control.Dup(), TIMEOUT_SECONDS
-        self._run += 1
+        with self._lock:
+            self.comm, self.timeout = self._control.Dup(), TIMEOUT_SECONDS
+            self._run += 1
+
+    def watch(self, seconds: float) -> None:
+        """Expects heartbeats from now on, and tolerates hangs and outages of up to `seconds`."""
+        with self._lock:
+            self._watchdog, self._polled = seconds, time.monotonic()
+            self._heard = [self._polled] * self.size
 
     def send(self, buffer: np.ndarray, peer: int, tag: int, capacity: int = 0) -> Transfer:
         """Starts sending a buffer to the rank `peer`.
@@ -183,9 +230,13 @@ class Transport:
 
         Raises:
           LeftBehindError: The other processes have excluded this process from the run.
+          PeerTimeoutError: A network outage has ended the run for this process.
         """
         status = self._mpi.Status()
         with self._lock:
+            before, self._polled = self._polled, time.monotonic()
+            if self._is_long(self._polled - before):
+                self._woke = self._polled
             self._sends[:] = [each for each in self._sends if not self.is_done(each)]
             self._receives[:] = [each for each in self._receives if each.requests]
             while self.call(lambda: self._control.Iprobe(tag=_JSON_TAG, status=status)):
@@ -216,24 +267,96 @@ class Transport:
             lambda: time.monotonic() > deadline or all(x.peer in self.lost for x in self._sends)
         )
 
-    def beat(self) -> None:
-        """Sends a heartbeat if one is due, and excludes silent peers from the run.
+    def pulse(self) -> None:
+        """Receives messages and sends a heartbeat if one is due. Errors are left to other calls."""
+        with self._lock, contextlib.suppress(LeftBehindError, PeerTimeoutError):
+            self.poll()
+            self._is_check_due |= self._heartbeat.beat()
 
-        A peer counts as silent once its heartbeat is overdue.
+    def beat(self) -> None:
+        """Sends a heartbeat if one is due, and gives up on peers that have been silent too long.
 
         An engine's communication thread calls this throughout training, also while it waits for a
         peer. Processes that are waiting for a hung peer thus keep sending heartbeats, and only the
         hung one is excluded.
         """
         with self._lock:
-            for peer in self.peers if self._heartbeat.beat() else ():
-                if self._heartbeat.is_overdue(self._heard[peer], self._timeouts[peer]):
-                    reason = f"it has been silent for {self._timeouts[peer]:.3g} s"
-                    host, pid = self.hosts[peer]
-                    if [self.hosts[i][0] for i in (self.rank, *self.peers)].count(host) == 1:
-                        reason += f", and mpirun will not exit until process {pid} on {host} does"
+            if not (self._heartbeat.beat() or self._is_check_due) or not self.hosts:
+                return
+            self._is_check_due = False
+            self._find_silent()
+            for peer in sorted(self.silent):
+                limit = self._limit(peer)
+                if peer not in self.lost and self._heartbeat.is_overdue(self._heard[peer], limit):
+                    reason = f"it has been silent for {limit:.3g} s"
+                    if not self._is_local(peer):
+                        self._go_on_without([peer])
+                        host, pid = self.hosts[peer]
+                        reason += f" (process {pid} on {host})"
                     self.post_to_peers("lost", (peer, reason))  # The peer too, in case it wakes up.
                     self.drop([peer], reason)
+
+    def _is_local(self, rank: int) -> bool:
+        return bool(self.hosts) and self.hosts[rank][0] == self.hosts[self.rank][0]
+
+    def _limit(self, peer: int) -> float:
+        """Returns the seconds of silence after which this process gives up on `peer`."""
+        if not self._is_local(peer):
+            return longest_silence(self._watchdog)
+        return self._timeouts[peer] if self.is_asynchronous else self._watchdog
+
+    def _is_long(self, silence: float) -> bool:
+        """Returns whether other hosts may have given up on this process after `silence` seconds."""
+        return silence > (self._watchdog + longest_silence(self._watchdog)) / 2
+
+    def _find_silent(self) -> None:
+        """Updates `silent`. One process on each side of an outage announces that it waits."""
+        if math.isinf(self._watchdog) and not self.is_asynchronous:
+            self.silent = set()  # The peers need not send heartbeats.
+            return
+        before, is_overdue = self.silent, self._heartbeat.is_overdue
+        self.silent = {
+            peer
+            for peer in self.peers
+            if is_overdue(self._heard[peer], min(self._timeouts[peer], self._watchdog))
+        }
+        if self.rank < min(set(self.peers) - self.silent, default=self.size):
+            for peer in sorted(self.silent - before):
+                if not self._is_local(peer):
+                    print(
+                        f"warning: worker {self.rank} cannot reach worker {peer} on "
+                        f"{self.hosts[peer][0]}, and waits for up to {self._limit(peer):g} s",
+                        file=sys.stderr,
+                        flush=True,
+                    )
+
+    def _go_on_without(self, ranks: Collection[int]) -> None:
+        """Decides whether this process may go on although `ranks` may still be training.
+
+        Raises:
+          PeerTimeoutError: It may not.
+        """
+        ranks_before = {self.rank, *self.peers}
+        side = ranks_before - self.silent - set(ranks)
+        if self.is_asynchronous and is_majority(side, ranks_before) and not self._has_just_woken():
+            self.unreachable.update(ranks)
+            return
+        names = ", ".join(f"{i} on {self.hosts[i][0]}" for i in sorted(ranks_before - side))
+        message = (
+            f"worker {self.rank} could not reach worker {names} for more than "
+            f"watchdog_seconds={self._watchdog:g}; "
+        )
+        if self.is_asynchronous:
+            message += "it stops without saving, because only a majority of the workers may go on; "
+        message += "check the network, and run the same command to resume"
+        self.outage = self.lost[self.rank] = message
+        if not self.is_asynchronous:
+            self.post_to_peers("outage", message)
+        raise PeerTimeoutError(message)
+
+    def _has_just_woken(self) -> bool:
+        """Returns whether this process was suspended for long, so that its news is out of date."""
+        return time.monotonic() - self._woke < TIMEOUT_SECONDS
 
     @contextlib.contextmanager
     def keep_alive(self) -> Iterator[None]:
@@ -244,10 +367,8 @@ class Transport:
         ended = threading.Event()
 
         def run() -> None:
-            with contextlib.suppress(LeftBehindError):  # The other threads raise it too.
-                while not ended.wait(HEARTBEAT_SECONDS / 2):
-                    self.poll()
-                    self.beat()
+            while not ended.wait(HEARTBEAT_SECONDS / 2):
+                self.pulse()
 
         thread = threading.Thread(target=run)
         thread.start()
@@ -259,7 +380,8 @@ class Transport:
 
     def shrink(self) -> "MPI.Comm":
         """Returns a communicator of the surviving processes, once all of them have called this."""
-        return self._control.Shrink()
+        with self._lock:
+            return self._control.Shrink()
 
     def are_lost_dead(self) -> bool:
         """Returns whether MPI has confirmed that every process in `self.lost` is dead.
@@ -267,23 +389,28 @@ class Transport:
         `self.lost` also lists processes that only stopped sending heartbeats, and those may still
         be alive. Returns False if `self.lost` is empty.
         """
-        return 0 < len(self.lost) <= self._control.Ack_failed()
+        with self._lock:
+            return 0 < len(self.lost) <= self._control.Ack_failed()
 
     def drop(self, ranks: Iterable[int], reason: str) -> None:
         """Excludes each process in `ranks` from the run, and kills it if it is on this host.
 
         Raises:
           LeftBehindError: `ranks` includes this process.
+          PeerTimeoutError: A network outage has ended the run for this process.
         """
         with self._lock:
-            for rank in sorted(set(ranks) - self.lost.keys()):
-                self.lost[rank] = reason
-                if rank == self.rank:
+            for rank in sorted(set(ranks) - self.lost.keys(), key=lambda rank: rank != self.rank):
+                if self.rank in self.lost:
                     break
-                self.on_lost(rank, reason)
-                if self.hosts and self.hosts[rank][0] == self.hosts[self.rank][0]:
+                self.lost[rank] = reason
+                if rank != self.rank:
+                    self.on_lost(rank, reason)
+                if rank != self.rank and self._is_local(rank):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(self.hosts[rank][1], signal.SIGKILL)
+        if self.outage is not None:
+            raise PeerTimeoutError(self.outage)
         if self.rank in self.lost:
             raise LeftBehindError(
                 f"worker {self.rank} sent no heartbeat in time, so the other workers dropped it; "
@@ -296,14 +423,15 @@ class Transport:
         Returns None if the operation fails because a process has died. Every rank in `peers` is
         then excluded from the run, as is any other rank that MPI reports dead.
         """
-        try:
-            return function()
-        except self._mpi.Exception as error:
-            deaths = self._mpi.ERR_PROC_FAILED, self._mpi.ERR_PROC_FAILED_PENDING
-            if error.Get_error_class() not in deaths:
-                raise
-            self._drop_dead(*peers)
-            return None
+        with self._lock:
+            try:
+                return function()
+            except self._mpi.Exception as error:
+                deaths = self._mpi.ERR_PROC_FAILED, self._mpi.ERR_PROC_FAILED_PENDING
+                if error.Get_error_class() not in deaths:
+                    raise
+                self._drop_dead(*peers)
+                return None
 
     def _drop_dead(self, *ranks: int) -> None:
         """Excludes from the run the processes in `ranks`, and all others that MPI reports dead."""
@@ -312,6 +440,22 @@ class Transport:
             ranks += tuple(dead.Translate_ranks(None, everyone))
             dead.free()
             everyone.free()
+        if (
+            (dead_now := set(ranks) - self.lost.keys())
+            and self.hosts
+            and self.rank not in self.lost
+        ):
+            # After a long silence, they may have exited because they went on without this process
+            # and finished. MPI also reports a process as dead if its TCP connection times out.
+            now, is_stale = time.monotonic(), self._has_just_woken()
+            cut_off = {
+                peer
+                for peer in self.peers
+                if not self._is_local(peer) and (is_stale or self._is_long(now - self._heard[peer]))
+            }
+            if doubtful := cut_off & dead_now if self.is_asynchronous else cut_off:
+                self.silent |= cut_off
+                self._go_on_without(doubtful)
         self.drop(ranks, "its process has died")
 
     def _start(
@@ -355,7 +499,14 @@ class Transport:
             case "heartbeat":
                 self._timeouts[source] = message
             case "lost":
-                self.drop([message[0]], message[1])
+                rank, reason = message
+                if rank in self.peers:  # It may be cut off from the sender only.
+                    self.post(rank, "lost", message)
+                    if not self._is_local(rank):
+                        self.unreachable.add(rank)
+                self.drop([rank], reason)
+            case "outage":
+                self.outage = self.lost[self.rank] = message
             case "failed":
                 self.failed[source] = time.monotonic(), *message
             case _:

@@ -16,7 +16,7 @@ import numpy as np
 
 from jaxdec.distributed import gpus, signals
 from jaxdec.distributed.launchers import COORDINATOR, SIZE, free_port, number
-from jaxdec.distributed.transport import TIMEOUT_SECONDS, Transport
+from jaxdec.distributed.transport import HEARTBEAT_SECONDS, TIMEOUT_SECONDS, Transport
 from jaxdec.errors import (
     RETRY,
     ConfigError,
@@ -24,6 +24,7 @@ from jaxdec.errors import (
     LeaderFailedError,
     LeftBehindError,
     PeerLostError,
+    PeerTimeoutError,
     exit_code,
 )
 
@@ -85,15 +86,46 @@ class World:
         # If set, `sum_in_place` sends small pieces, and calls this to wait before each of them.
         self.give_way: Callable[[], None] | None = None
         self._former: list[Transport] = []  # MPI may still write to their buffers.
+        self._watchdog, self._linger = math.inf, 0.0
         self._join(comm)
 
     def _join(self, comm: "MPI.Comm") -> None:
         self.transport = Transport(comm, self.survives_failures)
+        self.transport.watch(self._watchdog)
         self.rank, self.size = comm.rank, comm.size
         self.members: Sequence[int] = range(self.size)
         self._channel, self._failed = "world", self.transport.failed
         self.hosts = self.all_gather((socket.gethostname(), os.getpid()))
         self.transport.hosts = dict(enumerate(self.hosts))
+
+    @contextlib.contextmanager
+    def watching(self, seconds: float) -> Iterator[None]:
+        """Exchanges heartbeats during the `with` block, so that no wait for a peer lasts forever.
+
+        All processes must enter it. They tolerate hangs and network outages up to the largest of
+        their values of `seconds`.
+        """
+        ended = threading.Event()
+
+        def run() -> None:
+            while not ended.wait(HEARTBEAT_SECONDS / 2):
+                # An asynchronous worker sends its own, so that it falls silent if its device hangs.
+                if not self.transport.is_asynchronous:
+                    self.transport.pulse()
+
+        self._watchdog = self.reduce(float(seconds), max)
+        self._linger = min(self._watchdog, TIMEOUT_SECONDS)
+        self.transport.watch(self._watchdog)
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        try:
+            yield
+            self.meet()
+        finally:
+            ended.set()
+            thread.join()
+            self._watchdog = math.inf
+            self.transport.watch(math.inf)
 
     def shrink(self) -> bool:
         """Removes dead processes from the communicator, and renumbers the survivors from 0.
@@ -108,7 +140,7 @@ class World:
             self._former.append(self.transport)
             with contextlib.suppress(PeerLostError):  # The next pass removes that one too.
                 self._join(comm)
-        comm.Free()
+        self.transport.call(comm.Free)
         return self.size < size
 
     def can_shrink(self) -> bool:
@@ -261,7 +293,7 @@ class World:
     def report_failure(self, code: int, error: BaseException) -> None:
         """Tells the other processes that this one has failed with `error` and exit code `code`."""
         reason = " ".join(str(error).split())[:300] or type(error).__name__
-        with contextlib.suppress(LeftBehindError):
+        with contextlib.suppress(LeftBehindError, PeerTimeoutError):
             self.transport.post_to_peers("failed", (code, reason))
             self.transport.flush()
 
@@ -275,6 +307,24 @@ class World:
 
             MPI.Finalize()
 
+    def announce_exit(self, code: int) -> None:
+        """After a network outage, tells the job script that it need not wait for mpirun any longer.
+
+        mpirun waits for an unreachable host until TCP gives up, which takes about 15 minutes.
+        """
+        if self.transport.outage is not None:
+            time.sleep(self._linger)  # The first exit makes mpirun kill processes that still save.
+        elif not self.transport.unreachable:
+            return
+        elif code == 0:
+            with contextlib.suppress(PeerLostError), self.among(self.members, "exit"):
+                self.meet()
+        print(
+            f"jaxdec exits with {code}; mpirun may still wait for unreachable hosts",
+            file=sys.stderr,
+            flush=True,
+        )
+
     def _wait(self, condition: Callable[[], T | None], sender: int | None = None) -> T:
         """Polls until `condition` returns a true value, and raises if a process fails meanwhile.
 
@@ -285,6 +335,8 @@ class World:
         def checked() -> T | None:
             nonlocal warn_at
             if not (result := condition()):
+                if math.isfinite(self._watchdog):
+                    self.transport.beat()
                 self.check()
             if self.rank == 0 and sender is not None and time.monotonic() > warn_at:
                 warn_at = math.inf
@@ -341,10 +393,12 @@ def connect(
             world.report_failure(
                 code, (error.__context__ or error) if isinstance(error, SystemExit) else error
             )
+        world.announce_exit(code)
         # Finalizing waits for all ranks, and only these exit codes are shared by all of them.
         if code in (2, RETRY):
             world.leave()
         raise
+    world.announce_exit(0)
     world.leave()
 
 

@@ -30,6 +30,7 @@ from jaxdec.engines.asynchronous.worker import LAST_CUT, POLL, Cuts, GradientRec
 from jaxdec.errors import (
     LeaderFailedError,
     PeerLostError,
+    PeerTimeoutError,
     TrainingDivergedError,
     TrainingInterruptedError,
 )
@@ -134,12 +135,13 @@ class _Process:
             replica,
             MpiEndpoint(world, self._group, self._counts, replica.like_sent(), self._warnings.put),
             gradient_fn,
-            lambda r: self._report("gradient", r._replace(metrics=jax.tree.map(float, r.metrics))),
+            self._after_gradient,
             lambda message: self._report("warning", message),
         )
         # Numbers commands and snapshots. Those of a later leader are larger than all before.
         self._numbers = itertools.count((rank << 32) + 1)
         self._is_leader = rank == 0
+        self._saved_without = 0  # How many workers were unreachable at the last extra checkpoint.
         self._last_step: int | None = None
         self._divergence: str | None = None
         self._measured: dict[str, Any] | None = None
@@ -154,9 +156,11 @@ class _Process:
                 "mpirun was started without --with-ft ulfm, so the run stops if any process dies"
             )
         self._world.meet()
+        self._transport.is_asynchronous = True
         try:
             runner.run([self._worker], self._counts, self._watch, self._finish)
         finally:
+            self._transport.is_asynchronous = False
             self._transport.flush()
         self._world.members = self._survivors
         if self._divergence is not None:
@@ -164,6 +168,15 @@ class _Process:
         if self._last_step is not None and self._last_step < self._session.run.settings.steps:
             raise TrainingInterruptedError(self._last_step)
         return self._measured
+
+    def _after_gradient(self, record: GradientRecord) -> None:
+        """Reports a gradient to the leader, and pauses training during a network outage.
+
+        Without the pause, the models would use up the run's steps while they drift apart.
+        """
+        self._report("gradient", record._replace(metrics=jax.tree.map(float, record.metrics)))
+        while self._transport.silent and not self._worker.disconnected.wait(POLL):
+            pass
 
     def _watch(self) -> None:
         """Handles the pending control messages from other MPI processes during training.
@@ -176,8 +189,11 @@ class _Process:
             self._counts.close()
         if self._is_leader and self._divergence is None:
             with self._sharing_errors():
-                if self._reporter.needs_snapshot():
-                    self._reporter.report(self._command("snapshot", next(self._numbers)))
+                # mpirun may end the whole job soon after it has lost a host.
+                saves = len(self._transport.unreachable) > self._saved_without
+                self._saved_without = len(self._transport.unreachable)
+                if self._reporter.needs_snapshot() or saves:
+                    self._reporter.report(self._command("snapshot", next(self._numbers)), saves)
 
     def _finish(self) -> None:
         """Stops all workers, and waits until the final models have been saved and evaluated."""
@@ -263,6 +279,8 @@ class _Process:
         except TrainingDivergedError as error:  # The run winds down, so that another can follow.
             self._divergence = str(error)
             self._counts.close()
+        except PeerTimeoutError:  # The other side of the outage may go on.
+            raise
         except Exception as error:
             self._transport.post_to_peers(_CHANNEL, ["error", str(error)])
             raise

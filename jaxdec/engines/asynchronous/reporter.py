@@ -151,18 +151,19 @@ class AsyncReporter:
         self._session.log.record(step, metrics | means(self._window, self._n))
         self._window, self._lap = [], now
 
-    def report(self, parts: Mapping[int, Cut]) -> None:
+    def report(self, parts: Mapping[int, Cut], saves: bool = False) -> None:
         """Saves a checkpoint of the workers' models if one is due, and evaluates them if due.
 
-        `parts` maps each worker's index to a copy of its model.
+        `parts` maps each worker's index to a copy of its model. With `saves`, the checkpoint is
+        written even if none is due.
         """
         self._add(parts)
         step = self.progress.total // self._n
-        if step >= self._config.steps:
+        if step >= self._config.steps or self.stopped_at is not None:
             return
         due = reporter.due(self._config, step, self._cut_at)
         self._cut_at = step
-        if due.saves:
+        if due.saves or saves:
             self._save(parts, step)
         if due.evaluates:
             self._evaluate(parts, step)

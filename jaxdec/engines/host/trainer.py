@@ -1,5 +1,8 @@
 """The training loop of the host engine, which runs one node per MPI process."""
 
+import contextlib
+import dataclasses
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -9,7 +12,10 @@ from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.nodes import BucketedNode, Node, StagedNode
 from jaxdec.engines.host.reports import Reports
 from jaxdec.engines.node import host_state, take_model
+from jaxdec.errors import PeerTimeoutError
 from jaxdec.training.build import Run
+from jaxdec.training.mpi.checkpoints import NodeCheckpoints
+from jaxdec.training.mpi.recovery import Snapshots
 from jaxdec.training.reporting.reporter import Reporter
 from jaxdec.training.run_context import RunContext
 
@@ -17,6 +23,8 @@ from jaxdec.training.run_context import RunContext
 def train(session: RunContext, world: World) -> dict[str, Any]:
     """Trains this process's node, and returns throughput and traffic figures for the summary."""
     run, steps, snapshots = session.run, session.run.settings.steps, session.snapshots
+    if snapshots is None and run.config.elastic and session.folder is not None:
+        session = dataclasses.replace(session, snapshots=Snapshots())  # To save after an outage.
     reporter = Reporter(session)
     start, (gossip_bytes, other_bytes) = reporter.step, _bytes_sent(run)
     if snapshots is not None and snapshots.lost and start > 0:
@@ -28,6 +36,7 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
     if start < steps and not reporter.is_stopped:
         node, batches = _make_node(session, world.rank, start), run.batches(start)
         with (
+            _saving_after_outage(session),
             Exchange(world, node.rounds, node.like, steps) as exchange,
             Reports(session, reporter, exchange) as reports,
         ):
@@ -41,6 +50,23 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
         "bytes_sent_per_node_per_step": sent,
         **({} if snapshots is None else {"workers_lost": snapshots.lost}),
     }
+
+
+@contextlib.contextmanager
+def _saving_after_outage(session: RunContext) -> Iterator[None]:
+    """Saves an elastic run's copies of the state if a network outage ends the `with` block.
+
+    The processes can no longer agree on a step. Their oldest copies are at most one copy apart, so
+    each saves its oldest two, and one of these steps is then complete.
+    """
+    try:
+        yield
+    except PeerTimeoutError:
+        if session.snapshots is not None and isinstance(session.checkpoints, NodeCheckpoints):
+            session.log.flush()
+            oldest = dict(sorted(session.snapshots.states.items())[:2])
+            session.checkpoints.save_alone(oldest, session.run.model.dtypes)
+        raise
 
 
 def _make_node(session: RunContext, rank: int, step: int) -> Node:

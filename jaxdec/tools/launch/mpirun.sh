@@ -23,22 +23,43 @@ export JAX_COORDINATOR_ADDRESS="$first:${PORT:-9999}"
 JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
 export JAXDEC_JOB_TOKEN
 
+# After a network outage, mpirun waits for the unreachable hosts for about 15 minutes. The processes
+# therefore announce their exit code on stderr, and this function records it.
+verdict=$(mktemp)
+trap 'rm -f "$verdict"' EXIT
+copy_errors() {
+  trap '' TERM INT HUP USR1
+  while IFS= read -r line || [ -n "$line" ]; do
+    printf '%s\n' "$line" >&2
+    if [[ $line =~ jaxdec\ exits\ with\ ([0-9]+)\;\ mpirun ]]; then
+      echo "${BASH_REMATCH[1]}" >>"$verdict"
+    elif [[ $line == *"has lost communication with a remote daemon"* ]]; then
+      echo 75 >>"$verdict"
+    fi
+  done
+}
+
 # mpirun answers SIGTERM by killing its processes within a second. So it runs in its own process
 # group and gets SIGUSR1 instead, which it forwards: the processes save and exit with 75.
 # TTY_COMPATIBLE=0 turns off the progress bar, which tagged output would print line after line.
 set -m
 mpirun --with-ft ulfm --hostfile "$hostfile" --map-by "ppr:${PER_HOST:-1}:node" --bind-to none \
   --tag-output -x TTY_COMPATIBLE=0 ${JAXDEC_SERVICE_PORT:+-x JAXDEC_SERVICE_PORT} \
-  -x JAXDEC_JOB_TOKEN -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" </dev/null &
+  -x JAXDEC_JOB_TOKEN -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" \
+  </dev/null 2> >(copy_errors) &
 job=$!
 set +em
 stopped=0
 trap 'stopped=1; kill -USR1 "$job" 2>/dev/null' TERM INT HUP USR1
 
-# A signal interrupts `wait`.
-while kill -0 "$job" 2>/dev/null; do wait "$job"; done
+patience=25 # Five seconds, once the exit code is known.
+while kill -0 "$job" 2>/dev/null; do
+  if [ -s "$verdict" ] && ((patience-- == 0)); then kill -KILL -- "-$job"; fi
+  sleep 0.2
+done 2>/dev/null
 wait "$job"
 code=$?
+if [ -s "$verdict" ]; then read -r code <"$verdict"; fi
 # Processes that were still starting die of the signal, which mpirun with ULFM reports as success.
 if ((stopped && (code == 0 || code > 128))); then code=75; fi
 exit "$code"
