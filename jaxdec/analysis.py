@@ -311,6 +311,8 @@ def check_outer(
 
 
 def _check_connected(topology: Topology) -> None:
+    if topology.means:
+        return
     rounds = [edges(topology, phase) for phase in topology.distinct_phases]
     adjacency = np.zeros((topology.n, topology.n), bool)
     for each in rounds:
@@ -330,7 +332,7 @@ def _check_mixing(algorithm: str, topology: Topology) -> None:
             f"{topology.name} is only column-stochastic, so {algorithm} would not preserve the "
             "mean model; use the algorithm sgp, or a doubly stochastic graph"
         )
-    for each in (edges(topology, phase) for phase in topology.distinct_phases):
+    for each in (edges(topology, t) for t in topology.distinct_phases if not topology.is_mean(t)):
         off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
         if off > GIVEN_TOLERANCE:
             raise ValueError(

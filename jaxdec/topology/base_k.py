@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdec.topology.core import Topology, rounds_from_matrices
+from jaxdec.topology.core import Topology, check_dense, check_neighbours, rounds_from_matrices
 from jaxdec.topology.static import at_least
 
 Edges = dict[tuple[int, int], float]  # Maps each undirected edge to its mixing weight.
@@ -45,6 +45,8 @@ def base_k(n: int, k: int = 1) -> Topology:
     at_least("base_k", n, 2)
     if not 1 <= k < n:
         raise ValueError(f"topology base_k: k={k} must be in [1, n - 1] = [1, {n - 1}]")
+    check_dense("base_k", n)
+    check_neighbours("base_k", k)
     nodes = list(range(n))
     rounds = _simple(nodes, k)
     smooth = int(np.prod(_factors(n, k + 1)))
@@ -55,7 +57,8 @@ def base_k(n: int, k: int = 1) -> Topology:
         grouped = _in_parallel([_simple(group, k) for group in groups])
         grouped += _in_parallel([_hyper_hypercube(members, k) for members in across])
         rounds = min(rounds, grouped, key=len)
-    return Topology(f"base_k({n}, k={k})", n, rounds_from_matrices([_dense(n, e) for e in rounds]))
+    exchanges = tuple(rounds_from_matrices([_dense(n, edges)])[0] for edges in rounds)
+    return Topology(f"base_k({n}, k={k})", n, exchanges)
 
 
 def _factors(n: int, largest: int) -> list[int]:

@@ -10,6 +10,10 @@ import numpy as np
 TOLERANCE = 1e-9
 # The tolerance for user-supplied weights, which may have been rounded to float32.
 GIVEN_TOLERANCE = 1e-6
+# Larger graphs would take many minutes or many gigabytes to build or to compile.
+MAX_DENSE_NODES = 2**14  # For graphs that are built from an [n, n] table.
+MAX_NEIGHBOURS = 2**11  # Per node, in a round that is not a global average.
+MAX_MESSAGES = 2**20  # Per matrix that is split into exchanges.
 
 
 class Exchange(NamedTuple):
@@ -82,11 +86,14 @@ class Topology:
     def __post_init__(self) -> None:
         # Drop exchanges in which no node receives anything.
         nobody = tuple(range(self.n))
-        rounds = tuple(
-            tuple(Exchange(*exchange) for exchange in each if tuple(exchange[0]) != nobody)
-            for each in self.rounds
-        )
-        object.__setattr__(self, "rounds", rounds)
+        # A long period repeats a few objects, which are converted and checked once each.
+        given = tuple(self.rounds)
+        distinct = {id(each): each for each in given}
+        kept = {
+            key: tuple(Exchange(*exchange) for exchange in each if tuple(exchange[0]) != nobody)
+            for key, each in distinct.items()
+        }
+        object.__setattr__(self, "rounds", tuple(kept[id(each)] for each in given))
         if self.n < 1:
             raise ValueError(f"topology {self.name}: n={self.n} must be at least 1")
         if not self.rounds:
@@ -94,19 +101,25 @@ class Topology:
                 f"topology {self.name}: it has no mixing matrices; period (the number of matrices) "
                 "must be at least 1"
             )
-        for phase, exchanges in enumerate(self.rounds):
+        for phase in self._without_repeats(range(self.period)):
             _check_round(
-                exchanges,
+                self.rounds[phase],
                 self.n,
                 self.column_stochastic,
                 where=f"topology {self.name}, phase {phase}",
             )
-        for phase in self.means:
-            if np.abs(self.matrix(phase) - 1 / self.n).max() > TOLERANCE:
+        for phase in self._without_repeats(self.means):
+            matrix = self.matrix(phase)
+            if max(matrix.max() - 1 / self.n, 1 / self.n - matrix.min()) > TOLERANCE:
                 raise ValueError(
                     f"topology {self.name}: matrix {phase} is marked as a global average, but "
                     f"its weights are not 1/n; remove {phase} from Topology(means=...)"
                 )
+
+    def _without_repeats(self, phases: Iterable[int]) -> Iterable[int]:
+        """Returns the first of `phases` for each object in `rounds`."""
+        first: dict[int, int] = {}
+        return [t for t in phases if first.setdefault(id(self.rounds[t % self.period]), t) == t]
 
     @property
     def period(self) -> int:
@@ -136,8 +149,8 @@ class Topology:
 
     def messages(self, phase: int) -> int:
         """Returns the total number of messages that nodes send for mixing matrix number `phase`."""
-        exchanges = self.rounds[phase % self.period]
-        return sum(s != i for exchange in exchanges for i, s in enumerate(exchange.source))
+        exchanges, nodes = self.rounds[phase % self.period], np.arange(self.n)
+        return sum(int(np.count_nonzero(nodes != exchange.source)) for exchange in exchanges)
 
     def phase(self, step: int) -> int:
         """Returns the earliest step that uses the same mixing matrix as `step`.
@@ -193,7 +206,7 @@ def _check_round(exchanges: Round, n: int, by_sender: bool, where: str) -> None:
                 f"{where}: weight={weight_} must be one number or {n} numbers, all ≥ 0"
             )
         senders = source[source != receiver]
-        if len(np.unique(senders)) != len(senders):
+        if np.bincount(senders).max() > 1:
             raise ValueError(
                 f"{where}: source={source_} makes a node send twice in one Exchange, which is a "
                 "single ppermute; move the second message to another Exchange"
@@ -212,7 +225,39 @@ def offsets_round(n: int, offsets: Iterable[int], weight: float) -> Round:
 
     Every received model has the mixing weight `weight`.
     """
-    return tuple(Exchange(tuple((i - offset) % n for i in range(n)), weight) for offset in offsets)
+    nodes = tuple(range(n))  # Slices share its integer objects, which saves time and memory.
+    return tuple(Exchange(nodes[-o % n :] + nodes[: -o % n], weight) for o in offsets)
+
+
+def check_dense(name: str, n: int) -> None:
+    """Raises ValueError if the topology `name`, which needs an [n, n] table, has too many nodes."""
+    if n > MAX_DENSE_NODES:
+        raise ValueError(
+            f"topology {name}: n={n} exceeds the limit of {MAX_DENSE_NODES} nodes for this graph, "
+            "which needs a table of n × n entries; use fewer nodes, one_peer_exponential or ring"
+        )
+
+
+def check_neighbours(name: str, count: int) -> None:
+    """Raises ValueError if a round would need too many `ppermute` calls, one per neighbour."""
+    if count > MAX_NEIGHBOURS:
+        raise ValueError(
+            f"a node of {name} has {count} neighbours, above the limit of {MAX_NEIGHBOURS}; use a "
+            "sparser graph, or the topology complete, which runs as one all-reduce"
+        )
+
+
+def _check_sparse(edges: np.ndarray) -> int:
+    """Checks the size of a Boolean adjacency matrix, and returns the largest in- or out-degree."""
+    degree = int(max(edges.sum(axis=0).max(), edges.sum(axis=1).max()))
+    check_neighbours("this topology", degree)
+    if (messages := np.count_nonzero(edges)) > MAX_MESSAGES:
+        raise ValueError(
+            f"this topology of {len(edges)} nodes sends {messages} messages per round, above the "
+            f"limit of {MAX_MESSAGES}; use a sparser graph, or the topology complete, which runs "
+            "as one all-reduce"
+        )
+    return degree
 
 
 def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -> Round:
@@ -228,6 +273,7 @@ def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -
 
 def metropolis(adjacency: np.ndarray) -> np.ndarray:
     """Returns the Metropolis weights 1 / (1 + max(degree_i, degree_j)) of an undirected graph."""
+    _check_sparse(adjacency != 0)
     degree = adjacency.sum(axis=1)
     i, j = np.nonzero(adjacency)
     weights = np.zeros(adjacency.shape)
@@ -329,7 +375,7 @@ def exchanges_of(matrix: np.ndarray) -> Round:
     """
     n = len(matrix)
     support = (np.abs(matrix) > 1e-15) & ~np.eye(n, dtype=bool)
-    degree = int(max(support.sum(axis=0).max(), support.sum(axis=1).max()))
+    degree = _check_sparse(support)
     receives_from = [[-1] * degree for _ in range(n)]  # [receiver][colour]
     sends_to = [[-1] * degree for _ in range(n)]  # [sender][colour]
     for i, j in np.argwhere(support).tolist():

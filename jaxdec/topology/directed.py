@@ -8,6 +8,8 @@ import numpy as np
 from jaxdec.topology.core import (
     GIVEN_TOLERANCE,
     Topology,
+    check_dense,
+    check_neighbours,
     exchanges_of,
 )
 from jaxdec.topology.static import at_least
@@ -67,6 +69,7 @@ def random_directed(n: int, probability: float | None = None, seed: int = 0) -> 
       True
     """
     at_least("random_directed", n, 2)
+    check_dense("random_directed", n)
     at_least("random_directed", seed, 0, "seed")
     probability = 1 / n if probability is None else probability
     if not 0 <= probability <= 1:
@@ -115,6 +118,8 @@ def drop_links(topology: Topology, probability: float, period: int = 8, seed: in
             f"{topology.name} has periodic global averages, whose links cannot be dropped; "
             "drop links first, as in with_mean(drop_links(...))"
         )
+    check_dense("drop_links", topology.n)
+    check_neighbours(topology.name, max(map(len, topology.rounds)))
     rng, matrices = np.random.default_rng(seed), []
     for step in range(math.ceil(period / topology.period) * topology.period):
         matrix = topology.matrix(step)

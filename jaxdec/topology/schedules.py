@@ -11,6 +11,8 @@ from jaxdec.topology.core import (
     Exchange,
     Round,
     Topology,
+    check_dense,
+    check_neighbours,
     offsets_round,
     pairs_round,
     rounds_from_matrices,
@@ -193,6 +195,8 @@ def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
             f"topology {name} needs a doubly stochastic graph between hosts (outer), such as ring"
         )
     n = outer.n * local
+    check_dense(name, n if outer.means else outer.n)
+    check_neighbours(name, local - 1)
     rounds = tuple(_flatten(outer, phase, local) for phase in range(outer.period))
     return Topology(name, n, rounds, outer, local, outer.means, outer.mean_every)
 
@@ -296,6 +300,7 @@ def with_mean(topology: Topology, every: int) -> Topology:
     name = f"with_mean({topology.name}, every={every})"
     if topology.outer is not None:
         return _over_hosts(name, with_mean(topology.outer, every), topology.local)
+    check_dense(name, topology.n)
     (mean,) = complete(topology.n).rounds
     period = math.lcm(topology.period, every)
     taken = {step for step in range(period) if (step + 1) % every == 0}

@@ -10,6 +10,7 @@ import numpy as np
 
 from jaxdec.topology.core import (
     Topology,
+    check_dense,
     is_connected,
     metropolis,
     offsets_round,
@@ -60,6 +61,7 @@ def complete(n: int) -> Topology:
       [0.333, 0.333, 0.333]
     """
     at_least("complete", n, 1)
+    check_dense("complete", n)
     rounds = (offsets_round(n, range(1, n), 1 / n),)
     return Topology(f"complete({n})", n, rounds, means=frozenset({0} if n > 1 else ()))
 
@@ -111,6 +113,7 @@ def ring(n: int) -> Topology:
 
 def _mesh_2d(name: str, n: int, rows: int | None, wrap: bool) -> Topology:
     at_least(name, n, 4)
+    check_dense(name, n)
     if rows is None:
         rows = max(r for r in range(1, int(n**0.5) + 1) if n % r == 0)
     if rows < 2 or n % rows or n // rows < 2:
@@ -190,6 +193,7 @@ def star(n: int) -> Topology:
       [0.25, 0.75, 0.0, 0.0]
     """
     at_least("star", n, 2)
+    check_dense("star", n)
     adjacency = np.zeros((n, n), bool)
     adjacency[0, 1:] = adjacency[1:, 0] = True
     return Topology(f"star({n})", n, rounds_from_matrices([metropolis(adjacency)]))
@@ -213,6 +217,7 @@ def hypercube(n: int) -> Topology:
       [0.33, 0.33, 0.33, 0.0]
     """
     bits = power_of_two("hypercube", n)
+    check_dense("hypercube", n)
     matrix = np.eye(n)
     for bit in range(bits):
         matrix[np.arange(n), np.arange(n) ^ (1 << bit)] = 1
@@ -291,6 +296,7 @@ def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> Topo
       True
     """
     at_least("erdos_renyi", n, 2)
+    check_dense("erdos_renyi", n)
     if probability is None:
         probability = min(1.0, 2 * np.log(n) / n)
     if not 0 < probability <= 1:
@@ -326,6 +332,7 @@ def complete_bipartite(n: int) -> Topology:
       [0.33, 0.33, 0.0, 0.33]
     """
     at_least("complete_bipartite", n, 2)
+    check_dense("complete_bipartite", n)
     even = np.arange(n) % 2 == 0
     rounds = rounds_from_matrices([metropolis(np.not_equal.outer(even, even))])
     return Topology(f"complete_bipartite({n})", n, rounds)
@@ -385,6 +392,7 @@ def from_networkx(graph: "networkx.Graph", nodelist: Iterable[Hashable] | None =
             "from_networkx: the graph is directed, so its weights would not preserve the "
             "mean; pass graph.to_undirected(), or use from_matrices with your own weights"
         )
+    check_dense("from_networkx", len(graph))
     labels = list(graph.nodes if nodelist is None else nodelist)
     index = {label: i for i, label in enumerate(labels)}
     if len(labels) != len(index) or set(labels) != set(graph.nodes):

@@ -7,6 +7,7 @@ import numpy as np
 
 from jaxdec.topology.core import (
     Topology,
+    check_dense,
     is_connected,
     metropolis,
     rounds_from_matrices,
@@ -56,6 +57,7 @@ def binary_tree(n: int) -> Topology:
 
 def _tree(name: str, n: int, children: int) -> Topology:
     at_least(name, n, 2)
+    check_dense(name, n)
     edges = np.zeros((n, n), bool)
     edges[np.arange(1, n), np.arange(n - 1) // children] = True
     return Topology(f"{name}({n})", n, rounds_from_matrices([metropolis(edges | edges.T)]))

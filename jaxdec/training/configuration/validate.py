@@ -19,6 +19,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
+from jaxdec.topology.core import check_neighbours
 from jaxdec.training import communication
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.defaults import default_config
@@ -122,6 +123,7 @@ def validate(
     _check_fields(config)
     settings = resolve(config)
     _check_mesh(config, settings, devices, abstract)
+    _check_size(settings)
     _check_local_steps(config, settings)
     _check_options(config, settings)
     _check_unbalanced_graph(settings)
@@ -263,6 +265,16 @@ def _check_mesh(
             f"config.nodes={config.nodes}{each}, but found {count}; set config.lift='simulate', "
             f"or on CPU set JAX_NUM_CPU_DEVICES={needed}"
         )
+
+
+def _check_size(settings: Settings) -> None:
+    """Refuses a graph or a number of local steps that is too large to compile."""
+    topology = (settings.mesh.local > 1 and settings.topology.outer) or settings.topology
+    permuted = [topology.rounds[t] for t in topology.distinct_phases if not topology.is_mean(t)]
+    with factories.as_config_error():
+        if settings.algorithm.gossips and settings.engine == "spmd":
+            check_neighbours(topology.name, max(map(len, permuted), default=0))
+        _ = settings.phases
 
 
 def _check_options(config: ConfigDict, settings: Settings) -> None:

@@ -14,8 +14,10 @@ from matplotlib.figure import Figure
 
 from jaxdec import storage
 from jaxdec.topology import Topology
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
 
 MOST_PANELS = 8
+MOST_NODES = 256  # A larger graph would be illegible, and take minutes to draw.
 NODE, EDGE, MEAN = "#1f4e79", "#7f8c9a", "#c0392b"
 
 
@@ -42,7 +44,11 @@ def plot_topology(topology: Topology) -> Figure:
     figure = NotebookFigure(figsize=(2.9 * columns + 0.3, 3.1 * rows + 0.6), layout="constrained")
     for panel, phase in enumerate(shown):
         axes = figure.add_subplot(rows, columns, panel + 1)
-        _draw_round(axes, topology.matrix(phase))
+        if topology.n <= MOST_NODES:
+            _draw_round(axes, topology.matrix(phase))
+        else:
+            axes.text(0.5, 0.5, f"{topology.n:,} nodes are too many to draw", ha="center")
+            axes.set_axis_off()
         axes.set_title(
             "global average" if topology.is_mean(phase) else f"phase {phase}", fontsize=10
         )
@@ -217,6 +223,6 @@ def save_run(folder: storage.Path, topology: Topology, history: Sequence[dict[st
     figures = {name.replace("/", "_"): plot_metric(history, name) for name in task_metrics(history)}
     figures["consensus_distance"] = plot_consensus(history)
     figures["topology"] = plot_topology(topology)
-    with storage.Mirror(folder) as mirror:
+    with as_checkpoint_error(f"writing {folder}"), storage.Mirror(folder) as mirror:
         for name, figure in figures.items():
             figure.savefig(mirror.folder / f"{name}.png", dpi=130)
