@@ -64,7 +64,7 @@ class DataError(ValueError):
 
 
 class CheckpointError(RuntimeError):
-    """A checkpoint could not be written or read; earlier ones are intact."""
+    """A file of the workdir could not be written or read; earlier checkpoints are intact."""
 
 
 class DamagedCheckpointError(CheckpointError):
@@ -76,13 +76,16 @@ class TrainingDivergedError(RuntimeError):
 
 
 class TrainingInterruptedError(RuntimeError):
-    """Training stopped on SIGTERM after saving a checkpoint."""
+    """Training stopped on SIGTERM, after saving a checkpoint if the run has a workdir."""
 
-    def __init__(self, step: int):
+    def __init__(self, step: int, is_saved: bool = True):
         self.step = step
-        super().__init__(
-            f"SIGTERM at step {step}; the state is saved; run the same command to resume"
+        outcome = (
+            "the state is saved; run the same command to resume"
+            if is_saved
+            else "nothing is saved, because the run has no workdir; pass one to be able to resume"
         )
+        super().__init__(f"SIGTERM at step {step}; {outcome}")
 
 
 class HostsError(RuntimeError):
@@ -90,7 +93,7 @@ class HostsError(RuntimeError):
 
 
 class PeerTimeoutError(HostsError):
-    """Another process did not connect in time. Restarting the job may help."""
+    """Another process did not connect in time, or is unreachable. Restarting the job may help."""
 
 
 class PeerLostError(RuntimeError):
@@ -120,7 +123,7 @@ EXIT_CODES: dict[type[Exception], int] = {
     CheckpointError: 1,
     PeerLostError: 1,
     LeaderFailedError: 1,
-    LeftBehindError: 1,
+    LeftBehindError: RETRY,
     NotFiniteError: 1,
 }
 

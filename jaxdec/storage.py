@@ -100,7 +100,12 @@ def write_atomically(target: Path, content: bytes) -> None:
             target.write_bytes(content)
         return
     partial = target.with_suffix(".partial")
-    partial.write_bytes(content)
+    try:
+        partial.write_bytes(content)
+    except OSError:
+        with contextlib.suppress(OSError):  # It would keep a full disk full.
+            partial.unlink()
+        raise
     os.replace(partial, target)
 
 

@@ -23,8 +23,12 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
         if reporter.is_stopped:
             break
         try:
-            batch = run.placement.put_batch(next(batches))
-        except Exception:  # The batch is invalid or its loader failed. Save the finished steps.
+            with session.terminated.interruptible(step):
+                batch = next(batches)
+            batch = run.placement.put_batch(batch)
+        except (
+            Exception
+        ):  # The batch is invalid or overdue, or its loader failed. Save the finished steps.
             if step > reporter.saved and jax.process_count() == 1:
                 if pending is not None:
                     reporter.window.add(pending)

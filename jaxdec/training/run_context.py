@@ -13,8 +13,9 @@ from typing import Any
 import jax
 
 from jaxdec import storage
-from jaxdec.distributed import signals
-from jaxdec.errors import TrainingInterruptedError
+from jaxdec.data import sources
+from jaxdec.distributed import hosts, signals
+from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.checkpointing.workdir import write_whole
@@ -24,6 +25,8 @@ from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.state import TrainState
 
 Record = dict[str, Any]
+
+DATA_SECONDS = 2.0  # After SIGTERM, a run waits this long for its next batch.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,7 +55,7 @@ class RunContext:
     checkpoints: Checkpoints | InMemory
     log: RunLog
     trace: "Trace"
-    terminated: threading.Event
+    terminated: "Termination"
     callbacks: CallbackRunner | None = None
     snapshots: Snapshots | None = None
     bytes_offset: float = 0.0
@@ -85,20 +88,112 @@ def no_gc_of_existing_objects() -> Iterator[None]:
         gc.unfreeze()
 
 
-class Sigterm:
-    """A context manager that yields a `threading.Event`, and sets the event on SIGTERM.
+class Termination(threading.Event):
+    """An event that is set when a run should stop early.
 
-    It only works in the main thread.
+    Attributes:
+      waiting_at: The number of completed steps while `interruptible` is active, and otherwise None.
     """
 
-    def __enter__(self) -> threading.Event:
-        event = threading.Event()
-        self._handler = signals.handled(signal.SIGTERM, lambda *_: event.set())
-        self._handler.__enter__()
-        return event
+    waiting_at: int | None = None
 
-    def __exit__(self, *raised: object) -> None:
-        self._handler.__exit__(None, None, None)
+    @contextlib.contextmanager
+    def interruptible(self, step: int) -> Iterator[None]:
+        """Lets SIGTERM raise `TrainingInterruptedError` in a wait for data after `step` steps.
+
+        A process of several must not leave its loop alone, so this has no effect there.
+        """
+        self.waiting_at = step if jax.process_count() == 1 else None
+        try:
+            yield
+        finally:
+            self.waiting_at = None
+
+
+class Sigterm:
+    """A context manager that yields a `Termination`, and sets that event on SIGTERM.
+
+    It only works in the main thread.
+
+    Args:
+      is_skipping: Returns whether the run is skipping used batches. There is nothing to save then,
+        so after `DATA_SECONDS` the signal acts as it does outside the `with` block.
+    """
+
+    _is_pending = False  # Whether an error ended the previous block before it could obey SIGTERM.
+
+    def __init__(self, is_skipping: Callable[[], bool] = bool):
+        self._is_skipping, self._event = is_skipping, Termination()
+        self._closed, self._is_overdue = threading.Event(), False
+        self._reminder: threading.Thread | None = None
+
+    def __enter__(self) -> Termination:
+        self._installed = contextlib.ExitStack()
+        self._installed.enter_context(signals.handled(signal.SIGTERM, self._on_signal))
+        if Sigterm._is_pending and threading.current_thread() is threading.main_thread():
+            Sigterm._is_pending = False
+            self._on_signal()
+        return self._event
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._closed.set()
+        if self._reminder is not None:
+            self._reminder.join()
+            # An elastic run and a comparison go on after these errors.
+            Sigterm._is_pending = isinstance(error, PeerLostError | TrainingDivergedError)
+        self._installed.close()
+
+    def _on_signal(self, *_: object) -> None:
+        self._event.set()
+        if self._reminder is None:
+            self._reminder = threading.Thread(target=self._remind, daemon=True)
+            self._reminder.start()
+        elif self._is_overdue and self._event.waiting_at is not None:
+            self._is_overdue = False
+            raise TrainingInterruptedError(self._event.waiting_at)
+        elif self._is_overdue and self._is_skipping():
+            self._closed.set()
+            self._installed.close()
+            signal.raise_signal(signal.SIGTERM)
+
+    def _remind(self) -> None:
+        """Repeats the signal while the run waits for data, which wakes a blocked main thread."""
+        while not self._closed.wait(DATA_SECONDS):
+            if self._event.waiting_at is not None or self._is_skipping():
+                self._is_overdue = True
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Termination]:
+    """Yields the event by which SIGTERM, or Ctrl-C in a run with a workdir, stops a training loop.
+
+    All processes must leave the `with` block together.
+
+    Raises:
+      TrainingInterruptedError: SIGTERM arrived, even if too late for the loop to notice it.
+    """
+    is_saved, streams = isinstance(checkpoints, Checkpoints), []
+    if isinstance(run.dataset, sources.UserData):
+        local = run.dataset.named_sources(run.own_nodes, run.config.batch_size // run.config.nodes)
+        streams = [each for each in local.values() if isinstance(each, sources.Stream)]
+
+    def stop_if(is_asked: bool) -> None:
+        if is_asked:
+            raise TrainingInterruptedError(checkpoints.latest_step() or 0)
+
+    try:
+        with (
+            Sigterm(lambda: any(each.is_skipping for each in streams)) as terminated,
+            deferred_interrupt(terminated) if is_saved else contextlib.nullcontext(),
+        ):
+            yield terminated
+            stop_if((run.world or hosts).any_process(terminated.is_set()))
+        stop_if(terminated.is_set())
+    except TrainingInterruptedError as error:
+        if is_saved:
+            raise
+        raise TrainingInterruptedError(error.step, is_saved=False) from None
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing.retries import retried
+from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task
@@ -30,28 +30,42 @@ def create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, Any
     Raises:
       ConfigError: The folder holds a different run, or cannot be written.
     """
+    with _as_unusable(workdir):
+        workdir.mkdir(parents=True, exist_ok=True)
+        if not check(workdir, config):
+            text = json.dumps(serialization.to_json(config), indent=2) + "\n"
+            storage.write_atomically(workdir / "config.json", text.encode())
+        return read_summary(workdir)
+
+
+def check(workdir: storage.Path, config: ConfigDict) -> bool:
+    """Returns whether a workdir already holds the run of `config`. Writes nothing.
+
+    Raises:
+      ConfigError: The folder holds a different run, or cannot be read.
+    """
+    path = workdir / "config.json"
+    with _as_unusable(workdir):
+        if retried(f"reading {path}", path.exists):
+            _check_same_run(workdir, config)
+            return True
+        if found := [name for name in OUTPUTS if (workdir / name).exists()]:
+            raise ConfigError(
+                f"--workdir={workdir} holds outputs ({', '.join(found)}) of an unknown run, "
+                "without its config.json, so that run cannot be resumed; use another --workdir"
+            )
+    return False
+
+
+@contextlib.contextmanager
+def _as_unusable(workdir: storage.Path) -> Iterator[None]:
     try:
         with storage.as_os_error():
-            return _create_or_resume(workdir, config)
+            yield
     except (OSError, json.JSONDecodeError) as error:
         raise ConfigError(
             f"--workdir={workdir} cannot be used: {error}; choose another folder"
         ) from error
-
-
-def _create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
-    path = workdir / "config.json"
-    workdir.mkdir(parents=True, exist_ok=True)
-    if retried(f"reading {path}", path.exists):
-        _check_same_run(workdir, config)
-    elif found := [name for name in OUTPUTS if (workdir / name).exists()]:
-        raise ConfigError(
-            f"--workdir={workdir} holds outputs ({', '.join(found)}) of an unknown run, without "
-            "its config.json, so that run cannot be resumed; use another --workdir"
-        )
-    else:
-        write_json(path, serialization.to_json(config))
-    return read_summary(workdir)
 
 
 def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
@@ -179,13 +193,17 @@ def locked(workdir: storage.Path) -> Iterator[None]:
     if storage.is_remote(workdir):
         yield
         return
-    workdir.mkdir(parents=True, exist_ok=True)
-    with open(workdir / "lock", "a+") as file:
+    path = workdir / "lock"
+    with contextlib.ExitStack() as stack:
+        with as_checkpoint_error(f"writing {path}"):
+            workdir.mkdir(parents=True, exist_ok=True)
+            # Unbuffered, so that closing it does not repeat a write that has failed.
+            file = stack.enter_context(open(path, "ab+", buffering=0))
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             file.seek(0)
-            who = file.read().strip() or "another run"
+            who = file.read().decode(errors="replace").strip() or "another run"
             raise ConfigError(
                 f"--workdir={workdir} is in use by {who}; wait for it, or use another --workdir"
             ) from error
@@ -195,9 +213,9 @@ def locked(workdir: storage.Path) -> Iterator[None]:
                 "that no second job uses this workdir",
                 file=sys.stderr,
             )
-        file.truncate(0)
-        file.write(f"process {os.getpid()} on {platform.node()}\n")
-        file.flush()
+        with as_checkpoint_error(f"writing {path}"):
+            file.truncate(0)
+            file.write(f"process {os.getpid()} on {platform.node()}\n".encode())
         yield
 
 
@@ -216,8 +234,9 @@ def _shape_of(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def write_whole(path: storage.Path, text: str) -> None:
-    """Writes a text file atomically."""
-    storage.write_atomically(path, text.encode())
+    """Writes a text file atomically, or raises `CheckpointError`."""
+    with as_checkpoint_error(f"writing {path}"):
+        storage.write_atomically(path, text.encode())
 
 
 def write_json(path: storage.Path, content: dict[str, Any]) -> None:

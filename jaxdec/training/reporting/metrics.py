@@ -1,6 +1,7 @@
 """Metric logging to JSON lines, TensorBoard and the console."""
 
 import contextlib
+import io
 import json
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -13,8 +14,10 @@ from rich.table import Table
 
 from jaxdec import storage
 from jaxdec.errors import TrainingDivergedError
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
 from jaxdec.training.placement import Placement
+from jaxdec.training.reporting import events
 from jaxdec.training.reporting.progress_bar import ProgressBar
 from jaxdec.training.tasks.objective import WEIGHT
 
@@ -249,25 +252,25 @@ class RunLog:
         self.history = [record for record in every if record["step"] <= start]
         if self.quiet:
             return
-        self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
-        path = self._mirror.folder / "metrics.jsonl"
-        write_whole(path, "".join(json.dumps(with_null(record)) + "\n" for record in self.history))
-        self._file = self._outputs.enter_context(path.open("a"))
-        from tensorboardX import SummaryWriter  # Slow to import if PyTorch is installed.
-
-        # Make TensorBoard drop the later steps in older event files.
-        purged = start + 1 if self.history or every else None
-        self._events = SummaryWriter(str(self._mirror.folder), purge_step=purged)
-        self._outputs.callback(self._events.close)
+        with as_checkpoint_error(f"writing {self._folder}"):
+            self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
+            path = self._mirror.folder / "metrics.jsonl"
+            write_whole(path, "".join(json.dumps(with_null(each)) + "\n" for each in self.history))
+            # Unbuffered, so that a write fails at its own step, and closing does not repeat it.
+            self._file, self._events = (
+                self._outputs.enter_context(open(each, "ab", buffering=0))  # noqa: SIM115
+                for each in (path, self._mirror.folder / events.file_name())
+            )
+        _append(self._events, events.header(start + 1 if self.history or every else None), start)
 
     def flush(self) -> None:
-        """Flushes the logged metrics, and uploads them if the workdir is in Cloud Storage.
+        """Uploads the logged metrics if the workdir is in Cloud Storage.
 
         It is called before each checkpoint, so that a resumed run has no gap in its metrics.
         """
         if self._writes:
-            self._events.flush()
-            self._mirror.upload()
+            with as_checkpoint_error(f"writing the metrics to {self._folder}"):
+                self._mirror.upload()
 
     def take_over(self, start: int) -> None:
         """Makes this process write the logs from step `start` on, replacing a dead process."""
@@ -279,7 +282,8 @@ class RunLog:
         return self
 
     def __exit__(self, *raised: object) -> None:
-        self._outputs.close()
+        with as_checkpoint_error(f"writing the metrics to {self._folder}"):
+            self._outputs.close()
 
     @property
     def _writes(self) -> bool:
@@ -334,9 +338,8 @@ class RunLog:
         record = with_nan(record)
         self.history.append(record)
         if self._writes:
-            self._file.write(json.dumps(with_null(record)) + "\n")
-            self._file.flush()
-            self._write_events(record)
+            _append(self._file, json.dumps(with_null(record)).encode() + b"\n", step)
+            _append(self._events, events.scalars(record), step)
         if self._board is not None:
             self._board(record)
         labels = SHOWN | dict(_scores(record)[:SHOWN_SCORES])
@@ -344,15 +347,6 @@ class RunLog:
         # A narrow terminal drops the last fields, so the loss and the test metrics come first.
         ordered = sorted(self._latest, key=lambda label: label in ("consensus", "ex/s"))
         self._progress.set_status(self._shown(ordered))
-
-    def _write_events(self, record: Mapping[str, Any]) -> None:
-        for name, value in record.items():
-            if isinstance(value, list):
-                for node, entry in enumerate(value):
-                    if entry is not None:
-                        self._events.add_scalar(f"{name}/{node}", entry, record["step"])
-            elif name != "step" and not np.isnan(value):
-                self._events.add_scalar(name, value, record["step"])
 
     def has_evaluation(self, step: int) -> bool:
         """Returns whether an evaluation after `step` steps is recorded."""
@@ -365,6 +359,13 @@ class RunLog:
 
     def _shown(self, labels: Iterable[str]) -> str:
         return "  ".join(f"{label} {self._latest[label]:.4g}" for label in labels)
+
+
+def _append(file: io.FileIO, content: bytes, step: int) -> None:
+    """Writes all of `content` to an unbuffered file, or raises `CheckpointError`."""
+    with as_checkpoint_error(f"writing {file.name} at step {step}"):
+        while content:
+            content = content[file.write(content) :]
 
 
 def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:

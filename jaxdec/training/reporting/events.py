@@ -1,0 +1,52 @@
+"""Encodes log records as TensorBoard events.
+
+tensorboardX's own writer is not used, because it writes in a thread. If the disk is full, that
+thread dies, and the run then blocks forever. The package is imported late, because that is slow if
+PyTorch is installed.
+"""
+
+import math
+import socket
+import struct
+import time
+from collections.abc import Mapping
+from typing import Any
+
+_VERSION = "brain.Event:2"
+
+
+def file_name() -> str:
+    """Returns a name for a new event file. TensorBoard reads files in the order of their names."""
+    return f"events.out.tfevents.{time.time():.6f}.{socket.gethostname()}"
+
+
+def header(purged: int | None) -> bytes:
+    """Returns the start of an event file. TensorBoard drops older events from step `purged` on."""
+    from tensorboardX.proto.event_pb2 import SessionLog
+
+    restart = SessionLog(status=SessionLog.START)
+    purge = b"" if purged is None else _event(step=purged, session_log=restart)
+    return _event(file_version=_VERSION) + purge
+
+
+def scalars(record: Mapping[str, Any]) -> bytes:
+    """Returns the events for a log record. A per-node list gives one scalar for each node."""
+    from tensorboardX.summary import scalar
+
+    values = {}
+    for name, value in record.items():
+        if isinstance(value, list):
+            values |= {f"{name}/{node}": x for node, x in enumerate(value) if x is not None}
+        elif name != "step" and not math.isnan(value):
+            values[name] = value
+    return b"".join(_event(step=record["step"], summary=scalar(*each)) for each in values.items())
+
+
+def _event(**fields: Any) -> bytes:
+    """Returns an event in the TFRecord format: its length and its content, each with a checksum."""
+    from tensorboardX.proto.event_pb2 import Event
+    from tensorboardX.record_writer import masked_crc32c
+
+    content = Event(wall_time=time.time(), **fields).SerializeToString()
+    parts = struct.pack("<Q", len(content)), content
+    return b"".join(part + struct.pack("<I", masked_crc32c(part)) for part in parts)
