@@ -1,4 +1,4 @@
-"""Checks that all processes use the same config, model and data.
+"""Checks that all processes use the same config, model, data, loss and optimizer.
 
 A mismatch would hang or corrupt training.
 """
@@ -7,6 +7,7 @@ import hashlib
 import importlib.metadata
 import json
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -23,7 +24,7 @@ from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run, build
-from jaxdec.training.checkpointing import stored
+from jaxdec.training.checkpointing import probes, stored
 from jaxdec.training.configuration import elastic, file_digests, serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task
@@ -42,6 +43,8 @@ SHOWN = 4  # An error lists at most this many differences.
 
 def built(config: ConfigDict, make: Callable[[], Run], world: World | None = None) -> Run:
     """Builds a run and checks that it is the same on all processes.
+
+    A loss or optimizer that differs only gives a warning, because the difference may be intended.
 
     Args:
       config: The run's config.
@@ -63,13 +66,64 @@ def built(config: ConfigDict, make: Callable[[], Run], world: World | None = Non
             )
         run = make()
         report["built"] = _describe_run(run)
+        if isinstance(run.dataset, sources.UserData):
+            report["programs"] = probes.program_digests(run)
     except ConfigError as error:
         report["error"] = str(error)
     processes = world or hosts
-    everyone = processes.gather(json.dumps(report))
-    processes.on_process_0(lambda: compare([json.loads(each) for each in everyone]), ConfigError)
+    everyone = [json.loads(each) for each in processes.gather(json.dumps(report))]
+
+    def check() -> list[str]:
+        """Returns the names of the programs whose code differs."""
+        compare(everyone)
+        programs = [each.get("programs", {}) for each in everyone]
+        return [name for name, own in programs[0].items() if any(x[name] != own for x in programs)]
+
+    suspects = processes.on_process_0(check, ConfigError)
     assert run is not None
+    if suspects:
+        outputs = processes.gather(json.dumps(_probe(run, suspects)))
+        found = processes.on_process_0(lambda: _unlike(list(map(json.loads, outputs))), ConfigError)
+        if found:
+            warnings.warn(
+                f"THE PROCESSES OF THIS RUN DO NOT TRAIN THE SAME THING: {'; '.join(found)}. Their "
+                "models are averaged anyway. Unless you intend this, stop the run, and start the "
+                "same version of your code on every host.",
+                RuntimeWarning,
+                stacklevel=4,  # The caller of `fit`.
+            )
     return run
+
+
+def _probe(run: Run, names: Sequence[str]) -> dict[str, Any]:
+    """Runs the named programs of this process on inputs that are made from shapes and a seed."""
+    found, shards = {}, min(run.model_shards, jax.local_device_count())
+    if probes.LOSS in names:
+        batch = run.abstract_batch(), probes.synthetic_batch(run)
+        found[probes.LOSS] = probes.attempt(probes.probe_loss, run.objective, *batch, shards)
+    for name, algorithm in probes.optimizers(run).items():
+        if name in names:
+            arguments = algorithm, run.model.params, run.config.steps, shards
+            found[name] = probes.attempt(probes.probe_optimizer, *arguments)
+    return {"probes": found, "hardware": probes.hardware(run)}
+
+
+def _unlike(everyone: Sequence[dict[str, Any]]) -> list[str]:
+    """Lists the programs whose outputs differ between processes, given each process's `_probe`."""
+
+    def differs(name: str, other: dict[str, Any]) -> bool:
+        ours, theirs = everyone[0]["probes"][name], other["probes"][name]
+        if not (ours.get("finite") and theirs.get("finite")):
+            return True  # The code differs, and nothing shows that the results do not.
+        return bool(probes.differing(ours, theirs, everyone[0]["hardware"] != other["hardware"]))
+
+    found = []
+    for name in everyone[0]["probes"]:
+        if others := [str(i) for i, each in enumerate(everyone) if i and differs(name, each)]:
+            more = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
+            listed = ", ".join(others[:SHOWN]) + more
+            found.append(f"the {name} of process {listed} differs from that of process 0")
+    return found
 
 
 def build_alike(config: ConfigDict, world: World | None = None) -> Run:

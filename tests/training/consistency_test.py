@@ -3,14 +3,19 @@
 import importlib.metadata
 import subprocess
 import sys
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.training import consistency
+from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import build
 from tests import ROOT, runs
 from tests.distributed.hosts_test import _environment, _free_port
@@ -41,15 +46,18 @@ def _loss(line, batch):
     return ((line["slope"] * batch["x"]) ** 2).mean()
 
 
-def _say(processes, *, slope=(), train=None, test=None, **fields):
+def _say(processes, *, slope=(), train=None, test=None, loss=_loss, tx=None, **fields):
     """Returns the report that one process sends."""
     config = jaxdec.default_config()
     config.update_from_flattened_dict(
         {"nodes": 2, "steps": 2, "batch_size": 4, "schedule.warmup_steps": 0} | fields
     )
     config.task.file = "jaxdec.fit"
-    task = jaxdec.Task({"slope": np.zeros(slope, np.float32)}, _loss, train or _data(), test)
-    return consistency.built(config, lambda: build(config, task), processes)
+    task = jaxdec.Task({"slope": np.zeros(slope, np.float32)}, loss, train or _data(), test)
+    own = None
+    if tx is not None:
+        config.algorithm.name, own = own_algorithm(tx)
+    return consistency.built(config, lambda: build(config, task, own), processes)
 
 
 @pytest.mark.parametrize(
@@ -105,6 +113,58 @@ def test_an_error_of_one_is_raised_by_all():
         _say(processes, batch_size=5)
     with pytest.raises(ConfigError, match="batch_size=5"):
         _say(processes, batch_size=5)
+
+
+class Threaded:
+    """One of two processes, which run as threads and share the list `sent`."""
+
+    size = 2
+
+    def __init__(self, rank, sent, barrier):
+        self.rank, self.sent, self.barrier = rank, sent, barrier
+
+    def gather(self, said):
+        for rank in range(2):
+            if rank == self.rank:
+                self.sent.append(said)
+            self.barrier.wait()
+        everyone = self.sent[-2:]
+        self.barrier.wait()
+        return everyone
+
+    def on_process_0(self, f, error):
+        return f()
+
+
+@pytest.mark.parametrize(
+    ("other", "named"),
+    [
+        ({}, None),
+        ({"loss": lambda line, batch: _loss(line, batch) / 3 * 3}, None),
+        ({"loss": lambda line, batch: _loss(line, {"x": batch["x"] + 1})}, "loss or model"),
+        (
+            {"loss": lambda line, batch: _loss(optax.scale_gradient(line, 2), batch)},
+            "loss or model",
+        ),
+        ({"tx": optax.sgd(0.2)}, "optimizer"),
+    ],
+)
+def test_all_are_warned_of_another_loss_or_optimizer(other, named):
+    """The nodes' private data differs, and must neither cause a warning nor be sent."""
+    sent, barrier = [], threading.Barrier(2, timeout=runs.HANGS)
+
+    def process(rank):
+        private = jaxdec.each_node(lambda _: {"x": np.full(8, 7654321.0 * rank, np.float32)})
+        fields = {"train": private, "tx": optax.sgd(0.1)} | (other if rank else {})
+        return _say(Threaded(rank, sent, barrier), **fields)
+
+    with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(2) as pool:
+        warnings.simplefilter("always")
+        list(pool.map(process, range(2)))
+    expected = f"SAME THING: the {named} of process 1 differs from that of process 0."
+    assert [expected in str(each.message) for each in caught] == [True, True] * bool(named)
+    assert len(sent) == (4 if other else 2)  # Equal code is not run.
+    assert "7654321" not in "".join(sent)
 
 
 TASK = """

@@ -3,35 +3,28 @@
 import functools
 import importlib.metadata
 import json
-import os
-import platform
-import textwrap
 import warnings
-from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from jaxdec import storage
-from jaxdec.algorithms import table
 from jaxdec.data import digests, sources
-from jaxdec.data.normalize import columns
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.training import consistency
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import probes, workdir
+from jaxdec.training.checkpointing import per_node, probes, workdir
 from jaxdec.training.checkpointing.checkpoint import is_saved
-from jaxdec.training.checkpointing.retries import as_checkpoint_error
+from jaxdec.training.checkpointing.retries import retried
+from jaxdec.training.mpi.disks import Disks
 
 FILE = "fingerprint.json"
 Fingerprint = dict[str, Any]
 
-# Relative tolerances of the probes: in the same environment, in another one, and with 16-bit types.
-_TOLERANCE, _OTHER_ENVIRONMENT, _LOW_PRECISION = 1e-5, 2e-3, 3e-2
 _SHOWN = 3  # changes that an error lists
 _SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
 
@@ -43,6 +36,8 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
     checkpoint yet, writes that file instead. `finished` means that the saved run has already
     completed training. In that case the file is only read. All processes must call this.
 
+    If hosts have separate disks, each gets a copy of the file, so that any of them can provide it.
+
     Raises:
       ConfigError: The task differs from the one that wrote the checkpoints.
       CheckpointError: fingerprint.json cannot be read or written.
@@ -51,12 +46,15 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
     if not isinstance(dataset, sources.UserData) or (finished and not run.config.check_workdir):
         return
     processes = world or hosts
-    before = processes.on_process_0(lambda: _read(run, folder), CheckpointError)
+    disks = None if world is None else Disks(world, folder)
+    on_each_disk = hosts.on_process_0 if disks is None else disks.on_each
+    before = _read(folder, disks) if run.config.check_workdir else None
     if finished and before is None:
         return
     own = run.own_nodes
     local = dataset.named_sources(own, run.config.batch_size // run.config.nodes)
-    reports = processes.gather(json.dumps(_describe_data(run, local, before)))
+    has_many_disks = disks is not None and disks.world.reduce(disks.is_owner, sum) > 1
+    reports = processes.gather(json.dumps(_describe_data(run, local, before, has_many_disks)))
 
     train = next(iter(local.values()))
     now: Fingerprint = {"nodes": run.config.nodes, "data": {}}  # Only process 0 fills this in.
@@ -69,8 +67,9 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
             changes += changed
         now.update(_describe_model(run))
         now["linen"] = isinstance(run.model.adapter, LinenAdapter)  # For `jaxdec export`.
-        if before is None:
-            return _describe_batch(run, train)
+        if before is None:  # The quantiles of a node's own data must not reach other disks.
+            is_private = has_many_disks and "train" not in local
+            return probes.synthetic_batch(run) if is_private else _describe_batch(run, train)
         _refuse(folder, changes + _model_changes(before, now))
         return before["batch"]
 
@@ -79,9 +78,10 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
     if run.model_shards > 1 and world is None:
         probe_loss()  # It runs on the mesh, so all processes take part.
 
-    def decide() -> None:
-        now["probes"] = {"loss or model": probe_loss(), **_probe_optimizers(run)}
-        now.update(batch=batch, software=_software(), hardware=_hardware(run))
+    def decide() -> str | None:
+        """Checks the loss and optimizer, and returns the file's new content, if any."""
+        now["probes"] = {probes.LOSS: probe_loss(), **_probe_optimizers(run, before)}
+        now.update(batch=batch, software=_software(), hardware=probes.hardware(run))
         if before is not None:
             _refuse(folder, _probe_changes(before, now))
             weights = before["weights"], now["weights"]
@@ -91,29 +91,61 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
                 and not digests.same_digest(*weights)
             ):
                 _warn(f"{folder} began with other initial weights; its saved weights are used")
-        if not finished and (before is None or before["nodes"] != now["nodes"]):
-            saved = (before or now) | {"nodes": now["nodes"], "data": now["data"]}
-            with as_checkpoint_error(f"writing {folder / FILE}"):
-                workdir.write_whole(folder / FILE, json.dumps(saved))
+        if finished:
+            return None
+        if before is not None and before["nodes"] == now["nodes"]:
+            return json.dumps(before)
+        return json.dumps((before or now) | {"nodes": now["nodes"], "data": now["data"]})
 
-    processes.on_process_0(decide, ConfigError)
+    def write(content: str) -> None:
+        if workdir.read_if_exists(folder / FILE) != content.encode():
+            workdir.write_whole(folder / FILE, content)
+
+    if (content := processes.on_process_0(decide, ConfigError)) is not None:
+        on_each_disk(lambda: write(content), CheckpointError)
 
 
-def _read(run: Run, folder: storage.Path) -> Fingerprint | None:
+def _read(folder: storage.Path, disks: Disks | None) -> Fingerprint | None:
     """Reads fingerprint.json, which summarizes the saved run's model, loss, optimizer and data.
 
-    Returns None if the file is missing, the workdir has no checkpoint, or the check is disabled.
+    Of several disks, it reads the copy beside the newest checkpoint. Returns None if no disk has
+    the file, or none has a checkpoint. All processes must call this.
     """
-    if not run.config.check_workdir or not is_saved(folder):
-        return None
+    copies: list[_Copy] = []
+    on_each_disk = hosts.on_process_0 if disks is None else disks.on_each
+    on_each_disk(lambda: copies.append(_copy_in(folder)), CheckpointError)
+    if disks is not None:
+        copies = [_Copy(*each) for found in disks.world.gather(copies) for each in found]
+
+    def choose() -> Fingerprint | None:
+        if not any(each.is_saved for each in copies):
+            return None
+        newest = max(copies, key=lambda x: (x.content is not None, x.is_saved, x.newest))
+        if newest.content is None:
+            print(f"{folder} has no {FILE}, so its loss, optimizer and data are not checked")
+            return None
+        try:
+            return json.loads(newest.content)
+        except ValueError as error:
+            raise CheckpointError(f"{folder / FILE} is damaged ({error}); remove it") from error
+
+    return (hosts if disks is None else disks.world).on_process_0(choose, CheckpointError)
+
+
+class _Copy(NamedTuple):
+    """What one disk holds of a workdir."""
+
+    content: str | None  # The text of fingerprint.json.
+    is_saved: bool
+    newest: list[int]  # The generation and step of the newest checkpoint of a single node.
+
+
+def _copy_in(folder: storage.Path) -> _Copy:
     content = workdir.read_if_exists(folder / FILE)
-    if content is None:
-        print(f"{folder} has no {FILE}, so its loss, optimizer and data are not checked")
-        return None
-    try:
-        return json.loads(content)
-    except ValueError as error:
-        raise CheckpointError(f"{folder / FILE} is damaged ({error}); remove it") from error
+    parts = retried(f"listing {folder}", lambda: per_node.list_parts(folder))
+    newest = max(([x.manifest.generation, x.step] for x in parts if x.is_finished), default=[])
+    text = None if content is None else content.decode(errors="replace")
+    return _Copy(text, is_saved(folder), newest)
 
 
 def _refuse(folder: storage.Path, changes: list[str]) -> None:
@@ -131,12 +163,13 @@ def _warn(message: str) -> None:
 
 
 def _describe_data(
-    run: Run, local: dict[str, Any], before: Fingerprint | None
+    run: Run, local: dict[str, Any], before: Fingerprint | None, may_move: bool
 ) -> tuple[dict[str, Any], list[str]]:
     """Summarizes the datasets in `local`, and lists how they have changed since the run began.
 
     `local` holds this process's datasets by name. `before` is the content of fingerprint.json from
-    when the run began, or None for a new run.
+    when the run began, or None for a new run. `may_move` allows a node to have the former data of
+    another node, as happens if hosts with their own data return in another order.
     """
     described = {name: digests.describe(source) for name, source in local.items()}
     if before is None:
@@ -154,7 +187,12 @@ def _describe_data(
         is_divided = name.startswith("train(") or isinstance(source, sources.Stream)
         if is_divided and before["nodes"] != run.config.nodes:
             old = old | {"length": None, "digests": {}}
-        changes += digests.changes(name, old, described[name], source)
+        found = digests.changes(name, old, described[name], source)
+        if found and may_move and name.startswith("train("):
+            others = (x for other, x in before["data"].items() if other.startswith("train("))
+            if not all(digests.changes(name, x, described[name], source) for x in others):
+                continue
+        changes += found
     return described, changes
 
 
@@ -178,8 +216,7 @@ def _model_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
 
 def _describe_batch(run: Run, train: Any) -> dict[str, Any]:
     """Describes a synthetic batch that imitates one device's microbatch of the dataset `train`."""
-    parts = run.config.accumulate * run.settings.mesh.batch_shards
-    rows = {name: x.shape[1] // parts for name, x in columns(run.abstract_batch()).items()}
+    rows = {name: x["shape"][0] for name, x in probes.synthetic_batch(run).items()}
     return probes.describe_batch(digests.sample(train, _SAMPLED_EXAMPLES), rows)
 
 
@@ -190,33 +227,19 @@ def _probe_loss(run: Run, train: Any, batch: dict[str, Any]) -> probes.Probe:
     """
     like = digests.sample(train, 1)
     if run.model_shards == 1:
-        return _attempt(probes.probe_loss, run.objective, like, batch)
-    return _attempt(probes.probe_loss, run.mesh_objective, like, batch, run.placement)
+        return probes.attempt(probes.probe_loss, run.objective, like, batch)
+    return probes.attempt(probes.probe_loss, run.mesh_objective, like, batch, run.placement)
 
 
-def _probe_optimizers(run: Run) -> dict[str, probes.Probe]:
-    """Runs user-defined optimizers on synthetic inputs. The config describes the built-in ones."""
-    config, found = run.config, {}
-    optimizers = {"optimizer": run.algorithm.inner, "outer optimizer": run.algorithm.custom_outer}
-    is_registered = config.algorithm.name in table.NAMES.keys() - table.BUILTIN
-    for name, algorithm in optimizers.items():
-        if algorithm is not None and (algorithm.own is not None or is_registered):
-            arguments = algorithm, run.model.params, config.steps, run.model_shards
-            found[name] = _attempt(probes.probe_optimizer, *arguments)
+def _probe_optimizers(run: Run, before: Fingerprint | None) -> dict[str, probes.Probe]:
+    """Runs user-defined optimizers on synthetic inputs, in the same way as the saved run did."""
+    found = {}
+    for name, algorithm in probes.optimizers(run).items():
+        may_sample = before is None or "sampled" in before["probes"][name]
+        probe = functools.partial(probes.probe_optimizer, may_sample=may_sample)
+        arguments = algorithm, run.model.params, run.config.steps, run.model_shards
+        found[name] = probes.attempt(probe, *arguments)
     return found
-
-
-def _attempt(probe: Callable[..., probes.Probe], *arguments: Any) -> probes.Probe:
-    """Returns `probe(*arguments)`, or {"error": message} if that raises an exception.
-
-    `probe` runs the user's loss or optimizer on synthetic inputs. A failure is not fatal, because
-    correct code may reject such inputs or need several devices.
-    """
-    try:
-        with jax.debug_nans(False), jax.debug_infs(False):
-            return probe(*arguments)
-    except Exception as error:
-        return {"error": textwrap.shorten(f"{type(error).__name__}: {error}", 200)}
 
 
 def _software() -> list[Any]:
@@ -224,13 +247,6 @@ def _software() -> list[Any]:
     versions = map(importlib.metadata.version, ("jax", "jaxlib", "flax", "optax"))
     settings = (getattr(jax.config, name) for name in consistency.SETTINGS)
     return [*versions, *settings]
-
-
-def _hardware(run: Run) -> list[Any]:
-    """Returns the host, devices, XLA flags and sharding, which can affect rounding."""
-    devices = jax.local_devices()
-    found = [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
-    return found + ([f"{run.model_shards} shards"] if run.model_shards > 1 else [])
 
 
 def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
@@ -242,7 +258,7 @@ def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
         if error := old.get("error") or new.get("error"):
             _warn(f"the {name} cannot be compared with that of the workdir: {error}")
             continue
-        differing = _differing(old, new, moved)
+        differing = probes.differing(old, new, moved)
         if differing and upgraded and old["random"] and new["random"]:
             _warn(
                 f"the {name} differs from that of the workdir, possibly only because this JAX "
@@ -253,27 +269,3 @@ def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
         elif not new["finite"]:
             _warn(f"the {name} is not finite on synthetic inputs, so a change would go unnoticed")
     return changes
-
-
-def _differing(old: probes.Probe, new: probes.Probe, moved: bool) -> list[str]:
-    """Compares saved and current outputs of a loss or optimizer, and names those that differ.
-
-    `moved` says that the hardware or software has changed, which loosens the tolerances.
-    """
-    if old["values"].keys() != new["values"].keys():
-        return sorted(old["values"].keys() ^ new["values"].keys())
-    # Accelerators choose kernels by timing them, so their rounding varies between restarts.
-    rounds_differently = moved or jax.default_backend() != "cpu"
-    rtol = _OTHER_ENVIRONMENT if rounds_differently else _TOLERANCE
-    is_noisy = old["low_precision"] and rounds_differently
-    differing = []
-    for name, values in old["values"].items():
-        if is_noisy and name.startswith("metric"):  # an accuracy can jump
-            continue
-        # Updates and metrics may be differences of larger numbers.
-        atol = 1e-6 * np.abs(np.nan_to_num(values)).max() if moved else 0
-        atol += 1e-6 if name.startswith("metric") else 0
-        tolerances = _LOW_PRECISION if is_noisy else rtol, atol
-        if not np.allclose(new["values"][name], values, *tolerances, equal_nan=True):
-            differing.append(name)
-    return differing

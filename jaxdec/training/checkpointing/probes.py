@@ -1,11 +1,21 @@
-"""Runs a loss and an optimizer on synthetic inputs, to detect changed code when a run resumes.
+"""Runs a loss and an optimizer on synthetic inputs, to detect code that differs.
+
+A resumed run is compared with the saved one, and the processes of a run with each other.
 
 The inputs depend neither on the initial weights nor on the number of nodes or devices. They come
 from `numpy.random.RandomState`, whose streams are the same in all NumPy versions.
 """
 
+import contextlib
+import dataclasses
+import functools
+import hashlib
 import math
+import os
+import platform
 import re
+import textwrap
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -14,21 +24,85 @@ import numpy as np
 
 from jaxdec import topology
 from jaxdec._typing import PyTree
+from jaxdec.algorithms import table
 from jaxdec.data.normalize import columns
 from jaxdec.gossip import Gossip
 from jaxdec.models.sharding import default_spec, shard_locally
 from jaxdec.training.algorithm import Algorithm
+from jaxdec.training.build import Run
 from jaxdec.training.placement import Placement
 from jaxdec.training.tasks.objective import Objective
+from jaxdec.xla import internals
+from jaxdec.xla.jaxprs import walk
 
-# "values" maps names to lists of numbers; "finite", "random" and "low_precision" are flags.
+# "values" maps names to lists of numbers. "finite", "random", "low_precision" and "sampled" are
+# flags.
 Probe = dict[str, Any]
 
+LOSS = "loss or model"  # The name of the loss's probe.
+# Relative tolerances of the probes: in the same environment, in another one, and with 16-bit types.
+_TOLERANCE, _OTHER_ENVIRONMENT, _LOW_PRECISION = 1e-5, 2e-3, 3e-2
 _QUANTILES = 16
 _UPDATES = 128
 _NODES = 4
+_SAMPLED = 32  # at most this many parameter arrays are followed through all updates
 _SIDE = 4  # the optimizer sees parameters of at most this size along each axis
 _PERIOD = 65_521  # synthetic arrays repeat after this many entries; a prime, so that rows differ
+
+
+def optimizers(run: Run) -> dict[str, Algorithm]:
+    """Returns a run's user-defined optimizers by name. The config describes the built-in ones."""
+    every = {"optimizer": run.algorithm.inner, "outer optimizer": run.algorithm.custom_outer}
+    is_registered = run.config.algorithm.name in table.NAMES.keys() - table.BUILTIN
+    return {
+        name: algorithm
+        for name, algorithm in every.items()
+        if algorithm is not None and (algorithm.own is not None or is_registered)
+    }
+
+
+def program_digests(run: Run) -> dict[str, Any]:
+    """Returns a digest of the lowered code of the loss and of each optimizer. Nothing is compiled.
+
+    Programs with equal digests compute the same, but others may do so too.
+    """
+
+    def digest(f: Callable[..., Any], *inputs: PyTree) -> dict[str, Any]:
+        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), inputs)
+        program = internals.program_key(jax.jit(f).lower(*shapes))
+        return {"digest": hashlib.sha256(program.encode()).hexdigest()}
+
+    def first_update(algorithm: Algorithm, params: PyTree) -> Any:
+        tx = algorithm(Gossip(topology.ring(_NODES)))
+
+        def update() -> Any:
+            extra = {"phase": 0, "key": jax.random.key(0), **algorithm.example_args(params)}
+            return tx.update(params, tx.init(params), params, **extra)
+
+        return jax.vmap(update, axis_name="node", axis_size=_NODES)()
+
+    pure, loss = run.model, functools.partial(_loss_and_gradient, run.objective)
+    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), run.abstract_batch())
+    return {LOSS: attempt(digest, loss, pure.params, pure.statistics, pure.frozen, batch)} | {
+        name: attempt(digest, functools.partial(first_update, algorithm), pure.params)
+        for name, algorithm in optimizers(run).items()
+    }
+
+
+def synthetic_batch(run: Run) -> dict[str, Any]:
+    """Like `describe_batch` for one device's microbatch, but uses only its shapes and dtypes.
+
+    Floats are between 0 and 1, and other values are 0 or 1, which nearly every loss accepts.
+    """
+    parts = run.config.accumulate * run.settings.mesh.batch_shards
+    floats = np.linspace(0.1, 0.9, _QUANTILES).tolist()
+    return {
+        name: {
+            "shape": [x.shape[1] // parts, *x.shape[2:]],
+            "quantiles": floats if jnp.issubdtype(x.dtype, jnp.inexact) else [0, 1],
+        }
+        for name, x in columns(run.abstract_batch()).items()
+    }
 
 
 def describe_batch(batch: PyTree, rows: dict[str, int]) -> dict[str, Any]:
@@ -65,13 +139,12 @@ def probe_loss(
         column = described[jax.tree_util.keystr(path)]
         return rng.choice(column["quantiles"], column["shape"]).astype(x.dtype)
 
-    def measure(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
-        def loss(params: PyTree) -> Any:
-            return objective(params, statistics, frozen, batch, jax.random.key(0), train=True)[:2]
-
-        (value, metrics), gradient = jax.value_and_grad(loss, has_aux=True)(params)
+    def measure(*inputs: PyTree) -> Any:
+        (value, metrics), gradient = _loss_and_gradient(objective, *inputs)
+        # The host reduces many arrays faster than XLA compiles that, but cannot hold a sharded one.
+        gradient = jax.tree.leaves(gradient) if shards == 1 else _masses(gradient)
         named = {f"metric {name!r}": x for name, x in metrics.items()}
-        return {"its value": value, "its gradient": _masses(gradient).sum(0), **named}
+        return {"its value": value, "its gradient": gradient, **named}
 
     pure = objective.pure
     inputs = (
@@ -81,23 +154,74 @@ def probe_loss(
     jitted = jax.jit(measure) if isinstance(shards, int) else shards.jit(measure)
     with jax.default_matmul_precision("highest"):
         traced = jitted.trace(*inputs)
-        return _probe(traced.lower().compile()(*inputs), traced)
+        values = traced.lower().compile()(*inputs)
+    masses = _masses(values["its gradient"], np) if shards == 1 else values["its gradient"]
+    return _probe(values | {"its gradient": np.asarray(masses, float).sum(0)}, traced)
 
 
-def probe_optimizer(algorithm: Algorithm, params: PyTree, steps: int, shards: int = 1) -> Probe:
+def _loss_and_gradient(objective: Objective, params: PyTree, *inputs: PyTree) -> Any:
+    def loss(params: PyTree) -> Any:
+        return objective(params, *inputs, jax.random.key(0), train=True)[:2]
+
+    return jax.value_and_grad(loss, has_aux=True)(params)
+
+
+def probe_optimizer(
+    algorithm: Algorithm, params: PyTree, steps: int, shards: int = 1, *, may_sample: bool = True
+) -> Probe:
     """Runs an optimizer on synthetic gradients, and returns the magnitudes of its updates.
 
     Its step counter is set to values from 0 to `steps` − 1, so that the result reflects the whole
     learning-rate schedule. `shards` is the number of local devices that share the weights.
+    `may_sample` allows a cheaper probe of a model with many arrays, which has the flag "sampled".
     """
 
     def shrink(x: Any) -> jax.ShapeDtypeStruct:
         return jax.ShapeDtypeStruct(tuple(min(n, _SIDE) for n in x.shape), x.dtype)
 
+    small = _weights(jax.tree.map(shrink, params))
+    if may_sample and len(jax.tree.leaves(params)) > _SAMPLED:
+        with contextlib.suppress(Exception):  # It needs all arrays, or their real shapes.
+            return _probe_sample(algorithm, small, steps)
     try:
-        return _probe_updates(algorithm, _weights(jax.tree.map(shrink, params)), steps)
+        return _probe_updates(algorithm, small, steps)
     except (TypeError, ValueError):  # it needs the real shapes, for an elementwise mask, say
         return _probe_updates(algorithm, _weights(params, shards), steps)
+
+
+def _probe_sample(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
+    """Measures all updates of one parameter array of each kind, and one update of every array.
+
+    Arrays are of one kind if their names differ only in numbers, as in repeated layers. Compiling
+    the update of all arrays would take longer than compiling the training step.
+    """
+    if algorithm.layout is not None:
+        algorithm, params = (
+            dataclasses.replace(algorithm, layout=None),
+            algorithm.layout.show(params),
+        )
+    kinds = {
+        (re.sub(r"\d+", "", jax.tree_util.keystr(path)), x.shape): path
+        for path, x in jax.tree.leaves_with_path(params)
+    }
+    chosen = set(list(kinds.values())[:: math.ceil(len(kinds) / _SAMPLED)])
+    sample = jax.tree.map_with_path(lambda path, x: x if path in chosen else None, params)
+    probe = _probe_updates(algorithm, sample, steps)
+    tx = algorithm(Gossip(topology.isolated(1)))
+
+    def update() -> PyTree:
+        # The gradient is so small that it does not hide weight decay.
+        grads = jax.tree.map(lambda x: (1e-10 * np.cos(9 * np.asarray(x))).astype(x.dtype), params)
+        state, extra = _with_count(tx.init(params), steps // 2), algorithm.example_args(params)
+        return tx.update(grads, state, params, phase=0, key=jax.random.key(0), **extra)[0]
+
+    with jax.default_matmul_precision("highest"):
+        try:
+            updates = update()
+        except NameError:  # It uses the axis "node". Eager code is much slower under `vmap`.
+            updates = jax.vmap(update, axis_name="node", axis_size=1)()
+    probe["values"]["its update of each array"] = _masses(updates, np).ravel().tolist()
+    return probe | {"sampled": True}
 
 
 def _probe_updates(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
@@ -132,7 +256,7 @@ def _probe_updates(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
     return _probe({"its updates": np.append(by_step, by_parameter)}, traced)
 
 
-def _with_count(state: PyTree, count: jax.Array) -> PyTree:
+def _with_count(state: PyTree, count: jax.Array | int) -> PyTree:
     """Returns an optimizer state with its step counters, which schedules read, set to `count`."""
 
     def replace(path: Any, x: jax.Array) -> jax.Array:
@@ -171,21 +295,69 @@ def _weights(like: PyTree, shards: int | Placement = 1) -> PyTree:
     return jax.tree.map(lambda x: place(draw(x)), like)
 
 
-def _masses(tree: PyTree) -> jax.Array:
+def _masses(tree: PyTree, xp: Any = jnp) -> Any:
     """Reduces each leaf x to two numbers, so that pytrees can be compared approximately.
 
     The numbers are Σ|x| and Σ max(2x, −x). All terms are non-negative, so they cannot cancel. The
-    second sum counts positive entries twice, so it also detects flipped signs.
+    second sum counts positive entries twice, so it also detects flipped signs. `xp` is the module
+    that computes them, `jax.numpy` or `numpy`.
     """
-    leaves = [x.real.astype(jnp.float32) for x in jax.tree.leaves(tree)]
-    return jnp.array([[abs(x).sum(), jnp.maximum(2 * x, -x).sum()] for x in leaves])
+    leaves = (xp.asarray(x).real.astype(np.float32) for x in jax.tree.leaves(tree))
+    with np.errstate(all="ignore"):
+        return xp.array([[abs(x).sum(), xp.maximum(2 * x, -x).sum()] for x in leaves])
 
 
 def _probe(values: dict[str, Any], traced: jax.stages.Traced) -> Probe:
-    program = str(traced.jaxpr)
+    equations = list(walk(traced.jaxpr.eqns))
+    operands = (v.aval for each in equations for v in (*each.invars, *each.outvars))
+    dtypes = {x.dtype for x in operands if isinstance(x, jax.core.ShapedArray)}
     return {
         "values": {name: np.asarray(x, float).ravel().tolist() for name, x in values.items()},
         "finite": all(np.isfinite(x).any() for name, x in values.items() if "metric" not in name),
-        "random": re.search(r"random_(bits|gamma)", program) is not None,
-        "low_precision": re.search(r"\b(b?f16|f8\w*)\[", program) is not None,
+        "random": any(each.primitive.name in ("random_bits", "random_gamma") for each in equations),
+        "low_precision": any(jnp.issubdtype(x, jnp.floating) and x.itemsize < 4 for x in dtypes),
     }
+
+
+def attempt(probe: Callable[..., Probe], *arguments: Any) -> Probe:
+    """Returns `probe(*arguments)`, or {"error": message} if that raises an exception.
+
+    `probe` runs the user's loss or optimizer on synthetic inputs. A failure is not fatal, because
+    correct code may reject such inputs or need several devices.
+    """
+    try:
+        with jax.debug_nans(False), jax.debug_infs(False):
+            return probe(*arguments)
+    except Exception as error:
+        return {"error": textwrap.shorten(f"{type(error).__name__}: {error}", 200)}
+
+
+def hardware(run: Run) -> list[Any]:
+    """Returns the host, devices, XLA flags and sharding, which can affect rounding."""
+    devices = jax.local_devices()
+    found = [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
+    return found + ([f"{run.model_shards} shards"] if run.model_shards > 1 else [])
+
+
+def differing(old: Probe, new: Probe, moved: bool) -> list[str]:
+    """Compares two probes of a loss or optimizer, and names those that differ.
+
+    `moved` says that the hardware or software has changed, which loosens the tolerances.
+    """
+    if old["values"].keys() != new["values"].keys():
+        return sorted(old["values"].keys() ^ new["values"].keys())
+    # Accelerators choose kernels by timing them, so their rounding varies between restarts.
+    rounds_differently = moved or jax.default_backend() != "cpu"
+    rtol = _OTHER_ENVIRONMENT if rounds_differently else _TOLERANCE
+    is_noisy = old["low_precision"] and rounds_differently
+    names = []
+    for name, values in old["values"].items():
+        if is_noisy and name.startswith("metric"):  # an accuracy can jump
+            continue
+        # Updates and metrics may be differences of larger numbers.
+        atol = 1e-6 * np.abs(np.nan_to_num(values)).max() if moved else 0
+        atol += 1e-6 if name.startswith("metric") else 0
+        tolerances = _LOW_PRECISION if is_noisy else rtol, atol
+        if not np.allclose(new["values"][name], values, *tolerances, equal_nan=True):
+            names.append(name)
+    return names
