@@ -1,5 +1,6 @@
 """Trains a run from start to finish, for `fit` and for config files."""
 
+import contextlib
 import gc
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -235,7 +236,8 @@ def train_and_evaluate(
         scores = evaluate_checkpoint(config, folder)
         console_for(world).print(summary_table(scores))
         return scores
-    summary = train_run(consistency.build_alike(config, world), folder, world).summary
+    with contextlib.nullcontext() if world is None else world.watching(config.watchdog_seconds):
+        summary = train_run(consistency.build_alike(config, world), folder, world).summary
     console_for(world).print(summary_table(summary))
     return summary
 

@@ -52,6 +52,10 @@ class Row(NamedTuple):
         node leaves the run.
       push_sum: Whether the algorithm accepts mixing matrices that are only column-stochastic.
       needs_tree: Whether the graph must be a static undirected tree.
+      member_state: The fields of the optimizer state that are reset when a run continues with
+        another number of nodes, because their sum over the nodes must keep its value.
+      graph_state: The fields that are reset when the graph or the number of nodes changes.
+      averaged_state: The fields that are replaced by their mean over the nodes in that case.
     """
 
     factory: Callable[..., optax.GradientTransformationExtraArgs]
@@ -67,6 +71,9 @@ class Row(NamedTuple):
     depends_on_members: bool = False
     push_sum: bool = False
     needs_tree: bool = False
+    member_state: tuple[str, ...] = ()
+    graph_state: tuple[str, ...] = ()
+    averaged_state: tuple[str, ...] = ()
 
 
 TABLE: dict[str, Row] = {
@@ -81,8 +88,16 @@ TABLE: dict[str, Row] = {
         compresses=True,
         needs_static_symmetric=True,
         depends_on_members=True,
+        graph_state=("mixing",),
+        averaged_state=("copy",),
     ),
-    "d2_dmsgd": Row(d2_dmsgd, linear.d2, needs_static_symmetric=True, depends_on_members=True),
+    "d2_dmsgd": Row(
+        d2_dmsgd,
+        linear.d2,
+        needs_static_symmetric=True,
+        depends_on_members=True,
+        member_state=("correction",),
+    ),
     "da_dmsgd": Row(da_dmsgd, linear.averaged_momentum, models_sent=2),
     "decentlam": Row(
         decentlam, linear.decentlam, overlaps=True, nesterov=linear.decentlam_nesterov
@@ -99,17 +114,28 @@ TABLE: dict[str, Row] = {
         linear.exact_diffusion,
         needs_static_symmetric=True,
         depends_on_members=True,
+        member_state=("correction",),
     ),
     "gradient_tracking": Row(
-        gradient_tracking, linear.tracking, models_sent=2, depends_on_members=True
+        gradient_tracking,
+        linear.tracking,
+        models_sent=2,
+        depends_on_members=True,
+        member_state=("tracker", "gradient"),
     ),
     "momentum_tracking": Row(
-        momentum_tracking, linear.momentum_tracking, models_sent=2, depends_on_members=True
+        momentum_tracking,
+        linear.momentum_tracking,
+        models_sent=2,
+        depends_on_members=True,
+        member_state=("correction",),
     ),
     "muon": Row(muon, linear.gossip_only, is_local=True),
     "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global),
-    "relay_sgd": Row(relay_sgd, None, needs_tree=True, depends_on_members=True),
-    "sgp": Row(sgp, linear.local_momentum, push_sum=True),
+    "relay_sgd": Row(
+        relay_sgd, None, needs_tree=True, depends_on_members=True, graph_state=("received",)
+    ),
+    "sgp": Row(sgp, linear.local_momentum, push_sum=True, graph_state=("push_weight",)),
     "slowmo": Row(slowmo, linear.local_momentum, has_exact_means=True),
 }
 
@@ -123,6 +149,7 @@ def register(
     *,
     models_sent: int = 1,
     needs_static_symmetric: bool = False,
+    graph_state: tuple[str, ...] = (),
 ) -> None:
     """Makes your own algorithm available by name, to `fit`, `compare` and all commands.
 
@@ -133,6 +160,8 @@ def register(
       models_sent: How many model-sized trees the algorithm gossips per step. This is used to report
         the number of bytes sent.
       needs_static_symmetric: Whether to reject graphs that are directed or vary over time.
+      graph_state: The fields of the optimizer state to reset when a run continues with another
+        graph or number of nodes.
 
     Raises:
       ValueError: If the name belongs to a built-in algorithm.
@@ -149,7 +178,11 @@ def register(
     if name in BUILTIN:
         raise ValueError(f"algorithm {name!r} is built in; register yours under another name")
     TABLE[name] = Row(
-        factory, linear.gossip_only, models_sent, needs_static_symmetric=needs_static_symmetric
+        factory,
+        linear.gossip_only,
+        models_sent,
+        needs_static_symmetric=needs_static_symmetric,
+        graph_state=graph_state,
     )
     NAMES[name] = factory
 

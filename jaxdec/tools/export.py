@@ -6,6 +6,7 @@ workdirs that you trust.
 """
 
 import argparse
+import collections
 import json
 import sys
 from typing import Any
@@ -14,7 +15,7 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training.checkpointing import fingerprint
+from jaxdec.training.checkpointing import fingerprint, stored
 from jaxdec.training.checkpointing.workdir import read_config, read_if_exists
 from jaxdec.training.results import model_files
 from jaxdec.training.results.arrays import RunArrays, load_arrays
@@ -43,16 +44,17 @@ def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
             "needs the training data to update the batch statistics; repeat the "
             "jaxdec.fit(...) call and use result.export"
         )
-    step, arrays = run.step, [_merged(run, folder)]
+    step, arrays = run.step, [_merged(run, folder, is_flat=out.suffix == ".safetensors")]
     del run  # With no reference left here, the host copy is freed once it is on the device.
     model_files.write(arrays.pop(), out, fits_on_device=config["mesh"]["model"] == 1)
     return step
 
 
-def _merged(run: RunArrays, folder: storage.Path) -> dict[str, Any]:
+def _merged(run: RunArrays, folder: storage.Path, *, is_flat: bool) -> dict[str, Any]:
     """Merges a run's trained parameters, frozen parameters and batch statistics into one dict.
 
-    The dict is nested like the model that the user passed to `jaxdec.fit`.
+    The dict is nested like the model that the user passed to `jaxdec.fit`. With `is_flat`, its keys
+    are the arrays' dotted names instead.
     """
     parts = [run.params, run.frozen]
     if json.loads(read_if_exists(folder / fingerprint.FILE) or "{}").get("linen"):
@@ -60,7 +62,15 @@ def _merged(run: RunArrays, folder: storage.Path) -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for part in (*parts, run.statistics):
         flat |= {".".join(map(str, path)): x for path, x in flatten_dict(part).items()}
-    return unflatten_dict(flat, sep=".")
+    paths = stored.latest(folder).log().get("paths")
+    if paths is None:  # Before it was recorded. The value of a Flax variable has no siblings.
+        parents = collections.Counter(name.rpartition(".")[0] for name in flat)
+        paths = {x: (x, x.split(".")) for x in flat if parents[x.rpartition(".")[0]] > 1}
+    merged = {}
+    for path, x in flat.items():
+        name, keys = paths.get(path) or (path.removesuffix(".value"), path.split("."))
+        merged[(name,) if is_flat else tuple(keys)] = x
+    return unflatten_dict(merged)
 
 
 def main(argv: list[str] | None = None) -> int:

@@ -181,9 +181,8 @@ def _replayed(run: Run, legs: Sequence[Trace]) -> Iterator[tuple[Mark, list[Mode
     if run.config.restore is None:
         state = run.initial_state()
     else:
-        like = run.abstract_state()
-        source = restore.locate_source(run.config, like)
-        state, _ = restore.load_resized(source, like, run.placement, run.config.restore_rule)
+        source = restore.locate_source(run.config, run.abstract_state())
+        state, _ = restore.restored_state(source, run)
     update, gradient_fn = build.make_update_fn(run), make_gradient_fn(run)
     batches = [build.batches(run, worker, first) for worker, first in enumerate(legs[0].gradients)]
 

@@ -22,8 +22,12 @@ from jaxdec.algorithms.local_updates import LocalSteps, LocalStepsState, SyncSch
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
+from jaxdec.training import infinite_entries, optimizer_noise
 from jaxdec.training.configuration import factories
 from jaxdec.training.optimizer_layout import Layout, layouts
+from jaxdec.training.optimizer_noise import NODE
+from jaxdec.training.tasks import assignments
+from jaxdec.training.tasks.assignments import ASSIGNED
 from jaxdec.training.tasks.objective import WEIGHT, Objective
 from jaxdec.xla.jaxprs import SUMS, axis_names, is_collective, walk
 
@@ -53,6 +57,10 @@ class Algorithm:
         exchanges. None for other runs.
       own_outer: A function from a `Gossip` to the user's outer optimizer, which is applied at those
         exchanges, or None for a built-in one.
+      assigned: The names of the trained parameters to which the loss assigns.
+      has_infinite: Whether the parameters have infinite entries.
+      all_reduces: Whether all nodes apply the same update, so that their models stay identical.
+        It is only determined for runs in which the loss assigns or the optimizer draws noise.
     """
 
     config: ConfigDict
@@ -61,6 +69,9 @@ class Algorithm:
     extra_args: tuple[str, ...] = ()
     sync: SyncSchedule | None = None
     own_outer: Factory | None = None
+    assigned: frozenset[str] = frozenset()
+    has_infinite: bool = False
+    all_reduces: bool = False
 
     def __call__(
         self, gossip: Gossip, schedule: optax.Schedule | None = None
@@ -69,17 +80,28 @@ class Algorithm:
 
         `schedule` overrides the learning rate of a built-in algorithm.
         """
-        gossip = dataclasses.replace(gossip, explicit_phase=True)
+        tx = self._transform(dataclasses.replace(gossip, explicit_phase=True), schedule)
+        if self.has_infinite:
+            tx = infinite_entries.hidden_from(tx)
+        if self.assigned:
+            tx = assignments.applied_before(tx, gossip.axes if self.all_reduces else ())
+        return tx
+
+    def _transform(
+        self, gossip: Gossip, schedule: optax.Schedule | None
+    ) -> optax.GradientTransformationExtraArgs:
         if self.sync is not None:
             local = self.local_steps(gossip, schedule)
             return optax.GradientTransformationExtraArgs(local.init, local.update)
         if self.own is None:
             return factories.make_algorithm(self.config, gossip, schedule)
-        if self.layout is None:
-            return _as_transform(self.own(gossip))
-        if gossip.specs is not None:
+        if self.layout is not None and gossip.specs is not None:
             gossip = dataclasses.replace(gossip, specs=self.layout.show(gossip.specs))
-        return self.layout.wrap(_as_transform(self.own(gossip)))
+        tx = _as_transform(self.own(gossip))
+        if NODE in self.extra_args:
+            only_optax = self.config.algorithm.name == factories.OWN
+            tx = optimizer_noise.independent(tx, only_optax=only_optax)
+        return tx if self.layout is None else self.layout.wrap(tx)
 
     def local_steps(self, gossip: Gossip, schedule: optax.Schedule | None = None) -> LocalSteps:
         """Returns the optimizer of a run whose nodes take several local steps between exchanges.
@@ -99,20 +121,18 @@ class Algorithm:
 
         It omits the outer optimizer, which combines the nodes every `config.local_steps` steps.
         """
-        return dataclasses.replace(self, sync=None, own_outer=None)
+        return dataclasses.replace(self, sync=None, own_outer=None, assigned=frozenset())
 
     @property
     def custom_outer(self) -> "Algorithm | None":
         """The user's optimizer for combining the nodes' models after their local steps, or None.
 
-        By default, this optimizer receives the parameters in the pytree structure of the user's
-        model. With `config.outer.fragments` above 1, the parameters are split into groups that take
-        turns being sent. The optimizer then receives jaxdec's internal pytree structure instead.
+        This optimizer receives the parameters in the pytree structure of the user's model. With
+        `config.outer.fragments` above 1, those outside the group that is being sent are None.
         """
         if self.sync is None or self.own_outer is None:
             return None
-        layout = self.layout if self.sync.fragments == 1 else None
-        return Algorithm(self.config, self.own_outer, layout)
+        return Algorithm(self.config, self.own_outer, self.layout)
 
     def example_args(self, params: PyTree) -> dict[str, Any]:
         """Returns dummy values for the optimizer's extra keywords, such as `value` and `grad`.
@@ -124,10 +144,12 @@ class Algorithm:
             return optax.tree.norm(params, squared=True) / 2
 
         offered = {
-            "value": value_fn(params),
+            "value": value_fn(params) if "value" in self.extra_args else None,
             "grad": params,
             "value_fn": value_fn,
             WEIGHT: jnp.ones(()),
+            NODE: 0,
+            ASSIGNED: assignments.no_changes(params, self.assigned),
         }
         return {name: offered[name] for name in self.extra_args}
 
@@ -150,7 +172,11 @@ class Algorithm:
         if self.sync is not None and self.sync.finished(phase) is None:
             return 0.0
         if self.own is not None or self.sync is not None:
-            sent = _collectives(self.trace(gossip, params, phase).eqns)
+            # Without a mesh, gossip adds dummy messages for the nodes that have no sender.
+            manual = (jax.sharding.AxisType.Manual,)
+            mesh = jax.sharding.AbstractMesh((gossip.between.n,), (gossip.axis_name,), manual)
+            with jax.sharding.use_abstract_mesh(mesh):
+                sent = _collectives(self.trace(gossip, params, phase).eqns)
             between_hosts = (each for each in sent if gossip.axis_name in axis_names(each))
             return float(sum(_bytes(each, gossip.between.n) for each in between_hosts))
         fields = self.config.algorithm
@@ -191,13 +217,13 @@ def algorithm_for(
         with factories.as_config_error():
             sync.assign(params)
     if own is None and own_outer is None:
-        return Algorithm(config, extra_args=weighted[0], sync=sync)
+        return _adapted(Algorithm(config, extra_args=weighted[0], sync=sync), objective, gossip)
     errors = []
     for layout in layouts(objective.pure):
         for weight_args, loss_args in itertools.product(weighted, _LOSS_ARGS):
             algorithm = Algorithm(config, own, layout, (*weight_args, *loss_args), sync, own_outer)
             try:
-                algorithm.trace(gossip, params, 0 if sync is None else sync.every - 1 + sync.delay)
+                traced = _checked_trace(algorithm, gossip, params)
             except ConfigError:
                 raise
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
@@ -211,13 +237,59 @@ def algorithm_for(
                 )
             if own is not None and config.algorithm.name == factories.OWN:
                 _reject_local_steps(jax.eval_shape(own(gossip).init, layout.show(params)))
-            return algorithm
+            return _adapted(algorithm, objective, gossip, optimizer_noise.draws(traced))
     cause = errors[len(_LOSS_ARGS) - 1]  # with the usual layout and every keyword
     raise ConfigError(
         f"optimizer cannot update this model: {textwrap.shorten(str(cause), 250)} (check that "
         "optax masks and labels have the structure of the parameters, and that update() requires "
         "no keywords other than value, grad and value_fn)"
     ) from cause
+
+
+def _checked_trace(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> core.Jaxpr:
+    """Traces a step that communicates, and refuses optimizers that need per-example gradients."""
+    sync, plain = algorithm.sync, dataclasses.replace(gossip, wire_dtype=None)
+    shown = params if algorithm.layout is None else algorithm.layout.show(params)
+    phase = 0 if sync is None else sync.every - 1 + sync.delay
+    for own in filter(None, (algorithm.own, algorithm.own_outer)):
+        optimizer_noise.check_not_per_example(
+            own(gossip), shown, lambda: algorithm.trace(plain, params, phase)
+        )
+    return algorithm.trace(gossip, params, phase)
+
+
+def _adapted(
+    algorithm: Algorithm, objective: Objective, gossip: Gossip, draws: bool = False
+) -> Algorithm:
+    """Adapts `algorithm` to assignments in the loss, infinite parameters and optimizer noise.
+
+    `draws` says whether its update draws random numbers.
+    """
+    is_noisy, all_reduces = draws and algorithm.own is not None, False
+    if (is_noisy or objective.assigned) and algorithm.sync is None:
+        all_reduces = _all_reduces(algorithm, gossip, objective.pure.params)
+    added = {NODE: is_noisy and not all_reduces, ASSIGNED: objective.assigned}
+    return dataclasses.replace(
+        algorithm,
+        extra_args=(*algorithm.extra_args, *filter(added.get, added)),
+        assigned=objective.assigned,
+        has_infinite=objective.has_infinite,
+        all_reduces=all_reduces,
+    )
+
+
+def _all_reduces(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
+    """Returns whether an algorithm averages over all nodes instead of gossiping.
+
+    A user's own algorithm does so if it communicates even on a graph without edges.
+    """
+    name = algorithm.config.algorithm.name
+    if name != factories.OWN:
+        return name in ("allreduce", factories.ALLREDUCED)
+    if any(x.primitive.name == "ppermute" for x in walk(algorithm.trace(gossip, params, 0).eqns)):
+        return False
+    alone = Gossip(isolated(gossip.topology.n))
+    return any(_collectives(algorithm.trace(alone, params, 0).eqns))
 
 
 def _reject_local_steps(state: optax.OptState) -> None:

@@ -28,7 +28,11 @@ from jaxdec.training.algorithm import Algorithm, Factory, algorithm_for
 from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation
-from jaxdec.training.initialization import frozen_initializer, params_initializer
+from jaxdec.training.initialization import (
+    frozen_initializer,
+    initializes_infinite,
+    params_initializer,
+)
 from jaxdec.training.mpi.evaluation import MpiEvaluation
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.console import screen
@@ -272,6 +276,10 @@ class Run:
         """Returns the bytes that a node sends per step, averaged over nodes and steps."""
         return float(np.mean([size for _, size in self.bytes_by_step]))
 
+    def bytes_until(self, steps: int) -> float:
+        """Returns the bytes that a node sends in the first `steps` steps, averaged over nodes."""
+        return self.mean_bytes_sent() * steps * self.relative_traffic(steps)
+
     def relative_traffic(self, steps: int) -> float:
         """Returns the bytes sent in the first `steps` steps, relative to as many average steps.
 
@@ -483,6 +491,9 @@ def build(
         parameter_specs(settings, task.model, tree, pure.annotations)
         for tree in (pure.params, pure.frozen)
     )
+    if pure.initialize and isinstance(dataset, sources.UserData) and not (lazy or abstract):
+        made = dataclasses.replace(made, has_infinite=initializes_infinite(pure, placement, specs))
+    settings = settings.for_model(assigns=bool(made.assigned), has_infinite=made.has_infinite)
     gossip = communication.make_gossip(
         settings, placement.platform, specs, pure.bytes, scans_layers=has_stacked(pure.params)
     )

@@ -4,8 +4,9 @@ import contextlib
 import dataclasses
 import functools
 import importlib.util
+import warnings
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 from ml_collections import ConfigDict
@@ -24,10 +25,11 @@ from jaxdec.training.mpi import recovery
 from jaxdec.training.mpi import result as mpi_result
 from jaxdec.training.mpi.checkpoints import NodeCheckpoints, SavedNodes, find_latest
 from jaxdec.training.mpi.disks import Disks
-from jaxdec.training.mpi.start import share_records, starting_state
+from jaxdec.training.mpi.start import share_best, share_records, starting_state
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.console import screen
-from jaxdec.training.reporting.metrics import RunLog, read_records, with_null
+from jaxdec.training.reporting.metrics import RunLog, history_of, read_records, with_null
+from jaxdec.training.results import model_files
 from jaxdec.training.results.collect import collect_result
 from jaxdec.training.results.result import Result, with_best
 from jaxdec.training.run_context import (
@@ -91,10 +93,12 @@ def open_run(
     _check(config, folder)
     saved = source = None
     if world is not None and folder is not None:
-        saved = find_latest(world, folder, strict=not (snapshots and snapshots.states))
+        strict = not (snapshots and snapshots.states)
+        saved = find_latest(world, folder, strict=strict, elastic=config.elastic)
     # Once a run has its own checkpoint, the source of `config.restore` may have been deleted.
     if config.restore is not None and not (saved if world else folder and stored.steps(folder)):
         source = restore.locate_source(config, run.abstract_state())
+        restore.conversion_from(source, run)  # Raises before the workdir is created.
         run = frozen.restored(run, source.folder)
     if folder is None:
         start = _start(run, None, None, saved, source, snapshots)
@@ -102,6 +106,8 @@ def open_run(
         return
     disks = None if world is None else Disks(world, folder)
     on_each_disk = hosts.on_process_0 if disks is None else disks.on_each
+    if disks is not None:  # A refused run must not write its config to an empty disk.
+        disks.on_each(lambda: workdir.check(folder, config), ConfigError)
     finished = on_each_disk(lambda: workdir.create_or_resume(folder, config), ConfigError)
     workdir.check_shared(folder)
     if finished is not None:
@@ -128,7 +134,15 @@ def open_run(
         yield from _running(run, folder, start, writes, callbacks, snapshots)
 
 
-_Start = tuple[TrainState, Window, Checkpoints | InMemory]
+class _Start(NamedTuple):
+    """The point from which a run trains."""
+
+    state: TrainState
+    window: Window  # The restored metrics that are not logged yet.
+    checkpoints: Checkpoints | InMemory
+    bytes_sent: float | None  # Per node so far, unless the checkpoint does not say.
+    source: restore.Source | None  # The checkpoint of another run that `state` comes from.
+    disks: Disks | None
 
 
 def _start(
@@ -139,7 +153,7 @@ def _start(
     source: restore.Source | None,
     snapshots: recovery.Snapshots | None,
 ) -> _Start:
-    """Returns the starting state, any restored metrics not yet logged, and a checkpoint writer.
+    """Restores or initializes the run's state, and opens its checkpoints.
 
     The state comes from the first of these that is available:
 
@@ -173,21 +187,32 @@ def _start(
     if world is not None:
         other = None if source is None else find_latest(world, source.folder)
         state, window = starting_state(run, snapshots, saved, other, note)
+        step, sent = int(state.step), None
+        if snapshots is not None and snapshots.states and snapshots.bytes_sent is not None:
+            sent, source = snapshots.bytes_sent(step), None
+        elif (read := saved or other) is not None:
+            sent = read.log().get("bytes_sent")
         if disks is None or folder is None:
-            return state, window, InMemory()
-        step = int(state.step)
+            return _Start(state, window, InMemory(), sent, source, None)
         is_saved = saved is not None and saved.step == step
-        return state, window, NodeCheckpoints(world, disks, folder, step, is_saved)
+        writer = NodeCheckpoints(world, disks, folder, step, is_saved)
+        return _Start(state, window, writer, sent, source, disks)
     checkpoints, like = InMemory() if folder is None else Checkpoints(folder), run.abstract_state()
     # A bucket has no lock that would keep other processes out.
     is_alone = jax.process_count() == 1 and not storage.is_remote(folder or "")
     if resumed := restore.resume(checkpoints, like, note, is_alone=is_alone, run=run):
-        return *resumed, checkpoints
+        assert folder is not None
+        state, window = resumed
+        return _Start(state, window, checkpoints, _bytes_sent(folder, int(state.step)), None, None)
     if source is None:
-        return run.initial_state(), [], checkpoints
-    state, how = restore.load_resized(source, like, run.placement, config.restore_rule)
-    note(f"starting at step {source.step} from {source.folder}: {how}")
-    return state, [], checkpoints
+        return _Start(run.initial_state(), [], checkpoints, None, None, None)
+    state, line = restore.restored_state(source, run)
+    note(line)
+    return _Start(state, [], checkpoints, _bytes_sent(source.folder, source.step), source, None)
+
+
+def _bytes_sent(folder: storage.Path, step: int) -> float | None:
+    return stored.StoredState(folder, step).log().get("bytes_sent")
 
 
 def _running(
@@ -200,18 +225,25 @@ def _running(
 ) -> Iterator[OpenRun]:
     """Opens a run's logs, and yields the run, ready for the caller to train.
 
-    `started` is a tuple of the starting state, the restored metrics that are not yet logged, and
-    the checkpoint writer. If `writes` is true, this process writes the logs and, after training,
-    the summary and plots.
+    If `writes` is true, this process writes the logs and, after training, the summary and plots.
     """
     config, world, console = run.config, run.world, console_for(run.world)
-    state, window, checkpoints = started
+    state, window, checkpoints = started[:3]
     start = int(state.step)
     if start and run.draws_in_order and not (snapshots and snapshots.lost):
         skipped = f"skipping the first {start} batches of train, which were already used"
         console.print(skipped, soft_wrap=True)
-    if start == 0 and writes and folder is not None:
-        best.remove(folder)
+    if not console.quiet:
+        _warn_if_never_exchanged(run, config.steps)
+    # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
+    offset = 0 if started.bytes_sent is None else round(started.bytes_sent - run.bytes_until(start))
+
+    def bytes_sent(step: int) -> float:
+        return run.bytes_until(step) + offset
+
+    if isinstance(checkpoints, Checkpoints):
+        paths = model_files.ambiguous_paths(run.model)
+        checkpoints.describe = lambda step: {"bytes_sent": bytes_sent(step), "paths": paths}
     board, finishing = None, contextlib.ExitStack()
     if config.wandb is not None and folder is not None and not console.quiet:
         board = wandb_board(config.wandb, folder, config.to_dict(), finishing)
@@ -224,11 +256,29 @@ def _running(
         RunLog(folder, config.steps, console, start, board, quiet=not writes) as log,
         no_gc_of_existing_objects(),
     ):
-        runner = CallbackRunner(callbacks, run, folder, log) if callbacks else None
-        if snapshots is not None and folder is None:
-            snapshots.carry_over(start, log, runner)
+        runner = (
+            CallbackRunner(callbacks, run, folder, log, checkpoints.steps) if callbacks else None
+        )
+        if folder is not None:
+            _rewind(run, folder, started, log)
+        if snapshots is not None:
+            snapshots.bytes_sent = bytes_sent
+            if folder is None:
+                snapshots.carry_over(start, log, runner)
+        if runner is not None and started.source is not None:
+            runner.inherit_best(started.source.folder, start)
         context = RunContext(
-            run, folder, state, window, checkpoints, log, trace, terminated, runner, snapshots
+            run,
+            folder,
+            state,
+            window,
+            checkpoints,
+            log,
+            trace,
+            terminated,
+            runner,
+            snapshots,
+            offset,
         )
         opened = OpenRun(run, {}, [], checkpoints, folder, context)
         yield opened
@@ -236,11 +286,50 @@ def _running(
     if opened.measured is None:
         return
     opened.summary = _summary(run, opened.measured, log, 1 if world is None else world.size)
+    if opened.summary["steps"] < config.steps and not console.quiet:
+        _warn_if_never_exchanged(run, opened.summary["steps"])
     if folder is not None and not log.quiet:
         from jaxdec.training.reporting import plots
 
+        best.finish(folder)
         plots.save_run(folder / "plots", run.topology, log.history)
         workdir.write_json(folder / "summary.json", with_null(opened.summary))
+
+
+def _rewind(run: Run, folder: storage.Path, started: _Start, log: RunLog) -> None:
+    """Makes the model that was best at the starting step the workdir's best model again."""
+    step = int(started.state.step)
+    if run.config.restore_rule == "nearest" and _has_other_size(
+        log.history, step, run.config.nodes
+    ):
+        # Other nodes have another mean model, so this step is evaluated again.
+        log.history = [x for x in log.history if x["step"] < step or "consensus_distance" not in x]
+        step -= 1
+    if started.disks is not None:
+        share_best(started.disks, folder, step)
+    elif not log.quiet:
+        best.rewind(folder, step)
+
+
+def _has_other_size(records: list[dict[str, Any]], step: int, nodes: int) -> bool:
+    """Returns whether the latest evaluation at `step`, if any, was of another number of nodes."""
+    history = history_of(record for record in records if record["step"] == step)
+    scores = (x[step] for name, x in history.items() if name.startswith("eval/"))
+    return any(isinstance(score, list) and len(score) != nodes for score in scores)
+
+
+def _warn_if_never_exchanged(run: Run, steps: int) -> None:
+    """Warns if some parameters are never exchanged in a run of `steps` steps."""
+    sync = run.settings.sync
+    if sync is None or run.config.nodes == 1 or steps >= sync.every + sync.delay:
+        return
+    which = "some parameters" if steps > sync.offsets[0] + sync.delay else "their models"
+    warnings.warn(
+        f"the run ends at step {steps}, before the nodes have exchanged {which}, which takes "
+        f"{sync.every + sync.delay} steps with local_steps={sync.every} and delay={sync.delay}; "
+        "train for longer, or take fewer local steps",
+        stacklevel=2,
+    )
 
 
 def _summary(run: Run, measured: dict[str, Any], log: RunLog, workers: int) -> dict[str, Any]:

@@ -39,8 +39,11 @@ class Layout:
         self._slots = dict(jax.tree.leaves_with_path(shown))
 
     def show(self, tree: PyTree) -> PyTree:
-        """Converts parameters from jaxdec's internal pytree to the user's model structure."""
-        leaves = jax.tree.leaves(tree)
+        """Converts parameters from jaxdec's internal pytree to the user's model structure.
+
+        Parameters that are None, such as those outside a fragment, stay None.
+        """
+        leaves = self._stored.flatten_up_to(tree)
         return self._shown.unflatten([leaves[slot.index] for slot in self._slots.values()])
 
     def store(self, tree: PyTree) -> PyTree:

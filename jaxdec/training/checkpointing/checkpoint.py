@@ -18,7 +18,7 @@ from absl import logging
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
-from jaxdec.training.checkpointing import checksums, migration, per_node, stored
+from jaxdec.training.checkpointing import checksums, empty_arrays, migration, per_node, stored
 from jaxdec.training.checkpointing.frozen_files import stacked_frozen
 from jaxdec.training.checkpointing.retries import (
     T,
@@ -105,6 +105,9 @@ class Checkpoints:
       keep: The number of most recent checkpoints to keep.
       read_only: If true, nothing is written or created.
       clean: Whether to delete incomplete checkpoints. Only one MPI process may do that.
+
+    Attributes:
+      describe: Returns further entries for the JSON metadata of the checkpoint of a given step.
     """
 
     def __init__(
@@ -114,6 +117,7 @@ class Checkpoints:
         self._summing: threading.Thread | None = None
         self._cancelled = threading.Event()
         self._has_saved = False
+        self.describe: Callable[[int], dict[str, Any]] = lambda step: {}
         if not read_only:
             _Manager.check_hook()
         options = (
@@ -163,10 +167,11 @@ class Checkpoints:
           CheckpointError: This save or the previous one failed.
         """
         names = {name: dtype.name for name, dtype in migration.named_leaves(dtypes).items()}
+        state = empty_arrays.padded(state)
         # Copy the window, because the caller keeps appending to it during the write.
         items = ocp.args.Composite(
             state=ocp.args.StandardSave(state, save_args=jax.tree.map(_save_args, state)),
-            log=ocp.args.JsonSave({"window": list(window), "dtypes": names}),
+            log=ocp.args.JsonSave({"window": list(window), "dtypes": names} | self.describe(step)),
         )
         with as_checkpoint_error(f"writing a checkpoint of step {step} to {self._folder}"):
             self._manager.save(step, args=items)
@@ -180,7 +185,7 @@ class Checkpoints:
 
     def shapes(self, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
         """Returns each saved array's shape without the leading node axis, keyed by path."""
-        return shapes(self._metadata(step))
+        return shapes(empty_arrays.unpadded(self._metadata(step)))
 
     def dtypes(self, step: int) -> dict[str, str]:
         """Returns the dtype in which the model uses each parameter, as recorded in a checkpoint.
@@ -202,6 +207,7 @@ class Checkpoints:
         return migration.difference(self._upgraded(self._metadata(step), wanted), wanted)
 
     def _upgraded(self, saved: Any, wanted: migration.Named) -> dict[str, Any]:
+        saved = empty_arrays.unpadded(saved)
         nodes = jax.tree.leaves(saved["params"])[0].shape[0]
         frozen = functools.partial(stacked_frozen, self.workdir, nodes)
         return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
@@ -227,7 +233,7 @@ class Checkpoints:
         """Reads every array of a checkpoint into host memory, keyed by path."""
         like = host_arrays_like(self._metadata(step))
         restored = self._restore(step, state=ocp.args.StandardRestore(like))
-        return ocp.tree.to_flat_dict(restored["state"])
+        return ocp.tree.to_flat_dict(empty_arrays.unpadded(restored["state"]))
 
     def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
         """Returns the state and the not yet logged metrics from a checkpoint.

@@ -11,7 +11,7 @@ from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import migration
+from jaxdec.training.checkpointing import empty_arrays, migration
 from jaxdec.training.checkpointing.checkpoint import is_saved
 from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, open_frozen
 from jaxdec.training.checkpointing.retries import as_checkpoint_error
@@ -34,9 +34,8 @@ def save(run: Run, folder: storage.Path) -> None:
         return
     if not hosts.on_process_0(lambda: has_frozen(folder) and is_saved(folder), CheckpointError):
         with as_checkpoint_error(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(
-                path, run.placement.replicate(run.model.frozen, run.frozen_specs), force=True
-            )
+            arrays = run.placement.replicate(run.model.frozen, run.frozen_specs)
+            checkpointer.save(path, empty_arrays.padded(arrays), force=True)
 
 
 def read(like: PyTree, folder: storage.Path) -> PyTree:

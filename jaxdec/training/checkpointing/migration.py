@@ -16,19 +16,33 @@ from jaxdec.models.adapters.base import by_name, is_key
 Named = Mapping[str, Any]
 
 
+class Selection(dict[str, Any]):
+    """Some arrays of a state, by the names that `named_leaves` gives them within the whole."""
+
+
 def named_leaves(tree: PyTree) -> dict[str, Any]:
     """Flattens a pytree to {dotted path: leaf}. The paths do not depend on the container types.
 
     >>> named_leaves({"a": [{"value": 1}]}) == named_leaves({"a.0": 1})
     True
+    >>> named_leaves({"a": 1, "a.value": 2})
+    {'a': 1, 'a.value': 2}
     """
-    return {name.removesuffix(".value"): x for name, x in by_name(tree).items()}
+    if isinstance(tree, Selection):
+        return dict(tree)
+    leaves = by_name(tree)
+    return {
+        name if (short := name.removesuffix(".value")) in leaves else short: x
+        for name, x in leaves.items()
+    }
 
 
 def map_named(f: Callable[[str, Any], Any], tree: PyTree) -> PyTree:
     """Maps `f(name, leaf)` over a pytree, where `name` is the leaf's dotted path."""
-    leaves = [f(name, x) for name, x in named_leaves(tree).items()]
-    return jax.tree.unflatten(jax.tree.structure(tree), leaves)
+    leaves = {name: f(name, x) for name, x in named_leaves(tree).items()}
+    if isinstance(tree, Selection):
+        return leaves
+    return jax.tree.unflatten(jax.tree.structure(tree), leaves.values())
 
 
 def stored_shape(x: Any) -> tuple[int, ...]:

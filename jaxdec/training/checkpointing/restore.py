@@ -2,13 +2,15 @@
 
 import dataclasses
 from collections.abc import Callable
+from typing import Any
 
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError, DamagedCheckpointError
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import stored, workdir
+from jaxdec.training.checkpointing import conversion, stored, workdir
 from jaxdec.training.checkpointing.checkpoint import (
     Checkpoints,
     InMemory,
@@ -41,14 +43,13 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
       like: A state with the shapes of the new run.
 
     Raises:
-      ConfigError: There is no checkpoint, it has already reached `config.steps`, or its model,
-        algorithm or topology is incompatible.
+      ConfigError: There is no checkpoint, it has already reached `config.steps`, or it has another
+        model or algorithm.
     """
     folder = storage.path(config.restore, "config.restore")
-    theirs = workdir.num_nodes_of(folder, config)
-    if "choco" in (config.algorithm.name, config.outer.name):
-        _check_choco(config, folder, theirs)
-    saved = open_compatible(folder, f"config.restore={folder}", config, like)
+    workdir.num_nodes_of(folder, config)
+    model = {"params": like.params, "statistics": like.statistics}
+    saved = open_compatible(folder, f"config.restore={folder}", config, model)
     if saved.step >= config.steps:
         raise ConfigError(
             f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
@@ -57,36 +58,42 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
     return Source(folder, saved.step, saved.nodes)
 
 
-def _check_rule(config: ConfigDict) -> None:
-    if "choco" in (config.algorithm.name, config.outer.name) and config.restore_rule != "mean":
-        raise ConfigError(
-            f"config.restore_rule={config.restore_rule!r} is not supported by choco, whose state "
-            "depends on each node's neighbours; set config.restore_rule='mean'"
-        )
+def conversion_from(source: Source, run: Run) -> conversion.Conversion:
+    """Returns how to convert the checkpoint `source` of another run to the state of `run`.
 
-
-def _check_choco(config: ConfigDict, folder: storage.Path, theirs: int) -> None:
-    """Rejects restoring a CHOCO-SGD run on a different topology.
-
-    Each node's state holds a sum over its neighbours, which would be wrong for other neighbours.
-
-    `folder` is the workdir to restore from, and `theirs` is its number of nodes.
+    Raises:
+      ConfigError: The checkpoint has the state of another optimizer.
     """
-    if theirs != config.nodes:
-        _check_rule(config)
-        return
-    source = workdir.read_config(folder, f"config.restore={folder}")["topology"]
-    ours = serialization.fields_of(config)["topology"]
-    found = differences(source, ours, "config.topology.")
-    if found:
-        raise ConfigError(
-            f"config.restore={folder} has a different topology ({'; '.join(found)}), but choco's "
-            "state depends on each node's neighbours; use the same topology"
-        )
+    named = f"config.restore={source.folder}"
+    before = workdir.read_config(source.folder, named) | {"nodes": source.nodes}
+    arrays = StoredState(source.folder, source.step).arrays(run.abstract_state())
+    converting = conversion.for_restore(run, before, arrays)
+    if converting.mismatch:
+        raise _mismatch(named, converting.mismatch, before, run.config)
+    return converting
+
+
+def restored_state(
+    source: Source, run: Run, read: conversion.Reader | None = None
+) -> tuple[TrainState, str]:
+    """Returns the state with which `run` starts from `source`, and a line for the log.
+
+    `read` reads the checkpoint's arrays. By default, each process reads them from its own disk.
+    """
+    if read is None:
+        saved = StoredState(source.folder, source.step)
+        saved.verify()
+        read = saved.restore
+    sources, how = source_nodes(source.nodes, run.config.nodes, run.config.restore_rule)
+    converting = conversion_from(source, run)
+    line = "; ".join(
+        [f"starting at step {source.step} from {source.folder}: {how}", *converting.notes]
+    )
+    return converting.state(read, source.step, sources), line
 
 
 def open_compatible(
-    folder: storage.Path, named: str, config: ConfigDict, like: TrainState
+    folder: storage.Path, named: str, config: ConfigDict, like: PyTree
 ) -> StoredState:
     """Opens a workdir's newest checkpoint, and checks that the current run can use it.
 
@@ -94,22 +101,26 @@ def open_compatible(
       folder: The workdir.
       named: How error messages refer to the workdir.
       config: The config of the current run.
-      like: A state of the current run. Its node count may differ from the checkpoint's.
+      like: A state of the current run, or a dict of some of its fields. Its node count may differ
+        from the checkpoint's.
 
     Raises:
       ConfigError: There is no checkpoint, or its arrays do not match `like`.
       CheckpointError: The checkpoint cannot be read.
     """
     saved = stored.latest(folder, named)
-    if saved.difference(like):
-        source, own = workdir.read_config(folder, named), serialization.fields_of(config)
-        fields = ("algorithm", "data", "local_steps", "outer")
-        found = differences({f: source[f] for f in fields}, {f: own[f] for f in fields})
-        raise ConfigError(
-            f"{named} holds arrays that do not match this run's state; use the saved run's model "
-            f"and optimizer settings (config differences: {'; '.join(found) or 'none found'})"
-        )
+    if difference := saved.difference(like):
+        raise _mismatch(named, difference, workdir.read_config(folder, named), config)
     return saved
+
+
+def _mismatch(named: str, array: str, source: dict[str, Any], config: ConfigDict) -> ConfigError:
+    own, fields = serialization.fields_of(config), ("algorithm", "data", "local_steps", "outer")
+    found = differences({f: source[f] for f in fields}, {f: own[f] for f in fields})
+    return ConfigError(
+        f"{named} holds arrays that do not match this run's state ({array}); use the saved run's "
+        f"model and optimizer settings (config differences: {'; '.join(found) or 'none found'})"
+    )
 
 
 def resume(
@@ -140,11 +151,13 @@ def resume(
         return None
     newest = max(stored.steps(checkpoints.workdir), default=None)
     if run is not None and newest is not None and newest not in checkpoints.steps():
-        return _resume_by_node(StoredState(checkpoints.workdir, newest), like, run, note)
+        return _resume_by_node(StoredState(checkpoints.workdir, newest), run, note)
     while (latest := checkpoints.latest_step()) is not None:
         try:
-            if run is not None and checkpoints.num_nodes(latest) != run.config.nodes:
-                return _resume_by_node(StoredState(checkpoints.workdir, latest), like, run, note)
+            if run is not None and (
+                checkpoints.num_nodes(latest) != run.config.nodes or not run.config.check_workdir
+            ):
+                return _resume_by_node(StoredState(checkpoints.workdir, latest), run, note)
             found = checkpoints.restore(latest, like)
         except DamagedCheckpointError as error:
             if len(checkpoints.steps()) == 1 or not is_alone:
@@ -158,30 +171,35 @@ def resume(
 
 
 def _resume_by_node(
-    saved: StoredState, like: TrainState, run: Run, note: Callable[[str], None]
+    saved: StoredState, run: Run, note: Callable[[str], None]
 ) -> tuple[TrainState, Window]:
     """Restores the checkpoint `saved` by reading its nodes' states one at a time.
 
-    This is needed if its node count differs from that of `run`, or if MPI processes each saved
+    This is needed if `run` has another node count or optimizer, or if MPI processes each saved
     their own node.
     """
     config = run.config
-    state, _ = _restore_resized(saved, like, config.nodes, config.restore_rule)
-    note(describe_resume(config, saved.step, saved.nodes))
+    saved.verify()
+    state = resumed_state(run, saved.restore, saved.step, saved.nodes, note)
     # After a resize, the metrics that were not logged yet belong to the former nodes.
     return state, saved.log()["window"] if saved.nodes == config.nodes else []
 
 
-def describe_resume(config: ConfigDict, step: int, nodes: int) -> str:
-    """Returns the log line for resuming a checkpoint that has `nodes` nodes.
+def resumed_state(
+    run: Run, read: conversion.Reader, step: int, nodes: int, note: Callable[[str], None]
+) -> TrainState:
+    """Reads the run's own checkpoint of `step`, which has `nodes` nodes, and logs how."""
+    sources, _ = source_nodes(nodes, run.config.nodes, run.config.restore_rule)
+    converting = conversion.for_resume(run, nodes)
+    state = converting.state(read, step, sources)
+    note("; ".join([describe_resume(run.config, step, nodes), *converting.notes]))
+    return state
 
-    Raises:
-      ConfigError: `nodes` differs from `config.nodes`, and `config.restore_rule` has a value that
-        the algorithm does not support.
-    """
+
+def describe_resume(config: ConfigDict, step: int, nodes: int) -> str:
+    """Returns the log line for resuming a checkpoint that has `nodes` nodes."""
     if nodes == config.nodes:
         return f"continuing from the checkpoint of step {step}"
-    _check_rule(config)
     _, how = source_nodes(nodes, config.nodes, config.restore_rule)
     return (
         f"elastic: resuming from step {step} with {config.nodes} nodes instead of {nodes}, and "
@@ -192,7 +210,7 @@ def describe_resume(config: ConfigDict, step: int, nodes: int) -> str:
 def load_resized(
     source: Source, like: TrainState, placement: Placement, rule: str
 ) -> tuple[TrainState, str]:
-    """Restores another run's checkpoint for the nodes of this run.
+    """Reads a checkpoint for a given number of nodes, without converting its optimizer state.
 
     Args:
       source: The workdir and step of the checkpoint.
@@ -204,7 +222,10 @@ def load_resized(
     Returns:
       The state, and a description of the applied rule for the log.
     """
-    return _restore_resized(StoredState(source.folder, source.step), like, placement.n, rule)
+    saved = StoredState(source.folder, source.step)
+    sources, how = source_nodes(saved.nodes, placement.n, rule)
+    saved.verify()
+    return saved.restore(like, sources), how
 
 
 def source_nodes(before: int, n: int, rule: str) -> tuple[list[int] | None, str]:
@@ -222,11 +243,3 @@ def source_nodes(before: int, n: int, rule: str) -> tuple[list[int] | None, str]
         return None, f"all {n} nodes start from the mean state of the {before} saved nodes"
     nearest = [i * before // n for i in range(n)]
     return nearest, f"each of {n} nodes starts from the nearest of the {before} saved nodes"
-
-
-def _restore_resized(
-    saved: StoredState, like: TrainState, n: int, rule: str
-) -> tuple[TrainState, str]:
-    sources, how = source_nodes(saved.nodes, n, rule)
-    saved.verify()
-    return saved.restore(like, sources), how

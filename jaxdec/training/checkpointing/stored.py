@@ -88,7 +88,9 @@ class StoredState:
         """Returns the JSON metadata of the checkpoint.
 
         Its key "window" has the training metrics that were not yet logged. Its key "dtypes", which
-        jaxdec 0.1.0 did not write, has the dtypes in which the model uses its parameters.
+        jaxdec 0.1.0 did not write, has the dtypes in which the model uses its parameters. Versions
+        after 0.2.0 add "bytes_sent", the bytes that a node has sent so far, and "paths", which
+        `model_files.ambiguous_paths` describes.
         """
         path = self._paths[0] / "log" / "metadata"
         return retried(f"reading {path}", lambda: json.loads(path.read_bytes()))
@@ -104,15 +106,16 @@ class StoredState:
     def arrays(self, like: PyTree) -> dict[str, Any]:
         """Returns lazy handles to the checkpoint's arrays, keyed by dotted path.
 
-        `like` is a `TrainState`, or a dict of some of its fields. If an earlier jaxdec version
-        saved an array under another path, the key is the path that the array has in `like`.
+        `like` is a `TrainState`, a dict of some of its fields, or a `Selection`. If an earlier
+        jaxdec version saved an array under another path, the key is the array's path in `like`.
         """
         wanted = migration.named_leaves(like)
-        saved = (
-            {part: self.tree.get(part) for part in like} if isinstance(like, dict) else self.tree
-        )
+        saved = {part: self.tree.get(part) for part in like} if type(like) is dict else self.tree
         frozen = functools.partial(stacked_frozen, self._workdir, self.nodes)
-        return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
+        arrays = migration.upgraded(migration.named_leaves(saved), wanted, frozen)
+        if isinstance(like, migration.Selection):
+            return {name: x for name, x in arrays.items() if name in like}
+        return arrays
 
     def difference(self, like: PyTree) -> str | None:
         """Describes an array whose per-node shape differs from that in `like`, if there is one."""

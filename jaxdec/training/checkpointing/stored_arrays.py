@@ -1,6 +1,7 @@
 """Reads slices of the arrays in an Orbax checkpoint, without involving other processes."""
 
 import dataclasses
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ from etils import epath
 from jaxdec import nodes, storage
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
+from jaxdec.training.checkpointing import empty_arrays
 from jaxdec.training.checkpointing.retries import retried
 
 Index = tuple[slice, ...]
@@ -59,9 +61,8 @@ class StoredArray:
 
     def rows(self, index: Index = ()) -> Iterator[np.ndarray]:
         """Yields `array[i][index]` for each node i, and decodes each chunk on disk only once."""
-        size = self._with_store(
-            self.folders[0], lambda store: store.chunk_layout.read_chunk.shape[0]
-        )
+        chunk = self._with_store(self.folders[0], lambda store: store.chunk_layout.read_chunk.shape)
+        size = 1 if 0 in self.shape else chunk[0]
         for first in range(0, self.shape[0], size):
             if size == 1:
                 yield self.row(first, index)
@@ -83,6 +84,8 @@ class StoredArray:
         return total.astype(self.dtype, copy=False)
 
     def _with_store(self, folder: storage.Path, use: Callable[[Any], Any]) -> Any:
+        if 0 in self.shape:
+            return use(ts.array(np.zeros(self.shape, self.dtype)))
         spec = {
             "driver": "zarr",
             "kvstore": kvstore_spec(folder) | {"path": self.name},
@@ -118,7 +121,8 @@ def open_tree(folders: Sequence[storage.Path]) -> PyTree:
         shape = (len(folders) * x.shape[0], *x.shape[1:]) if x.shape else ()
         return StoredArray(folders, x.name, shape, np.dtype(x.dtype))
 
-    return jax.tree.map(stored, metadata.tree)
+    tree = jax.tree.map(stored, metadata.tree)
+    return empty_arrays.unpadded(tree, functools.partial(StoredArray, folders, "empty"))
 
 
 def place(read: Callable[[Index], np.ndarray], like: Any) -> Any:

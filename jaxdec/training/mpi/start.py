@@ -1,16 +1,12 @@
 """Restores or initializes the training state of the one node that an MPI process trains."""
 
-from collections.abc import Callable
-from typing import Any
-
-import numpy as np
+from collections.abc import Callable, Sequence
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import migration, restore, workdir
+from jaxdec.training.checkpointing import best, migration, restore, workdir
 from jaxdec.training.checkpointing.checkpoint import Window
-from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import place
 from jaxdec.training.mpi.checkpoints import SavedNodes
 from jaxdec.training.mpi.disks import Disks
@@ -41,31 +37,28 @@ def starting_state(
       source: The checkpoint that `config.restore` names.
       note: Logs a message.
     """
-    config, like, saved = run.config, run.abstract_state(), own or source
+    config, saved = run.config, own or source
     if snapshots is not None and snapshots.states:
         [(step, state)] = snapshots.states.items()
         note(f"elastic: continuing from step {step} with batch_size={config.batch_size}")
-        return run.placement.put_like(state, like), []
+        return run.placement.put_like(state, run.abstract_state()), []
     if saved is None:
         return run.initial_state(), []
-    sources, how = restore.source_nodes(saved.nodes, config.nodes, config.restore_rule)
-    if own is None:
-        note(f"starting at step {saved.step} from {saved.workdir}: {how}")
-        if sources is None:  # `jaxdec replay` needs these exact bits; MPI sums in another order.
-            whole = StoredState(saved.workdir, saved.step)
-            whole.verify()
-            return whole.restore(like, None), []
-    arrays = saved.read(like, sources)
 
-    def leaf(name: str, target: Any) -> Any:
-        x = np.asarray(saved.step) if name == "step" else arrays.pop(name)[None]
-        return place(x.__getitem__, target)
+    def read(like: migration.Selection, sources: Sequence[int] | None) -> migration.Named:
+        arrays = saved.read(like, sources)
+        return {name: place(arrays.pop(name)[None].__getitem__, x) for name, x in like.items()}
 
-    state = migration.map_named(leaf, like)
-    if own is None:
-        return state, []
-    note(restore.describe_resume(config, saved.step, saved.nodes))
-    return state, saved.window() if saved.nodes == config.nodes else []
+    if own is not None:
+        state = restore.resumed_state(run, read, saved.step, saved.nodes, note)
+        return state, saved.window() if saved.nodes == config.nodes else []
+    # `jaxdec replay` needs the exact bits of the mean, and MPI sums in another order.
+    is_shared = all(len(readers) == len(saved.world.members) for _, readers in saved.locations)
+    is_mean = is_shared and saved.nodes != config.nodes and config.restore_rule == "mean"
+    other = restore.Source(saved.workdir, saved.step, saved.nodes)
+    state, line = restore.restored_state(other, run, None if is_mean else read)
+    note(line)
+    return state, []
 
 
 def share_records(disks: Disks, folder: storage.Path) -> None:
@@ -80,3 +73,15 @@ def share_records(disks: Disks, folder: storage.Path) -> None:
     if disks.is_owner and longest and len(own) < size:
         workdir.write_whole(path, longest)
     disks.world.meet()
+
+
+def share_best(disks: Disks, folder: storage.Path, step: int) -> None:
+    """Gives every copy of the workdir the model that was best at `step`, if one of them has it."""
+    found: list[int] = []
+    disks.on_each(lambda: found.append(best.rewind(folder, step) or -1), CheckpointError)
+    steps = {each for own in disks.world.all_gather(found) for each in own}
+    if len(steps) > 1:
+        has_latest = found == [max(steps)]
+        kept = disks.on_each(lambda: best.read(folder) if has_latest else None, CheckpointError)
+        assert kept is not None
+        disks.on_each(lambda: best.write(folder, best.Best(*kept)), CheckpointError)

@@ -1,25 +1,29 @@
 """Calls a run's callbacks, and shares their requests, such as stopping, among all processes."""
 
 import functools
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.distributed import hosts
-from jaxdec.errors import PeerLostError
+from jaxdec.errors import CheckpointError, PeerLostError
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.build import Run
-from jaxdec.training.callbacks import Callback, Progress
+from jaxdec.training.callbacks import Callback, KeepBest, Progress
 from jaxdec.training.checkpointing import best, migration
 from jaxdec.training.placement import to_host
-from jaxdec.training.reporting.metrics import RunLog, history_of
+from jaxdec.training.reporting.metrics import RunLog, history_of, read_records
 
 
 class CallbackRunner:
     """Runs the callbacks after an evaluation.
+
+    `checkpoint_steps` returns the steps from which the run could resume.
 
     Attributes:
       best: The latest model that a callback such as `KeepBest` selected. A run with a workdir saves
@@ -27,9 +31,15 @@ class CallbackRunner:
     """
 
     def __init__(
-        self, callbacks: Sequence[Callback], run: Run, folder: storage.Path | None, log: RunLog
+        self,
+        callbacks: Sequence[Callback],
+        run: Run,
+        folder: storage.Path | None,
+        log: RunLog,
+        checkpoint_steps: Callable[[], Sequence[int]] = tuple,
     ):
         self._callbacks, self._run, self._folder, self._log = callbacks, run, folder, log
+        self._checkpoint_steps = checkpoint_steps
         self.best: best.Best | None = None
 
     def __call__(
@@ -67,12 +77,51 @@ class CallbackRunner:
         if any_process(False):
             raise PeerLostError(f"a callback failed on another process at step {step}; see its log")
         if any_process(progress.keeps_model):
-            kept = best.Best(step, dict(migration.named_leaves(mean())))
-            if self._folder is None:
-                self.best = kept
-            elif not self._log.quiet:
-                best.write(self._folder, kept)
+            self._keep(best.Best(step, migration.named_leaves(mean())))
         return any_process(progress.stops)
+
+    def inherit_best(self, source: storage.Path, until: int) -> None:
+        """Lets `KeepBest` start from the model that was best in another run at step `until`.
+
+        That run may have had other test data or another loss, so the model is evaluated again, and
+        logged at its own step. All processes must call this.
+        """
+        run, log = self._run, self._log
+        watched = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
+        if not watched:
+            return
+        read = functools.partial(best.read, source, until)
+        found = read() if run.world is None else run.world.on_process_0(read, CheckpointError)
+        if found is None:
+            return
+        kept = best.Best(*found)
+        params, statistics = migration.map_named(
+            kept.arrays.get, (run.model.params, run.model.statistics)
+        )
+        stacked = (
+            run.placement.spread(params, run.state_specs.params),
+            run.placement.spread(statistics),
+        )
+        scores = run.evaluation()(*stacked, kept.step)
+        if unknown := [metric for metric in watched if metric not in scores]:
+            warnings.warn(
+                f"result.best starts anew at step {until}, because {unknown[0]!r} cannot be "
+                f"computed for the best model of {source}; that model stays in its workdir",
+                stacklevel=2,
+            )
+            return
+        if not log.has_evaluation(kept.step):
+            history = history_of(read_records(source))
+            for name in ("consensus_distance", "bytes_sent_per_node"):
+                scores[name] = history.get(name, {}).get(kept.step, np.nan)
+            log.record(kept.step, {k: x for k, x in scores.items() if not k.endswith("_nodes")})
+        self._keep(kept)
+
+    def _keep(self, kept: best.Best) -> None:
+        if self._folder is None:
+            self.best = kept
+        elif not self._log.quiet:
+            best.write(self._folder, kept, self._checkpoint_steps())
 
 
 def _is_true(value: object) -> bool:

@@ -127,6 +127,8 @@ def _split_as_saved(
         )
     trained, dtypes = migration.named_leaves(params), saved.log().get("dtypes", {})
 
+    state = migration.named_leaves(statistics)  # It includes parameters that the loss assigned to.
+
     def was_trained(path: tuple[Any, ...], x: Any) -> bool:
         name = ".".join(map(str, path))
         return name in trained or name.removesuffix(".value") in trained
@@ -143,9 +145,9 @@ def _split_as_saved(
         return module, {"params": jax.tree.map(jnp.zeros_like, shapes)}
 
     if builders.is_builder(model) or flax_linen.module_of(model) is not None:
-        pure = builders.take_apart_lazily(create, was_trained)
+        pure = builders.take_apart_lazily(create, was_trained, state=state)
     else:
-        pure = take_apart(model, was_trained)
+        pure = take_apart(model, was_trained, state=state)
     shapes = functools.partial(jax.tree.map, lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype))
     pure = with_master_weights(pure._replace(params=shapes(pure.params)))
     if isinstance(pure.adapter, flax_linen.LinenAdapter):

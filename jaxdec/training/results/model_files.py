@@ -3,16 +3,20 @@
 import importlib.util
 import pathlib
 import tempfile
+import warnings
+from typing import Any
 
+import flax.linen as nn
 import jax
 import numpy as np
 import orbax.checkpoint as ocp
+from flax import nnx
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
-from jaxdec.models.adapters.base import is_array, is_key
-from jaxdec.training.checkpointing.migration import named_leaves
+from jaxdec.models import pure
+from jaxdec.models.adapters.base import by_name, is_array, is_key
 from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 
 
@@ -37,6 +41,13 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
         if out.suffix == ".safetensors":
             _write_safetensors(arrays, out)
             return
+        if empty := [name for name, x in by_name(arrays).items() if 0 in x.shape]:
+            warnings.warn(
+                f"Orbax cannot store empty arrays, so {out} has None for {', '.join(empty)}; a "
+                ".safetensors file keeps them",
+                stacklevel=2,
+            )
+            arrays = jax.tree.map(lambda x: None if 0 in x.shape else x, arrays)
         if jax.process_count() > 1:  # Orbax rejects process-local JAX arrays there.
             arrays = jax.tree.map(_as_numpy, arrays)
         elif fits_on_device:
@@ -48,6 +59,36 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
             )
 
 
+def ambiguous_paths(model: pure.Pure) -> dict[str, tuple[str, list[str]]]:
+    """Returns {dotted path: (exported name, keys)} for the arrays whose paths would be misread.
+
+    A reader of a checkpoint takes a dot for a level of nesting, and a final ".value" for the
+    content of a Flax variable. Either can also be part of a name that the user chose.
+    """
+    arrays = pure.arrays(model.bind(model.params, model.statistics, model.frozen))
+    leaves = zip(by_name(arrays), jax.tree.leaves_with_path(arrays), _unboxed(arrays), strict=True)
+    found = {}
+    for name, (path, _), own in leaves:
+        keys = [jax.tree_util.keystr((key,), simple=True) for key in path] or [name]
+        if keys != name.split(".") or own != name.removesuffix(".value"):
+            found[name] = own, keys
+    return found
+
+
+def _unboxed(arrays: PyTree) -> dict[str, Any]:
+    """Returns the arrays by name, without the ".value" that a Flax variable adds to its path."""
+
+    def is_box(x: Any) -> bool:
+        return isinstance(x, nnx.Variable | nn.meta.AxisMetadata)
+
+    def unbox(x: Any) -> Any:
+        if not is_box(x):
+            return x
+        return jax.tree.leaves(x, lambda content: content is not x)[0]
+
+    return by_name(jax.tree.map(unbox, arrays, is_leaf=is_box))
+
+
 def _as_numpy(x: jax.Array) -> np.ndarray:
     return np.asarray(jax.random.key_data(x) if is_key(x) else x, order="C")
 
@@ -55,7 +96,7 @@ def _as_numpy(x: jax.Array) -> np.ndarray:
 def _write_safetensors(arrays: PyTree, out: storage.Path) -> None:
     import safetensors.numpy
 
-    tensors = {name: _as_numpy(x) for name, x in named_leaves(arrays).items()}
+    tensors = {name: _as_numpy(x) for name, x in _unboxed(arrays).items()}
     # Serializing in memory would need two more copies of the model.
     with tempfile.TemporaryDirectory(dir=None if storage.is_remote(out) else out.parent) as folder:
         partial = pathlib.Path(folder, out.name)

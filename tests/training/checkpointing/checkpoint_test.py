@@ -265,26 +265,6 @@ def test_an_incompatible_restore_is_rejected(fields, message, uninterrupted, tmp
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.parametrize(
-    ("fields", "message"),
-    [
-        ({"topology.name": "grid"}, "different topology .config.topology.name: ring vs. grid"),
-        ({"nodes": 4, "restore_rule": "nearest"}, "set config.restore_rule='mean'"),
-        ({"nodes": 4}, "holds no checkpoint yet"),
-        ({}, "holds no checkpoint yet"),
-    ],
-    ids=str,
-)
-def test_choco_resumes_where_its_sums_over_neighbours_hold(fields, message, tmp_path):
-    choco = {"algorithm.name": "choco", "algorithm.consensus_rate": 0.3, "topology.name": "ring"}
-    source = tmp_path / "config.json"
-    source.write_text(_config(**choco).to_json())
-    config = _config(**(choco | {"restore": str(tmp_path)} | fields))
-    like = build(config).abstract_state()
-    with pytest.raises(ConfigError, match=message):
-        restore.locate_source(config, like)
-
-
 def test_a_run_resumes_without_what_it_started_from(uninterrupted, tmp_path, monkeypatch):
     source = shutil.copytree(uninterrupted, tmp_path / "source")
     config = _config(restore=str(source), steps=90)

@@ -1,0 +1,233 @@
+"""Converts a saved state for a run with other nodes, another graph or another outer optimizer."""
+
+import dataclasses
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec._typing import PyTree
+from jaxdec.algorithms import table
+from jaxdec.training import infinite_entries
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import migration
+from jaxdec.training.checkpointing.migration import Named, Selection
+from jaxdec.training.checkpointing.stored_arrays import place
+from jaxdec.training.configuration import factories, serialization
+from jaxdec.training.state import TrainState
+
+# Reads saved arrays from the given saved nodes, or as their mean if there is no list of nodes.
+Reader = Callable[[Selection, Sequence[int] | None], Named]
+
+_FRAGMENT = re.compile(r"^opt_state\.fragments\.\d+\.")
+_SAME_STATE = {"diloco": "nesterov"}
+
+
+@dataclasses.dataclass
+class Conversion:
+    """Says where each array of a run's starting state comes from.
+
+    An array that is in neither `saved_names` nor `counters` is initialized by the optimizer.
+
+    Attributes:
+      run: The run that continues.
+      saved_names: The name in the checkpoint of each array that is read from it.
+      averaged: The arrays that are read as the mean over the saved nodes.
+      counters: The step counters that the checkpoint lacks. They start at its step.
+      notes: Messages that tell the user what was not kept.
+      mismatch: Describes an array that cannot be converted, if there is one.
+    """
+
+    run: Run
+    saved_names: dict[str, str] = dataclasses.field(default_factory=dict)
+    averaged: set[str] = dataclasses.field(default_factory=set)
+    counters: set[str] = dataclasses.field(default_factory=set)
+    notes: list[str] = dataclasses.field(default_factory=list)
+    mismatch: str | None = None
+
+    def state(self, read: Reader, step: int, sources: Sequence[int] | None) -> TrainState:
+        """Returns the starting state, given the saved node from which each node starts."""
+        like = self.run.abstract_state()
+        wanted = migration.named_leaves(like)
+        arrays = {name: _filled(step, wanted[name]) for name in ("step", *self.counters)}
+        for is_mean in (False, True):
+            names = [name for name in self.saved_names if (name in self.averaged) == is_mean]
+            while names:  # Arrays that come from the same saved array need their own buffers.
+                batch = {self.saved_names[name]: name for name in names}
+                selection = Selection({saved: wanted[name] for saved, name in batch.items()})
+                found = read(selection, None if is_mean else sources)
+                arrays |= {name: found[saved] for saved, name in batch.items()}
+                names = [name for name in names if name not in arrays]
+        if self.run.objective.has_infinite:  # Some anchors may be copies of the parameters.
+            arrays |= infinite_entries.zeroed({name: arrays[name] for name in self.averaged})
+        if missing := {name: x.sharding for name, x in wanted.items() if name not in arrays}:
+            arrays |= self._initialized(migration.map_named(arrays.get, like), missing)
+        return migration.map_named(arrays.get, like)
+
+    def _initialized(self, state: TrainState, shardings: Named) -> dict[str, jax.Array]:
+        """Returns the named arrays of a new optimizer state, without allocating its other ones."""
+        params = state.params
+        if self.run.settings.sync is not None:  # The outer optimizer's parameters are its anchors.
+            anchors = (fragment.anchor for fragment in state.opt_state.fragments)
+            params = jax.tree.map(
+                lambda *xs: next(x for x in xs[1:] if x is not None), params, *anchors
+            )
+
+        def init(params: PyTree) -> dict[str, jax.Array]:
+            arrays = migration.named_leaves({"opt_state": self.run.tx.init(params)})
+            return {name: arrays[name] for name in shardings}
+
+        return self.run.placement.lift(init, donate_argnums=(), out_shardings=shardings)(params)
+
+
+def for_resume(run: Run, nodes: int) -> Conversion:
+    """Returns the conversion of one of the run's own checkpoints, which has `nodes` nodes."""
+    before = serialization.fields_of(run.config) | {"nodes": nodes}
+    saved = migration.named_leaves(run.abstract_state())
+    return _Planner(run, before, saved, is_same_optimizer=run.config.check_workdir).plan()
+
+
+def for_restore(run: Run, before: dict[str, Any], saved: Named) -> Conversion:
+    """Returns the conversion of the arrays `saved` of another run, whose config was `before`."""
+    return _Planner(run, before, saved, is_same_optimizer=False).plan()
+
+
+class _Planner:
+    """Matches the arrays of a run with the saved ones, by name."""
+
+    def __init__(self, run: Run, before: dict[str, Any], saved: Named, *, is_same_optimizer: bool):
+        self._result, self._is_same_optimizer = Conversion(run), is_same_optimizer
+        self._before, self._now = before, serialization.fields_of(run.config)
+        self._saved, self._wanted = saved, migration.named_leaves(run.abstract_state())
+        self._suffixes = {name.removeprefix("params") for name in _under("params", self._wanted)}
+
+    def plan(self) -> Conversion:
+        result, wanted = self._result, self._wanted
+        for name in (*_under("params", wanted), *_under("statistics", wanted)):
+            result.saved_names[name] = name
+        old, new = (
+            "opt_state" if config["local_steps"] is None else "opt_state.inner"
+            for config in (self._before, self._now)
+        )
+        saved = {new + name.removeprefix(old): name for name in _under(old, self._saved)}
+        names = {name: name for name in _under(new, wanted)}
+        result.mismatch = self._match(names, saved, self._now["algorithm"]["name"])
+        if self._now["local_steps"] is not None:
+            self._match_outer()
+        return result
+
+    def _match_outer(self) -> None:
+        """Keeps the outer optimizer's state if it fits, however it was split into fragments."""
+        result, outer = self._result, self._now["outer"]["name"]
+        result.counters.add("opt_state.steps")
+        keys = {
+            name: _FRAGMENT.sub("", name) for name in _under("opt_state.fragments", self._wanted)
+        }
+        saved = {_FRAGMENT.sub("", x): x for x in _under("opt_state.fragments", self._saved)}
+        old, new = (_SAME_STATE.get(x, x) for x in (self._before["outer"]["name"], outer))
+        is_kept = self._before["local_steps"] is not None and old == new
+        if is_kept:
+            own = {name: key for name, key in keys.items() if _is_under("outer", key)}
+            theirs = {key: saved[key] for key in _under("outer", saved)}
+            is_kept = self._match(own, theirs, outer, adds_counters=False) is None
+        for name, key in keys.items():
+            if _is_under("anchor", key):
+                result.saved_names[name] = saved.get(key, "params" + key.removeprefix("anchor"))
+                if not is_kept:  # An outer all-reduce would never remove a difference.
+                    result.averaged.add(name)
+            elif _is_under("snapshot", key) and is_kept and key in saved:
+                result.saved_names[name] = saved[key]
+        if not is_kept:
+            result.notes.append(f"the outer optimizer {outer} starts anew, from the mean model")
+
+    def _match(
+        self,
+        keys: dict[str, str],
+        saved: dict[str, str],
+        algorithm: str,
+        adds_counters: bool = True,
+    ) -> str | None:
+        """Plans how to read one optimizer's state, or describes why it does not fit.
+
+        Args:
+          keys: For the name of each array of the state, the key under which to look for it.
+          saved: The saved arrays' names, by key.
+          algorithm: The optimizer's name in the config.
+          adds_counters: Whether the optimizer is updated at every step, so that the counter of a
+            new schedule can start at the step of the checkpoint.
+        """
+        fields = {key: self._fields(key) for key in (*keys.values(), *saved)}
+        every = {field for path in fields.values() for field in path}
+        reset, averaged = self._outdated(algorithm, every)
+        ignored = reset | (set() if self._is_same_optimizer else {"hyperparams"})
+        adds_counters &= "gradient_step" not in every  # `optax.MultiSteps` skips steps.
+        names = {name: key for name, key in keys.items() if ignored.isdisjoint(fields[key])}
+        counters = {
+            name
+            for name, key in names.items()
+            if adds_counters and key not in saved and fields[key][-1] == "count"
+        }
+        ours = {key: self._wanted[name] for name, key in names.items() if name not in counters}
+        theirs = {
+            key: self._saved[name]
+            for key, name in saved.items()
+            if key in ours or (ignored.isdisjoint(fields[key]) and fields[key][-1] != "count")
+        }
+        if mismatch := migration.difference(theirs, ours):
+            return mismatch
+        result = self._result
+        result.counters |= counters
+        for name, key in names.items():
+            if name not in counters:
+                # Each fragment has its own counters, all with the same key.
+                is_own = name != key and name in self._saved
+                result.saved_names[name] = name if is_own else saved[key]
+                if not averaged.isdisjoint(fields[key]):
+                    result.averaged.add(name)
+        if changes := [
+            *(f"{x} reset" for x in sorted(reset)),
+            *(f"{x} averaged" for x in sorted(averaged)),
+        ]:
+            result.notes.append(
+                f"the optimizer's state depends on the graph and its nodes: {', '.join(changes)}"
+            )
+        return None
+
+    def _outdated(self, algorithm: str, fields: Collection[str]) -> tuple[set[str], set[str]]:
+        """Returns those of a state's `fields` that have to be reset, and those to average."""
+        before, now = self._before, self._now
+        is_resized = before["nodes"] != now["nodes"]
+        if not is_resized and _graph(before) == _graph(now):
+            return set(), set()
+        reset: set[str] = set()
+        averaged: set[str] = set()
+        for name, row in table.TABLE.items():
+            declared = {*row.member_state, *row.graph_state, *row.averaged_state}
+            # The user's function may build any algorithm, which its state then identifies.
+            if algorithm in (name, factories.OWN) and declared <= set(fields):
+                reset |= {*row.graph_state, *(row.member_state if is_resized else ())}
+                averaged |= set(row.averaged_state)
+        return reset, averaged
+
+    def _fields(self, name: str) -> list[str]:
+        """Splits the name of an optimizer's array into fields, without the parameter's name."""
+        dots = (dot.start() for dot in re.finditer(r"\.", name))
+        return name[: next((i for i in dots if name[i:] in self._suffixes), None)].split(".")
+
+
+def _graph(config: dict[str, Any]) -> tuple[Any, int]:
+    return config["topology"], config["mesh"]["local"] or 1
+
+
+def _is_under(parent: str, name: str) -> bool:
+    return name == parent or name.startswith(f"{parent}.")
+
+
+def _under(parent: str, names: Iterable[str]) -> list[str]:
+    return [name for name in names if _is_under(parent, name)]
+
+
+def _filled(value: int, like: Any) -> jax.Array:
+    return place(np.full(like.shape, value).__getitem__, like)

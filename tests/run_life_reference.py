@@ -1,0 +1,242 @@
+"""A dense NumPy model of a run that is interrupted, resized and restored. It does not use jaxdec.
+
+Each row of an array is a node, and each column is one trained number of the model.
+"""
+
+import collections
+import copy
+import dataclasses
+
+import numpy as np
+
+from tests import reference
+from tests.local_steps_reference import _outer_step
+
+MOMENTUM, OUTER_RATE, OUTER_MOMENTUM, DECAY, CONSENSUS_RATE = 0.5, 0.7, 0.25, 0.1, 0.5
+TEST_TARGET, PATIENCE, MIN_DELTA = 0.5, 3, 1e-3
+# For each algorithm: its reference step, the models that it sends, and its hyperparameters.
+ALGORITHMS = {
+    "optax": (reference._awc_dmsgd, 1, {"momentum": MOMENTUM}),
+    "injected": (reference._awc_dmsgd, 1, {"momentum": MOMENTUM}),
+    "decentlam": (reference._decentlam, 1, {"momentum": MOMENTUM}),
+    "gradient_tracking": (reference._gradient_tracking, 2, {}),
+    "momentum_tracking": (reference._momentum_tracking, 2, {"momentum": MOMENTUM}),
+    "exact_diffusion": (reference._exact_diffusion, 1, {"momentum": MOMENTUM}),
+    "relay_sgd": (reference._relay_sgd, 1, {"momentum": MOMENTUM}),
+    "sgp": (reference._sgp, 1, {"momentum": MOMENTUM}),
+    "choco": (reference._choco, 1, {"consensus_rate": CONSENSUS_RATE, "order": "atc"}),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Setting:
+    """What a user may change when restoring a run."""
+
+    nodes: int
+    graph: str
+    rate: float
+    rate_decays: bool
+    local_steps: int | None
+    outer: str
+    delay: int
+    fragments: int
+    restore_rule: str
+    lift: str
+    eval_every: int
+    checkpoint_every: int
+
+
+@dataclasses.dataclass(frozen=True)
+class Problem:
+    """What stays the same. Column j adds `uses[j] * (x - target)² / 2` to the loss."""
+
+    algorithm: str
+    initial: np.ndarray
+    uses: np.ndarray
+    arrays: np.ndarray  # The size of the array that each column belongs to. All sizes differ.
+    decayed: np.ndarray  # Whether the masked outer optimizer decays each column.
+
+
+def targets(nodes, shift):
+    """Returns the value of each node's training data."""
+    return np.array([1.0, 2.0, -0.5, 1.5, 0.0, 2.5])[:nodes] + shift
+
+
+class State:
+    """The nodes after `step` steps, which is also what a checkpoint holds."""
+
+    def __init__(self, problem, setting):
+        self.problem, self.setting = problem, setting
+        self.step = self.restarted = self.sent = 0
+        self.x = np.tile(problem.initial, (setting.nodes, 1))
+        self.inner = collections.defaultdict(float)
+        self._start_outer(self.x)
+
+    def _start_outer(self, anchor):
+        anchor = np.broadcast_to(anchor, self.x.shape)
+        buffer = anchor * (self.setting.outer == "gasloc")
+        self.outer = {"anchor": anchor.copy(), "snapshot": anchor.copy(), "buffer": buffer}
+
+    def mean(self):
+        weights = self.inner.get("w", np.ones((len(self.x), 1)))
+        return (weights * self.x).sum(axis=0) / weights.sum()
+
+    def test_loss(self):
+        return (self.problem.uses * (self.mean() - TEST_TARGET) ** 2).sum() / 2
+
+    def continued(self, new):
+        """Returns the state from which a run with the setting `new` starts."""
+        old, state, n = self.setting, copy.deepcopy(self), new.nodes
+        state.setting = new
+
+        def mean(x):
+            return np.tile(x.mean(axis=0), (n, 1))
+
+        def resized(x):
+            is_mean = n != old.nodes and new.restore_rule == "mean"
+            return mean(x) if is_mean else x[np.arange(n) * old.nodes // n]
+
+        is_mean = n != old.nodes and new.restore_rule == "mean"
+        state.x = np.tile(self.mean(), (n, 1)) if is_mean else resized(self.x)
+        state.inner.update({k: resized(x) for k, x in self.inner.items() if type(x) is np.ndarray})
+        if n != old.nodes:
+            state.inner.update(Y=0.0, G=0.0, c=0.0)
+        is_new_graph = (n, new.graph) != (old.nodes, old.graph)
+        if is_new_graph and "X_hat" in self.inner:
+            state.inner["X_hat"] = mean(self.inner["X_hat"])
+        if n != old.nodes or (is_new_graph and self.problem.algorithm in ("sgp", "relay_sgd")):
+            state.restarted = self.step
+            state.inner.pop("w", None)
+        if old.local_steps is None or old.outer != new.outer:
+            anchor = self.x if old.local_steps is None else self.outer["anchor"]
+            state._start_outer(anchor.mean(axis=0))
+        else:
+            state.outer = {name: resized(x) for name, x in self.outer.items()}
+            if not old.delay:
+                state.outer["snapshot"] = state.outer["anchor"].copy()
+        return state
+
+    def advance(self, matrix, shift):
+        """Takes a step. `matrix(t)` is the mixing matrix of round t."""
+        setting, t = self.setting, self.step
+        gradient = self.problem.uses * (self.x - targets(setting.nodes, shift)[:, None])
+        rate = setting.rate / (1 + 0.1 * t * setting.rate_decays)
+        step, models, options = ALGORITHMS[self.problem.algorithm]
+        if self.problem.algorithm == "choco":
+            options = options | {"compress": lambda x, t: x}
+        W = matrix(t) if setting.local_steps is None else np.eye(setting.nodes)
+        self.x = step(self.inner, t - self.restarted, self.x, gradient, W, rate, **options)
+        if setting.local_steps is None:
+            self._send(W, models * self.x.shape[1] + (setting.graph == "directed"))
+        else:
+            self._exchange(matrix)
+        self.step += 1
+
+    def _exchange(self, matrix):
+        setting, t, outer = self.setting, self.step, self.outer
+        for i, part in enumerate(self._fragments()):
+            offset = (i + 1) * setting.local_steps // setting.fragments - 1
+            round_, position = divmod(t - setting.delay, setting.local_steps)
+            if position == offset and round_ < 0:  # The step is periodic, and sends in vain.
+                self._send(matrix(round_), part.sum())
+            elif position == offset:
+                sent = (outer["snapshot"] if setting.delay else self.x)[:, part]
+                anchor, outer["buffer"][:, part] = self._outer_step(matrix(round_), sent, part)
+                self.x[:, part] += anchor - sent
+                outer["anchor"][:, part] = outer["snapshot"][:, part] = anchor
+                self._send(matrix(round_), part.sum())
+            if t % setting.local_steps == offset:
+                outer["snapshot"][:, part] = self.x[:, part]
+
+    def _outer_step(self, W, sent, part):
+        name, z, buffer = self.setting.outer, self.outer["anchor"], self.outer["buffer"]
+        if name == "masked":
+            return W @ (sent - DECAY * (self.problem.decayed * z)[:, part]), 0
+        z, buffer = _outer_step(
+            name, W, sent, z[:, part], buffer[:, part], OUTER_RATE, OUTER_MOMENTUM
+        )
+        return z, 0 if buffer is None else buffer
+
+    def _fragments(self):
+        """Gives each array, largest first, to the fragment that is smallest so far."""
+        parts = np.zeros((self.setting.fragments, self.x.shape[1]), bool)
+        for size in sorted(set(self.problem.arrays), reverse=True):
+            parts[parts.sum(axis=1).argmin()] |= self.problem.arrays == size
+        return parts
+
+    def _send(self, W, numbers):
+        n = len(W)
+        messages = 2 * (n - 1) if self.setting.graph == "complete" else np.count_nonzero(W) - n
+        self.sent += 4 * numbers * messages / n
+
+
+class Workdir:
+    """The checkpoint and the evaluations of a run.
+
+    Attributes:
+      source: The workdir that the run starts from, if any.
+      checkpoint: The newest saved state, if any.
+      evaluations: For each evaluated step, the test loss, the mean model and the bytes sent.
+      kept: The last step whose evaluation the callbacks have seen.
+    """
+
+    def __init__(self, problem, steps, stops_early, source=None):
+        self.problem, self.steps, self.stops_early = problem, steps, stops_early
+        self.source, self.checkpoint, self.is_finished = source, None, False
+        self.evaluations, self.kept = {}, 0
+
+    def best(self, until=np.inf):
+        """Returns the step with the lowest test loss that the callbacks have seen, or None."""
+        steps = [step for step in self.evaluations if step <= min(until, self.kept)]
+        return min(steps, key=lambda step: self.evaluations[step][0], default=None)
+
+    def train(self, setting, matrix, shift, interruption, at, keeps_best):
+        """Trains until the end, or until `interruption` happens at step `at`."""
+        if self.is_finished:
+            return
+        state = self._start(setting, keeps_best)
+        if self.checkpoint and self._is_due(state.step, setting.eval_every):
+            self._evaluate(state)
+            self.is_finished = self._runs_callbacks(state)
+        while state.step < self.steps and not self.is_finished:
+            state.advance(matrix, shift)
+            happens = interruption if state.step == at else None
+            if happens == "kill":
+                return
+            if happens == "sigterm" or self._is_due(state.step, setting.checkpoint_every):
+                self.checkpoint = copy.deepcopy(state)
+            stops = False
+            if self._is_due(state.step, setting.eval_every):
+                self._evaluate(state)
+                if interruption == "error" and state.step >= at:
+                    self.checkpoint = state
+                    return
+                if stops := self._runs_callbacks(state):
+                    self.checkpoint = state
+            if happens == "sigterm":
+                return
+            self.is_finished = stops
+        self.is_finished = True
+
+    def _start(self, setting, keeps_best):
+        saved = self.checkpoint or (self.source and self.source.checkpoint)
+        state = State(self.problem, setting) if saved is None else saved.continued(setting)
+        self.evaluations = {t: x for t, x in self.evaluations.items() if t <= state.step}
+        self.kept = state.step
+        inherits = self.source and not self.checkpoint and keeps_best
+        if inherits and (step := self.source.best(until=state.step)):
+            self.evaluations[step] = self.source.evaluations[step]
+        return state
+
+    def _is_due(self, step, every):
+        return step % every == 0 or step == self.steps
+
+    def _evaluate(self, state):
+        self.evaluations[state.step] = state.test_loss(), state.mean(), state.sent
+
+    def _runs_callbacks(self, state):
+        """Returns whether early stopping ends the run."""
+        self.kept, lowest, waited = state.step, np.inf, 0
+        for _, (loss, *_) in sorted(self.evaluations.items()):
+            lowest, waited = (loss, 0) if loss < lowest - MIN_DELTA else (lowest, waited + 1)
+        return self.stops_early and waited >= PATIENCE
