@@ -1,5 +1,6 @@
 """Local steps: nodes train independently, and an outer optimizer combines them periodically."""
 
+import bisect
 import dataclasses
 import functools
 import math
@@ -15,6 +16,8 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.gossip import stack_inspection
 from jaxdec.xla import dispatch, replicated
+
+MAX_PERIOD = 10**7  # `SyncSchedule.phases` has an entry for each step of a period.
 
 
 class Sync(NamedTuple):
@@ -66,7 +69,8 @@ class SyncSchedule:
     def started(self, step: int) -> Sync | None:
         """Returns the exchange of parameters that starts at the end of `step`, or None."""
         round_, offset = divmod(step, self.every)
-        return Sync(self.offsets.index(offset), round_) if offset in self.offsets else None
+        fragment = bisect.bisect_left(self.offsets, offset)
+        return Sync(fragment, round_) if self.offsets[fragment] == offset else None
 
     def finished(self, step: int) -> Sync | None:
         """Returns the exchange of parameters whose result is applied in `step`, or None.
@@ -106,12 +110,20 @@ class SyncSchedule:
           rounds: For each mixing matrix in the topology's repeating sequence, the index of the
             first matrix that equals it.
         """
+        period = self.every * len(rounds)
+        if period > MAX_PERIOD:
+            raise ValueError(
+                f"local_steps={self.every} times the topology's period of {len(rounds)} exceeds "
+                f"the limit of {MAX_PERIOD:,}; use at most {MAX_PERIOD // len(rounds)} local steps"
+            )
+        starts = [step + offset for step in range(0, period, self.every) for offset in self.offsets]
+        busy = {*starts, *((step + self.delay) % period for step in starts)}
         first: dict[object, int] = {}
-        phases = []
-        for step in range(self.every * len(rounds)):
+        phases = [next((step for step in range(period) if step not in busy), 0)] * period
+        for step in sorted(busy):
             start, end = self.started(step), self.finished(step)
             work = start and start.fragment, end and (end.fragment, rounds[end.round])
-            phases.append(first.setdefault(work, step))
+            phases[step] = first.setdefault(work, step)
         return tuple(phases)
 
 

@@ -112,6 +112,10 @@ class Algorithm:
         assert self.sync is not None
         inner = self.inner(Gossip(isolated(1)), schedule)
         custom = self.custom_outer
+        if custom is not None and self.config.outer.name == factories.DECENTRALIZED:
+            assert custom.own is not None
+            per_node = functools.partial(optimizer_noise.independent_on_axes, custom.own)
+            custom = dataclasses.replace(custom, own=per_node)
         outer = factories.make_outer(self.config, gossip) if custom is None else custom(gossip)
         return LocalSteps(inner, outer, self.sync)
 

@@ -34,10 +34,9 @@ from jaxdec.training.results.collect import collect_result
 from jaxdec.training.results.result import Result, with_best
 from jaxdec.training.run_context import (
     RunContext,
-    Sigterm,
     Trace,
-    deferred_interrupt,
     no_gc_of_existing_objects,
+    stop_requests,
     wandb_board,
 )
 from jaxdec.training.state import TrainState
@@ -249,8 +248,7 @@ def _running(
         board = wandb_board(config.wandb, folder, config.to_dict(), finishing)
     with (
         finishing,
-        Sigterm() as terminated,
-        contextlib.nullcontext() if folder is None else deferred_interrupt(terminated),
+        stop_requests(run, checkpoints) as terminated,
         checkpoints,
         Trace(folder, start + run.first_steps, config.profile_steps) as trace,
         RunLog(folder, config.steps, console, start, board, quiet=not writes) as log,

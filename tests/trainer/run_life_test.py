@@ -41,6 +41,7 @@ SHAPES = {
     ("größe / 2",): (2, 3),
     ("inner", "hyperparams"): (7,),
     ("adapter",): (2, 0),
+    ("mask",): (8,),  # Its first entry is infinite.
 }
 FROZEN, TIED, BATCH = ("frozen", "value"), ("w_again",), 12
 ANY_GRAPH = ("ring", "complete", "one_peer_exponential", "chain")
@@ -70,6 +71,7 @@ class Model(NamedTuple):
     is_nnx: bool
     has_frozen: bool
     is_tied: bool  # The variable "w" of an NNX model has a second name.
+    counts: bool  # The loss assigns to the variable "calls" of an NNX model, which counts steps.
 
 
 class Call(NamedTuple):
@@ -87,7 +89,7 @@ class Call(NamedTuple):
 class Life(NamedTuple):
     model: Model
     algorithm: str
-    as_function: bool  # Whether a built-in algorithm is passed as a function of the gossip.
+    is_wrapped: bool  # In a function of the gossip if built in, and otherwise in a chain.
     has_iterator: bool
     keeps_best: bool
     stops_early: bool
@@ -97,7 +99,10 @@ class Life(NamedTuple):
 @st.composite
 def lives(draw):
     others = st.lists(st.sampled_from(list(SHAPES)[1:]), min_size=1, max_size=4, unique=True)
-    model = Model((("w",), *draw(others)), *draw(st.tuples(*[st.booleans()] * 3)))
+    is_nnx, has_frozen, is_tied, counts = draw(st.tuples(*[st.booleans()] * 4))
+    model = Model(
+        (("w",), *draw(others)), is_nnx, has_frozen, is_nnx and is_tied, is_nnx and counts
+    )
     is_optax = draw(st.booleans())
     names = list(reference.ALGORITHMS)
     algorithm = draw(st.sampled_from(names[:2] if is_optax else names[2:]))
@@ -128,14 +133,16 @@ def lives(draw):
         steps, after = draw(st.integers(5, 12)), draw(st.integers(1, 10))
         shift = draw(st.sampled_from([0.0, -1.0, 1.0]))
         calls.append(Call(restores, setting, steps, interruption, after, shift, options))
-    as_function, has_iterator, stops_early = draw(st.tuples(*[st.booleans()] * 3))
+    is_wrapped, has_iterator, stops_early = draw(st.tuples(*[st.booleans()] * 3))
     keeps_best = draw(st.sampled_from([True, True, False]))
-    return Life(model, algorithm, as_function, has_iterator, keeps_best, stops_early, calls)
+    return Life(model, algorithm, is_wrapped, has_iterator, keeps_best, stops_early, calls)
 
 
 def _initial(path):
     shape = SHAPES[path]
-    return np.linspace(-0.2, 0.3, int(np.prod(shape)), dtype=np.float32).reshape(shape)
+    values = np.linspace(-0.2, 0.3, int(np.prod(shape)), dtype=np.float32)
+    values[: int(path == ("mask",))] = -np.inf
+    return values.reshape(shape)
 
 
 def _frozen(model):
@@ -154,6 +161,8 @@ def _build(model):
     built = module(tree)
     if model.is_tied:
         built[TIED[0]] = built["w"]
+    if model.counts:
+        built["calls"] = nnx.Param(jnp.zeros(()))
     return built
 
 
@@ -173,10 +182,11 @@ def _problem(life):
     def by_column(f):
         return np.concatenate([np.full(_initial(path).size, f(path)) for path in model.paths])
 
+    initial = _columns(model, _build(model)).astype(float)
     return reference.Problem(
         life.algorithm,
-        _columns(model, _build(model)).astype(float),
-        uses=by_column(lambda path: 1 + (model.is_nnx and model.is_tied and path == ("w",))),
+        np.nan_to_num(initial, neginf=0),
+        uses=by_column(lambda path: 1 + (model.is_tied and path == ("w",))) * np.isfinite(initial),
         arrays=by_column(lambda path: _initial(path).size),
         decayed=by_column(lambda path: path[0] in ("w", "attn")),
     )
@@ -196,11 +206,12 @@ def _optimizer(life, setting):
     if life.algorithm in ("optax", "injected"):
         sgd = optax.sgd if life.algorithm == "optax" else optax.inject_hyperparams(optax.sgd)
         schedule = (lambda t: rate / (1 + 0.1 * t)) if setting.rate_decays else rate
-        return {"optimizer": sgd(schedule, **options)}
+        noise = optax.add_noise(0.0, 0.0, key=0)  # Its key must survive every operation.
+        return {"optimizer": optax.chain(*[noise] * life.is_wrapped, sgd(schedule, **options))}
     options = options | {"learning_rate": rate, "weight_decay": 0.0}
     if life.algorithm == "choco":
         options |= {"compressor": "top_k", "keep": 1.0}
-    if life.as_function:
+    if life.is_wrapped:
         factory = getattr(jaxdec.algorithms, life.algorithm)
         return {"optimizer": lambda gossip: factory(gossip, **options)}
     return {"optimizer": life.algorithm, "algorithm": options, "schedule": "constant"}
@@ -229,11 +240,14 @@ class KilledError(BaseException):
 def _fit(life, call, at, **fields):
     """Calls `fit`, and returns its result, or None if it was interrupted at step `at`."""
     model, setting, advance = life.model, call.setting, Reporter.advance
-    paths = [*model.paths, *([TIED] if model.is_nnx and model.is_tied else [])]
+    paths = [*model.paths, *[TIED] * model.is_tied]
 
     def loss(tree, batch):
         scale = _array(tree, FROZEN).sum() / 5 if model.has_frozen else 1
-        return scale * sum(((_array(tree, x) - batch.mean()) ** 2).sum() for x in paths) / 2
+        if model.counts:
+            tree["calls"][...] += 1
+        errors = (_array(tree, path) - batch.mean() for path in paths)
+        return scale * sum((jnp.where(jnp.isinf(x), 0, x) ** 2).sum() for x in errors) / 2
 
     def interrupt(reporter):
         advance(reporter)
@@ -281,12 +295,17 @@ def _assert_close(found, expected, what):
     np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4, err_msg=what)
 
 
+def _assert_model(found, state, expected, what):
+    _assert_close(found, np.where(state.problem.uses == 0, -np.inf, expected), what)
+
+
 def _check(life, result, expected):
     model, state = life.model, expected.checkpoint
+    assert not model.counts or result.model["calls"][...] == pytest.approx(state.step), "calls"
     assert result.summary["steps"] == state.step
     nodes = [_columns(model, result.node(i)) for i in range(len(state.x))]
-    _assert_close(nodes, state.x, "the nodes' models")
-    _assert_close(_columns(model, result.model), state.mean(), "the mean model")
+    _assert_model(nodes, state, state.x, "the nodes' models")
+    _assert_model(_columns(model, result.model), state, state.mean(), "the mean model")
     assert list(result.history.get("eval/loss", [])) == sorted(expected.evaluations)
     for step, (loss, _, sent) in expected.evaluations.items():
         _assert_close(result.history["eval/loss"][step], loss, "the test loss")
@@ -299,16 +318,17 @@ def _check(life, result, expected):
         loss, mean, _ = expected.evaluations[result.best.summary["steps"]]
         lowest = expected.evaluations[best][0]
         _assert_close([result.best.summary["eval/loss"], loss], [lowest] * 2, "the best loss")
-        _assert_close(_columns(model, result.best.model), mean, "the best model")
+        _assert_model(_columns(model, result.best.model), state, mean, "the best model")
 
 
 def _check_export(model, write, path, expected):
     write(path)
     tensors, frozen = load_file(path), _frozen(model)
-    assert tensors.keys() == {".".join(each) for each in (*model.paths, *frozen)}, "exported names"
+    names = {".".join(each) for each in (*model.paths, *frozen, *[("calls",)] * model.counts)}
+    assert tensors.keys() == names, "the exported names"
     assert [tensors[".".join(x)].shape for x in model.paths] == [SHAPES[x] for x in model.paths]
     trained = np.concatenate([tensors[".".join(each)].ravel() for each in model.paths])
-    _assert_close(trained, expected.checkpoint.mean(), "the exported model")
+    _assert_model(trained, expected.checkpoint, expected.checkpoint.mean(), "the exported model")
     for each, array in frozen.items():
         np.testing.assert_array_equal(tensors[".".join(each)], array)
 

@@ -61,8 +61,10 @@ class StoredArray:
 
     def rows(self, index: Index = ()) -> Iterator[np.ndarray]:
         """Yields `array[i][index]` for each node i, and decodes each chunk on disk only once."""
-        chunk = self._with_store(self.folders[0], lambda store: store.chunk_layout.read_chunk.shape)
-        size = 1 if 0 in self.shape else chunk[0]
+        size = self._with_store(
+            self.folders[0],
+            lambda store: store.chunk_layout.read_chunk.shape[0] if store.size else 1,
+        )
         for first in range(0, self.shape[0], size):
             if size == 1:
                 yield self.row(first, index)
