@@ -58,6 +58,7 @@ nav:
       - Comparing methods: compare.md
       - Callbacks and early stopping: callbacks.md
       - Frameworks and optimizers: frameworks.md
+      - From an NNX script: nnx.md
       - Fine-tuning a pretrained model: fine-tuning.md
       - Algorithms: algorithms.md
       - Topologies: topologies.md
