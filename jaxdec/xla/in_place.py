@@ -58,7 +58,9 @@ def reporting(
             kept.update(p for p in after if p[0].idx in donated and axes.get(p) is not None)
         if not kept:
             return result, jax.tree.map(lambda _: None, in_axes)
-        return result, structure.unflatten([after[p] if p in kept else None for p, _ in leaves])
+        return result, jax.tree.unflatten(
+            structure, [after[path] if path in kept else None for path, _ in leaves]
+        )
 
     return reported
 
@@ -72,11 +74,13 @@ def write_back(args: tuple[Any, ...], output: Any) -> Any:
     """Applies the changes in the `output` of a call to its `args`, and returns the result."""
     if not isinstance(output, Updated):
         return output
-    objects, structure = jax.tree.flatten(args, _is_object)
-    for old, new in zip(objects, structure.flatten_up_to(output.changed), strict=True):
+
+    def write(old: Any, new: Any) -> None:
         if jax.tree.leaves(new):
             whole = jax.tree.map(lambda x, y: x if y is None else y, old, new)
             nnx.update(old, whole if isinstance(old, nnx.Variable) else nnx.state(whole))
+
+    jax.tree.map(write, args, output.changed, is_leaf=_is_object)
     return output.result
 
 

@@ -305,7 +305,7 @@ def _inspected(found: Objective, batch: PyTree) -> Objective:
     assert adapter is not None
     parameters = by_name(pure.params).keys() | by_name(pure.frozen).keys()
 
-    def watched(model: Any, *args: Any) -> tuple[jax.Array, Metrics]:
+    def watched(model: Any, *args: Any) -> tuple[jax.Array, dict[str, Any]]:
         old = adapter.assignable(model)
         value, metrics = found.loss(model, *args)
         new = adapter.assignable(model)
