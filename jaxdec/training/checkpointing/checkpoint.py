@@ -1,12 +1,15 @@
 """Saves and restores the training state with Orbax."""
 
 import contextlib
+import errno
 import functools
+import os
 import shutil
 import tempfile
 import threading
 import warnings
 from collections.abc import Callable
+from logging import LogRecord
 from typing import Any
 
 import jax
@@ -60,6 +63,14 @@ def check_locks(folder: storage.Path) -> None:
                 ) from error
 
 
+def _is_worth_logging(record: LogRecord) -> bool:
+    """Rejects Orbax's tracebacks about a full disk, which is raised as a `CheckpointError`."""
+    if "orbax" not in record.pathname:
+        return True
+    text = f"{record.getMessage()} {record.exc_info and record.exc_info[1]}"
+    return not any(os.strerror(code) in text for code in (errno.ENOSPC, errno.EDQUOT))
+
+
 class _Manager(ocp.CheckpointManager):
     """An Orbax checkpoint manager that ends all processes as soon as a background write fails.
 
@@ -67,6 +78,8 @@ class _Manager(ocp.CheckpointManager):
     raised, because the failed one waits at a different barrier than the others. A subclass is
     needed because Orbax has no public hook for failures.
     """
+
+    has_failed = False
 
     @staticmethod
     def check_hook() -> None:
@@ -86,6 +99,7 @@ class _Manager(ocp.CheckpointManager):
         try:
             super()._wait_for_checkpointers()
         except Exception as error:
+            self.has_failed = True
             if jax.process_count() > 1:
                 hosts.abort(
                     f"could not write a checkpoint to {self.directory}: {short_message(error)}"
@@ -117,9 +131,11 @@ class Checkpoints:
         self._summing: threading.Thread | None = None
         self._cancelled = threading.Event()
         self._has_saved = False
+        self._writing = f"writing a checkpoint to {self._folder}"  # For error messages.
         self.describe: Callable[[int], dict[str, Any]] = lambda step: {}
         if not read_only:
             _Manager.check_hook()
+            logging.get_absl_logger().addFilter(_is_worth_logging)
         options = (
             ocp.CheckpointManagerOptions(read_only=True, create=False, save_interval_steps=0)
             if read_only
@@ -173,15 +189,22 @@ class Checkpoints:
             state=ocp.args.StandardSave(state, save_args=jax.tree.map(_save_args, state)),
             log=ocp.args.JsonSave({"window": list(window), "dtypes": names} | self.describe(step)),
         )
-        with as_checkpoint_error(f"writing a checkpoint of step {step} to {self._folder}"):
+        Checkpoints.wait(self)  # A failure of the previous save is reported with that step.
+        self._writing = f"writing a checkpoint of step {step} to {self._folder}"
+        with as_checkpoint_error(self._writing):
             self._manager.save(step, args=items)
             self._has_saved = True
             self._start_checksums(unfinished=step)
 
     def wait(self) -> None:
         """Waits until the latest save has finished."""
-        with as_checkpoint_error(f"writing a checkpoint to {self._folder}"):
+        with as_checkpoint_error(self._writing):
             self._manager.wait_until_finished()
+
+    def check(self) -> None:
+        """Raises `CheckpointError` if the latest save has failed. It does not wait for the disk."""
+        if self._manager.has_failed:
+            Checkpoints.wait(self)
 
     def shapes(self, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
         """Returns each saved array's shape without the leading node axis, keyed by path."""
@@ -283,7 +306,7 @@ class Checkpoints:
 
     def close(self) -> None:
         """Waits for pending saves, and raises a `CheckpointError` if one of them failed."""
-        with as_checkpoint_error(f"writing a checkpoint to {self._folder}"):
+        with as_checkpoint_error(self._writing):
             self._manager.wait_until_finished()
             if self._has_saved and not self._cancelled.is_set():
                 self._join()
@@ -365,6 +388,9 @@ class InMemory:
 
     def wait(self) -> None:
         """Does nothing, because an in-memory checkpoint has no background write to wait for."""
+
+    def check(self) -> None:
+        """Does nothing, because no background write can fail."""
 
     def close(self) -> None:
         """Does nothing, because there are no pending writes."""

@@ -67,6 +67,7 @@ class Reporter:
 
     def advance(self) -> None:
         """Counts a completed step, and works out whether to log, evaluate or save after it."""
+        self._session.checkpoints.check()
         self.step += 1
         self.due = due(self._run.config, self.step)
         self.clock.step()
