@@ -133,6 +133,7 @@ RENAMED: dict[str, str] = {
     "config.UNROLLED": "MAX_UNROLLED_MICROBATCHES",
     "config.gossips_beside": "_compat.config.overlaps_gradient",
     "data.dataset.Chosen": "Subset",
+    "data.fashion_mnist.JaxdecFashionMnist": "data.fashion_mnist_builder.JaxdecFashionMnist",
     "data.images.opened": "decode",
     "data.prepared.whole": "atomic_folder",
     "data.sources.ENDLESS": "data.indexed.ENDLESS",

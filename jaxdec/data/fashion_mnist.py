@@ -1,6 +1,5 @@
 """Fashion-MNIST: 60,000 training and 10,000 test images of clothes in ten classes, 28 × 28 grey.
 
-TFDS's own builder needs TensorFlow, so this module defines another one under a different name.
 Source: Xiao, Rasul & Vollgraf, arXiv 1708.07747.
 """
 
@@ -9,11 +8,8 @@ import hashlib
 import pathlib
 import urllib.request
 import zlib
-from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
-import tensorflow_datasets as tfds
 from rich.progress import track
 
 from jaxdec.data import prepared, records
@@ -35,39 +31,6 @@ SHA256 = {
     "t10k-images-idx3-ubyte": "5b4141f0afbad91edebe8549f8fcffe087ea10ca49f1dbef5c9a5cd8815ce37b",
     "t10k-labels-idx1-ubyte": "0402a96d92fd2663957122ceb108a494c5af83dab82d92729df917d7dec38c34",
 }
-
-
-class JaxdecFashionMnist(tfds.core.GeneratorBasedBuilder):
-    """A TFDS builder that reads the four IDX files from a folder."""
-
-    VERSION = tfds.core.Version("1.0.0")
-
-    def __init__(self, source: pathlib.Path, **kwargs: Any):
-        super().__init__(**kwargs)
-        self._source = source
-
-    def _info(self) -> tfds.core.DatasetInfo:
-        pixels = tfds.features.Tensor(
-            shape=(28, 28, 1), dtype=np.uint8, encoding=tfds.features.Encoding.BYTES
-        )
-        return tfds.core.DatasetInfo(
-            builder=self,
-            description="Fashion-MNIST, from its idx files.",
-            features=tfds.features.FeaturesDict(
-                {"image": pixels, "label": tfds.features.ClassLabel(num_classes=10)}
-            ),
-        )
-
-    def _split_generators(self, dl_manager: Any) -> dict[str, Iterator[tuple[int, Any]]]:
-        del dl_manager
-        return {"train": self._generate_examples("train"), "test": self._generate_examples("t10k")}
-
-    def _generate_examples(self, prefix: str) -> Iterator[tuple[int, Any]]:
-        images = read_idx(self._source / f"{prefix}-images-idx3-ubyte.gz")
-        labels = read_idx(self._source / f"{prefix}-labels-idx1-ubyte.gz")
-        pairs = zip(images[..., np.newaxis], labels.tolist(), strict=True)
-        for index, (image, label) in enumerate(track(pairs, prefix, total=len(labels))):
-            yield index, {"image": image, "label": label}
 
 
 def read_idx(path: pathlib.Path) -> np.ndarray:
@@ -132,6 +95,10 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
         source = downloads
     for name in SHA256:
         read_idx(source / f"{name}.gz")
+    import tensorflow_datasets as tfds
+
+    from jaxdec.data.fashion_mnist_builder import JaxdecFashionMnist
+
     tfds.disable_progress_bar()
     JaxdecFashionMnist(
         source=source, data_dir=data_dir, file_format="array_record"

@@ -1,4 +1,7 @@
-"""Reads TFDS datasets in ArrayRecord format without TensorFlow."""
+"""Reads TFDS datasets in ArrayRecord format without TensorFlow.
+
+TFDS is slow to import, and most runs do not need it, so each function imports it.
+"""
 
 import functools
 import importlib.util
@@ -8,8 +11,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-import tensorflow_datasets as tfds
-from tensorflow_datasets.proto import tf_example_pb2
 
 from jaxdec.data import prepared
 from jaxdec.errors import DataError
@@ -41,6 +42,8 @@ class Records:
     """
 
     def __init__(self, name: str, tfds_name: str, data_dir: pathlib.Path, split: str):
+        import tensorflow_datasets as tfds
+
         folder = newest(tfds_name, data_dir)
         if folder is None:
             raise prepared.missing(name, data_dir)
@@ -67,26 +70,29 @@ class Records:
 
     def take(self, indices: Sequence[int] | np.ndarray) -> list[dict[str, Any]]:
         """Returns the records at `indices`."""
+        from tensorflow_datasets.proto import tf_example_pb2
+
         try:
-            return [
-                _parsed(record) for record in self._source.__getitems__(list(map(int, indices)))
-            ]
+            records = self._source.__getitems__(list(map(int, indices)))
+            return [_parsed(record, tf_example_pb2.Example) for record in records]
         except Exception as error:  # RuntimeError of array_record, DecodeError of protobuf, ...
             raise self._damaged(error) from error
 
 
-def _parsed(record: bytes) -> dict[str, Any]:
+def _parsed(record: bytes, example_type: Any) -> dict[str, Any]:
     """Parses a serialized tf.Example in which each feature has a single value."""
     if not record:  # array_record returns this for a file that is truncated at its first block
         raise ValueError("a record is empty")
-    features = tf_example_pb2.Example.FromString(record).features.feature
+    features = example_type.FromString(record).features.feature
     return {
         key: getattr(feature, feature.WhichOneof("kind")).value[0]
         for key, feature in features.items()
     }
 
 
-def _builder(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> tfds.core.DatasetBuilder:
+def _builder(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> Any:
+    import tensorflow_datasets as tfds
+
     try:
         return tfds.builder_from_directory(folder)
     except Exception as error:  # ParseError, DatasetInfoFileError, ...
@@ -123,6 +129,8 @@ def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | N
             f"{tfds_name} is prepared by TFDS, which needs TensorFlow; run: "
             "pip install 'jaxdec[tf]'"
         )
+    import tensorflow_datasets as tfds
+
     builder = tfds.builder(tfds_name, data_dir=data_dir.expanduser(), file_format="array_record")
     download = tfds.download.DownloadConfig(manual_dir=manual_dir and manual_dir.expanduser())
     try:

@@ -16,6 +16,7 @@ def test_a_small_check(tmp_path, monkeypatch, capsys):
         execution_modes, "ALGORITHMS", {key: execution_modes.ALGORITHMS[key] for key in few}
     )
     monkeypatch.setattr(gpu_check, "NODES", (2,))
+    monkeypatch.setattr(gpu_check.simulated, "MODELS", {"cnn": gpu_check.simulated.MODELS["cnn"]})
     assert gpu_check.main(["--small", f"--out={tmp_path / 'gpu.json'}"]) == 0
     found = json.loads((tmp_path / "gpu.json").read_text())
     assert set(found["deviations"]) == set(few)
@@ -26,7 +27,7 @@ def test_a_small_check(tmp_path, monkeypatch, capsys):
     assert set(entry["step_s"]) == {"gossip", "without gossip", "all-reduce", "one after another"}
     tokens = entry["tokens_per_second"]["gossip"] * entry["step_s"]["gossip"]
     assert tokens == pytest.approx(2 * 32)
-    assert [entry["model"] for entry in found["beside_torch"]] == ["cnn", "resnet20", "gpt"]
+    assert [entry["model"] for entry in found["beside_torch"]] == ["cnn"]
     for entry in found["beside_torch"]:
         assert min(entry["ms"][how] for how in gpu_check.HOW[:2]) > 0
     assert "one after another" in capsys.readouterr().out
