@@ -1,0 +1,326 @@
+"""Assignments in the loss, optimizer noise and infinite entries act as in a user's own loop."""
+
+import functools
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import jaxdec
+from jaxdec.algorithms import decentralize, dsgd
+from jaxdec.algorithms.data_parallel import data_parallel
+from jaxdec.errors import ConfigError
+from jaxdec.training.tasks.objective import objective
+from tests import runs
+from tests.engines.host_test import start
+
+__all__ = ["start"]  # A fixture.
+
+X = np.random.default_rng(0).normal(size=(4, 2)).astype(np.float32)
+DECAYED = optax.chain(optax.add_decayed_weights(0.1), optax.sgd(0.1))
+close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)
+
+
+@pytest.fixture(autouse=True)
+def _broadcast_as_users_do():
+    with jax.numpy_rank_promotion("allow"):
+        yield
+
+
+def fit(model, loss, optimizer, nodes=2, steps=4, **fields):
+    """Every node sees the same batches, so averaging changes nothing."""
+    train = jaxdec.each_node(lambda _: iter([X] * 100))
+    fields = {"train": train, "batch_size": len(X) * nodes, "verbose": False} | fields
+    return jaxdec.fit(model, loss, optimizer=optimizer, nodes=nodes, steps=steps, **fields)
+
+
+class Byol(nnx.Module):
+    def __init__(self):
+        self.student = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
+        self.teacher = nnx.Linear(2, 2, rngs=nnx.Rngs(1))
+        self.ema = nnx.EMA(self.student, decay=0.5)
+
+
+def parts(model):
+    if isinstance(model, dict):
+        return model
+    return {"student": model.student, "teacher": model.teacher, "ema": model.ema}
+
+
+def byol_loss(model, x):
+    student, teacher, ema = (parts(model)[name] for name in ("student", "teacher", "ema"))
+    student.kernel[...] = student.kernel[...].clip(-0.3, 0.3)
+    ema.update(student)
+    target = jax.lax.stop_gradient(teacher(x))
+    followed = jax.tree.map(lambda t, s: 0.9 * t + 0.1 * s, nnx.state(teacher), nnx.state(student))
+    nnx.update(teacher, followed)
+    return ((student(x) - target) ** 2).mean()
+
+
+STUDENT = nnx.PathContains("student")
+
+
+@functools.cache
+def byol_loop(accumulate=1, tx=DECAYED):
+    model = Byol()
+    optimizer = nnx.Optimizer(model, tx, wrt=STUDENT)
+
+    @nnx.jit
+    def step(model, optimizer):
+        gradient = nnx.grad(byol_loss, argnums=nnx.DiffState(0, STUDENT))
+        grads = [gradient(model, X[i::accumulate]) for i in range(accumulate)]
+        optimizer.update(model, jax.tree.map(lambda *g: sum(g) / accumulate, *grads))
+
+    for _ in range(4):
+        step(model, optimizer)
+    return model
+
+
+def assert_same_parts(ours, theirs):
+    jax.tree.map(close, jax.tree.leaves(parts(ours)), jax.tree.leaves(parts(theirs)))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"lift": "mesh", "accumulate": 2, "recalibrate_batches": 2},
+        {"lift": "simulate", "vmapped": False, "trainable": STUDENT},
+        {"local_steps": 2, "outer": "local_sgd"},
+    ],
+    ids=["mesh", "frozen", "local steps"],
+)
+def test_assignments_in_the_loss_match_the_plain_loop(fields):
+    result = fit(Byol(), byol_loss, DECAYED, **fields)
+    assert_same_parts(result.model, byol_loop(fields.get("accumulate", 1)))
+
+
+def test_assigned_parameters_of_a_container_are_saved_and_loaded(tmp_path):
+    fit(parts(Byol()), byol_loss, DECAYED, workdir=tmp_path)
+    assert_same_parts(jaxdec.load(tmp_path, parts(Byol())).model, byol_loop())
+
+
+def test_all_reduce_averages_assignments_to_trained_parameters():
+    def loss(model, x):
+        model.bias[...] += x.mean(0)
+        return model.bias[...].sum()
+
+    train = jaxdec.each_node(lambda node: X + node)
+    model = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
+    result = fit(model, loss, optax.sgd(0.1), algorithm="allreduce", train=train)
+    for node in range(2):
+        close(result.node(node).bias[...], 4 * (X.mean(0) + 0.5 - 0.1))
+
+
+@pytest.mark.parametrize("assigns", [False, True])
+def test_variables_that_nnx_transforms_only_write_back_are_not_assigned(assigns):
+    def layer(x, linear):
+        if assigns:
+            linear.bias[...] *= 2
+        return nnx.jit(nnx.Linear.__call__)(linear, x)
+
+    def loss(model, x):
+        scan = nnx.scan(nnx.remat(layer), in_axes=(nnx.Carry, 1), out_axes=nnx.Carry)
+        return scan(x, model).sum()
+
+    model = jax.tree.map(lambda x: jnp.stack([x, x], 1), nnx.Linear(2, 2, rngs=nnx.Rngs(0)))
+    found = objective(model, loss, X)
+    assert (found.assigned, found.assigned_state) == ({"bias.value"} if assigns else set(), set())
+
+
+class Langevin(NamedTuple):
+    key: Any
+    count: Any
+
+
+def langevin(key):
+    """Draws from a key that never changes."""
+
+    def update(grads, state, params=None):
+        noise = optax.tree.random_like(jax.random.fold_in(state.key, state.count), grads)
+        return noise, Langevin(state.key, state.count + 1)
+
+    return optax.GradientTransformation(lambda _: Langevin(key, jnp.int32(0)), update)
+
+
+NOISY = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(1.0))
+ZEROS = {"w": np.zeros(2000, np.float32)}
+ALONE = {"topology": jaxdec.topology.isolated(3), "allow_unstable": True}
+
+
+def noise(optimizer, nodes=3, **fields):
+    """Returns each node's model, which is the sum of its noise if the nodes do not average."""
+    result = fit(ZEROS, lambda model, x: 0 * model["w"].sum(), optimizer, nodes, **fields)
+    return np.stack([result.node(i)["w"] for i in range(nodes)])
+
+
+def noise_loop(tx):
+    params, state = ZEROS, tx.init(ZEROS)
+    for _ in range(4):
+        updates, state = tx.update(ZEROS, state, params)
+        params = optax.apply_updates(params, updates)
+    return params["w"]
+
+
+def assert_independent(rows, variance):
+    np.testing.assert_allclose(np.cov(rows) / variance, np.eye(len(rows)), atol=0.12)
+
+
+@pytest.mark.parametrize(
+    ("tx", "wrap", "fields"),
+    [
+        (NOISY, False, {"lift": "mesh"} | ALONE),
+        (NOISY, True, {"lift": "simulate", "vmapped": False} | ALONE),
+        (langevin(jax.random.PRNGKey(0)), False, {"local_steps": 2, "outer": "local_sgd"} | ALONE),
+    ],
+    ids=["typed", "factory", "raw with local steps"],
+)
+def test_nodes_draw_independent_noise_and_node_0_that_of_the_plain_loop(tx, wrap, fields):
+    rows = noise(functools.partial(decentralize, tx) if wrap else tx, **fields)
+    assert_independent(rows, variance=4)
+    close(rows[0], noise_loop(tx))
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "fields"),
+    [(NOISY, {"algorithm": "allreduce"}), (functools.partial(data_parallel, NOISY), {})],
+    ids=["named", "factory"],
+)
+def test_replicas_stay_identical_with_all_reduce(optimizer, fields):
+    first, *others = noise(optimizer, **fields)
+    close(first, noise_loop(NOISY))
+    np.testing.assert_array_equal(others, [first] * 2)
+
+
+def test_nodes_draw_independent_noise_in_the_outer_optimizer():
+    rows = noise(optax.sgd(1.0), local_steps=1, outer=NOISY, **ALONE)
+    assert_independent(rows, variance=4)
+    close(rows[0], noise_loop(NOISY))
+
+
+def test_the_key_of_a_users_decentralized_algorithm_stays_shared():
+    tx = langevin(jax.random.key(0))
+    rows = noise(lambda gossip: optax.chain(tx, dsgd(gossip, 1.0)), **ALONE)
+    close(rows, [-noise_loop(tx)] * 3)
+
+
+def test_noise_is_independent_after_a_restore_onto_more_nodes(tmp_path):
+    [before] = noise(NOISY, nodes=1, steps=2, workdir=tmp_path)
+    rows = noise(NOISY, restore=str(tmp_path), **ALONE)
+    assert_independent(rows - before, variance=2)
+    close(rows[0], noise_loop(NOISY))
+
+
+def test_asynchronous_workers_draw_independent_noise():
+    check_asynchronous_noise()
+
+
+def check_asynchronous_noise(**fields):
+    """Each update adds N(1, 1) to the sum of the models. Shared noise would raise the variance."""
+    result = fit(ZEROS, lambda model, x: -model["w"].sum(), NOISY, 2, 20, engine="async", **fields)
+    total = 2 * np.asarray(result.model["w"])
+    assert total.var() == pytest.approx(total.mean(), rel=0.12)
+
+
+PRIVATE = optax.chain(
+    optax.contrib.differentially_private_aggregate(1.0, 0.0, key=0), optax.sgd(1.0)
+)
+
+
+@pytest.mark.parametrize("shape", [(), (2, 2)])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"optimizer": PRIVATE, "algorithm": "allreduce"},
+        {"optimizer": optax.MultiSteps(PRIVATE, 2), "local_steps": 2},
+        {"optimizer": functools.partial(decentralize, PRIVATE)},
+        {"optimizer": DECAYED, "local_steps": 2, "outer": PRIVATE},
+    ],
+)
+def test_transforms_of_per_example_gradients_are_refused(fields, shape):
+    with pytest.raises(ConfigError, match="one gradient per example"):
+        fit({"w": jnp.ones(shape)}, lambda model, x: model["w"].sum(), **fields)
+
+
+def test_a_wrapper_may_pass_the_batch_as_one_example():
+    def update(grads, state, params=None):
+        return PRIVATE.update(jax.tree.map(lambda g: g[None], grads), state)
+
+    tx = optax.GradientTransformation(PRIVATE.init, update)
+    result = fit({"w": jnp.zeros(2)}, lambda model, x: model["w"] @ jnp.array([3.0, 4.0]), tx)
+    close(result.model["w"], [-4 * 0.6, -4 * 0.8])
+
+
+def masked():
+    return {"logits": jnp.array([0, 1, -jnp.inf, 0]), "bound": jnp.full(2, jnp.inf)}
+
+
+def masked_loss(model, x):
+    return -jax.nn.log_softmax(model["logits"].clip(max=model["bound"][0]))[0]
+
+
+def masked_loop(steps=4):
+    model = masked()
+    for _ in range(steps):
+        model = jax.tree.map(lambda x, g: x - 0.1 * g, model, jax.grad(masked_loss)(model, X))
+    return model
+
+
+@pytest.mark.parametrize(
+    ("make", "fields", "atol"),
+    [
+        (masked(), {"wire_dtype": "int8", "topology": "ring", "nodes": 4, "accumulate": 2}, 0.02),
+        (masked(), {"local_steps": 2, "outer": "local_sgd", "delay": 1, "fragments": 2}, 1e-6),
+        (masked, {"mesh": {"model": 2}}, 1e-6),
+    ],
+    ids=["int8", "local steps", "sharded builder"],
+)
+def test_infinite_entries_stay_constant(make, fields, atol):
+    result = fit(make, masked_loss, optax.sgd(0.1), test=X, **fields)
+    jax.tree.map(functools.partial(close, atol=atol), result.model, masked_loop())
+    assert 0 <= result.summary["consensus_distance"] < 0.5
+
+
+def test_asynchronous_workers_exchange_models_with_infinite_entries():
+    result = fit(
+        masked(), masked_loss, optax.sgd(0.02), steps=90, engine="async", wire_dtype="int8"
+    )
+    assert result.summary["exchanges"] > 0
+    jax.tree.map(functools.partial(close, atol=0.2), result.model, masked_loop(steps=18))
+
+
+def check_over_mpi(folder):
+    """Runs in each of two MPI processes."""
+    named = {"algorithm": {"learning_rate": 0.1, "momentum": 0.0}, "schedule": {"name": "constant"}}
+    result = fit(Byol(), byol_loss, "awc_dmsgd", engine="host", **named)
+    assert_same_parts(result.model, byol_loop(tx=optax.sgd(0.1)))
+    assert_independent(noise(NOISY, nodes=2, steps=1, engine="host"), variance=1)
+    delayed = {"local_steps": 2, "delay": 1, "outer": NOISY, "engine": "host"}
+    assert noise(optax.sgd(1.0), nodes=2, **delayed)[0].var() == pytest.approx(1 / 2, rel=0.12)
+    check_asynchronous_noise(workdir=folder)
+    # Asynchronous processes may apply more gradients than the steps call for.
+    for engine, name, atol in (("host", "awc_dmsgd", 1e-6), ("async", "dmsgd", 1)):
+        result = fit(masked(), masked_loss, name, test=X, engine=engine, **named)
+        jax.tree.map(functools.partial(close, atol=atol), result.model, masked_loop())
+        assert 0 <= result.summary["consensus_distance"] < 0.5
+
+
+@pytest.mark.slow
+def test_over_mpi(tmp_path, start):
+    job = start(2, "tests.programs.plain_loop", str(tmp_path / "run"))
+    out, err = job.communicate(timeout=runs.HANGS)
+    assert job.returncode == 0, out + err
+
+
+def test_an_asynchronous_worker_assigns_as_the_plain_loop_does():
+    """Assignments accumulate, so the models' sum counts the gradients of both workers."""
+
+    def loss(model, x):
+        model.bias[...] += 1
+        return model.bias[...].sum()
+
+    result = fit(nnx.Linear(2, 2, rngs=nnx.Rngs(0)), loss, optax.sgd(0.1), engine="async")
+    close(result.model.bias[...], 4 * (1 - 0.1))
