@@ -1,0 +1,106 @@
+"""Measures the CPU time that `fit` needs for its first step, beside that of a plain JAX step.
+
+Run: python -m experiments.startup.run   (about three minutes on two cores)
+"""
+
+import json
+import pathlib
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from experiments import study
+from jaxdec.trainer import fit
+from jaxdec.training.checkpointing import fingerprint
+
+FOLDER = pathlib.Path(__file__).parent
+ARRAYS = (250, 500, 1000)
+BATCH = np.ones((16, 8), np.float32)
+OPTIMIZER = optax.adamw(1e-3)
+
+
+def model(arrays: int) -> list[dict[str, np.ndarray]]:
+    return [{"w": np.eye(8, dtype="f") / arrays, "b": np.zeros(8, "f")} for _ in range(arrays // 2)]
+
+
+def loss(layers: Any, x: Any) -> jax.Array:
+    for layer in layers:
+        x = x + jnp.tanh(x @ layer["w"] + layer["b"])
+    return (x**2).mean()
+
+
+def plain(arrays: int) -> dict[str, float]:
+    """Times the first step of a single-device loop, which traces and compiles it."""
+
+    @jax.jit
+    def step(params: Any, state: Any, x: Any) -> Any:
+        value, grads = jax.value_and_grad(loss)(params, x)
+        updates, state = OPTIMIZER.update(grads, state, params)
+        return optax.apply_updates(params, updates), state, value
+
+    params, start = model(arrays), time.process_time()
+    jax.block_until_ready(step(params, OPTIMIZER.init(params), BATCH[:8]))
+    return {"plain": time.process_time() - start}
+
+
+def with_fit(arrays: int) -> dict[str, float]:
+    """Times `fit` on two nodes until it asks for its second batch, and the probes within that."""
+    seconds, check = {}, fingerprint.check_or_record
+
+    def timed_check(*args: Any, **kwargs: Any) -> None:
+        before = time.process_time()
+        check(*args, **kwargs)
+        seconds["probes"] = time.process_time() - before
+
+    def batches() -> Iterator[np.ndarray]:
+        yield BATCH
+        seconds["fit"] = time.process_time() - start
+        print(json.dumps(seconds), flush=True)
+        sys.exit()
+
+    with (
+        tempfile.TemporaryDirectory() as workdir,
+        mock.patch.object(fingerprint, "check_or_record", timed_check),
+    ):
+        params, start = model(arrays), time.process_time()
+        fields: Any = dict(nodes=2, batch_size=len(BATCH), workdir=workdir, verbose=False)
+        fit(params, loss, train=batches(), optimizer=OPTIMIZER, **fields)
+    raise AssertionError("the run ended before its second batch")
+
+
+def measured(kind: str, arrays: int) -> dict[str, float]:
+    """Measures in a new process, in which nothing is cached."""
+    command = [sys.executable, "-m", "experiments.startup.run", kind, str(arrays)]
+    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+
+
+def tables() -> dict[str, str]:
+    rows = [
+        [f"{line['arrays']:,}", f"{line['plain']:.1f}"]
+        + [f"{line[name]:.1f} ({line[name] / line['plain']:.1f}×)" for name in ("fit", "probes")]
+        for line in study.read_lines(FOLDER)
+    ]
+    header = ["arrays", "plain JAX step", "`fit` with a workdir", "of which probes"]
+    return {"seconds": study.markdown(header, rows)}
+
+
+def main() -> None:
+    lines = [{"arrays": n} | measured("plain", n) | measured("fit", n) for n in ARRAYS]
+    study.write_lines(FOLDER, lines)
+    study.report(FOLDER, tables())
+
+
+if __name__ == "__main__":
+    if len(sys.argv) == 1:
+        main()
+    else:
+        print(json.dumps({"plain": plain, "fit": with_fit}[sys.argv[1]](int(sys.argv[2]))))
