@@ -18,6 +18,7 @@ from jaxdec.distributed import hosts, signals
 from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import write_whole
 from jaxdec.training.mpi.recovery import Snapshots
 from jaxdec.training.reporting.callback_runner import CallbackRunner
@@ -250,13 +251,18 @@ class Trace:
     def step(self, taken: int) -> None:
         """Starts or stops the profiler as needed, after `taken` steps have been dispatched."""
         if taken == self._first < self._last and self._folder is not None:
-            mirror = self._tracing.enter_context(storage.Mirror(self._folder / "profile"))
+            with as_checkpoint_error(f"writing {self._folder / 'profile'}"):
+                mirror = self._tracing.enter_context(storage.Mirror(self._folder / "profile"))
             self._tracing.enter_context(jax.profiler.trace(mirror.folder))
         elif taken == self._last:
-            self._tracing.close()
+            self.__exit__()
 
     def __exit__(self, *raised: object) -> None:
-        self._tracing.close()
+        with as_checkpoint_error(f"writing the profile in {self._folder}"):
+            try:
+                self._tracing.close()
+            except jax.errors.JaxRuntimeError as error:  # The profiler's error for a full disk.
+                raise OSError(error) from error
 
 
 def wandb_board(
