@@ -2,6 +2,8 @@
 
 import functools
 import itertools
+import json
+import re
 import shutil
 
 import jax
@@ -14,6 +16,8 @@ from flax import nnx
 import jaxdec
 from jaxdec.data import digests
 from jaxdec.errors import ConfigError, TrainingDivergedError
+from jaxdec.training.checkpointing import fingerprint
+from tests import ROOT
 from tests.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("undrawn")]
@@ -159,8 +163,45 @@ def test_restore_brings_the_frozen_parameters(tmp_path):
     np.testing.assert_allclose(jaxdec.load(folder, model=make(2)).model(X), expected, atol=1e-5)
 
 
+def decaying(count, rate=0.01):
+    return adamw(rate, mask=[i < count for i in range(34)])
+
+
+def layers(folder, optimizer):
+    """Checks or records the fingerprint of a model with many arrays, without training it."""
+
+    def check(run, *_):
+        fingerprint.check_or_record(run, folder, None, finished=False)
+        raise StopIteration
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(StopIteration):  # noqa: PT012
+        patch.setattr(jaxdec.trainer, "train_run", check)
+        patch.setattr(fingerprint, "is_saved", lambda _: (folder / fingerprint.FILE).exists())
+        fit(
+            folder, model=[jnp.zeros(4)] * 34, loss=lambda ws, b: squared({"w": sum(ws)}, b),
+            optimizer=optimizer,
+        )  # fmt: skip
+
+
+def test_a_sample_of_many_arrays_is_compiled_and_each_is_checked(tmp_path):
+    layers(tmp_path, decaying(33))
+    probe = json.loads((tmp_path / fingerprint.FILE).read_text())["probes"]["optimizer"]
+    assert len(probe["values"]["its updates"]) == 128 + 2  # The arrays are all of one kind.
+    layers(tmp_path, decaying(33))
+    for changed in (decaying(32), decaying(33, rate=0.0101)):
+        with pytest.raises(ConfigError, match="changed: optimizer"):
+            layers(tmp_path, changed)
+
+
+def test_a_fingerprint_of_version_0_2_still_matches(tmp_path):
+    shutil.copy(ROOT / "tests" / "workdirs" / "fingerprint_0_2.json", tmp_path / fingerprint.FILE)
+    layers(tmp_path, optax.sgd(0.01))
+    with pytest.raises(ConfigError, match="changed: optimizer"):
+        layers(tmp_path, optax.sgd(0.011))
+
+
 ON_HOSTS = """
-import sys, jaxdec, numpy as np
+import os, sys, jaxdec, numpy as np
 from jaxdec.training import plots
 
 plots.save_run = lambda *_: None
@@ -174,6 +215,27 @@ for scale in (1.0, 1.0, 2.0):
         print("accepted")
     except jaxdec.errors.ConfigError as error:
         print(error)
+
+# A folder stands for a host's own disk, and its name for that host's private data.
+def on_disks(disks, power=1, **fields):
+    disk = disks[int(os.environ["OMPI_COMM_WORLD_RANK"])]
+    try:
+        jaxdec.fit(
+            {"w": np.ones(1, "f")}, lambda p, x: (p["w"] * x**power).mean(), nodes=2, steps=2,
+            train=jaxdec.each_node(lambda _: np.full(8, ord(disk), "f")),
+            workdir=sys.argv[1] + disk, **fields,
+        )
+        print(f"{disks} {power}: same")
+    except jaxdec.errors.ConfigError as error:
+        print(f"{disks} {power}: {error}")
+
+if sys.argv[2] == "host":
+    on_disks("ab", elastic=True)
+    on_disks("ba", power=2, elastic=True)
+    on_disks("ba", elastic=True)
+    on_disks("cb", seed=1, elastic=True)
+    assert not os.path.exists(sys.argv[1] + "c/config.json")
+    on_disks("cb", power=2, elastic=True)
 """
 
 
@@ -184,3 +246,9 @@ def test_all_processes_learn_that_the_data_of_one_changed(engine, tmp_path):
         output = cluster.mpirun("python", tmp_path / "script.py", tmp_path / "run", engine).finish()
     assert output.count("accepted") == 4, output
     assert output.count("changed: train(1) (its values)") == 2, output
+    if engine == "host":
+        for outcome in (
+            *("ab 1: same", "ba 1: same", "ba 2: .*changed: loss"),
+            *("cb 1: .*another run, with seed", "cb 2: .*another experiment"),
+        ):
+            assert len(re.findall(outcome, output)) == 2, output
