@@ -11,7 +11,7 @@ import pytest
 
 from jaxdec import data
 from jaxdec import topology as topologies
-from jaxdec.data import fashion_mnist, stdlib, trans_de_en, translation
+from jaxdec.data import fashion_mnist_files, stdlib, trans_de_en, translation
 from jaxdec.errors import ConfigError
 from jaxdec.tools import data as command
 from jaxdec.tools.runtime import plan, profile
@@ -260,7 +260,7 @@ def test_a_corpus_is_prepared_file_by_file(tmp_path):
 
 def test_an_idx_file_may_be_unpacked(tmp_path, monkeypatch):
     name, content = "t10k-labels-idx1-ubyte", bytes([0, 0, 8, 1, 0, 0, 0, 3, 7, 8, 9])
-    monkeypatch.setitem(fashion_mnist.SHA256, name, hashlib.sha256(content).hexdigest())
+    monkeypatch.setitem(fashion_mnist_files.SHA256, name, hashlib.sha256(content).hexdigest())
     for written in (name, f"{name}.gz"):
         (tmp_path / written).write_bytes(content)
-        assert fashion_mnist.read_idx(tmp_path / f"{name}.gz").tolist() == [7, 8, 9]
+        assert fashion_mnist_files.read_idx(tmp_path / f"{name}.gz").tolist() == [7, 8, 9]

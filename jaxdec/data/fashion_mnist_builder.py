@@ -8,7 +8,7 @@ import numpy as np
 import tensorflow_datasets as tfds
 from rich.progress import track
 
-from jaxdec.data.fashion_mnist import read_idx
+from jaxdec.data.fashion_mnist_files import read_idx
 
 
 class JaxdecFashionMnist(tfds.core.GeneratorBasedBuilder):

@@ -18,7 +18,15 @@ import tensorflow_datasets as tfds
 from PIL import Image
 
 from jaxdec import data
-from jaxdec.data import fashion_mnist, imagenet, placeholders, stdlib, token_files, tokens
+from jaxdec.data import (
+    fashion_mnist,
+    fashion_mnist_files,
+    imagenet,
+    placeholders,
+    stdlib,
+    token_files,
+    tokens,
+)
 from jaxdec.tools import data as command
 
 PREPARED = sorted(set(data.NAMES) - {"digits", "tokens"})
@@ -40,7 +48,7 @@ def _write_idx(folder, rng, monkeypatch):
             name = f"{prefix}-{kind}-ubyte"
             (folder / f"{name}.gz").write_bytes(gzip.compress(content))
             digests[name] = hashlib.sha256(content).hexdigest()
-    monkeypatch.setattr(fashion_mnist, "SHA256", digests)
+    monkeypatch.setattr(fashion_mnist_files, "SHA256", digests)
     return arrays
 
 
@@ -143,10 +151,10 @@ def test_fashion_mnist_is_what_its_files_hold(idx, tmp_path):
 def test_fashion_mnist_downloads_where_nothing_else_is(idx, tmp_path, monkeypatch):
     folder, _ = idx
     monkeypatch.setattr(fashion_mnist, "DEBIAN", tmp_path / "none")
-    monkeypatch.setattr(fashion_mnist, "URL", (tmp_path / "nowhere").as_uri())
+    monkeypatch.setattr(fashion_mnist_files, "URL", (tmp_path / "nowhere").as_uri())
     with pytest.raises(data.DataError, match=r"did not download.*--source=FOLDER"):
         fashion_mnist.prepare(tmp_path / "data", None)
-    monkeypatch.setattr(fashion_mnist, "URL", folder.as_uri())
+    monkeypatch.setattr(fashion_mnist_files, "URL", folder.as_uri())
     good = (folder / "t10k-images-idx3-ubyte.gz").read_bytes()
     (folder / "t10k-images-idx3-ubyte.gz").write_bytes(good[:-9])
     with pytest.raises(data.DataError, match="truncated or corrupt"):
