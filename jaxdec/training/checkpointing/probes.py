@@ -21,6 +21,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from jaxdec import topology
 from jaxdec._typing import PyTree
@@ -73,7 +74,7 @@ def program_digests(run: Run) -> dict[str, Any]:
         return {"digest": hashlib.sha256(program.encode()).hexdigest()}
 
     def first_update(algorithm: Algorithm, params: PyTree) -> Any:
-        tx = algorithm(Gossip(topology.ring(_NODES)))
+        tx = _on_small_graph(algorithm)
 
         def update() -> Any:
             extra = {"phase": 0, "key": jax.random.key(0), **algorithm.example_args(params)}
@@ -159,9 +160,11 @@ def probe_loss(
     return _probe(values | {"its gradient": np.asarray(masses, float).sum(0)}, traced)
 
 
-def _loss_and_gradient(objective: Objective, params: PyTree, *inputs: PyTree) -> Any:
+def _loss_and_gradient(
+    objective: Objective, params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree
+) -> Any:
     def loss(params: PyTree) -> Any:
-        return objective(params, *inputs, jax.random.key(0), train=True)[:2]
+        return objective(params, statistics, frozen, batch, jax.random.key(0), train=True)[:2]
 
     return jax.value_and_grad(loss, has_aux=True)(params)
 
@@ -196,10 +199,8 @@ def _probe_sample(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
     the update of all arrays would take longer than compiling the training step.
     """
     if algorithm.layout is not None:
-        algorithm, params = (
-            dataclasses.replace(algorithm, layout=None),
-            algorithm.layout.show(params),
-        )
+        params = algorithm.layout.show(params)
+        algorithm = dataclasses.replace(algorithm, layout=None)
     kinds = {
         (re.sub(r"\d+", "", jax.tree_util.keystr(path)), x.shape): path
         for path, x in jax.tree.leaves_with_path(params)
@@ -225,7 +226,7 @@ def _probe_sample(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
 
 
 def _probe_updates(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
-    tx = algorithm(Gossip(topology.ring(_NODES)))
+    tx = _on_small_graph(algorithm)
 
     def update(state: Any, params: PyTree, i: Any, count: Any, scale: Any) -> Any:
         node = jax.lax.axis_index("node")
@@ -254,6 +255,18 @@ def _probe_updates(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
             masses.append(np.asarray(found, float).sum(0))
     by_step, by_parameter = np.sum(masses, (1, 2)), np.sum(masses[:-4], 0)
     return _probe({"its updates": np.append(by_step, by_parameter)}, traced)
+
+
+def _on_small_graph(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
+    """Builds an optimizer on a ring, or else on another graph of `_NODES` nodes that it accepts.
+
+    The run's own graph is not used, because it changes when an elastic run is resized.
+    """
+    ring = topology.ring(_NODES)
+    for graph in (ring, topology.complete(_NODES), topology.chain(_NODES)):
+        with contextlib.suppress(ValueError):
+            return algorithm(Gossip(graph))
+    return algorithm(Gossip(topology.with_mean(ring, 2)))
 
 
 def _with_count(state: PyTree, count: jax.Array | int) -> PyTree:
@@ -358,6 +371,7 @@ def differing(old: Probe, new: Probe, moved: bool) -> list[str]:
         atol = 1e-6 * np.abs(np.nan_to_num(values)).max() if moved else 0
         atol += 1e-6 if name.startswith("metric") else 0
         tolerances = _LOW_PRECISION if is_noisy else rtol, atol
-        if not np.allclose(new["values"][name], values, *tolerances, equal_nan=True):
+        found = new["values"][name]
+        if len(found) != len(values) or not np.allclose(found, values, *tolerances, equal_nan=True):
             names.append(name)
     return names

@@ -33,7 +33,7 @@ def scalars(record: Mapping[str, Any]) -> bytes:
     """Returns the events for a log record. A per-node list gives one scalar for each node."""
     from tensorboardX.summary import scalar
 
-    values = {}
+    values: dict[str, float] = {}
     for name, value in record.items():
         if isinstance(value, list):
             values |= {f"{name}/{node}": x for node, x in enumerate(value) if x is not None}

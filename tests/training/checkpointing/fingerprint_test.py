@@ -167,8 +167,8 @@ def decaying(count, rate=0.01):
     return adamw(rate, mask=[i < count for i in range(34)])
 
 
-def layers(folder, optimizer):
-    """Checks or records the fingerprint of a model with many arrays, without training it."""
+def layers(folder, optimizer, count=34, **fields):
+    """Checks or records the fingerprint of a model with `count` arrays, without training it."""
 
     def check(run, *_):
         fingerprint.check_or_record(run, folder, None, finished=False)
@@ -178,8 +178,8 @@ def layers(folder, optimizer):
         patch.setattr(jaxdec.trainer, "train_run", check)
         patch.setattr(fingerprint, "is_saved", lambda _: (folder / fingerprint.FILE).exists())
         fit(
-            folder, model=[jnp.zeros(4)] * 34, loss=lambda ws, b: squared({"w": sum(ws)}, b),
-            optimizer=optimizer,
+            folder, model=[jnp.zeros(4)] * count, loss=lambda ws, b: squared({"w": sum(ws)}, b),
+            optimizer=optimizer, **fields,
         )  # fmt: skip
 
 
@@ -191,6 +191,19 @@ def test_a_sample_of_many_arrays_is_compiled_and_each_is_checked(tmp_path):
     for changed in (decaying(32), decaying(33, rate=0.0101)):
         with pytest.raises(ConfigError, match="changed: optimizer"):
             layers(tmp_path, changed)
+
+
+@pytest.mark.parametrize(
+    ("name", "graph"), [("relay_sgd", "chain"), ("slowmo", {"name": "complete", "mean_every": 2})]
+)
+def test_an_optimizer_that_refuses_a_ring_is_checked(name, graph, tmp_path):
+    def check(rate):
+        make = functools.partial(getattr(jaxdec.algorithms, name), learning_rate=rate)
+        layers(tmp_path, make, count=1, topology=graph)
+
+    check(0.1)
+    with pytest.raises(ConfigError, match="changed: optimizer"):
+        check(0.2)
 
 
 def test_a_fingerprint_of_version_0_2_still_matches(tmp_path):
