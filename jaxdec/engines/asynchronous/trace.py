@@ -21,6 +21,7 @@ from jaxdec import storage
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.node import Model
 from jaxdec.models.adapters.base import is_key
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.configuration import serialization
 
 
@@ -91,13 +92,15 @@ class Trace:
             "machine": self.machine and dataclasses.astuple(self.machine),
         }
         columns: Any = {
-            f"{name}_{worker}": np.asarray(column)
+            f"{name}_{worker}": np.array(column)  # A view would keep the log from growing.
             for worker, events in enumerate(self.events)
             for name, column in zip(_COLUMNS, events.columns, strict=True)
         }
         file = io.BytesIO()
         np.savez_compressed(file, head=np.array(json.dumps(head)), **columns)
-        storage.write_atomically(folder / f"trace_{self.start:08d}.npz", file.getvalue())
+        path = folder / f"trace_{self.start:08d}.npz"
+        with as_checkpoint_error(f"writing {path}"):
+            storage.write_atomically(path, file.getvalue())
 
 
 _COLUMNS = ("kinds", "numbers", "steps", "times")
