@@ -35,11 +35,6 @@ def test_buckets_go_in_chunks(tmp_path, start_in_chunks):
 
 
 @pytest.mark.slow
-def test_compressed_models_are_evaluated_and_saved_in_chunks(tmp_path, start_in_chunks):
-    host_test.test_host_matches_spmd("accumulated Adam", tmp_path, start_in_chunks)
-
-
-@pytest.mark.slow
 def test_asynchronous_workers_save_in_chunks(tmp_path, start_in_chunks):
     flags = ("--config.engine=async", "--config.model.hidden=(520,520)", "--config.steps=20")
     flags += ("--config.topology.name=complete_bipartite", "--config.topology.symmetric=None")

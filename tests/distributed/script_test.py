@@ -18,8 +18,9 @@ pytestmark = pytest.mark.slow
 
 TRAIN = """
 import json, sys, jaxdec
-from tests.programs import placements
+from tests.programs import placements, undrawn
 
+undrawn.skip_plots()
 fields = json.loads(sys.argv[1])
 jaxdec.initialize(engine=fields.pop("engine", None))
 result = jaxdec.fit(**placements.arguments(**fields))

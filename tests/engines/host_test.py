@@ -54,19 +54,30 @@ def start():
 
 def trainer(folder, *flags):
     return (
-        *("jaxdec", "--config=configs/quickstart.py", f"--workdir={folder}"),
+        *(
+            "tests.programs.undrawn",
+            "jaxdec",
+            "--config=configs/quickstart.py",
+            f"--workdir={folder}",
+        ),
         *("--config.engine=host", "--config.model.hidden=(16,)", "--config.nodes=2", *flags),
     )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", host_runs.RUNS)
-def test_host_matches_spmd(name, tmp_path, start):
-    """Parameters and optimizer states after twenty steps."""
-    together, alone = tmp_path / "together", tmp_path / "alone"
-    running = start(host_runs.NODES, "tests.programs.host_runs", str(together), name)
+@pytest.mark.usefixtures("undrawn")
+def test_host_matches_spmd(tmp_path, start):
+    """The models are so large that they are sent, evaluated and saved in several chunks."""
+    program = "tests.programs.small_messages", "tests.programs.undrawn", "tests.programs.host_runs"
+    running = start(host_runs.NODES, *program, str(tmp_path))
     out, err = running.communicate(timeout=runs.HANGS)
     assert running.returncode == 0, out + err
+    for name in host_runs.RUNS:
+        assert_matches_spmd(name, tmp_path / name, tmp_path / f"{name} alone")
+
+
+def assert_matches_spmd(name, together, alone):
+    """Compares parameters and optimizer states after twenty steps."""
     config = host_runs.config_of(name, "spmd")
     config.lift = "simulate"
     train_and_evaluate(config, alone)

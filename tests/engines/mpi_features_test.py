@@ -32,12 +32,15 @@ def assert_close(found, expected, name):
     jax.tree.map_with_path(check, found, expected)
 
 
-def test_four_nodes_with_two_devices_each_match_spmd(tmp_path, start):
-    for name, found in train_over_mpi(start, tmp_path, 4, ["FSDP", "data parallel"]).items():
-        assert_close(found, outcome(fit(nodes=4, **CASES[name])), name)
+def test_four_nodes_match_spmd_on_two_devices_each_and_numpy_with_local_steps(tmp_path, start):
+    sharded = ["FSDP", "data parallel"]
+    found = train_over_mpi(start, tmp_path, 4, [*sharded, *REFERENCED])
+    for name in sharded:
+        assert_close(found.pop(name), outcome(fit(nodes=4, **CASES[name])), name)
+    assert_local_steps_match_numpy(found)
 
 
-def test_local_steps_with_delays_and_fragments_match_numpy(tmp_path, start):
+def assert_local_steps_match_numpy(outcomes):
     x = X[:24].reshape(4, 6, 8).astype(float)
 
     def inner(models, step):
@@ -45,7 +48,7 @@ def test_local_steps_with_delays_and_fragments_match_numpy(tmp_path, start):
         gradient = (x.mT @ (x @ (a + 2 * b) - x)).reshape(4, -1)
         return models - 0.004 * np.hstack([gradient, 2 * gradient])
 
-    for name, found in train_over_mpi(start, tmp_path, 4, REFERENCED).items():
+    for name, found in outcomes.items():
         expected = local_steps_reference.trajectory(
             name,
             reference.mixing_matrices("one_peer_exponential", 4),

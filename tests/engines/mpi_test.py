@@ -45,7 +45,8 @@ def start():
 def _start(folder, processes, *flags, module="jaxdec", options=(), each=None, environment=None):
     """Starts mpirun. `each` is shell code that every rank runs before the command."""
     command = [
-        *(sys.executable, "-m", module, "--config=configs/quickstart.py", f"--workdir={folder}"),
+        *(sys.executable, "-m", "tests.programs.undrawn", module),
+        *("--config=configs/quickstart.py", f"--workdir={folder}"),
         *("--config.engine=async", "--config.topology.name=complete_bipartite"),
         *("--config.topology.symmetric=None", "--config.model.hidden=(16,)"),
         *("--config.algorithm.learning_rate=0.02", *flags),

@@ -1,4 +1,4 @@
-"""A run of engine="host", under mpirun: python -m tests.programs.host_runs FOLDER NAME."""
+"""Runs of engine="host", under mpirun: python -m tests.programs.host_runs FOLDER."""
 
 import os
 import pathlib
@@ -31,4 +31,6 @@ def config_of(name, engine):
 
 if __name__ == "__main__":
     with world.connect(os.environ) as found:
-        train_and_evaluate(config_of(sys.argv[2], "host"), pathlib.Path(sys.argv[1]), found)
+        for name in RUNS:
+            found.start_run()
+            train_and_evaluate(config_of(name, "host"), pathlib.Path(sys.argv[1], name), found)

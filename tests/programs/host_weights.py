@@ -5,6 +5,7 @@ import sys
 import numpy as np
 
 import jaxdec
+from tests.programs import undrawn
 
 DATA = {"y": np.float32([1, 2, 3, 4]), "n": np.float32([1, 0, 9, 30])}
 
@@ -15,6 +16,7 @@ def loss(w, batch):
 
 
 if __name__ == "__main__":
+    undrawn.skip_plots()
     jaxdec.initialize(engine="host")
     fields = {"optimizer": "allreduce", "algorithm": {"learning_rate": 0.5}}
     fields |= {"nodes": 2, "batch_size": 4, "steps": 1, "workdir": sys.argv[1]}

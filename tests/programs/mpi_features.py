@@ -13,7 +13,7 @@ import optax
 
 import jaxdec
 from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
-from jaxdec.training.reporting import plots
+from tests.programs import undrawn
 
 _RNG = np.random.default_rng(0)
 MODEL = {name: _RNG.normal(size=(8, 8)).astype(np.float32) / 3 for name in "ab"}
@@ -109,7 +109,7 @@ def _train(name, **fields):
 
 if __name__ == "__main__":
     jaxdec.initialize(engine="host")
-    plots.save_run = lambda *_: None  # They would take most of the time.
+    undrawn.skip_plots()
     folder, nodes = pathlib.Path(sys.argv[1]), int(os.environ["OMPI_COMM_WORLD_SIZE"])
     outcomes = {name: _train(name, nodes=nodes, workdir=folder / name) for name in sys.argv[2:]}
     (folder / f"{os.environ['OMPI_COMM_WORLD_RANK']}.pickle").write_bytes(pickle.dumps(outcomes))

@@ -15,7 +15,7 @@ from jaxdec import trainer
 from jaxdec.distributed import transport
 from jaxdec.errors import CheckpointError
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.reporting import plots
+from tests.programs import undrawn
 from tests.programs.mpi_features import MODEL, X, fit, loss
 
 
@@ -39,19 +39,20 @@ TRAIN = {"each_node": jaxdec.each_node(batches_of), "iterator": batches_of(0, 24
 if __name__ == "__main__":
     fields, rank = json.loads(sys.argv[1]), int(os.environ["OMPI_COMM_WORLD_RANK"])
     victim, slow = fields.pop("victim", None), fields.pop("slow", None)
-    transport.TIMEOUT_SECONDS, save, saves = 4.0, Checkpoints.save, []
+    save, saves = Checkpoints.save, []
 
     def disturbed_save(self, step, *args):
         """The victim dies in its second save, and the slow rank's first outlasts the timeout."""
         saves.append(step)
         if rank == slow and len(saves) == 1:
-            time.sleep(transport.TIMEOUT_SECONDS + 2)
+            time.sleep(transport.longest_silence(fields["watchdog_seconds"]) + 1)
         if rank == victim and len(saves) == 2:
             time.sleep(1)  # The others finish their parts.
             os.kill(os.getpid(), signal.SIGKILL)
         save(self, step, *args)
 
-    Checkpoints.save, plots.save_run = disturbed_save, lambda *_: None
+    Checkpoints.save = disturbed_save
+    undrawn.skip_plots()
     trainer.result_of = checked_result
     jaxdec.initialize(engine=fields["engine"])
     if "train" in fields:
