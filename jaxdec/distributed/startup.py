@@ -29,8 +29,8 @@ def connect(
       given: The job settings that the user specified, such as the coordinator's address. The
         launcher's environment variables supply the rest.
       timeout: Seconds to wait for the other processes.
-      watchdog_seconds: Seconds of silence after which a process counts as lost. Only the "spmd"
-        engine uses this.
+      watchdog_seconds: Seconds of silence after which a process counts as lost. The MPI engines
+        set it for each run instead.
       gpus: The maximum number of GPUs per MPI process. If None, the processes on a host divide its
         GPUs equally.
 

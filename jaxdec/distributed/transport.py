@@ -128,7 +128,7 @@ class Transport:
         self.on_lost: Callable[[int, str], None] = lambda rank, reason: None
         self._lock, self._run = _LOCK, 0
         self._watchdog, self._polled, self._woke = math.inf, 0.0, -math.inf
-        self._is_check_due = False
+        self._checked = {False: -math.inf, True: -math.inf}  # By `remote_only`, see `beat`.
         self._sends: list[Transfer] = []
         self._receives: list[Transfer] = []  # Keeps alive the buffers that MPI may still write to.
         self._arriving: dict[int, list[Iterator[bool]]] = collections.defaultdict(list)
@@ -271,21 +271,22 @@ class Transport:
         """Receives messages and sends a heartbeat if one is due. Errors are left to other calls."""
         with self._lock, contextlib.suppress(LeftBehindError, PeerTimeoutError):
             self.poll()
-            self._is_check_due |= self._heartbeat.beat()
+            self._heartbeat.beat()
 
-    def beat(self) -> None:
+    def beat(self, *, remote_only: bool = False) -> None:
         """Sends a heartbeat if one is due, and gives up on peers that have been silent too long.
 
         An engine's communication thread calls this throughout training, also while it waits for a
         peer. Processes that are waiting for a hung peer thus keep sending heartbeats, and only the
-        hung one is excluded.
+        hung one is excluded. With `remote_only`, processes on this host may stay silent.
         """
         with self._lock:
-            if not (self._heartbeat.beat() or self._is_check_due) or not self.hosts:
+            self._heartbeat.beat()
+            if time.monotonic() < self._checked[remote_only] + HEARTBEAT_SECONDS or not self.hosts:
                 return
-            self._is_check_due = False
+            self._checked[remote_only] = time.monotonic()
             self._find_silent()
-            for peer in sorted(self.silent):
+            for peer in sorted(x for x in self.silent if not (remote_only and self._is_local(x))):
                 limit = self._limit(peer)
                 if peer not in self.lost and self._heartbeat.is_overdue(self._heard[peer], limit):
                     reason = f"it has been silent for {limit:.3g} s"
@@ -303,7 +304,7 @@ class Transport:
         """Returns the seconds of silence after which this process gives up on `peer`."""
         if not self._is_local(peer):
             return longest_silence(self._watchdog)
-        return self._timeouts[peer] if self.is_asynchronous else self._watchdog
+        return max(self._timeouts[peer], 0.0 if self.is_asynchronous else self._watchdog)
 
     def _is_long(self, silence: float) -> bool:
         """Returns whether other hosts may have given up on this process after `silence` seconds."""
@@ -380,6 +381,16 @@ class Transport:
 
     def shrink(self) -> "MPI.Comm":
         """Returns a communicator of the surviving processes, once all of them have called this."""
+        arrived: set[int] = set()
+
+        def have_all_arrived() -> bool:
+            self.beat(remote_only=True)
+            arrived.update(x for x in set(self.peers) - arrived if self.take("shrink", x))
+            return arrived.issuperset(self.peers)
+
+        # MPI's own call has no timeout, so it must not wait for a peer that cannot be reached.
+        self.post_to_peers("shrink", None)
+        self.wait(have_all_arrived)
         with self._lock:
             return self._control.Shrink()
 
@@ -409,6 +420,10 @@ class Transport:
                 if rank != self.rank and self._is_local(rank):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(self.hosts[rank][1], signal.SIGKILL)
+        self.check()
+
+    def check(self) -> None:
+        """Raises `PeerTimeoutError` or `LeftBehindError` if this process may not go on."""
         if self.outage is not None:
             raise PeerTimeoutError(self.outage)
         if self.rank in self.lost:

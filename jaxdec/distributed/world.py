@@ -87,6 +87,7 @@ class World:
         self.give_way: Callable[[], None] | None = None
         self._former: list[Transport] = []  # MPI may still write to their buffers.
         self._watchdog, self._linger = math.inf, 0.0
+        self._has_lost_hosts = False  # Agreed on at the end of a run.
         self._join(comm)
 
     def _join(self, comm: "MPI.Comm") -> None:
@@ -100,7 +101,7 @@ class World:
 
     @contextlib.contextmanager
     def watching(self, seconds: float) -> Iterator[None]:
-        """Exchanges heartbeats during the `with` block, so that no wait for a peer lasts forever.
+        """Exchanges heartbeats during the `with` block, so that no wait for a host lasts forever.
 
         All processes must enter it. They tolerate hangs and network outages up to the largest of
         their values of `seconds`.
@@ -113,14 +114,14 @@ class World:
                 if not self.transport.is_asynchronous:
                     self.transport.pulse()
 
-        self._watchdog = self.reduce(float(seconds), max)
+        self._watchdog = self.reduce(max(2 * HEARTBEAT_SECONDS, seconds), max)
         self._linger = min(self._watchdog, TIMEOUT_SECONDS)
         self.transport.watch(self._watchdog)
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
         try:
             yield
-            self.meet()
+            self._has_lost_hosts = self.any_process(bool(self.transport.unreachable))
         finally:
             ended.set()
             thread.join()
@@ -283,7 +284,9 @@ class World:
             if rank in self.members and is_final:
                 kind = ConfigError if code == 2 else PeerLostError
                 raise kind(f"worker {rank} failed: {reason}")
-        for rank, reason in list(self.transport.lost.items()):
+        lost = list(self.transport.lost.items())
+        self.transport.check()
+        for rank, reason in lost:
             if rank in self.members:
                 raise PeerLostError(
                     f"worker {rank} is lost ({reason}) and the run cannot continue without it; "
@@ -314,11 +317,11 @@ class World:
         """
         if self.transport.outage is not None:
             time.sleep(self._linger)  # The first exit makes mpirun kill processes that still save.
-        elif not self.transport.unreachable:
-            return
-        elif code == 0:
+        elif code == 0 and self._has_lost_hosts:  # The others' scripts may still be working.
             with contextlib.suppress(PeerLostError), self.among(self.members, "exit"):
                 self.meet()
+        elif code == 0 or not self.transport.unreachable:
+            return
         print(
             f"jaxdec exits with {code}; mpirun may still wait for unreachable hosts",
             file=sys.stderr,
@@ -336,7 +339,7 @@ class World:
             nonlocal warn_at
             if not (result := condition()):
                 if math.isfinite(self._watchdog):
-                    self.transport.beat()
+                    self.transport.beat(remote_only=True)
                 self.check()
             if self.rank == 0 and sender is not None and time.monotonic() > warn_at:
                 warn_at = math.inf

@@ -17,6 +17,7 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
+from jaxdec.distributed.transport import TIMEOUT_SECONDS
 from jaxdec.distributed.world import World
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, runner, shardings
@@ -160,7 +161,7 @@ class _Process:
         try:
             runner.run([self._worker], self._counts, self._watch, self._finish)
         finally:
-            self._transport.is_asynchronous = False
+            self._transport.is_asynchronous, self._transport.timeout = False, TIMEOUT_SECONDS
             self._transport.flush()
         self._world.members = self._survivors
         if self._divergence is not None:
