@@ -14,6 +14,24 @@ from tests.local_steps_reference import _outer_step
 
 MOMENTUM, OUTER_RATE, OUTER_MOMENTUM, DECAY, CONSENSUS_RATE = 0.5, 0.7, 0.25, 0.1, 0.5
 TEST_TARGET, PATIENCE, MIN_DELTA = 0.5, 3, 1e-3
+
+
+def _relay_sgd(s, t, X, G, W, lr, *, momentum):
+    """A model from d hops away is d − 1 steps old. Until one arrives, a nearer start stands in."""
+    n = len(W)
+    hops = sum(np.linalg.matrix_power(W, k) == 0 for k in range(n))
+    s["m"] = momentum * s["m"] + G
+    s["past"] = [X - lr * s["m"], *([X] if t == 0 else s["past"])]
+
+    def arrived(i, j):
+        if hops[i, j] <= t + 1:
+            return s["past"][max(hops[i, j] - 1, 0)][j]
+        is_between = (hops[i] == t + 1) & (hops[i] + hops[j] == hops[i, j])
+        return s["past"][-1][is_between.argmax()]
+
+    return np.array([np.mean([arrived(i, j) for j in range(n)], axis=0) for i in range(n)])
+
+
 # For each algorithm: its reference step, the models that it sends, and its hyperparameters.
 ALGORITHMS = {
     "optax": (reference._awc_dmsgd, 1, {"momentum": MOMENTUM}),
@@ -22,7 +40,7 @@ ALGORITHMS = {
     "gradient_tracking": (reference._gradient_tracking, 2, {}),
     "momentum_tracking": (reference._momentum_tracking, 2, {"momentum": MOMENTUM}),
     "exact_diffusion": (reference._exact_diffusion, 1, {"momentum": MOMENTUM}),
-    "relay_sgd": (reference._relay_sgd, 1, {"momentum": MOMENTUM}),
+    "relay_sgd": (_relay_sgd, 1, {"momentum": MOMENTUM}),
     "sgp": (reference._sgp, 1, {"momentum": MOMENTUM}),
     "choco": (reference._choco, 1, {"consensus_rate": CONSENSUS_RATE, "order": "atc"}),
 }

@@ -175,3 +175,25 @@ def test_empty_arrays_may_be_frozen_and_are_named_in_an_orbax_export(tmp_path):
         result.export(tmp_path / "model")
     restored = ocp.StandardCheckpointer().restore(tmp_path / "model")
     assert restored == {"w": pytest.approx(0.19), "frozen": None}
+
+
+def test_a_workdir_from_before_assignments_took_effect_resumes(tmp_path):
+    def fit(assigns, **fields):
+        def loss(model, batch):
+            if assigns:
+                model.teacher[...] = jax.lax.stop_gradient(model.student[...])
+            return _loss(model.student, batch)
+
+        model = nnx.Dict(student=nnx.Param(jnp.zeros(())), teacher=nnx.Param(jnp.zeros(())))
+        return _fit(model, loss, workdir=tmp_path, eval_every=1, **fields)
+
+    with pytest.raises(ZeroDivisionError):
+        fit(assigns=False, callbacks=[_fail])
+    with pytest.raises(ConfigError, match="holds another experiment"):
+        fit(assigns=True)
+    saved = json.loads((tmp_path / "fingerprint.json").read_text())
+    del saved["keeps_assignments"]
+    (tmp_path / "fingerprint.json").write_text(json.dumps(saved))
+    with pytest.warns(UserWarning, match="ignored assignments"):
+        model = fit(assigns=True).model
+    np.testing.assert_allclose([model.student[...], model.teacher[...]], [0.19, 0.1], 1e-6)

@@ -1,5 +1,6 @@
 """Checks that a resumed run has the same model, loss, optimizer and data as when it started."""
 
+import collections
 import functools
 import importlib.metadata
 import json
@@ -65,12 +66,13 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
         for described, changed in map(json.loads, reports):
             now["data"] |= described
             changes += changed
-        now.update(_describe_model(run))
+        now.update(_describe_model(run), keeps_assignments=True)
         now["linen"] = isinstance(run.model.adapter, LinenAdapter)  # For `jaxdec export`.
         if before is None:  # The quantiles of a node's own data must not reach other disks.
             is_private = has_many_disks and "train" not in local
             return probes.synthetic_batch(run) if is_private else _describe_batch(run, train)
-        _refuse(folder, changes + _model_changes(before, now))
+        is_upgraded = _has_parameters_turned_state(run, before, now)
+        _refuse(folder, changes + ([] if is_upgraded else _model_changes(before, now)))
         return before["batch"]
 
     batch = processes.on_process_0(describe, ConfigError)
@@ -82,7 +84,12 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
         """Checks the loss and optimizer, and returns the file's new content, if any."""
         now["probes"] = {probes.LOSS: probe_loss(), **_probe_optimizers(run, before)}
         now.update(batch=batch, software=_software(), hardware=probes.hardware(run))
-        if before is not None:
+        if before is not None and _has_parameters_turned_state(run, before, now):
+            _warn(
+                f"{folder} is from a jaxdec version that ignored assignments inside the loss; they "
+                "now take effect, and the loss and optimizer are not compared with the saved ones"
+            )
+        elif before is not None:
             _refuse(folder, _probe_changes(before, now))
             weights = before["weights"], now["weights"]
             if (
@@ -212,6 +219,13 @@ def _describe_model(run: Run) -> Fingerprint:
 def _model_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
     same = before["parameters"] == now["parameters"]
     return [] if same else ["model (the number or shapes of its trained parameters)"]
+
+
+def _has_parameters_turned_state(run: Run, before: Fingerprint, now: Fingerprint) -> bool:
+    """Returns whether an earlier version trained arrays that are now state, such as an EMA."""
+    old, new = (collections.Counter(map(tuple, x["parameters"])) for x in (before, now))
+    state = collections.Counter(x.shape for x in jax.tree.leaves(run.model.statistics))
+    return "keeps_assignments" not in before and new < old <= new + state
 
 
 def _describe_batch(run: Run, train: Any) -> dict[str, Any]:
