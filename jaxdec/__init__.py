@@ -10,9 +10,13 @@ __version__ = "0.2.0"
 _imports.install()
 
 __all__ = [
+    "Comparison",
     "EarlyStopping",
     "Gossip",
     "KeepBest",
+    "Progress",
+    "Result",
+    "RunArrays",
     "Stateful",
     "Task",
     "Topology",
@@ -21,14 +25,20 @@ __all__ = [
     "analysis",
     "benchmark",
     "compare",
+    "data",
     "default_config",
     "each_node",
+    "errors",
     "exchange",
     "fit",
     "initialize",
+    "is_first_process",
     "load",
     "load_arrays",
+    "make_loss",
+    "models",
     "nodes",
+    "plot_topology",
     "testing",
     "topology",
     "wire",
@@ -37,9 +47,13 @@ __all__ = [
 # Exports are imported on first use, so that `import jaxdec` does not import JAX. Type checkers read
 # the imports below instead.
 _MODULES = {
+    "Comparison": "jaxdec.tools.compare.comparison",
     "EarlyStopping": "jaxdec.training.callbacks",
     "Gossip": "jaxdec.gossip",
     "KeepBest": "jaxdec.training.callbacks",
+    "Progress": "jaxdec.training.callbacks",
+    "Result": "jaxdec.training.results.result",
+    "RunArrays": "jaxdec.training.results.arrays",
     "Stateful": "jaxdec.models",
     "Task": "jaxdec.training.tasks.task",
     "Topology": "jaxdec.topology",
@@ -50,25 +64,32 @@ _MODULES = {
     "exchange": "jaxdec.gossip",
     "fit": "jaxdec.trainer",
     "initialize": "jaxdec.distributed.script",
+    "is_first_process": "jaxdec.distributed.script",
     "load": "jaxdec.training.results.loading",
     "load_arrays": "jaxdec.training.results.arrays",
+    "make_loss": "jaxdec.training.tasks.classification",
+    "plot_topology": "jaxdec.training.reporting.plots",
     "wire": "jaxdec.gossip",
 }
 
 if TYPE_CHECKING:
-    from jaxdec import algorithms, analysis, nodes, testing, topology
+    from jaxdec import algorithms, analysis, data, errors, models, nodes, testing, topology
     from jaxdec.data.sources import each_node
-    from jaxdec.distributed.script import initialize
+    from jaxdec.distributed.script import initialize, is_first_process
     from jaxdec.gossip import Gossip, exchange, wire
     from jaxdec.models import Stateful
     from jaxdec.tools.benchmark import benchmark
+    from jaxdec.tools.compare.comparison import Comparison
     from jaxdec.tools.compare.training import compare
     from jaxdec.topology import Topology
     from jaxdec.trainer import fit
-    from jaxdec.training.callbacks import EarlyStopping, KeepBest
+    from jaxdec.training.callbacks import EarlyStopping, KeepBest, Progress
     from jaxdec.training.configuration.defaults import default_config
-    from jaxdec.training.results.arrays import load_arrays
+    from jaxdec.training.reporting.plots import plot_topology
+    from jaxdec.training.results.arrays import RunArrays, load_arrays
     from jaxdec.training.results.loading import load
+    from jaxdec.training.results.result import Result
+    from jaxdec.training.tasks.classification import make_loss
     from jaxdec.training.tasks.task import Task
 else:
 

@@ -13,6 +13,15 @@ from jaxdec.topology import Topology, by_name, is_connected, iteration, lazy, sp
 from jaxdec.topology.blocks import edges
 from jaxdec.topology.core import GIVEN_TOLERANCE, TOLERANCE
 
+__all__ = [
+    "check",
+    "check_outer",
+    "consensus_factor",
+    "largest_stable_momentum",
+    "spectral_gap",
+    "spectral_radius",
+]
+
 
 def consensus_factor(topology: Topology) -> float:
     """Computes the worst-case fraction of the nodes' disagreement left after a period of gossip.

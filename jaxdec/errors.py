@@ -5,6 +5,21 @@ import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
+__all__ = [
+    "CheckpointError",
+    "ConfigError",
+    "DamagedCheckpointError",
+    "DataError",
+    "HostsError",
+    "LeaderFailedError",
+    "LeftBehindError",
+    "NotFiniteError",
+    "PeerLostError",
+    "PeerTimeoutError",
+    "TrainingDivergedError",
+    "TrainingInterruptedError",
+]
+
 Factory = TypeVar("Factory", bound=Callable[..., Any])
 
 

@@ -22,6 +22,8 @@ from jaxdec.xla import cudnn, device_order, in_place, passes, replicated
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.per_node import Simulated
 
+__all__ = ["make_mesh", "mean", "on_mesh", "shard", "simulate", "stack"]
+
 MANUAL_AXES = ("node", "local")
 
 

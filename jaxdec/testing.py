@@ -16,6 +16,8 @@ from jaxdec.topology import Topology, ring
 
 _RATE, _DIMENSION, _TOLERANCE = 0.05, 5, 1e-10
 
+__all__ = ["check_algorithm"]
+
 
 def check_algorithm(
     algorithm: str | Callable[..., optax.GradientTransformationExtraArgs],

@@ -36,6 +36,26 @@ def test_every_export_and_algorithm_is_listed():
     assert [each for each in exports if callable(each) and each not in DOCUMENTED] == []
 
 
+def test_the_manual_uses_only_public_names():
+    pages = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("colab/*.py")]
+    text = "\n".join(page.read_text() for page in pages).replace(".NAME(", "(")
+    text = re.sub(r"^::: .*", "", text, flags=re.MULTILINE)
+    used = set(re.findall(r"(?<![\w/.])jaxdec(?:\.[a-zA-Z]\w*)+", text))
+    for module, names in re.findall(r"from (jaxdec\S*) import (.+)", text):
+        used |= {f"{module}.{name.strip()}" for name in names.split(",")}
+
+    def is_public(path):
+        found = jaxdec
+        for name in path.split(".")[1:]:
+            if inspect.ismodule(found) and name not in found.__all__:
+                return False
+            found = getattr(found, name)
+        return True
+
+    assert len(used) > 30
+    assert sorted(path for path in used if not is_public(path)) == []
+
+
 @pytest.mark.parametrize("function", FUNCTIONS)
 def test_arguments_and_return_value_are_documented(function):
     doc, signature = inspect.getdoc(function), inspect.signature(function)

@@ -1,6 +1,7 @@
 """Tests the command line: help, recipe lookup and error reporting."""
 
 import importlib
+import re
 import subprocess
 import sys
 
@@ -176,6 +177,12 @@ def test_every_field_has_a_meaning():
 
     assert set(described) == set(names(jaxdec.default_config()))
     assert [name for name, meaning in described.items() if not meaning] == []
+
+
+def test_the_first_screen_of_trains_help_has_options_that_exist(command):
+    first_screen = "\n".join(command("train", "--help")[1].splitlines()[:24])
+    names = re.findall(r"^  --config\.([\w.]+)=", first_screen, flags=re.MULTILINE)
+    assert {"nodes", "topology.name"} <= set(names) <= {each.name for each in fields.described()}
 
 
 @pytest.mark.parametrize("width", [80, 100, 120])

@@ -16,6 +16,8 @@ from jaxdec.algorithms import blocks
 from jaxdec.algorithms.decentralize import decentralize
 from jaxdec.gossip import Gossip
 
+__all__ = ["diloco", "gasloc", "local_sgd", "nesterov", "noloco"]
+
 
 def nesterov(
     gossip: Gossip, learning_rate: optax.ScalarOrSchedule = 0.7, momentum: float = 0.75

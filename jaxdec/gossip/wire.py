@@ -21,6 +21,19 @@ from jax.typing import DTypeLike
 from jaxdec import errors
 from jaxdec._typing import PyTree
 
+__all__ = [
+    "Floating",
+    "Format",
+    "Int8",
+    "RandomK",
+    "TopK",
+    "all_reduce_bytes",
+    "compressor",
+    "message_bytes",
+    "sum_dtype",
+    "wire_format",
+]
+
 DTYPES = ("bfloat16", "float16", "float32", "int8")
 COMPRESSORS = ("int8", "random_k", "top_k")
 BLOCK = 256

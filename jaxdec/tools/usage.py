@@ -9,6 +9,20 @@ from ml_collections import ConfigDict
 
 from jaxdec.training.configuration import fields, recipes
 
+COMMON = """Common options:
+  --config=quickstart                    A recipe, or your own config file
+  --workdir=runs/first                   The folder for metrics and checkpoints
+  --config.nodes=8                       The number of model replicas
+  --config.steps=1000                    The number of training steps
+  --config.batch_size=128                The batch size of all nodes together
+  --config.algorithm.name=decentlam      The update rule
+  --config.algorithm.learning_rate=0.1   The peak learning rate
+  --config.topology.name=ring            Who averages with whom
+  --config.local_steps=30                Steps between exchanges, for slow links
+  --config.engine=host                   How nodes run: spmd, host or async
+  --config.seed=1                        The seed of weights and data order
+"""
+
 
 def show(doc: str) -> None:
     """Prints the help text, through a pager on a terminal."""
@@ -16,7 +30,7 @@ def show(doc: str) -> None:
 
 
 def text(doc: str, width: int = 80) -> str:
-    """Returns the help text: the command's description, the built-in configs and their fields.
+    """Returns the help text: the command, common options, and then all recipes and fields.
 
     Args:
       doc: The command's description.
@@ -25,8 +39,11 @@ def text(doc: str, width: int = 80) -> str:
     titles = [(name, recipes.title(path)) for name, path in recipes.files().items()]
     described = fields.described()
     own = [field for field in described if "." not in field.name and not _is_group(field)]
+    summary, *details = (f"{textwrap.fill(each, width)}\n" for each in doc.strip().split("\n\n"))
     lines = [
-        *(f"{textwrap.fill(paragraph, width)}\n" for paragraph in doc.strip().split("\n\n")),
+        summary,
+        *([COMMON] if "--workdir" in summary else []),
+        *details,
         "Recipes, for --config=NAME:",
         *_table(titles, width),
         "",

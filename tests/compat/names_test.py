@@ -67,6 +67,14 @@ def test_every_public_name_works(path):
         exec(f"from {package} import {name}", {})
 
 
+@pytest.mark.parametrize("path", record.PUBLIC)
+def test_the_next_release_records_names_that_work(path):
+    module = importlib.import_module(path)
+    entries = set(record.public_names(module))
+    assert any(entry.endswith(")") for entry in entries)
+    assert sorted(entry for entry in entries if not works(module, entry)) == []
+
+
 def test_old_members_and_keywords_reach_the_current_ones():
     from jaxdec.asynchronous.replica import Cut, Replica
 

@@ -162,3 +162,12 @@ def test_a_run_of_a_newer_version_is_refused(change, message, tmp_path, monkeypa
     with pytest.raises(ConfigError, match=message):
         train_and_evaluate(config, "new")
     assert export.main(["new", "model"]) == 2
+
+
+@pytest.mark.parametrize("name", ["local_steps", "outer"])
+def test_an_own_field_whose_name_jaxdec_took_is_refused_with_a_remedy(name):
+    old = jaxdec.default_config().unlock()
+    del old["outer"], old["local_steps"]
+    old[name] = 5
+    with pytest.raises(jaxdec.errors.ConfigError, match=f"rename it, .* config.my_{name}"):
+        serialization.complete(old)

@@ -1,15 +1,20 @@
-"""Records the public names of a release: python -m tests.compat.record CHECKOUT...
+"""Records the public names of a release: python -m tests.compat.record
 
-Adds every function, class, method and constant without a leading underscore to `names.txt`, with
-the parameters of the callables, and every flag. The source is parsed and not imported.
+Adds to `names.txt` what `__all__` lists in the public modules, with the members of the classes and
+the parameters of the callables, and every flag. For 0.1.0 and 0.2.0, that file has all names.
 """
 
 import ast
+import importlib
+import inspect
 import pathlib
 import re
-import sys
+
+from tests import ROOT
 
 NAMES = pathlib.Path(__file__).with_name("names.txt")
+PUBLIC = ("algorithms", "algorithms.outer", "analysis", "data", "errors", "gossip.wire", "models")
+PUBLIC = ("jaxdec", *(f"jaxdec.{name}" for name in (*PUBLIC, "nodes", "testing", "topology")))
 
 
 def parameters(function):
@@ -39,10 +44,7 @@ def members(body, owner=""):
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 for each in target.elts if isinstance(target, ast.Tuple) else [target]:
-                    name = getattr(each, "id", "_")
-                    if name == "__all__":
-                        yield from ast.literal_eval(node.value)
-                    elif not name.startswith("_"):
+                    if not (name := getattr(each, "id", "_")).startswith("_"):
                         yield owner + name
 
 
@@ -59,19 +61,29 @@ def read():
     return {module: set(names.split()) for module, _, names in lines}
 
 
-def main(checkouts):
+def public_names(module):
+    """Yields the entries for everything in the module's `__all__`."""
+    for name in module.__all__:
+        yield name
+        found = getattr(module, name)
+        is_code = inspect.isfunction(found) or inspect.isclass(found)
+        if is_code and found.__module__.startswith("jaxdec."):
+            [definition] = ast.parse(inspect.getsource(found)).body
+            definition.name = name
+            yield from members([definition])
+
+
+def main():
     recorded = read()
-    for root in map(pathlib.Path, checkouts):
-        for path in root.glob("jaxdec/**/*.py"):
-            module = ".".join(path.relative_to(root).with_suffix("").parts)
-            module = module.removesuffix(".__init__")
-            if not module.startswith(("jaxdec._compat", "jaxdec._moved")):
-                source = path.read_text()
-                names = recorded.setdefault(module, set())
-                names.update(members(ast.parse(source).body), flags(source))
+    for module in PUBLIC:
+        recorded.setdefault(module, set()).update(public_names(importlib.import_module(module)))
+    for path in ROOT.glob("jaxdec/tools/**/*.py"):
+        module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+        if found := flags(path.read_text()):
+            recorded.setdefault(module, set()).update(found)
     lines = (" ".join([f"{module}:", *sorted(names)]) for module, names in sorted(recorded.items()))
     NAMES.write_text("\n".join(lines) + "\n")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()

@@ -17,6 +17,7 @@ from typing import Any
 from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
+from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import file_digests
 from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH, default_config
 from jaxdec.training.tasks import task
@@ -113,7 +114,17 @@ def complete(config: ConfigDict) -> None:
     """Adds to `config`, in place, any missing fields that newer versions of jaxdec introduced.
 
     Fields are missing if the user copied an older version of `default_config` into a config file.
+
+    Raises:
+      ConfigError: Such a config has a field of its own that jaxdec now reads.
     """
+    has_group = isinstance(config.get("outer"), ConfigDict) and "fragments" in config.outer
+    for name in ("outer", "local_steps"):
+        if name in config and not has_group:
+            raise ConfigError(
+                f"config.{name} is a field of your own, but jaxdec uses that name for local steps "
+                f"since version 0.2.0; rename it, for example to config.my_{name}"
+            )
     today = default_config()
     today.update_from_flattened_dict(BEFORE)
     with config.unlocked():

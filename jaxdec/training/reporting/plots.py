@@ -33,9 +33,16 @@ class NotebookFigure(Figure):
 def plot_topology(topology: Topology) -> Figure:
     """Draws one graph per distinct mixing matrix of a topology, with arrows on asymmetric edges.
 
-    >>> import jaxdec
-    >>> len(plot_topology(jaxdec.topology.one_peer_exponential(8)).axes)
-    3
+    Args:
+      topology: The communication graph.
+
+    Returns:
+      A Matplotlib figure.
+
+    Examples:
+      >>> import jaxdec
+      >>> len(jaxdec.plot_topology(jaxdec.topology.one_peer_exponential(8)).axes)
+      3
     """
     phases = topology.distinct_phases
     shown = phases[:MOST_PANELS]

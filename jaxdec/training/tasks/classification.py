@@ -47,6 +47,21 @@ def make_loss(
     Training differentiates the label-smoothed loss, but reports the loss without smoothing. If the
     logits of a `Gpt` would take much memory, they are computed for a few sequence positions at a
     time, and recomputed in the backward pass.
+
+    Args:
+      label_smoothing: The probability mass that is spread evenly over all classes, in [0, 1).
+
+    Returns:
+      A function to pass to `jaxdec.fit` as `loss`. It also reports the accuracy.
+
+    Examples:
+      >>> import jaxdec
+      >>> from flax import nnx
+      >>> model = jaxdec.models.Mlp((8, 8, 1), 10, rngs=nnx.Rngs(0))
+      >>> train = jaxdec.data.load("digits").train
+      >>> result = jaxdec.fit(model, jaxdec.make_loss(), train=train, steps=1, verbose=False)
+      >>> "train/accuracy" in result.history
+      True
     """
 
     def cross_entropy(
