@@ -260,7 +260,7 @@ def train_run(
             release_memory()  # Frees the engine's state and buffers before the result is read.
         return opened
 
-    if world is None or not (run.config.elastic and run.settings.engine == "host"):
+    if world is None or not (run.config.elastic and run.settings.traits.is_synchronous_mpi):
         return train(None)
     if obstacle := recovery.obstacle(run, world):
         console_for(world).print(

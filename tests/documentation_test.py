@@ -17,6 +17,7 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 import jaxdec
 from configs import quickstart
 from jaxdec import algorithms, cli, data, models, topology
+from jaxdec.distributed import engine_table
 from jaxdec.training.configuration import recipes, serialization
 from tests import ROOT, runs
 
@@ -227,6 +228,17 @@ def test_every_page_is_in_the_menu():
 )
 def test_every_name_is_on_its_page(page, names):
     assert [name for name in names if f"`{name}" not in PAGES[page]] == []
+
+
+def test_the_table_of_engines_is_the_one_that_validation_uses():
+    engines = engine_table.TABLE
+    rows = [["feature", *(f"`{name}`" for name in engines)]]
+    for feature in engine_table.Feature:
+        rows += [
+            [feature.value, *("yes" if feature in x.features else "no" for x in engines.values())]
+        ]
+    lines = (f"| {' | '.join(row)} |" for row in rows)
+    assert [line for line in lines if line not in PAGES["hosts"]] == []
 
 
 def test_readme_shows_what_studies_found():

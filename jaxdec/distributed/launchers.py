@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
+from jaxdec.distributed import engine_table
 from jaxdec.errors import HostsError
 from jaxdec.xla import platforms
 
@@ -18,7 +19,7 @@ COORDINATOR, SERVICE_PORT = "JAX_COORDINATOR_ADDRESS", "JAXDEC_SERVICE_PORT"
 PROCESSES, PROCESS, TOKEN = "JAXDEC_PROCESSES", "JAXDEC_PROCESS", "JAXDEC_JOB_TOKEN"
 # A folder in which a child of `jaxdec launch` names the MPI engine that it needs.
 ENGINE_REQUEST = "JAXDEC_ENGINE_REQUEST"
-ENGINES = ("spmd", "async", "host")
+ENGINES = tuple(engine_table.TABLE)
 
 
 @dataclasses.dataclass(frozen=True)

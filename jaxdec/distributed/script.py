@@ -16,8 +16,8 @@ from types import TracebackType
 import jax
 
 from jaxdec import errors
-from jaxdec.distributed import control_sockets, hosts, launchers, signals, startup
-from jaxdec.distributed.launchers import ENGINES, Job
+from jaxdec.distributed import control_sockets, engine_table, hosts, launchers, signals, startup
+from jaxdec.distributed.launchers import Job
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.xla import platforms
@@ -114,8 +114,8 @@ def initialize(
       >>> jaxdec.initialize()
     """
     global _connection
-    if engine is not None and engine not in ENGINES:
-        raise ConfigError(f"engine={engine!r} is unknown; {errors.suggestion(engine, ENGINES)}")
+    if engine is not None:
+        engine_table.row(engine)
     if _connection is not None or jax.distributed.is_initialized():
         _check_engine(engine or default_engine())
         return
@@ -126,7 +126,7 @@ def initialize(
         return
     platforms.choose()
     # Created first, so that a failure to connect gets its exit code too.
-    connection = _Connection(engine or "spmd")
+    connection = _Connection(engine or engine_table.DEFAULT)
     connection.stack.enter_context(signals.retry_on_sigterm())
     connection.world = connection.stack.enter_context(
         startup.connect(connection.engine, given, connect_timeout, IDLE_WATCHDOG_SECONDS)
@@ -140,7 +140,7 @@ def initialize(
 
 def default_engine() -> str:
     """Returns the engine that `fit` uses if its caller names none."""
-    return "spmd" if _connection is None else _connection.engine
+    return engine_table.DEFAULT if _connection is None else _connection.engine
 
 
 @contextlib.contextmanager
@@ -168,7 +168,16 @@ def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
 
 
 def is_first_process() -> bool:
-    """Returns whether this process has the lowest index among the job's surviving processes."""
+    """Tells whether this process should do what a job does only once, such as writing a file.
+
+    Returns:
+      True in the process with the lowest index among those that are alive, with every engine.
+
+    Examples:
+      >>> import jaxdec
+      >>> jaxdec.is_first_process()
+      True
+    """
     world = _world()
     return jax.process_index() == 0 if world is None else world.rank == world.members[0]
 
@@ -178,14 +187,17 @@ def _world() -> World | None:
 
 
 def _line(engine: str) -> str:
-    return "jaxdec.initialize()" if engine == "spmd" else f"jaxdec.initialize(engine={engine!r})"
+    return (
+        f"jaxdec.initialize(engine={engine!r})"
+        if engine_table.row(engine).uses_mpi
+        else "jaxdec.initialize()"
+    )
 
 
 def _check_engine(engine: str) -> None:
-    if engine == "spmd":
-        is_wrong = _world() is not None
-    else:
-        is_wrong = engine in ENGINES and jax.process_count() > 1
+    is_wrong = (
+        jax.process_count() > 1 if engine_table.row(engine).uses_mpi else _world() is not None
+    )
     if is_wrong:
         startup.ask_launcher_for_mpi(engine)
         raise ConfigError(

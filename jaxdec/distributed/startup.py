@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import jax
 
-from jaxdec.distributed import hosts, launchers, world
+from jaxdec.distributed import engine_table, hosts, launchers, world
 from jaxdec.distributed.launchers import Job
 from jaxdec.errors import HostsError, PeerTimeoutError, TrainingInterruptedError
 from jaxdec.xla import platforms
@@ -43,7 +43,7 @@ def connect(
     given = launchers.with_variables(given, os.environ)
     if given.processes == 1:
         yield None
-    elif engine != "spmd":
+    elif engine_table.row(engine).uses_mpi:
         ask_launcher_for_mpi(engine)
         launchers.check_mpirun(given, os.environ, engine)
         with world.connect(os.environ, gpus, timeout) as found:

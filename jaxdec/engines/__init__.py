@@ -6,11 +6,12 @@ from typing import Any
 
 from ml_collections import ConfigDict
 
+from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training.run_context import RunContext
 
-MODULES = {"spmd": "spmd", "async": "asynchronous.trainer", "host": "host.trainer"}
+MODULES = {name: engine.module for name, engine in engine_table.TABLE.items()}
 # Returns the measurements for the summary, or None on a process that does not write the summary.
 Train = Callable[[RunContext, World | None], dict[str, Any] | None]
 

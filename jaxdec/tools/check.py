@@ -33,6 +33,7 @@ from ml_collections import ConfigDict
 from rich.console import Console
 from rich.table import Table
 
+from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.tools import check_steps, command
@@ -218,7 +219,7 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
       slow: The fraction of the median speed below which a link is reported as slow.
     """
     console = screen(quiet=jax.process_index() != 0)
-    if config.engine != "spmd":
+    if engine_table.row(config.engine).uses_mpi:
         raise ConfigError(
             f"config.engine={config.engine!r} does not use the JAX collectives that jaxdec check "
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"

@@ -19,6 +19,8 @@ from jaxdec import algorithms
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.data_parallel import data_parallel
 from jaxdec.algorithms.local_updates import LocalSteps, LocalStepsState, SyncSchedule
+from jaxdec.distributed import engine_table
+from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
@@ -233,12 +235,9 @@ def algorithm_for(
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
                 errors.append(error)
                 continue
-            if "value_fn" in loss_args and config.engine == "async":
-                raise ConfigError(
-                    "optimizer needs value_fn to re-evaluate the loss, as in a line search, but "
-                    f"config.engine={config.engine!r} no longer has the batch when it applies a "
-                    "gradient; use engine='spmd'"
-                )
+            if "value_fn" in loss_args:
+                what = "an optimizer that needs value_fn to evaluate the loss again"
+                engine_table.require(config.engine, Feature.LINE_SEARCH, what, "pass another")
             if own is not None and config.algorithm.name == factories.OWN:
                 _reject_local_steps(jax.eval_shape(own(gossip).init, layout.show(params)))
             return _adapted(algorithm, objective, gossip, optimizer_noise.draws(traced))

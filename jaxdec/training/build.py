@@ -625,7 +625,11 @@ def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placemen
 
 
 def _assign_devices(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
-    if settings.is_one_node and settings.engine == "host" and settings.mesh.devices_per_node > 1:
+    if (
+        settings.is_one_node
+        and settings.traits.is_synchronous
+        and settings.mesh.devices_per_node > 1
+    ):
         sizes = settings.mesh
         if sizes.devices_per_node > jax.local_device_count():
             raise ConfigError(

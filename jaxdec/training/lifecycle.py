@@ -129,7 +129,7 @@ def open_run(
         run = frozen.restored(run, folder)
         start = _start(run, folder, disks, saved, source, snapshots)
         # Of asynchronous workers, only the leader knows all metrics.
-        writes = not console.quiet if run.settings.engine == "async" else is_owner
+        writes = is_owner if run.settings.traits.is_synchronous else not console.quiet
         yield from _running(run, folder, start, writes, callbacks, snapshots)
 
 
@@ -167,7 +167,7 @@ def _start(
     config = run.config
     note = functools.partial(console.print, soft_wrap=True)
     placed = {"simulate": "simulated", "mesh": "on a mesh"}[run.settings.lift]
-    placed = placed if config.engine == "spmd" else f"engine {config.engine}"
+    placed = f"engine {config.engine}" if run.settings.traits.uses_mpi else placed
     graph = f" on {run.topology.name}" if run.settings.algorithm.gossips else ""
     note(
         f"{config.algorithm.name}{graph}: {config.nodes} nodes, {placed}, "

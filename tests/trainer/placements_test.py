@@ -1,8 +1,7 @@
-"""Every feature trains in every placement as it does simulated, or is a documented error."""
+"""Every feature trains in every placement as it does simulated, or is refused."""
 
 import contextlib
 import pickle
-import re
 from unittest import mock
 
 import jax
@@ -18,13 +17,7 @@ from tests.cluster import ROOT, Cluster
 from tests.programs import placements
 
 pytestmark = pytest.mark.slow
-
-
-def _documented_errors():
-    """Returns the start of the message for each (feature, engine) that docs/hosts.md lists."""
-    text = (ROOT / "docs" / "hosts.md").read_text()
-    rows = re.findall(r"^\| ([\w ]+) \| `(host|async)` \| `(.+?)` \|", text, flags=re.MULTILINE)
-    return {(feature, engine): message for feature, engine, message in rows}
+UNSUPPORTED = {("FSDP", "async"), ("iterator", "async")}
 
 
 @pytest.fixture(scope="module")
@@ -81,10 +74,9 @@ def test_features_combine_with_placements(placement, folder, simulated, monkeypa
     monkeypatch.chdir(folder)
     is_local = placement == "mesh"
     found = placements.train_all(placement) if is_local else _train_on_hosts(folder, placement)
-    errors = _documented_errors()
     for feature in placements.FEATURES:
-        if (feature, placement) in errors:
-            assert found[feature].startswith(errors[feature, placement])
+        if (feature, placement) in UNSUPPORTED:
+            assert f"is not supported by engine={placement!r}" in found[feature]
         elif placement == "async":
             _assert_replays(found[feature], feature, folder)
         else:

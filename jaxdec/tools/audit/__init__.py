@@ -17,6 +17,7 @@ import jax
 import numpy as np
 from ml_collections import ConfigDict
 
+from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import all_reduce_bytes
 from jaxdec.tools.audit import hlo
@@ -152,7 +153,7 @@ def _memory(run: Run, target: Target, steps: Sequence[Compiled]) -> Memory:
 
 
 def _build(config: ConfigDict, target: Target) -> Run:
-    if config.engine != "spmd":
+    if engine_table.row(config.engine).uses_mpi:
         raise ConfigError(
             f"config.engine={config.engine!r} cannot be audited, because its communication is not "
             "compiled; use --config.engine=spmd"

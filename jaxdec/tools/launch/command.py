@@ -16,7 +16,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 
-from jaxdec.distributed import launchers
+from jaxdec.distributed import engine_table, launchers
 from jaxdec.errors import ConfigError
 from jaxdec.tools.launch import job_files, local
 
@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _launch(program: Sequence[str], processes: int, devices: int | None, engine: str) -> int:
     module = ["jaxdec"] if program[0] in COMMANDS else ["jaxdec.tools.launch.runner", engine]
     command = [sys.executable, "-m", *module, *program]
-    if engine != "spmd":
+    if engine_table.row(engine).uses_mpi:
         return local.run_under_mpirun(command, processes, devices)
     with tempfile.TemporaryDirectory() as requests:
         variables = {launchers.ENGINE_REQUEST: requests}
@@ -86,7 +86,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--engine",
         choices=launchers.ENGINES,
-        default="spmd",
+        default=engine_table.DEFAULT,
         help="the engine that the program uses; host and async run under mpirun",
     )
     parser.add_argument("--print", choices=job_files.FILES, help="print a job file and exit")

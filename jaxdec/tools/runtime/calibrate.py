@@ -20,6 +20,7 @@ from jax.experimental import multihost_utils
 from ml_collections import ConfigDict
 
 from jaxdec import topology as topologies
+from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
 from jaxdec.engines.host.buckets import members
 from jaxdec.errors import ConfigError
@@ -215,7 +216,7 @@ def calibrate(
     config.schedule.update(name="constant", warmup_steps=0, boundaries=())
     config.wire_compression = False  # compression would distort the measured bandwidth
     config.local_steps, config.outer = None, default_config().outer  # `plan` models these
-    if config.engine != "host":
+    if not engine_table.row(config.engine).is_synchronous_mpi:
         config.engine, config.lift = "spmd", "mesh" if jax.process_count() > 1 else "simulate"
         return of_devices(consistency.built(config, lambda: build(config)), bandwidth, trace)
     if world is None:
@@ -238,7 +239,8 @@ def main(_: Sequence[str]) -> None:
     config = command.CONFIG.value
     with command.failures():
         bandwidth = None if LINK.value is None else rate("--link", LINK.value)
-    with command.connected("host" if config.engine == "host" else "spmd") as world:
+        times_mpi = engine_table.row(config.engine).is_synchronous_mpi
+    with command.connected(config.engine if times_mpi else engine_table.DEFAULT) as world:
         profile = calibrate(config, world, bandwidth, TRACE.value)
         if (jax.process_index() if world is None else world.rank) == 0:
             _write(profile)

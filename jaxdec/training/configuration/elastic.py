@@ -3,6 +3,7 @@
 import jax
 from ml_collections import ConfigDict
 
+from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
 from jaxdec.training.configuration.settings import resolve_mesh
 
@@ -17,7 +18,7 @@ def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
         return config
     if world is not None:
         return with_nodes(config, world.size)
-    if config.engine != "spmd" or config.lift == "simulate":
+    if engine_table.row(config.engine).uses_mpi or config.lift == "simulate":
         return config
     nodes = jax.device_count() // resolve_mesh(config).devices_per_node
     return with_nodes(config, nodes) if nodes and jax.device_count() > 1 else config

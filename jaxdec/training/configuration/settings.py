@@ -13,6 +13,7 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms, data
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.data.sources import UserData
+from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories
@@ -136,12 +137,17 @@ class Settings:
         return dataclasses.replace(self, assigns=assigns, has_infinite=has_infinite)
 
     @property
+    def traits(self) -> engine_table.Engine:
+        """What the run's engine is, and what it supports."""
+        return engine_table.row(self.engine)
+
+    @property
     def is_bucketed(self) -> bool:
         """Whether the host (MPI) engine can update and send one group of parameters at a time."""
         name = self.algorithm.name
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
-        is_plain = self.engine == "host" and self.sync is None and self.mesh.devices_per_node == 1
-        return is_plain and not self.assigns and (overlaps or name == "allreduce")
+        is_plain = self.sync is None and self.mesh.devices_per_node == 1 and not self.assigns
+        return self.traits.is_synchronous_mpi and is_plain and (overlaps or name == "allreduce")
 
     @property
     def phases(self) -> tuple[int, ...]:
@@ -153,7 +159,7 @@ class Settings:
         rounds = tuple(map(self.topology.phase, range(self.topology.period)))
         if self.sync is not None:
             return self.sync.phases(rounds)
-        if not self.algorithm.gossips or self.engine == "async" or self.is_bucketed:
+        if not self.algorithm.gossips or not self.traits.is_synchronous or self.is_bucketed:
             return (0,)
         return rounds
 
@@ -241,7 +247,7 @@ def _execution_mode(config: ConfigDict, mesh: MeshSettings) -> str:
     With "simulate", the "spmd" engine runs all nodes on one device. No other engine can spread its
     nodes over a mesh.
     """
-    if config.engine != "spmd":
+    if engine_table.row(config.engine).uses_mpi:
         return "simulate"
     if config.lift != "auto":
         return config.lift

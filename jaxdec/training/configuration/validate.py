@@ -4,6 +4,7 @@ Every error is a `ConfigError` that gives the field, its value and a remedy.
 """
 
 import collections
+import functools
 import importlib.util
 import itertools
 import warnings
@@ -16,6 +17,8 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, analysis, data, errors, models
 from jaxdec.data.sources import UserData
+from jaxdec.distributed import engine_table
+from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
@@ -66,11 +69,12 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
             "which train lacks; use 'iid', or split the training data yourself with "
             "train=jaxdec.each_node(load), where load(i) returns the data of node i"
         )
-    if dataset.is_stream and config.engine == "async":
-        raise ConfigError(
-            "config.engine='async' needs separate data for each worker, but train is an iterator "
-            "shared by all; use arrays, an indexable dataset, or train=jaxdec.each_node(load), "
-            "where load(i) returns the data of node i"
+    if dataset.is_stream:
+        engine_table.require(
+            config.engine,
+            Feature.SHARED_ITERATOR,
+            "train as an iterator shared by all nodes",
+            "pass arrays, an indexable dataset, or train=jaxdec.each_node(load)",
         )
     if dataset.is_stream and config.recalibrate_batches:
         raise ConfigError(
@@ -84,14 +88,14 @@ def check_axis_spans_nodes(settings: Settings) -> None:
 
     It is called for models that use this axis, for example in synchronized BatchNorm.
     """
-    engine, local = settings.engine, settings.mesh.local
-    for field, value, needed in (("engine", engine, "spmd"), ("mesh.local", local, 1)):
-        if value != needed:
-            raise ConfigError(
-                f"model or loss uses axis_name='node', but collectives over that axis do not reach "
-                f"all nodes with config.{field}={value!r}; use axis_name=None, or "
-                f"config.{field}={needed!r}"
-            )
+    what = "axis_name='node' in the model or loss"
+    engine_table.require(settings.engine, Feature.NODE_COLLECTIVES, what, "use axis_name=None")
+    if settings.mesh.local != 1:
+        raise ConfigError(
+            "model or loss uses axis_name='node', but collectives over that axis do not reach all "
+            f"nodes with config.mesh.local={settings.mesh.local}; use axis_name=None, or "
+            "config.mesh.local=1"
+        )
 
 
 def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str:
@@ -129,9 +133,10 @@ def validate(
     _check_unbalanced_graph(settings)
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
-    if settings.engine == "host":
+    _check_engine(config, settings)
+    if settings.traits.is_synchronous_mpi:
         _check_host(config, settings)
-    if settings.engine == "async":
+    if not settings.traits.is_synchronous:
         _check_asynchronous(config, settings)
     else:
         _check_stability(config, settings)  # This is slow for many nodes, so it comes last.
@@ -222,11 +227,9 @@ def _check_fields(config: ConfigDict) -> None:
         )
     if not config.watchdog_seconds > 0:
         raise ConfigError(f"config.watchdog_seconds={config.watchdog_seconds} must be above 0")
-    if config.wire_compression and config.engine != "host":
-        raise ConfigError(
-            f"config.wire_compression=True is not supported by config.engine={config.engine!r}; "
-            "set it to False"
-        )
+    if config.wire_compression:
+        what = "config.wire_compression=True"
+        engine_table.require(config.engine, Feature.WIRE_COMPRESSION, what, "set it to False")
 
 
 def _check_mesh(
@@ -257,7 +260,7 @@ def _check_mesh(
     needed = mesh.devices
     each = _product(mesh)
     asks_for_mesh = config.lift == "mesh" or (
-        config.lift == "auto" and config.engine == "spmd" and each and not abstract
+        config.lift == "auto" and not settings.traits.uses_mpi and each and not abstract
     )
     if asks_for_mesh and needed > count:
         raise ConfigError(
@@ -272,7 +275,7 @@ def _check_size(settings: Settings) -> None:
     topology = (settings.mesh.local > 1 and settings.topology.outer) or settings.topology
     permuted = [topology.rounds[t] for t in topology.distinct_phases if not topology.is_mean(t)]
     with factories.as_config_error():
-        if settings.algorithm.gossips and settings.engine == "spmd":
+        if settings.algorithm.gossips and not settings.traits.uses_mpi:
             check_neighbours(topology.name, max(map(len, permuted), default=0))
         _ = settings.phases
 
@@ -297,10 +300,7 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
                 )
         return
     named = f"config.local_steps={config.local_steps}"
-    if settings.engine == "async":
-        raise ConfigError(
-            f"{named} is not supported by config.engine='async'; use 'host' or 'spmd'"
-        )
+    engine_table.require(settings.engine, Feature.LOCAL_STEPS, named, "set it to None")
     if settings.algorithm.name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
         raise ConfigError(
             f"{named} needs an inner optimizer that works without communication to take the local "
@@ -325,7 +325,8 @@ def _check_unbalanced_graph(settings: Settings) -> None:
     if not (settings.topology.column_stochastic and settings.algorithm.gossips):
         return
     is_supported = settings.algorithm.name in (*algorithms.having(push_sum=True), factories.OWN)
-    if not is_supported or settings.engine != "spmd" or settings.sync is not None:
+    is_supported &= Feature.COLUMN_STOCHASTIC in settings.traits.features
+    if not is_supported or settings.sync is not None:
         raise ConfigError(
             f"config.topology={settings.topology.name} is only column-stochastic, so plain gossip "
             "would not converge to the mean; use a doubly stochastic graph, or the push-sum "
@@ -361,22 +362,6 @@ def check_choice(field: str, value: Any, choices: Collection[str]) -> None:
 
 
 def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
-    name = config.algorithm.name
-    if name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
-        raise ConfigError(
-            f"config.algorithm.name={name!r} is not supported by config.engine='async'; use one "
-            f"of {', '.join(algorithms.LOCAL)}"
-        )
-    for field, value in (
-        ("algorithm.order", config.algorithm.order),
-        ("topology.mean_every", config.topology.mean_every),
-    ):
-        if value is not None:
-            raise ConfigError(
-                f"config.{field}={value!r} is not supported by config.engine='async', whose "
-                f"workers average in pairs; set config.{field}=None"
-            )
-    _check_mpi_engine(settings, shared=("data",))
     shared, here = settings.mesh.data, jax.local_device_count()
     if shared > here:
         raise ConfigError(
@@ -392,7 +377,6 @@ def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
 
 
 def _check_host(config: ConfigDict, settings: Settings) -> None:
-    _check_mpi_engine(settings, shared=("data", "model"))
     field = "algorithm" if settings.sync is None else "outer"
     if config.elastic and config[field].name in algorithms.having(depends_on_members=True):
         raise ConfigError(
@@ -421,14 +405,20 @@ def _check_host(config: ConfigDict, settings: Settings) -> None:
         )
 
 
-def _check_mpi_engine(settings: Settings, shared: Collection[str] = ()) -> None:
-    for axis, size in settings.mesh.sizes.items():
-        if axis not in ("node", *shared) and size != 1:
-            raise ConfigError(
-                f"config.mesh.{axis}={size} is not supported by "
-                f"config.engine={settings.engine!r}; set it to 1"
-            )
-    if jax.process_count() > 1:
+def _check_engine(config: ConfigDict, settings: Settings) -> None:
+    require, name = functools.partial(engine_table.require, settings.engine), config.algorithm.name
+    if name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
+        remedy = f"use one of {', '.join(algorithms.LOCAL)}"
+        require(Feature.ANY_ALGORITHM, f"config.algorithm.name={name!r}", remedy)
+    for field, value, unused, feature in (
+        ("algorithm.order", config.algorithm.order, None, Feature.ANY_ALGORITHM),
+        ("topology.mean_every", config.topology.mean_every, None, Feature.ANY_ALGORITHM),
+        ("mesh.local", settings.mesh.local, 1, Feature.HIERARCHY),
+        ("mesh.model", settings.mesh.model, 1, Feature.SHARDED_MODEL),
+    ):
+        if value != unused:
+            require(feature, f"config.{field}={value!r}", f"set it to {unused}")
+    if settings.traits.uses_mpi and jax.process_count() > 1:
         raise ConfigError(
             f"config.engine={settings.engine!r} needs MPI, but this job has {jax.process_count()} "
             "processes connected by jax.distributed; start it with mpirun, or set "
@@ -437,7 +427,7 @@ def _check_mpi_engine(settings: Settings, shared: Collection[str] = ()) -> None:
 
 
 def _check_processes(settings: Settings) -> None:
-    if settings.engine == "spmd" and settings.lift == "simulate":
+    if not settings.traits.uses_mpi and settings.lift == "simulate":
         raise ConfigError(
             "config.lift='simulate' needs a single process, but this job has "
             f"{jax.process_count()}; set config.lift='mesh', or start one process"

@@ -1,0 +1,85 @@
+"""What each engine is, and what it supports. Validation and the manual's table come from here."""
+
+import enum
+from typing import NamedTuple
+
+from jaxdec import errors
+
+
+class Feature(enum.Enum):
+    """Something that not every engine supports. The value is its name in the manual."""
+
+    ANY_ALGORITHM = "every algorithm, `algorithm.order` and `topology.mean_every`"
+    LOCAL_STEPS = "`local_steps`"
+    SHARED_ITERATOR = "one iterator as the data of all nodes"
+    LINE_SEARCH = "optimizers that need `value_fn`, such as line searches"
+    SHARDED_MODEL = "FSDP and tensor parallelism (`mesh.model`)"
+    HIERARCHY = "hierarchical gossip (`mesh.local`)"
+    NODE_COLLECTIVES = 'BatchNorm and other collectives with `axis_name="node"`'
+    COLUMN_STOCHASTIC = "graphs that are only column-stochastic, for `sgp`"
+    WIRE_COMPRESSION = "lossless `wire_compression`"
+
+
+class Engine(NamedTuple):
+    """A way to run the nodes of a job.
+
+    Attributes:
+      module: The module in `jaxdec.engines` with its training loop.
+      uses_mpi: Whether processes connect through MPI, and nodes communicate outside the compiled
+        step. Otherwise, one XLA program runs all nodes.
+      is_synchronous: Whether all nodes take the same steps.
+      features: What it supports.
+    """
+
+    module: str
+    uses_mpi: bool
+    is_synchronous: bool
+    features: frozenset[Feature]
+
+    @property
+    def is_synchronous_mpi(self) -> bool:
+        """Whether each node needs an MPI process of its own, and all of them keep in step."""
+        return self.uses_mpi and self.is_synchronous
+
+
+DEFAULT = "spmd"
+_ALL = frozenset(Feature)
+TABLE = {
+    "spmd": Engine("spmd", False, True, _ALL - {Feature.WIRE_COMPRESSION}),
+    "host": Engine(
+        "host.trainer",
+        True,
+        True,
+        _ALL - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC},
+    ),
+    "async": Engine("asynchronous.trainer", True, False, frozenset()),
+}
+
+
+def row(name: str) -> Engine:
+    """Returns the engine called `name`, or raises a `ConfigError` that lists the known ones."""
+    if name not in TABLE:
+        raise errors.ConfigError(f"engine={name!r} is unknown; {errors.suggestion(name, TABLE)}")
+    return TABLE[name]
+
+
+def require(name: str, feature: Feature, what: str, remedy: str) -> None:
+    """Raises a `ConfigError` unless the engine `name` supports `feature`.
+
+    Args:
+      name: The engine.
+      feature: What the run needs.
+      what: The setting that needs it, such as "config.local_steps=30".
+      remedy: How to do without it, such as "set it to None".
+
+    >>> require("async", Feature.LOCAL_STEPS, "local_steps=3", "set it to None")
+    Traceback (most recent call last):
+    jaxdec.errors.ConfigError: local_steps=3 is not supported by config.engine='async'; set it to
+    None, or use config.engine='spmd' or 'host'
+    """
+    if feature not in row(name).features:
+        others = " or ".join(repr(other) for other in TABLE if feature in TABLE[other].features)
+        raise errors.ConfigError(
+            f"{what} is not supported by config.engine={name!r}; {remedy}, or use "
+            f"config.engine={others}"
+        )
