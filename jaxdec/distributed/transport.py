@@ -199,6 +199,11 @@ class Transport:
 
         def describe(value: Any) -> dict[str, Any]:
             array = np.asarray(value, order="C")
+            if array.dtype.hasobject:
+                raise TypeError(
+                    f"a message holds a {type(value).__name__}, but only JSON values and arrays "
+                    "can be sent; convert it to those, or use mpi4py's own collectives"
+                )
             parts.extend(chunks(array, array.nbytes))
             return {"__array__": (array.shape, array.dtype.name)}
 

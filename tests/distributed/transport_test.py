@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from jaxdec.distributed import heartbeat
+from jaxdec.distributed import heartbeat, transport
 from tests import runs
 from tests.engines.host_test import start
 
@@ -25,3 +25,8 @@ def test_a_peer_is_not_blamed_for_this_process_being_suspended(monkeypatch):
     overdue = [beats.beat() and beats.is_overdue(heard=0.0, timeout=2.5) for _ in times]
     assert overdue == [False] * 5 + [True]
     assert send.call_count == 5
+
+
+def test_an_object_in_a_message_is_refused_with_a_remedy():
+    with pytest.raises(TypeError, match="holds a set, but only JSON values and arrays"):
+        transport.Transport.post(mock.Mock(_run=0), 0, "channel", {"ranks": {1}})

@@ -30,7 +30,7 @@ FEATURES = {
     "iterator": lambda: dict(train=(_rows(i % 4 * 16, 16) for i in itertools.count())),
     "each_node": lambda: dict(train=jaxdec.each_node(lambda node: _rows(node * 32, 32))),
     "microbatches": lambda: dict(accumulate=2),
-    "restore": lambda: dict(restore="source", steps=8),
+    "restore": lambda: dict(restore="source", steps=8, callbacks=[jaxdec.KeepBest()]),
     "FSDP": lambda: dict(mesh={"model": 2}),
     "optax optimizer": lambda: dict(optimizer=optax.adam(0.05), algorithm={}),
     "no workdir": lambda: dict(workdir=None),
@@ -75,6 +75,7 @@ def outcome(**changed):
     return {
         "models": [weights(model) for model in (result.model, result.node(0), result.node(-1))],
         "losses": [result.summary["eval/loss"], *result.history["train/loss"].values()],
+        "evaluated": list(result.history["eval/loss"].items()),
     }
 
 

@@ -23,7 +23,10 @@ UNSUPPORTED = {("FSDP", "async"), ("iterator", "async")}
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("placements")
-    jaxdec.fit(**placements.arguments(nodes=4, lift="simulate", workdir=folder / "source"))
+    source = dict(
+        nodes=4, lift="simulate", workdir=folder / "source", callbacks=[jaxdec.KeepBest()]
+    )
+    jaxdec.fit(**placements.arguments(**source))
     return folder
 
 
@@ -81,6 +84,10 @@ def test_features_combine_with_placements(placement, folder, simulated, monkeypa
             _assert_replays(found[feature], feature, folder)
         else:
             _assert_close(found[feature], simulated[feature], feature)
+    assert found["restore"]["evaluated"][0] == pytest.approx(
+        simulated["restore"]["evaluated"][0], rel=1e-5
+    )
+    assert found["restore"]["evaluated"][0][0] == 4  # The best model of the source.
     if placement == "two hosts":
         alone = placements.outcome(nodes=1, topology="complete")
         _assert_close(found["one node"], alone, "a node that spans both hosts")

@@ -32,8 +32,9 @@ from jaxdec.training.reporting.reporter import Reporter
 from tests import run_life_reference as reference
 from tests.run_life_reference import Setting
 
+KERNEL, FROZEN, TIED = ("dense", "kernel"), ("frozen", "value"), ("kernel_again",)
 SHAPES = {
-    ("w",): (3,),
+    KERNEL: (3,),
     ("attn", "value"): (2, 2),
     ("attn", "key"): (2,),
     ("value",): (),
@@ -43,7 +44,7 @@ SHAPES = {
     ("adapter",): (2, 0),
     ("mask",): (8,),  # Its first entry is infinite.
 }
-FROZEN, TIED, BATCH = ("frozen", "value"), ("w_again",), 12
+DECAYED, BATCH = ("dense", "attn"), 12
 ANY_GRAPH = ("ring", "complete", "one_peer_exponential", "chain")
 GRAPHS = {
     "exact_diffusion": ("ring", "chain"),
@@ -55,10 +56,10 @@ CHOICES = {
     "nodes": (3, 4, 6),
     "rate": (0.1, 0.03),
     "rate_decays": (False, True),
-    "local_steps": (None, 2, 3),
-    "outer": ("nesterov", "masked", "gasloc", "noloco", "local_sgd"),
+    "local_steps": (2, 3, None),
+    "outer": ("masked", "gasloc", "noloco", "masked", "nesterov", "local_sgd"),
     "delay": (0, 1, 2),
-    "fragments": (1, 2),
+    "fragments": (2, 1),
     "restore_rule": ("nearest", "mean"),
     "lift": ("simulate", "simulate", "mesh"),
     "eval_every": (1, 2, 3),
@@ -70,7 +71,7 @@ class Model(NamedTuple):
     paths: tuple[tuple[str, ...], ...]
     is_nnx: bool
     has_frozen: bool
-    is_tied: bool  # The variable "w" of an NNX model has a second name.
+    is_tied: bool  # The kernel of an NNX model has a second name.
     counts: bool  # The loss assigns to the variable "calls" of an NNX model, which counts steps.
 
 
@@ -101,7 +102,7 @@ def lives(draw):
     others = st.lists(st.sampled_from(list(SHAPES)[1:]), min_size=1, max_size=4, unique=True)
     is_nnx, has_frozen, is_tied, counts = draw(st.tuples(*[st.booleans()] * 4))
     model = Model(
-        (("w",), *draw(others)), is_nnx, has_frozen, is_nnx and is_tied, is_nnx and counts
+        (KERNEL, *draw(others)), is_nnx, has_frozen, is_nnx and is_tied, is_nnx and counts
     )
     is_optax = draw(st.booleans())
     names = list(reference.ALGORITHMS)
@@ -160,7 +161,7 @@ def _build(model):
 
     built = module(tree)
     if model.is_tied:
-        built[TIED[0]] = built["w"]
+        built[TIED[0]] = built["dense"]["kernel"]
     if model.counts:
         built["calls"] = nnx.Param(jnp.zeros(()))
     return built
@@ -186,9 +187,9 @@ def _problem(life):
     return reference.Problem(
         life.algorithm,
         np.nan_to_num(initial, neginf=0),
-        uses=by_column(lambda path: 1 + (model.is_tied and path == ("w",))) * np.isfinite(initial),
+        uses=by_column(lambda path: 1 + (model.is_tied and path == KERNEL)) * np.isfinite(initial),
         arrays=by_column(lambda path: _initial(path).size),
-        decayed=by_column(lambda path: path[0] in ("w", "attn")),
+        decayed=by_column(lambda path: path[0] in DECAYED),
     )
 
 
@@ -224,7 +225,7 @@ def _local_steps(setting):
     if setting.outer == "masked":
 
         def mask(params):
-            return jax.tree.map_with_path(lambda path, _: path[0].key in ("w", "attn"), params)
+            return jax.tree.map_with_path(lambda path, _: path[0].key in DECAYED, params)
 
         outer = optax.chain(optax.add_decayed_weights(reference.DECAY, mask), optax.sgd(1.0))
     elif setting.outer != "local_sgd":
