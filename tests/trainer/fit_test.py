@@ -368,7 +368,7 @@ LOSSES = {
         (_fails(batch_size=30), "^batch_size=30 is not divisible by nodes=4; use a multiple"),
         (_fails(steps="many"), "steps='many'"),
         (_fails(data={"partition": "by_class"}), "integer array 'label', which train lacks"),
-        (_fails(train=batches(), engine="async"), "train is an iterator.*each_node"),
+        (_fails(train=batches(), engine="async"), "train as an iterator.*each_node"),
     ],
 )
 def test_invalid_arguments_give_one_line_errors(call, said):

@@ -52,7 +52,7 @@ def test_the_progress_line_fits_80_columns():
 
 
 def test_many_fragments_warn_of_their_compilations():
-    fields = dict(nodes=4, local_steps=2, fragments=2, max_executables=2, steps=1)
+    fields = dict(nodes=4, local_steps=2, fragments=2, max_executables=2, steps=2)
     with pytest.warns(UserWarning, match="needs 4 compilations of the step"):
         fit([np.zeros((), "f")] * 2, lambda w, x: sum(w) * x.sum(), **fields)
 
