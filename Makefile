@@ -9,7 +9,7 @@ export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install quickstart test test-slow test-internals lint clean
+.PHONY: install quickstart test test-slow test-jobs test-internals lint clean
 
 install: $(BIN)/.dev
 
@@ -26,6 +26,15 @@ test: lint
 # Multi-process tests, long compilations and the notebooks.
 test-slow: $(BIN)/.dev
 	$(PYTEST) -m slow
+
+# The slow tests that fit into CI: jobs on several hosts, faults, resuming, the manual and the notebooks.
+JOBS = tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
+	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
+	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py tests/compat/per_node_test.py \
+	tests/documentation_test.py tests/wheel_test.py
+
+test-jobs: $(BIN)/.dev
+	$(PYTEST) -m slow $(JOBS)
 
 # What another version of JAX is most likely to break: the tests that depend on its internals, and
 # one test of each engine on separate hosts.
