@@ -11,6 +11,7 @@ from matplotlib.axes import Axes
 from ml_collections import ConfigDict
 
 from jaxdec.tools import sweep
+from jaxdec.tools.compare import rates
 from jaxdec.training.run_context import keep_compiled
 
 
@@ -85,7 +86,7 @@ class Study:
             if not self.outward:
                 break
         results = Results(self.folder)
-        best = [(cell, self._best(cell, results)) for cell in self.cells.values()]
+        best = [(cell, rates.best(self._losses(cell, results))) for cell in self.cells.values()]
         do([cell.at(rate, seed) for cell, rate in best for seed in self.seeds[1:]])
         return self.outcomes()
 
@@ -93,39 +94,31 @@ class Study:
         """Returns the stored outcome of every cell."""
         results, found = Results(self.folder), {}
         for name, cell in self.cells.items():
-            rate = self._best(cell, results)
+            rate = rates.best(losses := self._losses(cell, results))
             lines = [results.line(cell.at(rate, seed)) for seed in self.seeds[1:]]
-            tried = self._tried(cell, results)
-            found[name] = Outcome(rate, rate in (min(tried), max(tried)), lines)
+            found[name] = Outcome(rate, rates.is_at_edge(losses), lines)
         return found
 
     def _trial(self, cell: Cell, rate: float) -> dict[str, Any]:
         """Returns the overrides of a tuning run."""
         return cell.at(rate, self.seeds[0]) | self.tuning
 
-    def _tried(self, cell: Cell, results: "Results") -> Sequence[float]:
-        """Returns the learning rates among which the best is chosen."""
-        if not self.outward or len(cell.rates) == 1:
-            return cell.rates
-        return [rate for rate in cell.rates if self._trial(cell, rate) in results]
+    def _losses(self, cell: Cell, results: "Results") -> dict[float, float]:
+        """Returns the loss, or the negated score, of each rate among which the best is chosen."""
+        if len(cell.rates) == 1:
+            return {cell.rates[0]: 0.0}
+        sign = 1 if self.score.endswith("loss") else -1
+        return {
+            rate: sign * results.line(self._trial(cell, rate))[self.score]
+            for rate in cell.rates
+            if not self.outward or self._trial(cell, rate) in results
+        }
 
     def _to_try(self, cell: Cell) -> Sequence[float]:
         """Returns the learning rates to try next, or none if tuning is complete."""
         if not self.outward:
             return cell.rates
-        results, rates = Results(self.folder), sorted(cell.rates)
-        tried, centre = self._tried(cell, results), len(rates) // 2
-        if {*rates[centre - 1 : centre + 2]} <= {*tried}:
-            centre = rates.index(self._best(cell, results))
-        return [rate for rate in rates[max(centre - 1, 0) : centre + 2] if rate not in tried]
-
-    def _best(self, cell: Cell, results: "Results") -> float:
-        if len(cell.rates) == 1:
-            return cell.rates[0]
-        tried = self._tried(cell, results)
-        found = [results.line(self._trial(cell, rate))[self.score] for rate in tried]
-        scores = -np.array(found) if self.score.endswith("loss") else np.array(found)
-        return tried[int(np.argmax(np.nan_to_num(scores, nan=-np.inf)))]
+        return rates.to_try(sorted(cell.rates), self._losses(cell, Results(self.folder)))
 
 
 class Results:

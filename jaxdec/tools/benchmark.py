@@ -11,6 +11,7 @@ import optax
 
 from jaxdec import data, errors, models
 from jaxdec.data.sources import each_node
+from jaxdec.tools.compare import rates
 from jaxdec.tools.compare.comparison import Comparison
 from jaxdec.tools.compare.training import compare
 
@@ -68,24 +69,19 @@ def benchmark(problem: str, methods: Mapping[str, Mapping[str, Any]]) -> Compari
 
 def _best_rate(name: str, train: Callable[..., Comparison]) -> tuple[float, dict[float, float]]:
     """Returns the best learning rate of a method, and the validation loss of each rate tried."""
+    grid = [FIRST_RATES[1] * 2.0**power for power in range(-MAX_RATES, MAX_RATES + 1)]
     losses: dict[float, float] = {}
-    rates = FIRST_RATES
-    while True:
+    while len(losses) < MAX_RATES and (more := rates.to_try(grid, losses, stride=3)):
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "the best learning rate|variant .* diverged")
-            losses |= train(learning_rates=rates).tuning[name]
-        best = min(sorted(losses), key=losses.__getitem__)
-        if min(losses) < best < max(losses):
-            return best, losses
-        if len(losses) >= MAX_RATES:
-            warnings.warn(
-                f"the best learning rate of {name!r}, {best:g}, is still at the edge of a grid of "
-                f"{len(losses)} rates; check that the method converges",
-                stacklevel=3,
-            )
-            return best, losses
-        factor = 2.0 if best == max(losses) else 0.5
-        rates = (best * factor, best * factor**2, best * factor**3)
+            losses = dict(sorted((losses | train(learning_rates=more).tuning[name]).items()))
+    if rates.is_at_edge(losses):
+        warnings.warn(
+            f"the best learning rate of {name!r}, {rates.best(losses):g}, is still at the edge of "
+            f"a grid of {len(losses)} rates; check that the method converges",
+            stacklevel=3,
+        )
+    return rates.best(losses), losses
 
 
 def least_squares() -> dict[str, Any]:

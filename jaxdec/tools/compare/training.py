@@ -16,7 +16,7 @@ from jaxdec.data.sources import EachNode
 from jaxdec.distributed import script
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError, TrainingDivergedError
-from jaxdec.tools.compare import together, workdirs
+from jaxdec.tools.compare import rates, together, workdirs
 from jaxdec.tools.compare.comparison import Comparison
 from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.tools.compare.variants import VALIDATION, Variant, replayable
@@ -266,13 +266,13 @@ def _choose_rate(name: str, trials: Sequence[_Trial], study: Comparison) -> Sequ
     losses = study.tuning[name] = {
         r: math.inf if np.isnan(x) else float(x) for r, x in means.items()
     }
-    best = min(losses, key=losses.__getitem__)
+    best = rates.best(losses)
     if recorded and not validated:
         warnings.warn(
             f"learning rates are chosen by {metric}, which biases it; pass validation data",
             stacklevel=3,
         )
-    if best in (min(losses), max(losses)):
+    if rates.is_at_edge(losses):
         warnings.warn(
             f"the best learning rate of {name!r}, {best:g}, is at the edge of the grid; add "
             f"{'smaller' if best == min(losses) else 'larger'} learning_rates",
