@@ -304,7 +304,7 @@ class Gossip:
         """
 
         def leaves(tree: PyTree, key: jax.Array | None) -> PyTree:
-            links = self.links(phase)
+            links, key = self.links(phase), key if self.is_int8 else None
             return map_leaves(lambda x, key: self._leaf_delta(x, links, key), tree, key)
 
         if self.buckets and self.cuts_leaves:
@@ -341,7 +341,8 @@ class Gossip:
         """
         form = self.format(dtype)
         if links is None:
-            own, _ = mixed_messages(x, form, [], key, self.axis_name, is_lossy=False)
+            message, decode = form.encode(x, key)
+            own = decode(message)
             return lax.pmean(own, self.axis_name) - own
         return mixed_messages(
             x, form, links, key, self.axis_name, is_lossy=form.rounds(dtype), waits=self.parts > 1
@@ -436,7 +437,7 @@ class Gossip:
         if self.by_shards:
             return jax.tree.map(jnp.add, tree, self.round(phase, tree, key))
         leaves, structure = jax.tree.flatten(tree)
-        keys = leaf_keys(key, len(leaves))
+        keys = leaf_keys(key if self.is_int8 else None, len(leaves))
         links = self.links(phase)
         exchanges = self.topology.rounds[phase % self.topology.period]
         is_whole = not exchanges or self.topology.is_mean(phase)

@@ -6,8 +6,8 @@ import functools
 import inspect
 import itertools
 import textwrap
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeAlias
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -31,7 +31,7 @@ from jaxdec.training.optimizer_noise import NODE
 from jaxdec.training.tasks import assignments
 from jaxdec.training.tasks.assignments import ASSIGNED
 from jaxdec.training.tasks.objective import WEIGHT, Objective
-from jaxdec.xla.jaxprs import SUMS, axis_names, is_collective, walk
+from jaxdec.xla.jaxprs import SUMS, axis_names, bytes_of, is_collective, walk
 
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
 Optimizer: TypeAlias = (
@@ -42,6 +42,15 @@ Optimizer: TypeAlias = (
 
 # The keywords that an optimizer may need in addition to `phase` and `key`, fewest first.
 _LOSS_ARGS = ((), ("value",), ("value", "grad", "value_fn"))
+
+
+class _Traits(NamedTuple):
+    """What an optimizer's update does in one step."""
+
+    gossip: Gossip  # Kept alive, so that its `id` is not reused.
+    bytes_sent: float  # Between hosts, averaged over nodes.
+    collectives: set[str]  # The names of their primitives.
+    draws: bool  # Whether it draws random numbers.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -74,6 +83,9 @@ class Algorithm:
     assigned: frozenset[str] = frozenset()
     has_infinite: bool = False
     all_reduces: bool = False
+    _traced: dict[Any, _Traits] = dataclasses.field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     def __call__(
         self, gossip: Gossip, schedule: optax.Schedule | None = None
@@ -168,7 +180,26 @@ class Algorithm:
             return tx.update(params, tx.init(params), params, **extra)
 
         sizes = zip(gossip.axes, (gossip.between.n, gossip.topology.local), strict=False)
-        return jax.make_jaxpr(update, axis_env=list(sizes))(params).jaxpr
+        # Without a mesh, gossip adds dummy messages for the nodes that have no sender.
+        manual = (jax.sharding.AxisType.Manual,)
+        mesh = jax.sharding.AbstractMesh((gossip.between.n,), (gossip.axis_name,), manual)
+        with jax.sharding.use_abstract_mesh(mesh):
+            return jax.make_jaxpr(update, axis_env=list(sizes))(params).jaxpr
+
+    def _traits(self, gossip: Gossip, params: PyTree, phase: int) -> _Traits:
+        """Describes the traced update. Tracing is slow for many arrays, so it is done only once."""
+        key = id(gossip), tuple((x.shape, x.dtype) for x in jax.tree.leaves(params)), phase
+        if key not in self._traced:
+            update = self.trace(gossip, params, phase)
+            sent = list(filter(is_collective, walk(update.eqns)))
+            between_hosts = (each for each in sent if gossip.axis_name in axis_names(each))
+            self._traced[key] = _Traits(
+                gossip,
+                float(sum(_bytes(each, gossip.between.n) for each in between_hosts)),
+                {each.primitive.name for each in sent},
+                optimizer_noise.draws(update),
+            )
+        return self._traced[key]
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
         """Returns the bytes that a node sends in one training step, averaged over nodes.
@@ -178,13 +209,7 @@ class Algorithm:
         if self.sync is not None and self.sync.finished(phase) is None:
             return 0.0
         if self.own is not None or self.sync is not None:
-            # Without a mesh, gossip adds dummy messages for the nodes that have no sender.
-            manual = (jax.sharding.AxisType.Manual,)
-            mesh = jax.sharding.AbstractMesh((gossip.between.n,), (gossip.axis_name,), manual)
-            with jax.sharding.use_abstract_mesh(mesh):
-                sent = _collectives(self.trace(gossip, params, phase).eqns)
-            between_hosts = (each for each in sent if gossip.axis_name in axis_names(each))
-            return float(sum(_bytes(each, gossip.between.n) for each in between_hosts))
+            return self._traits(gossip, params, phase).bytes_sent
         fields = self.config.algorithm
         return algorithms.bytes_sent(
             fields.name, gossip, params, phase, compressor=fields.compressor, keep=fields.keep
@@ -229,7 +254,7 @@ def algorithm_for(
         for weight_args, loss_args in itertools.product(weighted, _LOSS_ARGS):
             algorithm = Algorithm(config, own, layout, (*weight_args, *loss_args), sync, own_outer)
             try:
-                traced = _checked_trace(algorithm, gossip, params)
+                traits = _checked_traits(algorithm, gossip, params)
             except ConfigError:
                 raise
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
@@ -240,7 +265,7 @@ def algorithm_for(
                 engine_table.require(config.engine, Feature.LINE_SEARCH, what, "pass another")
             if own is not None and config.algorithm.name == factories.OWN:
                 _reject_local_steps(jax.eval_shape(own(gossip).init, layout.show(params)))
-            return _adapted(algorithm, objective, gossip, optimizer_noise.draws(traced))
+            return _adapted(algorithm, objective, gossip, traits.draws)
     cause = errors[len(_LOSS_ARGS) - 1]  # with the usual layout and every keyword
     raise ConfigError(
         f"optimizer cannot update this model: {textwrap.shorten(str(cause), 250)} (check that "
@@ -249,16 +274,21 @@ def algorithm_for(
     ) from cause
 
 
-def _checked_trace(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> core.Jaxpr:
+def _checked_traits(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> _Traits:
     """Traces a step that communicates, and refuses optimizers that need per-example gradients."""
     sync, plain = algorithm.sync, dataclasses.replace(gossip, wire_dtype=None)
     shown = params if algorithm.layout is None else algorithm.layout.show(params)
     phase = 0 if sync is None else sync.every - 1 + sync.delay
-    for own in filter(None, (algorithm.own, algorithm.own_outer)):
-        optimizer_noise.check_not_per_example(
-            own(gossip), shown, lambda: algorithm.trace(plain, params, phase)
-        )
-    return algorithm.trace(gossip, params, phase)
+    traits = None
+    try:
+        traits = algorithm._traits(gossip, params, phase)
+    finally:  # A private optimizer draws noise, or fails on the gradient of a whole batch.
+        for own in filter(None, (algorithm.own, algorithm.own_outer)):
+            if traits is None or traits.draws:
+                optimizer_noise.check_not_per_example(
+                    own(gossip), shown, lambda: algorithm.trace(plain, params, phase)
+                )
+    return traits
 
 
 def _adapted(
@@ -269,6 +299,8 @@ def _adapted(
     `draws` says whether its update draws random numbers.
     """
     is_noisy, all_reduces = draws and algorithm.own is not None, False
+    if not (is_noisy or objective.assigned or objective.has_infinite):
+        return algorithm  # A copy would trace its update again.
     if (is_noisy or objective.assigned) and algorithm.sync is None:
         all_reduces = _all_reduces(algorithm, gossip, objective.pure.params)
     added = {NODE: is_noisy and not all_reduces, ASSIGNED: objective.assigned}
@@ -289,10 +321,9 @@ def _all_reduces(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
     name = algorithm.config.algorithm.name
     if name != factories.OWN:
         return name in ("allreduce", factories.ALLREDUCED)
-    if any(x.primitive.name == "ppermute" for x in walk(algorithm.trace(gossip, params, 0).eqns)):
+    if "ppermute" in algorithm._traits(gossip, params, 0).collectives:
         return False
-    alone = Gossip(isolated(gossip.topology.n))
-    return any(_collectives(algorithm.trace(alone, params, 0).eqns))
+    return bool(algorithm._traits(Gossip(isolated(gossip.topology.n)), params, 0).collectives)
 
 
 def _reject_local_steps(state: optax.OptState) -> None:
@@ -429,13 +460,8 @@ def _gossips(tx: optax.GradientTransformation) -> bool:
     return False
 
 
-def _collectives(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:
-    return filter(is_collective, walk(equations))
-
-
 def _bytes(equation: core.JaxprEqn, n: int) -> float:
-    operands = [v.aval for v in equation.invars if isinstance(v.aval, jax.core.ShapedArray)]
-    size = sum(x.size * x.dtype.itemsize for x in operands)
+    size = bytes_of([v for v in equation.invars if isinstance(v.aval, jax.core.ShapedArray)])
     if equation.primitive.name in SUMS | {"pmax", "pmin"}:
         return 2 * (n - 1) / n * size
     return size * len(equation.params.get("perm", range(n))) / n

@@ -16,6 +16,7 @@ from jax import lax
 from jax.extend import core
 
 from jaxdec.xla import compiler, internals, passes
+from jaxdec.xla.jaxpr_edit import make_equation
 from jaxdec.xla.jaxprs import work_of
 
 # Compile the result with these options.
@@ -55,8 +56,7 @@ def _rewrite_equation(equation: core.JaxprEqn) -> core.JaxprEqn:
     if (rule := _choose_rule(equation)) is None:
         return equation
     replacement = jax.jit(functools.partial(rule, **equation.params))
-    (call,) = jax.make_jaxpr(replacement)(*(v.aval for v in equation.invars)).eqns
-    return call.replace(invars=equation.invars, outvars=equation.outvars)
+    return make_equation(replacement, equation.invars, equation.outvars)
 
 
 def _choose_rule(equation: core.JaxprEqn) -> Rule | None:

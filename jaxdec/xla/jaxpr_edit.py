@@ -1,6 +1,6 @@
-"""Helpers for creating and changing jaxpr equations."""
+"""Helpers for creating, changing and evaluating jaxprs and their equations."""
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -49,6 +49,23 @@ def make_equation(f: Callable[..., Any], inputs: list[Any], outputs: list[Any]) 
     # JAX caches traces by function, and would reuse one that was made for another mesh.
     [equation] = jax.make_jaxpr(lambda *xs: f(*xs))(*(v.aval for v in inputs)).eqns
     return equation.replace(invars=inputs, outvars=outputs)
+
+
+def as_function(
+    whole: core.Jaxpr, equations: Sequence[core.JaxprEqn], inputs: list[Any], outputs: list[Any]
+) -> Callable[..., list[Any]]:
+    """Returns a function that computes `outputs` from `inputs` with some equations of `whole`."""
+    effects = set[Any]().union(*(each.effects for each in equations))
+    part = internals.replace_jaxpr(
+        whole, constvars=[], invars=inputs, outvars=outputs, eqns=list(equations), effects=effects
+    )
+    return core.jaxpr_as_fun(core.ClosedJaxpr(part, []))
+
+
+def evaluate(closed: core.ClosedJaxpr, shapes: Any, *args: Any) -> Any:
+    """Runs a jaxpr on the leaves of `args`, and structures its results like `shapes`."""
+    results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
+    return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
 def is_in(v: Any, variables: Collection[Any]) -> bool:

@@ -7,7 +7,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxprs import axis_names, bytes_of, inputs_of, walk, work_of
+from jaxdec.xla.jaxprs import axes_within, bytes_of, inputs_of, variables, walk, work_of
 
 # Capacities in the flow graph must fit in int32. UNCUT marks an edge that must not be cut, and
 # array sizes are counted in multiples of UNIT bytes.
@@ -53,11 +53,12 @@ def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
     waits = set[Any]()
     indices, local, shared, rest = [], [], [], []
     for each in jaxpr.eqns:
+        stays = axes_within(each) or any(x.effects for x in walk([each]))
         if each.primitive.name == "axis_index":
             indices += each.outvars
             varying.update(each.outvars)
             rest.append(each)
-        elif _communicates(each) or not waits.isdisjoint(inputs_of(each)):
+        elif stays or not waits.isdisjoint(inputs_of(each)):
             waits.update(each.outvars)
             rest.append(each)
         elif varying.isdisjoint(inputs_of(each)):
@@ -65,7 +66,7 @@ def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
         else:
             varying.update(each.outvars)
             local.append(each)
-    results = {v for v in jaxpr.outvars if not isinstance(v, core.Literal)}
+    results = set(variables(jaxpr.outvars))
     alone = _before_min_cut(local, results.union(*map(inputs_of, rest)))
     chosen = set(map(id, alone))
     rest = [each for each in jaxpr.eqns if id(each) not in chosen]
@@ -77,11 +78,6 @@ def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
         closed, set(map(id, rest)), jaxpr.invars, jaxpr.outvars, values, keep=True
     )
     return Halves(first, len(indices), takes, second)
-
-
-def _communicates(equation: core.JaxprEqn) -> bool:
-    """Returns whether an equation, or one nested in it, uses a named axis or has a side effect."""
-    return any(each.effects or axis_names(each) for each in walk([equation]))
 
 
 def _sub_jaxpr(

@@ -35,9 +35,25 @@ _NESTING = (
 )
 
 
+def variables(atoms: Iterable[Any]) -> list[Any]:
+    """Returns the variables among a jaxpr's operands or results, without literals."""
+    return [v for v in atoms if not isinstance(v, core.Literal)]
+
+
 def inputs_of(equation: core.JaxprEqn) -> list[Any]:
     """Returns the input variables of an equation, without literals."""
-    return [v for v in equation.invars if not isinstance(v, core.Literal)]
+    return variables(equation.invars)
+
+
+def outputs_of(equations: Iterable[core.JaxprEqn]) -> list[Any]:
+    """Returns the variables that the equations compute, without those that JAX marks as unused."""
+    return [v for each in equations for v in each.outvars if not isinstance(v, core.DropVar)]
+
+
+def free_inputs(equations: Sequence[core.JaxprEqn]) -> list[Any]:
+    """Returns the variables that the equations read but do not compute, in order of first use."""
+    made = set(outputs_of(equations))
+    return list({v: 0 for each in equations for v in inputs_of(each) if v not in made})
 
 
 def inner_of(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
@@ -96,6 +112,11 @@ def axis_names(equation: core.JaxprEqn) -> frozenset[str]:
     return frozenset(axis for axis in jax.tree.leaves(axes) if isinstance(axis, str))
 
 
+def axes_within(equation: core.JaxprEqn) -> frozenset[str]:
+    """Returns the named axes that an equation uses, or any that is nested in it."""
+    return frozenset[str]().union(*map(axis_names, walk([equation])))
+
+
 def size_of(values: Sequence[Any]) -> int:
     """Returns the total number of elements of jaxpr variables."""
     return sum(v.aval.size for v in values)
@@ -130,12 +151,19 @@ def work_of(equation: core.JaxprEqn, flops_a_byte: float = 0) -> float:
     return max(flops, flops_a_byte * bytes_of([*equation.invars, *equation.outvars]))
 
 
-def bytes_written(equations: Sequence[core.JaxprEqn]) -> int:
-    """Returns the total bytes of the outputs of the equations, including nested ones."""
+def bytes_written(equations: Sequence[core.JaxprEqn], nodes: int = 1) -> int:
+    """Returns the total bytes of the outputs of the equations, including nested ones.
+
+    For a function that is vmapped over `nodes`, an array with an axis of that size counts with one
+    node's share.
+    """
     total = 0
     for each in equations:
-        inner = bytes_written(inner_of(each))
-        total += inner * each.params.get("length", 1) or bytes_of(each.outvars)
+        inner = bytes_written(inner_of(each), nodes) * each.params.get("length", 1)
+        results: list[Any] = each.outvars
+        total += inner or sum(
+            bytes_of([v]) // (nodes if nodes in v.aval.shape else 1) for v in results
+        )
     return total
 
 

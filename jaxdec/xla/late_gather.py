@@ -21,8 +21,15 @@ from jax.extend import core
 
 from jaxdec.xla import internals, passes
 from jaxdec.xla.barrier import barrier
-from jaxdec.xla.jaxpr_edit import bodies_of, is_in, make_equation, with_bodies, with_inputs
-from jaxdec.xla.jaxprs import bytes_of, inputs_of, size_of, walk, work_of
+from jaxdec.xla.jaxpr_edit import (
+    as_function,
+    bodies_of,
+    is_in,
+    make_equation,
+    with_bodies,
+    with_inputs,
+)
+from jaxdec.xla.jaxprs import bytes_of, free_inputs, inputs_of, outputs_of, size_of, walk, work_of
 
 # A block that the user has checkpointed counts as one layer if it has at most this share of the
 # model. Its recomputation and its backward pass then share one gather.
@@ -135,11 +142,8 @@ class _Rewriter:
         # `jax.checkpoint` rejects most side effects.
         if self.in_checkpoint or equation.effects or not any(map(_is_matrix, used)):
             return equations
-        inputs, outputs = list(dict.fromkeys(inputs_of(equation))), _outputs(equation)
-        layer = internals.replace_jaxpr(
-            jaxpr, constvars=[], invars=inputs, outvars=outputs, eqns=equations, effects=set()
-        )
-        checkpointed = jax.checkpoint(core.jaxpr_as_fun(core.ClosedJaxpr(layer, [])))
+        inputs, outputs = free_inputs([equation]), _outputs(equation)
+        checkpointed = jax.checkpoint(as_function(jaxpr, equations, inputs, outputs))
         return [make_equation(checkpointed, inputs, outputs)]
 
 
@@ -194,8 +198,7 @@ def _transforms_weights(equation: core.JaxprEqn, used: list[Any]) -> bool:
 
 def _outputs(equation: core.JaxprEqn) -> list[Any]:
     """Returns the arrays that an equation returns, without unused ones and mutable references."""
-    arrays = (v for v in equation.outvars if isinstance(v.aval, jax.core.ShapedArray))
-    return [v for v in arrays if not isinstance(v, core.DropVar)]
+    return [v for v in outputs_of([equation]) if isinstance(v.aval, jax.core.ShapedArray)]
 
 
 def _is_matrix(v: Any) -> bool:

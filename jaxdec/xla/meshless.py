@@ -6,6 +6,8 @@ from typing import Any
 import jax
 from jax.extend import core
 
+from jaxdec.xla.jaxpr_edit import evaluate
+
 
 def call(
     f: Callable[..., Any], *args: Any, rewrite: Callable[[core.Jaxpr], core.Jaxpr] | None = None
@@ -25,8 +27,7 @@ def call(
         closed, shapes = jax.make_jaxpr(f, return_shape=True)(*jax.tree.map(_unsharded, args))
         if rewrite is not None:
             closed = core.ClosedJaxpr(rewrite(closed.jaxpr), closed.consts)
-    results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
-    return jax.tree.unflatten(jax.tree.structure(shapes), results)
+    return evaluate(closed, shapes, *args)
 
 
 def _unsharded(x: Any) -> jax.ShapeDtypeStruct:

@@ -7,6 +7,7 @@ computation is done.
 """
 
 import functools
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -17,7 +18,18 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals, passes
-from jaxdec.xla.jaxprs import COLLECTIVES, SUMS, ancestors, bytes_of, inputs_of, work_of
+from jaxdec.xla.jaxpr_edit import as_function
+from jaxdec.xla.jaxprs import (
+    COLLECTIVES,
+    SUMS,
+    ancestors,
+    bytes_of,
+    free_inputs,
+    inputs_of,
+    outputs_of,
+    variables,
+    work_of,
+)
 
 # The number of candidate barrier positions between two matrix products.
 CUTS = 6
@@ -112,25 +124,15 @@ def _evaluate(
     values |= zip(jaxpr.invars, arguments, strict=True)
 
     def run(equations: Sequence[core.JaxprEqn]) -> None:
-        makes = _outputs(equations)
-        inputs = dict.fromkeys(v for each in equations for v in inputs_of(each))
-        inner = set(makes)
-        needs = [v for v in inputs if v in values and v not in inner]
-        part = internals.replace_jaxpr(
-            jaxpr,
-            eqns=list(equations),
-            constvars=[],
-            invars=needs,
-            outvars=makes,
-        )
-        found = core.jaxpr_as_fun(core.ClosedJaxpr(part, []))(*(values[v] for v in needs))
+        needs, makes = free_inputs(equations), outputs_of(equations)
+        found = as_function(jaxpr, equations, needs, makes)(*(values[v] for v in needs))
         values.update(zip(makes, found, strict=True))
 
     def barrier(together: Sequence[Any]) -> None:
         found = jax.lax.optimization_barrier([values[v] for v in together])
         values.update(zip(together, found, strict=True))
 
-    results = [v for v in jaxpr.outvars if not isinstance(v, core.Literal)]
+    results = variables(jaxpr.outvars)
     given: list[Any] = [*jaxpr.constvars, *jaxpr.invars]
     cuts = _BarrierPositions(parts, results)
     middle, between = (0, []) if edge is None else cuts.at(cuts.done[-1] / 2)
@@ -145,7 +147,7 @@ def _evaluate(
         preparing = ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
         sources = [v for v in given if v in needed and jnp.issubdtype(v.aval.dtype, jnp.floating)]
-        before = {v: values[v] for v in (*sources, *_outputs(preparing))}
+        before = {v: values[v] for v in (*sources, *outputs_of(preparing))}
         barrier([*held, *sources])
         run(preparing)
         run(equations)
@@ -192,18 +194,15 @@ def _group_equations(equations: Sequence[core.JaxprEqn]) -> _Parts:
         depth_of.update(dict.fromkeys(each.outvars, depths[-1] + is_collective))
         if in_chain[-1] or not waits.isdisjoint(inputs_of(each)):
             waits.update(each.outvars)
-    needed: set[Any] = set()
-    for index in reversed(range(len(equations))):
-        in_chain[index] |= not needed.isdisjoint(equations[index].outvars)
-        if in_chain[index]:
-            needed.update(inputs_of(equations[index]))
+    sends = list(itertools.compress(equations, in_chain))
+    chained = set(map(id, [*sends, *ancestors(sends, equations)]))
     products = {v for i, each in enumerate(equations) if works[i] for v in each.outvars}
     parts = _Parts([], [], [], [], [], products)
-    for each, work, own, depth in zip(equations, works, in_chain, depths, strict=True):
-        if own and (depth > 0 or each.primitive.name in COLLECTIVES):
+    for each, work, depth in zip(equations, works, depths, strict=True):
+        if id(each) in chained and (depth > 0 or each.primitive.name in COLLECTIVES):
             parts.stages.extend([] for _ in range(int(depth) + 1 - len(parts.stages)))
             parts.stages[int(depth)].append(each)
-        elif own:
+        elif id(each) in chained:
             parts.preparing.append(each)
         elif waits.isdisjoint(each.outvars):
             parts.independent.append(each)
@@ -217,10 +216,6 @@ def _needed(values: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> list[A
     """Returns the variables in `values` that are inputs of `equations`."""
     taken = {v for each in equations for v in inputs_of(each)}
     return [v for v in values if v in taken]
-
-
-def _outputs(equations: Sequence[core.JaxprEqn]) -> list[Any]:
-    return [v for each in equations for v in each.outvars if not isinstance(v, core.DropVar)]
 
 
 class _BarrierPositions:

@@ -22,6 +22,7 @@ from jax.extend import core
 
 from jaxdec.xla import compiler, cpu_rewrites, in_place, internals, memory, passes
 from jaxdec.xla.dispatch import Lifted, bind_keywords, recording
+from jaxdec.xla.jaxpr_edit import evaluate
 from jaxdec.xla.jaxpr_split import Halves, split
 from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution
 from jaxdec.xla.replicated import leaf_axes
@@ -32,6 +33,8 @@ AXIS = "node"
 # keyed by whether the function contains a convolution.
 LEAST = {False: 8e6, True: 1e6}
 TIMES = {False: 20, True: 2}
+# A function with fewer bytes of arguments per node is likely to stay under `vmap`.
+_SMALL = 1e6
 # Makes the joint stage finish each leaf while it is in the CPU cache. By default XLA updates the
 # moments of all leaves first, and holds two copies of the parameters.
 IN_PLACE = compiler.options("cpu") | {
@@ -127,6 +130,9 @@ class Simulated(Lifted):
         sizes = [np.shape(x)[axis:][:1] for x, axis in pairs if axis is not None]
         if len(set(sizes)) != 1 or not sizes[0]:  # Let `vmap` report the inconsistent sizes.
             return None
+        if self.vmapped is None and self._is_clearly_vmapped(args, static, sizes[0][0]):
+            self.vmapped = True
+            return None
         donated = [i in self._donates for i, arg in enumerate(args) for _ in jax.tree.leaves(arg)]
         f = functools.partial(self._f, **static)
         with recording(self._topologies):
@@ -146,6 +152,21 @@ class Simulated(Lifted):
         if self.vmapped or not passes.understands("node_by_node", programs.jaxpr):
             return None
         return programs if programs.values else None
+
+    def _is_clearly_vmapped(self, args: Any, static: dict[str, Any], nodes: int) -> bool:
+        """Returns whether `vmap` is faster, if that shows without tracing a single node.
+
+        `jit` keeps the trace that is inspected here, so a small model is traced only once.
+        """
+        if nodes == 1 or jax.default_backend() != "cpu":
+            return True
+        if sum(getattr(x, "nbytes", 0) for x in jax.tree.leaves(args)) > _SMALL * nodes:
+            return False
+        try:
+            equations = self._jit.trace(*args, **static).jaxpr.eqns
+        except NotImplementedError:  # An operation without a batching rule may run node by node.
+            return False
+        return bytes_written(equations, nodes) < LEAST[has_convolution(equations)]
 
 
 class _Programs:
@@ -174,8 +195,7 @@ class _Programs:
             lambda leaves: _node_slices(0, leaves, axes), list(map(_shape, leaves))
         )
         trace = jax.make_jaxpr(f, axis_env=[(AXIS, nodes)], return_shape=True)
-        closed, out = trace(*jax.tree.unflatten(structure, one))
-        self._out = jax.tree.structure(out)
+        closed, self._out = trace(*jax.tree.unflatten(structure, one))
         # Pass constants as arguments, so that rounds with different ones can share an executable.
         self._constants = list(map(jnp.asarray, closed.consts))
         jaxpr = internals.replace_jaxpr(
@@ -215,7 +235,7 @@ class _Programs:
         equations = self._closed.jaxpr.eqns
         convolves = has_convolution(equations)
         least = LEAST[convolves]
-        if not self._is_cpu or self._nodes == 1 or bytes_written(equations) < least:
+        if bytes_written(equations) < least:
             return False
         alone = self._halves.alone.jaxpr
         return bytes_written(alone.eqns) >= max(least, TIMES[convolves] * bytes_of(alone.outvars))
@@ -299,10 +319,9 @@ class _Programs:
 
         It takes the values that the nodes computed separately, and all arguments of the step.
         """
-        function = core.jaxpr_as_fun(self._halves.together)
 
         def of_node(values: Any, *leaves: Any) -> Any:
-            return jax.tree.unflatten(self._out, function(*values, *leaves))
+            return evaluate(self._halves.together, self._out, values, leaves)
 
         together = jax.vmap(of_node, (0, *self._axes), self._out_axes, axis_name=AXIS)
         program = jax.jit(together, donate_argnums=self._donated)

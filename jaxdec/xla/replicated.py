@@ -13,6 +13,7 @@ import jax
 from jax.extend import core
 
 from jaxdec._typing import PyTree
+from jaxdec.xla.jaxpr_edit import evaluate
 from jaxdec.xla.jaxprs import REPLICATING, axis_names, is_collective, jaxprs_of, walk
 
 Axes = frozenset[str]  # The mesh axes along which a value differs.
@@ -43,8 +44,7 @@ def call(
                 f"result{jax.tree_util.keystr(path[1:])} differs between nodes, but its out_axes "
                 "is None; set out_axes=0, or return jax.lax.pmean(result, 'node')"
             )
-    results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
-    return jax.tree.unflatten(jax.tree.structure(shapes), results)
+    return evaluate(closed, shapes, *args)
 
 
 @jax.jit

@@ -12,8 +12,15 @@ from jax.extend import core
 
 from jaxdec.xla import passes
 from jaxdec.xla.barrier import barrier
-from jaxdec.xla.jaxpr_edit import bodies_of, is_in, make_equation, with_bodies, with_inputs
-from jaxdec.xla.jaxprs import inputs_of, work_of
+from jaxdec.xla.jaxpr_edit import (
+    bodies_of,
+    evaluate,
+    is_in,
+    make_equation,
+    with_bodies,
+    with_inputs,
+)
+from jaxdec.xla.jaxprs import inputs_of, variables, work_of
 
 
 def with_sequential_products(f: Callable[..., Any]) -> Callable[..., Any]:
@@ -23,8 +30,7 @@ def with_sequential_products(f: Callable[..., Any]) -> Callable[..., Any]:
         closed, shapes = jax.make_jaxpr(lambda: f(*args, **kwargs), return_shape=True)()
         if passes.understands("sequential_products", closed.jaxpr):
             closed = core.ClosedJaxpr(_chain(closed.jaxpr), closed.consts)
-        results = core.jaxpr_as_fun(closed)()
-        return jax.tree.unflatten(jax.tree.structure(shapes), results)
+        return evaluate(closed, shapes)
 
     return sequential
 
@@ -36,7 +42,7 @@ def _chain(jaxpr: core.Jaxpr) -> core.Jaxpr:
     all later equations read them from the barrier.
     """
     last_use = {v: i for i, each in enumerate(jaxpr.eqns) for v in inputs_of(each)}
-    last_use |= {v: len(jaxpr.eqns) for v in jaxpr.outvars if not isinstance(v, core.Literal)}
+    last_use |= dict.fromkeys(variables(jaxpr.outvars), len(jaxpr.eqns))
     equations, renamed = [], dict[Any, Any]()
     results: dict[Any, None] = {}  # The values computed from the previous product, in order.
     for i, each in enumerate(jaxpr.eqns):

@@ -5,6 +5,7 @@ import functools
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 from jaxdec.run import make_node_step, make_node_step_beside
@@ -95,3 +96,17 @@ def test_a_step_overlapped_by_hand_as_in_version_0_1():
     after = make_node_step(model.apply, algorithm(gossip), **fields)
     for ours, theirs in zip(*map(jax.tree.leaves, (run(beside), run(after))), strict=True):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6)
+
+
+def test_a_small_model_is_traced_once_for_its_checks_and_once_for_its_step():
+    """Tracing dominates the start of a model with many arrays."""
+    traces = []
+
+    def update(updates, params):
+        traces.append(isinstance(params["weight"], jax.core.Tracer))
+        return updates
+
+    model, x = {"weight": np.ones(3, "f")}, np.ones((8, 3), "f")
+    fields = dict(optimizer=optax.stateless(update), nodes=2, batch_size=4, lift="simulate")
+    jaxdec.fit(model, lambda model, x: (x @ model["weight"]).mean(), train=x, steps=2, **fields)
+    assert traces == [True, True]

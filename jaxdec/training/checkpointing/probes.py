@@ -29,6 +29,7 @@ from jaxdec.algorithms import table
 from jaxdec.data.normalize import columns
 from jaxdec.gossip import Gossip
 from jaxdec.models.sharding import default_spec, shard_locally
+from jaxdec.training import optimizer_noise
 from jaxdec.training.algorithm import Algorithm
 from jaxdec.training.build import Run
 from jaxdec.training.placement import Placement
@@ -321,13 +322,12 @@ def _masses(tree: PyTree, xp: Any = jnp) -> Any:
 
 
 def _probe(values: dict[str, Any], traced: jax.stages.Traced) -> Probe:
-    equations = list(walk(traced.jaxpr.eqns))
-    operands = (v.aval for each in equations for v in (*each.invars, *each.outvars))
+    operands = (v.aval for each in walk(traced.jaxpr.eqns) for v in (*each.invars, *each.outvars))
     dtypes = {x.dtype for x in operands if isinstance(x, jax.core.ShapedArray)}
     return {
         "values": {name: np.asarray(x, float).ravel().tolist() for name, x in values.items()},
         "finite": all(np.isfinite(x).any() for name, x in values.items() if "metric" not in name),
-        "random": any(each.primitive.name in ("random_bits", "random_gamma") for each in equations),
+        "random": optimizer_noise.draws(traced.jaxpr.jaxpr),
         "low_precision": any(jnp.issubdtype(x, jnp.floating) and x.itemsize < 4 for x in dtypes),
     }
 
