@@ -10,16 +10,13 @@ from ml_collections import ConfigDict
 
 from jaxdec import engines, storage
 from jaxdec.data.sources import EachNode
-from jaxdec.distributed import script
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training import arguments, consistency
 from jaxdec.training.algorithm import Optimizer
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import frozen, restore, workdir
-from jaxdec.training.lifecycle import OpenRun, console_for, open_run, result_of
-from jaxdec.training.mpi import recovery
+from jaxdec.training.lifecycle import console_for
 from jaxdec.training.reporting.console import silenced
 from jaxdec.training.reporting.metrics import summary_table
 from jaxdec.training.results.result import Result
@@ -163,10 +160,8 @@ def fit(
             **fields,
         )
         folder = None if workdir is None else storage.path(workdir)
-        with script.training(request.config.engine, request.config.watchdog_seconds) as world:
-            result = result_of(
-                train_run(request.build(world), folder, world, request.callbacks), world
-            )
+        with engines.connected(request.config) as processes:
+            result = engines.train(request.build(processes), folder, request.callbacks).result()
     release_memory()
     return result
 
@@ -231,40 +226,12 @@ def train_and_evaluate(
       TrainingDivergedError: A loss or gradient is not finite. Earlier checkpoints are kept.
       TrainingInterruptedError: The process received SIGTERM. The same call resumes the run.
     """
-    folder = storage.path(folder)
+    folder, processes = storage.path(folder), engines.processes_of(world)
     if config.mode == "evaluate":
         scores = evaluate_checkpoint(config, folder)
-        console_for(world).print(summary_table(scores))
+        console_for(processes).print(summary_table(scores))
         return scores
     with contextlib.nullcontext() if world is None else world.watching(config.watchdog_seconds):
-        summary = train_run(consistency.build_alike(config, world), folder, world).summary
-    console_for(world).print(summary_table(summary))
+        summary = engines.train(consistency.build_alike(config, processes), folder).summary
+    console_for(processes).print(summary_table(summary))
     return summary
-
-
-def train_run(
-    run: Run, folder: storage.Path | None, world: World | None, callbacks: Sequence[Callback] = ()
-) -> OpenRun:
-    """Trains a run to its last step, unless it has already finished."""
-    engine = engines.find(run.config, world)
-
-    def train(snapshots: recovery.Snapshots | None) -> OpenRun:
-        current = run
-        if snapshots and snapshots.lost:
-            release_memory()  # The interrupted attempt's state is still on the device.
-            current = recovery.for_survivors(run, snapshots)
-        with open_run(current, folder, world, callbacks, snapshots) as opened:
-            if opened.context is not None:
-                opened.measured = engine(opened.context, world)
-        if world is not None:
-            release_memory()  # Frees the engine's state and buffers before the result is read.
-        return opened
-
-    if world is None or not (run.config.elastic and run.settings.traits.is_synchronous_mpi):
-        return train(None)
-    if obstacle := recovery.obstacle(run, world):
-        console_for(world).print(
-            f"the run stops if a worker dies, because {obstacle}", soft_wrap=True
-        )
-        return train(None)
-    return recovery.train_with_survivors(world, train)

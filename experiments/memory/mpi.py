@@ -23,9 +23,9 @@ import jaxdec
 from experiments import study
 from experiments.memory import stages
 from experiments.memory.run import ALLOCATOR
-from jaxdec import trainer
 from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.store import Store
 
 FOLDER, RESULTS = pathlib.Path(__file__).parent, "mpi.jsonl"
 NODES, WIDTH, STEPS = (2, 4, 8), 1000, 10
@@ -114,7 +114,7 @@ def run_rank(root: pathlib.Path) -> None:
         with (
             mock.patch.object(Reporter, "save", meter.during("checkpoint", save_and_wait)),
             mock.patch.object(Reporter, "evaluate", meter.during("evaluation", Reporter.evaluate)),
-            mock.patch.object(trainer, "result_of", meter.during("result", trainer.result_of)),
+            mock.patch.object(Store, "result", meter.during("result", Store.result)),
         ):
             try:
                 fit(run, WIDTH)

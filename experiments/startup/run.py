@@ -54,7 +54,7 @@ def plain(arrays: int) -> dict[str, float]:
 
 def with_fit(arrays: int) -> dict[str, float]:
     """Times `fit` on two nodes until it asks for its second batch, and the probes within that."""
-    seconds, check = {}, fingerprint.check_or_record
+    seconds, check = {}, fingerprint.check
 
     def timed_check(*args: Any, **kwargs: Any) -> None:
         before = time.process_time()
@@ -69,7 +69,7 @@ def with_fit(arrays: int) -> dict[str, float]:
 
     with (
         tempfile.TemporaryDirectory() as workdir,
-        mock.patch.object(fingerprint, "check_or_record", timed_check),
+        mock.patch.object(fingerprint, "check", timed_check),
     ):
         params, start = model(arrays), time.process_time()
         fields: Any = dict(nodes=2, batch_size=len(BATCH), workdir=workdir, verbose=False)

@@ -1,21 +1,117 @@
-"""The version 0.1 checkpoint functions, which hold all nodes in memory at once."""
+"""The checkpoint functions of earlier versions, as adapters of `StoredState` and `Store`."""
 
 import dataclasses
+import types
+from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import orbax.checkpoint as ocp
 from flax.traverse_util import flatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import nodes, storage
-from jaxdec.training.checkpointing import restore, stored
-from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory
+from jaxdec.training.checkpointing import best, restore, stored
+from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
+from jaxdec.training.processes import JAX_PROCESSES
 from jaxdec.training.results.arrays import model_arrays
 from jaxdec.training.state import TrainState
+from jaxdec.training.store import Store
 
 Flat = dict[tuple[str, ...], np.ndarray]
+
+
+def _open(checkpoints: Checkpoints, step: int) -> stored.StoredState:
+    return stored.StoredState(checkpoints.workdir, step, [checkpoints.workdir])
+
+
+def _read(saved: Any, like: TrainState) -> tuple[TrainState, Window]:
+    saved.verify()
+    return saved.restore(like, range(saved.nodes)), saved.window()
+
+
+def restore_step(self: Checkpoints, step: int, like: TrainState) -> tuple[TrainState, Window]:
+    """Returns the state and the not yet logged metrics from a checkpoint."""
+    return _read(_open(self, step), like)
+
+
+def arrays(self: Checkpoints, step: int) -> Flat:
+    """Reads every array of a checkpoint into host memory, keyed by path."""
+    (saved := _open(self, step)).verify()
+    return {path: x.read() for path, x in ocp.tree.to_flat_dict(saved.tree).items()}
+
+
+def shapes(state: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
+    """Returns each array's shape without the leading node axis, keyed by its checkpoint path."""
+    return {path: tuple(x.shape[1:]) for path, x in ocp.tree.to_flat_dict(state).items()}
+
+
+def shapes_at(self: Checkpoints, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
+    """Returns the `shapes` of a checkpoint."""
+    return shapes(_open(self, step).tree)
+
+
+def dtypes(self: Checkpoints, step: int) -> dict[str, str]:
+    """Returns the dtype in which the model uses each parameter, by name."""
+    return _open(self, step).log().get("dtypes", {})
+
+
+def difference(self: Checkpoints, step: int, like: TrainState) -> str | None:
+    """Describes the first array that differs in shape between a checkpoint and `like`, if any."""
+    return _open(self, step).difference(like)
+
+
+def num_nodes(self: Checkpoints, step: int) -> int:
+    """Returns the number of nodes in a checkpoint."""
+    return _open(self, step).nodes
+
+
+def set_aside(self: Checkpoints, step: int) -> storage.Path:
+    """Moves a damaged checkpoint out of the way, and returns its new path."""
+    stored.set_aside(self.workdir, step)
+    self._manager.reload()
+    return self.workdir / "damaged" / str(step)
+
+
+def host_arrays_like(tree: Any) -> Any:
+    """Returns placeholders that tell Orbax to restore each leaf of `tree` as a NumPy array."""
+    return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)
+
+
+def remove_best(folder: storage.Path) -> None:
+    """Deletes all models that a callback such as `KeepBest` saved in the workdir."""
+    best.rewind(folder, -1)
+
+
+def resume(
+    checkpoints: Checkpoints | InMemory,
+    like: TrainState,
+    note: Callable[[str], None],
+    *,
+    is_alone: bool,
+    run: Any = None,
+) -> tuple[TrainState, Window] | None:
+    """Returns the state and pending metrics of the newest readable checkpoint, or None.
+
+    Damaged checkpoints are moved aside only if `is_alone` is true. Resizing needs `run`.
+    """
+    if isinstance(checkpoints, InMemory) or not stored.steps(checkpoints.workdir):
+        return None
+
+    def read(saved: stored.Saved) -> tuple[TrainState, Window]:
+        if run is None or saved.nodes == run.settings.nodes:
+            found = _read(saved, like)
+            note(f"continuing from the checkpoint of step {saved.step}")
+            return found
+        saved.verify()
+        return restore.resumed_state(run, saved.restore, saved.step, saved.nodes, note), []
+
+    store = Store(run or types.SimpleNamespace(processes=JAX_PROCESSES), checkpoints.workdir)  # type: ignore[arg-type]
+    found = store.read_newest(read, note) if is_alone else read(stored.latest(checkpoints.workdir))
+    checkpoints._manager.reload()
+    return found
 
 
 def open_latest(
@@ -48,11 +144,11 @@ def as_saved(checkpoints: Checkpoints | InMemory, step: int, like: TrainState) -
     If the template state `like` has that many nodes, its shardings are used. Otherwise, the result
     is in host memory.
     """
-    if isinstance(checkpoints, Checkpoints):
-        saved_nodes = checkpoints.num_nodes(step)
-        if saved_nodes != _num_nodes(like):
-            like = _of_nodes(like, saved_nodes)
-    return checkpoints.restore(step, like)[0]
+    if isinstance(checkpoints, InMemory):
+        return checkpoints.restore(step, like)[0]
+    if (saved_nodes := num_nodes(checkpoints, step)) != _num_nodes(like):
+        like = _of_nodes(like, saved_nodes)
+    return restore_step(checkpoints, step, like)[0]
 
 
 def _num_nodes(state: TrainState) -> int:

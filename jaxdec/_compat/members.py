@@ -1,6 +1,7 @@
 """Adds the former names of class members and parameters to a module when it is imported."""
 
 import functools
+import inspect
 import pkgutil
 import types
 from collections.abc import Callable
@@ -23,6 +24,16 @@ MEMBERS: dict[str, dict[str, str]] = {
     "engines.asynchronous.trace:Trace": {"taken": "gradients"},
     "engines.host.exchange:Exchange": {"meet": "_compat.mpi:meet"},
     "engines.host.rounds:Rounds": {"parts": "routes", "tells": "has_receivers"},
+    "training.build:Run": {"world": "_compat.lifecycle:world"},
+    "training.checkpointing.checkpoint:Checkpoints": {
+        "arrays": "_compat.checkpoints:arrays",
+        "difference": "_compat.checkpoints:difference",
+        "dtypes": "_compat.checkpoints:dtypes",
+        "num_nodes": "_compat.checkpoints:num_nodes",
+        "restore": "_compat.checkpoints:restore_step",
+        "set_aside": "_compat.checkpoints:set_aside",
+        "shapes": "_compat.checkpoints:shapes_at",
+    },
 }
 
 # Current "module:function" or "module:Class.method": {old parameter: current parameter}.
@@ -33,6 +44,7 @@ PARAMETERS: dict[str, dict[str, str]] = {
     "distributed.transport:chunks": {"room": "capacity"},
     "distributed.world:World.__init__": {"tolerates": "survives_failures"},
     "distributed.world:World.gather": {"said": "value"},
+    "engines:find": {"config": "settings"},
     "engines.asynchronous.build:compile_ahead": {"taker": "gradient_fn"},
     "engines.asynchronous.build:make_worker": {"taker": "gradient_fn"},
     "engines.asynchronous.build:pairwise_average": {"config": "settings"},
@@ -48,6 +60,16 @@ PARAMETERS: dict[str, dict[str, str]] = {
     "tools.runtime.calibrate:time_transfers": {"messages": "world"},
     "tools.runtime.host:Engine.__init__": {"messages": "world"},
     "tools.runtime.host:time_messages": {"messages": "world"},
+    "training.arguments:Request.build": {"world": "processes"},
+    "training.build:Run.__init__": {"world": "processes"},
+    "training.build:build": {"world": "processes"},
+    "training.checkpointing.restore:describe_resume": {"config": "settings"},
+    "training.configuration.elastic:fit_to_job": {"world": "processes"},
+    "training.consistency:build_alike": {"world": "processes"},
+    "training.consistency:built": {"world": "processes"},
+    "training.epochs:steps_for": {"world": "processes"},
+    "training.lifecycle:console_for": {"world": "processes"},
+    "training.reporting.reporter:due": {"config": "settings"},
 }
 
 MODULES = {f"jaxdec.{key.partition(':')[0]}" for key in (*MEMBERS, *PARAMETERS)}
@@ -93,13 +115,24 @@ class _Alias:
 def _with_keywords(function: Callable[..., Any], aliases: dict[str, str]) -> Callable[..., Any]:
     """Returns a version of `function` that also accepts the old keywords.
 
-    `aliases` maps each old keyword name to the current one.
+    `aliases` maps each old keyword name to the current one. A parameter `processes` also accepts
+    what `world` did: a `World`, or None.
     """
+    names = list(inspect.signature(function).parameters)
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         renamed = {aliases[old]: kwargs.pop(old) for old in aliases.keys() & kwargs.keys()}
+        if "processes" in aliases.values():
+            pairs = zip(names, args, strict=False)
+            args = (*(_converted(name, x) for name, x in pairs), *args[len(names) :])
+            renamed = {name: _converted(name, x) for name, x in renamed.items()}
         return function(*args, **kwargs, **renamed)
 
     vars(wrapper)["keyword_aliases"] = aliases
     return wrapper
+
+
+def _converted(name: str, value: Any) -> Any:
+    is_world = name == "processes" and not hasattr(value, "is_first")
+    return pkgutil.resolve_name("jaxdec.engines:processes_of")(value) if is_world else value

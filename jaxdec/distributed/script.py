@@ -221,5 +221,5 @@ def _check_unconnected(engine: str) -> None:
             f"EACH PROCESS OF THIS JOB TRAINS ALONE ({variable}). To train one run together, "
             f"{remedy}. If the runs are meant to be independent, set {launchers.PROCESSES}=1.",
             RuntimeWarning,
-            stacklevel=5,  # The caller of `fit`.
+            stacklevel=7,  # The caller of `fit`.
         )

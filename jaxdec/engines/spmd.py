@@ -45,7 +45,7 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
         reporter.advance()
         # Processes agree to stop only at logging steps, where they synchronize anyway.
         asked, syncs = session.terminated.is_set(), reporter.due.logs or jax.process_count() == 1
-        stops = hosts.any_process(asked) if syncs else False
+        stops = run.processes.any(asked) if syncs else False
         hosts.report_step(reporter.step)
         if not (any(reporter.due) or stops):
             continue

@@ -182,7 +182,8 @@ def _replayed(run: Run, legs: Sequence[Trace]) -> Iterator[tuple[Mark, list[Mode
         state = run.initial_state()
     else:
         source = restore.locate_source(run.config, run.abstract_state())
-        state, _ = restore.restored_state(source, run)
+        (saved := stored.StoredState(source.folder, source.step)).verify()
+        state, _ = restore.restored_state(source, run, saved.restore)
     update, gradient_fn = build.make_update_fn(run), make_gradient_fn(run)
     batches = [build.batches(run, worker, first) for worker, first in enumerate(legs[0].gradients)]
 

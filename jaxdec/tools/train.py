@@ -12,7 +12,7 @@ firewall, also set the port of JAX's coordination service with --service_port=PO
 
 from collections.abc import Sequence
 
-from jaxdec import trainer
+from jaxdec import engines, trainer
 from jaxdec.tools import command
 from jaxdec.training.run_context import keep_compiled
 
@@ -27,7 +27,7 @@ def main(_: Sequence[str]) -> None:
     with command.failures():
         folder = command.workdir()
     with command.connected(config.engine) as world:
-        if world is None or world.rank == 0:
+        if engines.processes_of(world).is_first:
             keep_compiled()
         trainer.train_and_evaluate(config, folder, world)
 

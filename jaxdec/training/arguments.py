@@ -22,7 +22,6 @@ from jaxdec import topology as topologies
 from jaxdec.algorithms import table
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import script
-from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology, serialization
 from jaxdec.training import consistency
@@ -32,6 +31,7 @@ from jaxdec.training.callbacks import Callback
 from jaxdec.training.configuration import elastic, factories, validate
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.epochs import steps_for
+from jaxdec.training.processes import Processes
 from jaxdec.training.tasks.task import OBJECTS, Data, Loss, Model, Task, Trainable
 
 Graph: TypeAlias = str | Mapping[str, object] | Topology | nx.Graph | ArrayLike
@@ -57,18 +57,16 @@ class Request:
     callbacks: Sequence[Callback]
     outer: Factory | None = None
 
-    def build(self, world: World | None) -> Run:
-        """Builds the training run that these `fit` arguments describe.
-
-        `world` holds the MPI processes, or is None without MPI. All processes must call this.
-        """
+    def build(self, processes: Processes) -> Run:
+        """Builds the training run that these `fit` arguments describe, on all processes."""
         batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
-        config = elastic.fit_to_job(self.config, world)
+        config = elastic.fit_to_job(self.config, processes)
         if self.epochs is not None:
-            config.steps = steps_for(self.epochs, self.task.train, batch_size, config, world)
-        return consistency.built(
-            config, lambda: build(config, self.task, self.own, outer=self.outer, world=world), world
+            config.steps = steps_for(self.epochs, self.task.train, batch_size, config, processes)
+        make = functools.partial(
+            build, config, self.task, self.own, outer=self.outer, processes=processes
         )
+        return consistency.built(config, make, processes)
 
 
 def parse(

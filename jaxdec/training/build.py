@@ -14,7 +14,6 @@ from jaxdec import algorithms, data, nodes
 from jaxdec._typing import PyTree
 from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
-from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models import builders, sharding
@@ -33,8 +32,8 @@ from jaxdec.training.initialization import (
     initializes_infinite,
     params_initializer,
 )
-from jaxdec.training.mpi.evaluation import MpiEvaluation
 from jaxdec.training.placement import REPLICATED, Placement
+from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import Overlapped, make_node_step
@@ -66,14 +65,14 @@ class Run:
     phases: tuple[int, ...]  # The static gossip phase of each step in a period.
     placement: Placement
     frozen_specs: PyTree = REPLICATED  # How the frozen parameters are sharded within a node.
-    world: World | None = None  # With MPI, the placement and the state have only this rank's node.
+    processes: Processes = JAX_PROCESSES  # If each has one node, so do the placement and the state.
     # Builds the same task and optimizer for another config.
     rebuild: Callable[..., "Run"] = lambda config: build(config)
 
     @property
     def own_nodes(self) -> tuple[int, ...]:
         """The nodes that this process trains."""
-        return self.placement.own if self.world is None else (self.world.rank,)
+        return _own_nodes(self.placement, self.processes)
 
     @property
     def mesh_objective(self) -> MeshObjective:
@@ -164,7 +163,7 @@ class Run:
         is given if those batches together hold fewer than `FEW` prediction targets, such as one
         class label per image or one token per text position.
         """
-        b2, nodes = self.config.algorithm.b2, self.settings.nodes
+        b2, nodes = self.settings.algorithm.b2, self.settings.nodes
         if self.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
             return None
         batch = self.abstract_batch()
@@ -228,8 +227,8 @@ class Run:
         if isinstance(test, list):
             batch = test[0]
         else:
-            rows = min(self.eval_rows, self.config.eval_examples or len(test), len(test))
-            rows += -rows % self._batch_shards if self.config.eval_batch is None else 0
+            rows = min(self.eval_rows, self.settings.eval_examples or len(test), len(test))
+            rows += -rows % self._batch_shards if self.settings.eval_batch is None else 0
             batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), self._microbatch)
         return self._evaluation({}).lower(state.params, state.statistics, batch)
 
@@ -237,7 +236,7 @@ class Run:
     def eval_rows(self) -> int:
         """The number of test examples that a node evaluates at a time."""
         replicas = self.placement.n if self.placement.mesh is None else 1
-        return self.config.eval_batch or eval_batches.default_rows(
+        return self.settings.eval_batch or eval_batches.default_rows(
             self.objective, self._microbatch, self._batch_shards, replicas
         )
 
@@ -305,7 +304,7 @@ class Run:
 
     def evaluation(self) -> Evaluation:
         """Returns the evaluator for the run's test data."""
-        count = self.config.recalibrate_batches if jax.tree.leaves(self.model.statistics) else 0
+        count = self.settings.recalibrate_batches if jax.tree.leaves(self.model.statistics) else 0
         drawn = sources.drawn(self.node_batches(None, count)) if count else ()
         pooled = (jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), batch) for batch in drawn)
         batches = {name: self._test_batches(test) for name, test in self.test_sets.items()}
@@ -320,16 +319,15 @@ class Run:
     def _test_batches(self, test: data.Examples | list[data.Batch]) -> Iterable[data.Batch]:
         if isinstance(test, list):
             return test
-        batches = sources.tests(test, self.eval_rows, self.config.eval_examples)
-        if self.config.eval_batch is None:
+        batches = sources.tests(test, self.eval_rows, self.settings.eval_examples)
+        if self.settings.eval_batch is None:
             return eval_batches.Shardable(batches, self.eval_rows, self._batch_shards)
         return batches
 
     def _evaluation(
         self, batches: dict[str, Iterable[data.Batch]], recalibration: Iterable[data.Batch] = ()
     ) -> Evaluation:
-        make = Evaluation if self.world is None else functools.partial(MpiEvaluation, self.world)
-        return make(
+        return self.processes.make_evaluation(
             self.mesh_objective,
             self.placement,
             batches,
@@ -447,7 +445,7 @@ def build(
     devices: Sequence[jax.Device] | None = None,
     lazy: bool = False,
     outer: Factory | None = None,
-    world: World | None = None,
+    processes: Processes = JAX_PROCESSES,
     user_data: sources.UserData | None = None,
 ) -> Run:
     """Validates a config and builds its run.
@@ -463,8 +461,7 @@ def build(
       lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
       outer: The factory of a custom outer optimizer. As in DiLoCo, that optimizer updates the model
         when nodes synchronize after several local steps.
-      world: The MPI processes, for a run with one process per node. Each process then builds only
-        its own node.
+      processes: The processes of the run. If each has one node, it builds only that node.
       user_data: The task's data, if an earlier run has opened it and may have read from it.
 
     Raises:
@@ -472,20 +469,22 @@ def build(
     """
     serialization.complete(config)
     settings, builtin = validate.validate(config, abstract=abstract, devices=devices)
-    settings = dataclasses.replace(settings, is_one_node=world is not None)
-    rebuild = functools.partial(build, task=task, optimizer=optimizer, outer=outer, world=world)
+    settings = dataclasses.replace(settings, is_one_node=processes.node is not None)
+    rebuild = functools.partial(
+        build, task=task, optimizer=optimizer, outer=outer, processes=processes
+    )
     sharded = _is_sharded(settings)
     task, dataset, parts = _task_and_data(
         config, task, builtin, abstract=abstract, lazy=lazy or sharded, own=user_data
     )
     placement = _place(settings, devices)
-    first_node = placement.own[:1] if world is None else (world.rank,)
+    first_node = _own_nodes(placement, processes)[:1]
     task, made = _objective(
         settings, task, dataset, parts, first_node, lazy=lazy or sharded or abstract
     )
     if isinstance(dataset, sources.UserData):
-        rows = config.batch_size // config.nodes
-        dataset.normalizer.set_columns_read(functools.partial(columns_read, made, rows))
+        read = functools.partial(columns_read, made, settings.node_batch_size)
+        dataset.normalizer.set_columns_read(read)
     pure = made.pure
     specs, frozen_specs = (
         parameter_specs(settings, task.model, tree, pure.annotations)
@@ -510,7 +509,7 @@ def build(
         phases=settings.phases,
         placement=placement,
         frozen_specs=frozen_specs if sharded else REPLICATED,
-        world=world,
+        processes=processes,
         rebuild=rebuild,
     )
     if abstract or not sharded or not jax.tree.leaves(pure.frozen):
@@ -531,6 +530,10 @@ def model_of(config: ConfigDict) -> tuple[str, Pure]:
     task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
     task, made = _objective(settings, task, dataset, parts, [0], lazy=True)
     return _name(config, task), made.pure
+
+
+def _own_nodes(placement: Placement, processes: Processes) -> tuple[int, ...]:
+    return placement.own if processes.node is None else (processes.node,)
 
 
 def _is_sharded(settings: Settings) -> bool:

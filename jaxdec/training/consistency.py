@@ -20,13 +20,12 @@ import jaxdec
 from jaxdec import storage
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
-from jaxdec.distributed import hosts
-from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run, build
 from jaxdec.training.checkpointing import probes, stored
 from jaxdec.training.configuration import elastic, file_digests, serialization
 from jaxdec.training.configuration.factories import differences
+from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.tasks import task
 
 PACKAGES = ("jax", "jaxlib", "flax", "optax", "numpy")
@@ -41,7 +40,7 @@ READ = 2**26  # At most this many bytes of a dataset split are compared.
 SHOWN = 4  # An error lists at most this many differences.
 
 
-def built(config: ConfigDict, make: Callable[[], Run], world: World | None = None) -> Run:
+def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JAX_PROCESSES) -> Run:
     """Builds a run and checks that it is the same on all processes.
 
     A loss or optimizer that differs only gives a warning, because the difference may be intended.
@@ -49,20 +48,20 @@ def built(config: ConfigDict, make: Callable[[], Run], world: World | None = Non
     Args:
       config: The run's config.
       make: A function that builds the run.
-      world: The MPI processes, or None for the processes of `jax.distributed`.
+      processes: The processes of the run.
 
     Raises:
       ConfigError: The runs differ, or one could not be built. All processes raise it.
     """
-    if world is None and jax.process_count() == 1:
+    if processes.count == 1 and processes.nodes is None:
         return make()
     run: Run | None = None
     report: dict[str, Any] = {"given": _describe_inputs(config)}
     try:
-        if world is not None and config.nodes != world.size:
+        if (size := processes.nodes) not in (None, config.nodes):
             raise ConfigError(
-                f"config.nodes={config.nodes}, but mpirun started {world.size} processes; set "
-                f"--config.nodes={world.size}, or use mpirun -n {config.nodes}"
+                f"config.nodes={config.nodes}, but mpirun started {size} processes; set "
+                f"--config.nodes={size}, or use mpirun -n {config.nodes}"
             )
         run = make()
         report["built"] = _describe_run(run)
@@ -70,7 +69,6 @@ def built(config: ConfigDict, make: Callable[[], Run], world: World | None = Non
             report["programs"] = probes.program_digests(run)
     except ConfigError as error:
         report["error"] = str(error)
-    processes = world or hosts
     everyone = [json.loads(each) for each in processes.gather(json.dumps(report))]
 
     def check() -> list[str]:
@@ -79,18 +77,18 @@ def built(config: ConfigDict, make: Callable[[], Run], world: World | None = Non
         programs = [each.get("programs", {}) for each in everyone]
         return [name for name, own in programs[0].items() if any(x[name] != own for x in programs)]
 
-    suspects = processes.on_process_0(check, ConfigError)
+    suspects = processes.on_first(check, ConfigError)
     assert run is not None
     if suspects:
         outputs = processes.gather(json.dumps(_probe(run, suspects)))
-        found = processes.on_process_0(lambda: _unlike(list(map(json.loads, outputs))), ConfigError)
+        found = processes.on_first(lambda: _unlike(list(map(json.loads, outputs))), ConfigError)
         if found:
             warnings.warn(
                 f"THE PROCESSES OF THIS RUN DO NOT TRAIN THE SAME THING: {'; '.join(found)}. Their "
                 "models are averaged anyway. Unless you intend this, stop the run, and start the "
                 "same version of your code on every host.",
                 RuntimeWarning,
-                stacklevel=4,  # The caller of `fit`.
+                stacklevel=6,  # The caller of `fit`.
             )
     return run
 
@@ -103,7 +101,7 @@ def _probe(run: Run, names: Sequence[str]) -> dict[str, Any]:
         found[probes.LOSS] = probes.attempt(probes.probe_loss, run.objective, *batch, shards)
     for name, algorithm in probes.optimizers(run).items():
         if name in names:
-            arguments = algorithm, run.model.params, run.config.steps, shards
+            arguments = algorithm, run.model.params, run.settings.steps, shards
             found[name] = probes.attempt(probes.probe_optimizer, *arguments)
     return {"probes": found, "hardware": probes.hardware(run)}
 
@@ -126,7 +124,7 @@ def _unlike(everyone: Sequence[dict[str, Any]]) -> list[str]:
     return found
 
 
-def build_alike(config: ConfigDict, world: World | None = None) -> Run:
+def build_alike(config: ConfigDict, processes: Processes = JAX_PROCESSES) -> Run:
     """Builds the run of a config, and checks that all processes have built the same run.
 
     If `config.elastic` is true, `config.nodes` is first set to fit the available processes or
@@ -135,8 +133,8 @@ def build_alike(config: ConfigDict, world: World | None = None) -> Run:
     Raises:
       ConfigError: The config is invalid on some process, or differs between processes.
     """
-    config = elastic.fit_to_job(config, world)
-    return built(config, lambda: build(config, world=world), world)
+    config = elastic.fit_to_job(config, processes)
+    return built(config, lambda: build(config, processes=processes), processes)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:

@@ -5,22 +5,20 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-import jax
 from ml_collections import ConfigDict
 
 from jaxdec import nodes
 from jaxdec.data.indexed import examples, known_length
 from jaxdec.data.normalize import Normalizer
 from jaxdec.data.sources import EachNode
-from jaxdec.distributed import hosts
-from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import factories
 from jaxdec.training.placement import Placement
+from jaxdec.training.processes import Processes
 
 
 def steps_for(
-    epochs: float, train: Any, batch_size: int, config: ConfigDict, world: World | None
+    epochs: float, train: Any, batch_size: int, config: ConfigDict, processes: Processes
 ) -> int:
     """Returns `epochs` × the number of training examples / `batch_size`, rounded up.
 
@@ -44,21 +42,21 @@ def steps_for(
 
     if isinstance(train, EachNode):
         own = {
-            i: count(train.load(i), batch_size / config.nodes) for i in _own_nodes(config, world)
+            i: count(train.load(i), batch_size / config.nodes)
+            for i in _own_nodes(config, processes)
         }
-        processes = world or hosts
         reports = processes.gather(json.dumps(own))
         sizes = {i: size for report in reports for i, size in json.loads(report).items()}
-        total = processes.on_process_0(lambda: sum(sizes.values()), ConfigError)
+        total = processes.on_first(lambda: sum(sizes.values()), ConfigError)
     else:
         total = count(train, batch_size)
     return math.ceil(round(epochs * total / max(batch_size, 1), 9))
 
 
-def _own_nodes(config: ConfigDict, world: World | None) -> Sequence[int]:
-    if world is not None:
-        return [world.rank]
-    if jax.process_count() == 1:
+def _own_nodes(config: ConfigDict, processes: Processes) -> Sequence[int]:
+    if processes.node is not None:
+        return [processes.node]
+    if processes.count == 1:
         return range(config.nodes)
     with factories.as_config_error():
         return Placement(

@@ -14,13 +14,12 @@ import jax
 
 from jaxdec import storage
 from jaxdec.data import sources
-from jaxdec.distributed import hosts, signals
+from jaxdec.distributed import signals
 from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import write_whole
-from jaxdec.training.mpi.recovery import Snapshots
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.state import TrainState
@@ -44,8 +43,8 @@ class RunContext:
       trace: The profiler, which must be notified of every step.
       terminated: An event that is set when the run should stop early.
       callbacks: Runs the user's callbacks, if there are any.
-      snapshots: In-memory copies of recent states, to which a synchronous MPI run rolls back if a
-        process dies. None if the run does not continue after a process dies.
+      snapshots: Where the loop keeps copies of recent states, if its engine rolls back to one of
+        them when a process dies.
       bytes_offset: What to add to the bytes sent, if earlier steps had another graph or schedule.
     """
 
@@ -58,7 +57,7 @@ class RunContext:
     trace: "Trace"
     terminated: "Termination"
     callbacks: CallbackRunner | None = None
-    snapshots: Snapshots | None = None
+    snapshots: Any = None
     bytes_offset: float = 0.0
 
 
@@ -176,7 +175,7 @@ def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Ter
     """
     is_saved, streams = isinstance(checkpoints, Checkpoints), []
     if isinstance(run.dataset, sources.UserData):
-        local = run.dataset.named_sources(run.own_nodes, run.config.batch_size // run.config.nodes)
+        local = run.dataset.named_sources(run.own_nodes, run.settings.node_batch_size)
         streams = [each for each in local.values() if isinstance(each, sources.Stream)]
 
     def stop_if(is_asked: bool) -> None:
@@ -189,7 +188,7 @@ def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Ter
             deferred_interrupt(terminated) if is_saved else contextlib.nullcontext(),
         ):
             yield terminated
-            stop_if((run.world or hosts).any_process(terminated.is_set()))
+            stop_if(run.processes.any(terminated.is_set()))
         stop_if(terminated.is_set())
     except TrainingInterruptedError as error:
         if is_saved:

@@ -11,10 +11,10 @@ import jax
 import numpy as np
 
 import jaxdec
-from jaxdec import trainer
 from jaxdec.distributed import transport
 from jaxdec.errors import CheckpointError
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.store import Store
 from tests.programs import undrawn
 from tests.programs.mpi_features import MODEL, X, fit, loss
 
@@ -28,10 +28,10 @@ def batches_of(node, rows=8):
     return itertools.cycle({"x": x, "owner": np.full(rows, node)} for x in X.reshape(-1, rows, 8))
 
 
-def checked_result(*args, result_of=trainer.result_of):
+def checked_result(store, result=Store.result):
     """Checks that the engine's state has left the device before the result is read."""
     assert not [x for x in jax.live_arrays() if x.shape == MODEL["a"].shape]
-    return result_of(*args)
+    return result(store)
 
 
 TRAIN = {"each_node": jaxdec.each_node(batches_of), "iterator": batches_of(0, 24)}
@@ -53,7 +53,7 @@ if __name__ == "__main__":
 
     Checkpoints.save = disturbed_save
     undrawn.skip_plots()
-    trainer.result_of = checked_result
+    Store.result = checked_result
     jaxdec.initialize(engine=fields["engine"])
     if "train" in fields:
         test = itertools.islice(batches_of(0), 4)

@@ -16,7 +16,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdec._typing import PyTree
 from jaxdec.distributed.transport import TIMEOUT_SECONDS
 from jaxdec.distributed.world import World
 from jaxdec.engines import node
@@ -73,10 +72,9 @@ class _Reporter(AsyncReporter):
     def _save_models(self, parts: Mapping[int, Cut], step: int) -> None:
         self._command("save", step, self.progress.saved())
 
-    def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> Callable[[], PyTree]:
-        state = self._command("evaluate", step, self._sent())
-        # The evaluation has kept the mean, so this involves no other process.
-        return lambda: self._evaluation.mean_model(state.params, state.statistics)
+    def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> TrainState:
+        # The evaluation keeps this state's mean, so callbacks get it without the other processes.
+        return self._command("evaluate", step, self._sent())
 
     def save_own(self, step: int, window: Window) -> None:
         """Starts saving the state of the node that this process trains, in the background.
@@ -84,7 +82,7 @@ class _Reporter(AsyncReporter):
         All processes must call this. `window` holds progress counters that are saved with the
         state, such as the number of gradients that each worker has applied.
         """
-        self._reporter.save(step, node.host_state(self.model, step), window)
+        self.save(step, node.host_state(self.model, step), window)
 
     def evaluate_own(self, step: int, sent: float) -> TrainState:
         """Evaluates this process's model, and returns the model as a `TrainState`.
@@ -93,7 +91,7 @@ class _Reporter(AsyncReporter):
         far, which is logged with the metrics.
         """
         state = node.host_state(self.model, step)
-        self._reporter.evaluate(step, state, sent)
+        self.evaluate(step, state, sent)
         return state
 
 

@@ -5,12 +5,11 @@ It also writes a log of all model updates, from which the run can be replayed.
 
 import queue
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from jaxdec._typing import PyTree
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build
 from jaxdec.engines.asynchronous.group import Group
@@ -19,12 +18,13 @@ from jaxdec.engines.asynchronous.trace import Mark, Trace, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.configuration import serialization
-from jaxdec.training.reporting import reporter
 from jaxdec.training.reporting.metrics import check_finite, means_by_worker
+from jaxdec.training.reporting.reporter import Reporter, due
 from jaxdec.training.run_context import RunContext
+from jaxdec.training.state import TrainState
 
 
-class AsyncReporter:
+class AsyncReporter(Reporter):
     """Logs, evaluates and saves an asynchronous run.
 
     Under MPI, the surviving process with the lowest rank does this. With n workers, every n
@@ -42,16 +42,12 @@ class AsyncReporter:
     """
 
     def __init__(self, session: RunContext, group: Group, cuts: Cuts):
-        run, config = session.run, session.run.config
-        self._session, self._run, self._config, self._n = session, run, config, config.nodes
-        self._group = group
+        super().__init__(session)
+        self._settings, self._n, self._group = self._run.settings, self._run.settings.nodes, group
         self.records: queue.SimpleQueue[GradientRecord] = queue.SimpleQueue()
-        self.cuts = cuts
-        start = int(session.state.step)
-        self.progress = Progress(self._n, start, session.window)
-        self._start, self._first = start, list(self.progress.gradients)
-        self._evaluation = run.evaluation()
-        self._reporter, self._cut_at = reporter.Reporter(session, self._evaluation), start
+        self.cuts, self._start, self._cut_at = cuts, self.step, self.step
+        self.progress = Progress(self._n, self.step, session.window)
+        self._first = list(self.progress.gradients)
         self.stopped_at: int | None = None
         self._window: list[GradientRecord] = []
         self._lap = time.monotonic()
@@ -66,7 +62,7 @@ class AsyncReporter:
         """
         self.progress.gradients = list(known)
         step = self.progress.total // self._n
-        self._reporter.step = self._reporter.saved = self._cut_at = step
+        self.step = self.saved = self._cut_at = step
         self._session.log.take_over(step)
 
     def watch(self) -> None:
@@ -82,9 +78,8 @@ class AsyncReporter:
             return False
         while not self.records.empty():
             self._count(self.records.get())
-        step = self._reporter.step
-        due = reporter.due(self._config, step, self._cut_at)
-        return step < self._config.steps and (due.evaluates or due.saves)
+        _, evaluates, saves = due(self._settings, self.step, self._cut_at)
+        return self.step < self._settings.steps and (evaluates or saves)
 
     def end(self, parts: Mapping[int, Cut], tickets: Counter) -> dict[str, Any]:
         """Saves and evaluates the final models, and returns throughput and staleness statistics.
@@ -95,11 +90,12 @@ class AsyncReporter:
           TrainingInterruptedError: The workers were stopped before the last step.
         """
         if self.stopped_at is None:
-            self._report_final(parts, min(tickets.applied // self._n, self._config.steps))
+            self._report_final(parts, min(tickets.applied // self._n, self._settings.steps))
         rates = self.progress.rates()
         return {
             "steps_per_second": sum(rates) / self._n,
-            "bytes_sent_per_node_per_step": self._sent() / (self.stopped_at or self._config.steps),
+            "bytes_sent_per_node_per_step": self._sent()
+            / (self.stopped_at or self._settings.steps),
             "workers": self._n,
             "workers_lost": len(self._group.lost),
             "steps_per_second_workers": rates,
@@ -110,8 +106,8 @@ class AsyncReporter:
     def _report_final(self, parts: Mapping[int, Cut], step: int) -> None:
         while not self.records.empty():
             self._count(self.records.get())
-        ends = step == self._config.steps
-        if not ends and step == self._reporter.saved:
+        ends = step == self._settings.steps
+        if not ends and step == self.saved:
             raise TrainingInterruptedError(step)
         self._add(self.cuts.rest())
         self._add(parts)
@@ -137,17 +133,17 @@ class AsyncReporter:
         check_finite(record.metrics, f"worker {record.worker}", when)
         self.progress.add(record)
         self._window.append(record)
-        while self._reporter.step < min(self.progress.total // self._n, self._config.steps):
-            self._reporter.advance()
-            if self._reporter.due.logs and self._reporter.step < self._config.steps:
-                self._log(self._reporter.step)
+        while self.step < min(self.progress.total // self._n, self._settings.steps):
+            self.advance()
+            if self.due.logs and self.step < self._settings.steps:
+                self._log(self.step)
 
     def _log(self, step: int) -> None:
         if not self._window:
             return
         now = time.monotonic()
         rate = len(self._window) / max(now - self._lap, 1e-9)
-        metrics = {"examples_per_second": rate * self._config.batch_size / self._n}
+        metrics = {"examples_per_second": rate * self._settings.batch_size / self._n}
         self._session.log.record(step, metrics | means(self._window, self._n))
         self._window, self._lap = [], now
 
@@ -159,13 +155,13 @@ class AsyncReporter:
         """
         self._add(parts)
         step = self.progress.total // self._n
-        if step >= self._config.steps or self.stopped_at is not None:
+        if step >= self._settings.steps or self.stopped_at is not None:
             return
-        due = reporter.due(self._config, step, self._cut_at)
+        now = due(self._settings, step, self._cut_at)
         self._cut_at = step
-        if due.saves or saves:
+        if now.saves or saves:
             self._save(parts, step)
-        if due.evaluates:
+        if now.evaluates:
             self._evaluate(parts, step)
 
     def _add(self, parts: Mapping[int, Cut]) -> None:
@@ -180,26 +176,16 @@ class AsyncReporter:
 
         If a callback stops the run or raises an exception, the models are saved in a checkpoint.
         """
-        mean_model = self._evaluate_models(parts, step)
-        if self._session.callbacks is not None:
-            stops = True
-            try:
-                stops = self._session.callbacks(step, mean_model, any_process=bool)
-            finally:
-                if stops and self._reporter.saved != step:
-                    self._save(parts, step)
-            if stops:
-                self.stopped_at = step
-                self._session.log.note(f"a callback stopped the run at step {step}")
+        state = self._evaluate_models(parts, step)
+        # Only this process has the run's metrics, so the others take no part.
+        self.run_callbacks(step, state, lambda: self._save(parts, step), any_process=bool)
+        self.stopped_at = step if self.is_stopped else None
 
-    def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> Callable[[], PyTree]:
-        """Evaluates the workers' models, and returns a function that computes the mean model.
-
-        `parts` maps each worker's index to a copy of its model at `step`.
-        """
+    def _evaluate_models(self, parts: Mapping[int, Cut], step: int) -> TrainState:
+        """Evaluates `parts`, a copy of each worker's model, and returns the evaluated state."""
         state = node.stacked([part.model for part in parts.values()], step)
-        self._reporter.evaluate(step, state, self._sent())
-        return lambda: self._evaluation.mean_model(state.params, state.statistics)
+        self.evaluate(step, state, self._sent())
+        return state
 
     def _hashes(self, parts: Mapping[int, Cut]) -> dict[int, str]:
         return {worker: digest(part.model) for worker, part in parts.items()}
@@ -209,7 +195,7 @@ class AsyncReporter:
         hashes = [known.get(worker, "") for worker in range(self._n)]
         cut = next(iter(parts.values())).events[-1].number
         self._marks.append(Mark(step, cut, hashes))
-        config = serialization.to_json(self._config)
+        config = serialization.to_json(self._run.config)
         lost = sorted(self._group.lost)
         trace = Trace(config, self._start, self._first, self._events, self._marks, lost)
         if self._session.folder is not None:
@@ -226,7 +212,7 @@ class AsyncReporter:
     def _save_models(self, parts: Mapping[int, Cut], step: int) -> None:
         first = next(iter(parts.values()))
         models = [parts.get(worker, first).model for worker in range(self._n)]
-        self._reporter.save(step, node.stacked(models, step), self.progress.saved())
+        self.save(step, node.stacked(models, step), self.progress.saved())
 
     def _sent(self) -> float:
         """Returns the total bytes sent in model exchanges, divided by the number of workers."""

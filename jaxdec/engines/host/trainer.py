@@ -11,11 +11,11 @@ from jaxdec.distributed.world import World
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.nodes import BucketedNode, Node, StagedNode
 from jaxdec.engines.host.reports import Reports
+from jaxdec.engines.mpi.checkpoints import NodeCheckpoints
+from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.node import host_state, take_model
 from jaxdec.errors import PeerTimeoutError
 from jaxdec.training.build import Run
-from jaxdec.training.mpi.checkpoints import NodeCheckpoints
-from jaxdec.training.mpi.recovery import Snapshots
 from jaxdec.training.reporting.reporter import Reporter
 from jaxdec.training.run_context import RunContext
 
@@ -23,7 +23,7 @@ from jaxdec.training.run_context import RunContext
 def train(session: RunContext, world: World) -> dict[str, Any]:
     """Trains this process's node, and returns throughput and traffic figures for the summary."""
     run, steps, snapshots = session.run, session.run.settings.steps, session.snapshots
-    if snapshots is None and run.config.elastic and session.folder is not None:
+    if snapshots is None and run.settings.elastic and session.folder is not None:
         session = dataclasses.replace(session, snapshots=Snapshots())  # To save after an outage.
     reporter = Reporter(session)
     start, (gossip_bytes, other_bytes) = reporter.step, _bytes_sent(run)
@@ -34,7 +34,7 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
     reporter.catch_up((gossip_bytes + other_bytes) * start)
     sent = gossip_bytes + other_bytes
     if start < steps and not reporter.is_stopped:
-        node, batches = _make_node(session, world.rank, start), run.batches(start)
+        node, batches = _make_node(session, start), run.batches(start)
         with (
             _saving_after_outage(session),
             Exchange(world, node.rounds, node.like, steps) as exchange,
@@ -69,7 +69,7 @@ def _saving_after_outage(session: RunContext) -> Iterator[None]:
         raise
 
 
-def _make_node(session: RunContext, rank: int, step: int) -> Node:
+def _make_node(session: RunContext, step: int) -> Node:
     """Creates the object that trains this process's node, starting from `session.state`.
 
     The device arrays of `session.state` are deleted, so that the model is not held twice.
@@ -77,7 +77,7 @@ def _make_node(session: RunContext, rank: int, step: int) -> Node:
     run, model = session.run, take_model(session.state)
     if session.snapshots is not None:
         session.snapshots.states[step] = host_state(model, step, copy=True)
-    return (BucketedNode if run.settings.is_bucketed else StagedNode)(run, rank, model)
+    return (BucketedNode if run.settings.is_bucketed else StagedNode)(run, run.own_nodes[0], model)
 
 
 def _bytes_sent(run: Run) -> tuple[float, float]:

@@ -11,10 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec import storage, trainer
+from jaxdec import engines, storage, trainer
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import script
-from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.tools.compare import rates, together, workdirs
 from jaxdec.tools.compare.comparison import Comparison
@@ -24,9 +23,11 @@ from jaxdec.training import arguments, batched, lifecycle
 from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.workdir import write_json
+from jaxdec.training.processes import JAX_PROCESSES
 from jaxdec.training.reporting.console import screen, silenced
 from jaxdec.training.reporting.progress_bar import ProgressBar
 from jaxdec.training.results.result import Result
+from jaxdec.training.store import Store
 from jaxdec.training.tasks.task import Data, Loss, Model
 
 # Limits for one batch of runs: their number, and the parameters of all their nodes.
@@ -108,14 +109,14 @@ def compare(
         with _naming(name), silenced(not verbose or bool(checked)):
             variant = Variant(shared, overrides)
             request = variant.request(seeds[0], variant.rates[0])
-            with _job(request) as world:
-                checked[name] = variant, request.build(world)
+            with engines.connected(request.config) as processes:
+                checked[name] = variant, request.build(processes)
     is_first = script.is_first_process()
 
     study, index = Comparison({}), {}
     for name in variants:
         variant, run = checked.pop(name)
-        total = len(variant.rates) * len(seeds) * run.config.steps
+        total = len(variant.rates) * len(seeds) * run.settings.steps
         console = screen(quiet=not (verbose and is_first))
         with _naming(name), ProgressBar(console, str(name), total) as bar, silenced():
             trials = _train_variant(name, variant, run, seeds, root, bar)
@@ -176,10 +177,10 @@ def _train_variant(
     if not batched.can_batch(example):
         for trial in trials:
             _train_alone(variant, trial, root)
-            bar.advance(example.config.steps)
+            bar.advance(example.settings.steps)
         return trials
     optimizer = variant.traced_optimizer(example)
-    most = int(np.clip(MAX_BYTES // (example.model.bytes * example.config.nodes), 1, MAX_RUNS))
+    most = int(np.clip(MAX_BYTES // (example.model.bytes * example.settings.nodes), 1, MAX_RUNS))
     for _, members in itertools.groupby(trials, lambda trial: None if optimizer else trial.rate):
         while batch := list(itertools.islice(members, most)):
             _train_batch(variant, batch, optimizer, root, bar)
@@ -189,11 +190,10 @@ def _train_variant(
 
 def _train_alone(variant: Variant, trial: _Trial, root: storage.Path | None) -> None:
     request = variant.request(trial.seed, trial.rate)
-    with _job(request) as world:
-        run = request.build(world)
+    with engines.connected(request.config) as processes:
+        run = request.build(processes)
         try:
-            opened = trainer.train_run(run, trial.folder(root), world, request.callbacks)
-            trial.finish(run, lifecycle.result_of(opened, world))
+            trial.finish(run, engines.train(run, trial.folder(root), request.callbacks).result())
         except TrainingDivergedError as error:
             trial.finish(run, error)
     trainer.release_memory()
@@ -212,17 +212,15 @@ def _train_batch(
     same learning rate.
     """
     with contextlib.ExitStack() as stack:
-        runs = []
-        for trial in trials:
+        runs, contexts = [], {}
+        for i, trial in enumerate(trials):
             request = variant.request(trial.seed, trial.rate)
-            opening = lifecycle.open_run(
-                request.build(None), trial.folder(root), None, request.callbacks
-            )
-            runs.append(stack.enter_context(opening))
-        first, end = runs[0].run, bar.completed + len(runs) * runs[0].run.config.steps
-        contexts = {i: each.context for i, each in enumerate(runs) if each.context is not None}
+            runs.append(Store(request.build(JAX_PROCESSES), trial.folder(root)))
+            if context := stack.enter_context(lifecycle.start_run(runs[i], request.callbacks)):
+                contexts[i] = context
+        first, end = runs[0].run, bar.completed + len(runs) * runs[0].run.settings.steps
         starts = {i: int(context.state.step) for i, context in contexts.items()}
-        bar.advance(sum(starts.get(i, first.config.steps) for i in range(len(runs))))
+        bar.advance(sum(starts.get(i, first.settings.steps) for i in range(len(runs))))
 
         def after_step(count: int) -> bool:
             bar.advance(count)
@@ -242,9 +240,9 @@ def _train_batch(
                 else:
                     runs[i].measured = ending
         bar.advance(end - bar.completed)
-    for trial, opened in zip(trials, runs, strict=True):
-        if opened.summary:
-            trial.finish(opened.run, lifecycle.result_of(opened, None))
+    for trial, store in zip(trials, runs, strict=True):
+        if store.summary:
+            trial.finish(store.run, store.result())
 
 
 def _choose_rate(name: str, trials: Sequence[_Trial], study: Comparison) -> Sequence[_Trial]:
@@ -288,10 +286,6 @@ def _seeds(seeds: Any) -> list[int]:
             f"seeds={seeds!r} must be a positive count or a list of distinct integers"
         )
     return listed.tolist()
-
-
-def _job(request: arguments.Request) -> contextlib.AbstractContextManager[World | None]:
-    return script.training(request.config.engine, request.config.watchdog_seconds)
 
 
 @contextlib.contextmanager

@@ -19,6 +19,7 @@ from absl import flags
 from jax.experimental import multihost_utils
 from ml_collections import ConfigDict
 
+from jaxdec import engines
 from jaxdec import topology as topologies
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
@@ -221,7 +222,7 @@ def calibrate(
         return of_devices(consistency.built(config, lambda: build(config)), bandwidth, trace)
     if world is None:
         raise ConfigError("config.engine='host' needs one process per node; start this with mpirun")
-    run = consistency.built(config, lambda: build(config), world)
+    run = consistency.built(config, lambda: build(config), engines.processes_of(world))
     return of_processes(world, run, bandwidth)
 
 
@@ -242,7 +243,7 @@ def main(_: Sequence[str]) -> None:
         times_mpi = engine_table.row(config.engine).is_synchronous_mpi
     with command.connected(config.engine if times_mpi else engine_table.DEFAULT) as world:
         profile = calibrate(config, world, bandwidth, TRACE.value)
-        if (jax.process_index() if world is None else world.rank) == 0:
+        if engines.processes_of(world).is_first:
             _write(profile)
 
 

@@ -100,7 +100,7 @@ def main(_: Sequence[str]) -> None:
         if AUDIT.value is not None:
             changes = {"hidden": str(hidden(pathlib.Path(AUDIT.value)))} | changes
         profile = load(pathlib.Path(str(PROFILE.value)), changes)
-        if AUDIT.value is not None and profile.engine != "spmd":
+        if AUDIT.value is not None and "step" not in ENGINES[profile.engine]:
             raise ConfigError(
                 f"--audit={AUDIT.value} applies to engine='spmd', but the profile has "
                 f"{profile.engine!r}; remove --audit, or add --set engine=spmd"

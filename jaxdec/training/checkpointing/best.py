@@ -67,11 +67,6 @@ def finish(folder: storage.Path) -> None:
         _rename(_path(folder, steps[-1]), folder / FILE)
 
 
-def remove(folder: storage.Path) -> None:
-    """Deletes all models that a callback such as `KeepBest` saved in the workdir."""
-    rewind(folder, -1)
-
-
 def _path(folder: storage.Path, step: int) -> storage.Path:
     return folder / f"best.{step}.msgpack"
 

@@ -1,10 +1,8 @@
-"""Saves and restores the training state with Orbax."""
+"""Saves the training state with Orbax. The module `stored` reads it."""
 
 import contextlib
 import errno
-import functools
 import os
-import shutil
 import tempfile
 import threading
 import warnings
@@ -20,13 +18,10 @@ from absl import logging
 
 from jaxdec import storage
 from jaxdec.distributed import hosts
-from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
+from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing import checksums, empty_arrays, migration, per_node, stored
-from jaxdec.training.checkpointing.frozen_files import stacked_frozen
 from jaxdec.training.checkpointing.retries import (
-    T,
     as_checkpoint_error,
-    is_corruption,
     retried,
     short_message,
 )
@@ -108,7 +103,7 @@ class _Manager(ocp.CheckpointManager):
 
 
 class Checkpoints:
-    """Manages the checkpoints in `folder`/checkpoints, which are written in the background.
+    """Writes checkpoints to `folder`/checkpoints in the background.
 
     A checkpoint holds the state of every node and the training metrics that are not yet logged.
     Batches depend only on the step, so no data loader state is needed. Incomplete checkpoints are
@@ -206,104 +201,6 @@ class Checkpoints:
         if self._manager.has_failed:
             Checkpoints.wait(self)
 
-    def shapes(self, step: int) -> dict[tuple[str, ...], tuple[int, ...]]:
-        """Returns each saved array's shape without the leading node axis, keyed by path."""
-        return shapes(empty_arrays.unpadded(self._metadata(step)))
-
-    def dtypes(self, step: int) -> dict[str, str]:
-        """Returns the dtype in which the model uses each parameter, as recorded in a checkpoint.
-
-        This dtype can differ from that of the saved array. The result is keyed by parameter name.
-        It is empty for checkpoints of jaxdec 0.1.0.
-        """
-        items = ocp.args.Composite(log=ocp.args.JsonRestore())
-        return self._read(step, lambda: self._manager.restore(step, args=items))["log"].get(
-            "dtypes", {}
-        )
-
-    def difference(self, step: int, like: TrainState) -> str | None:
-        """Describes the first array that differs in shape between a checkpoint and state `like`.
-
-        Returns None if all arrays match.
-        """
-        wanted = migration.named_leaves(like)
-        return migration.difference(self._upgraded(self._metadata(step), wanted), wanted)
-
-    def _upgraded(self, saved: Any, wanted: migration.Named) -> dict[str, Any]:
-        saved = empty_arrays.unpadded(saved)
-        nodes = jax.tree.leaves(saved["params"])[0].shape[0]
-        frozen = functools.partial(stacked_frozen, self.workdir, nodes)
-        return migration.upgraded(migration.named_leaves(saved), wanted, frozen)
-
-    def num_nodes(self, step: int) -> int:
-        """Returns the number of nodes in the checkpoint of `step`.
-
-        With `config.elastic`, a run can resume with more or fewer nodes, so the number can differ
-        between its checkpoints.
-        """
-        return jax.tree.leaves(self._metadata(step)["params"])[0].shape[0]
-
-    def _metadata(self, step: int) -> Any:
-        def read() -> Any:
-            state = self._manager.item_metadata(step)["state"]
-            if state is None:
-                raise FileNotFoundError("the checkpoint's metadata is missing")
-            return state.tree
-
-        return self._read(step, read)
-
-    def arrays(self, step: int) -> dict[tuple[str, ...], np.ndarray]:
-        """Reads every array of a checkpoint into host memory, keyed by path."""
-        like = host_arrays_like(self._metadata(step))
-        restored = self._restore(step, state=ocp.args.StandardRestore(like))
-        return ocp.tree.to_flat_dict(empty_arrays.unpadded(restored["state"]))
-
-    def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
-        """Returns the state and the not yet logged metrics from a checkpoint.
-
-        Args:
-          step: The step of the checkpoint.
-          like: A state with the target shapes, dtypes and shardings. Leaves that are NumPy arrays
-            are restored to host memory.
-
-        Raises:
-          CheckpointError: The checkpoint cannot be read, or does not match `like`.
-        """
-        if difference := self.difference(step, like):
-            checksums.verify(self.workdir, step)
-            raise CheckpointError(
-                f"{self._folder / str(step)} was saved with a different model or optimizer: "
-                f"{difference}; use the original model and optimizer, or another workdir"
-            )
-        wanted = migration.named_leaves(jax.tree.map(_abstract, like))
-        target = migration.map_named(wanted.get, host_arrays_like(self._metadata(step)))
-        state = ocp.args.StandardRestore(target)
-        restored = self._restore(step, state=state, log=ocp.args.JsonRestore())
-        arrays = self._upgraded(restored["state"], wanted)
-        placed = migration.map_named(lambda name, _: _placed(arrays[name], wanted[name]), like)
-        return placed, restored["log"]["window"]
-
-    def _restore(self, step: int, **items: Any) -> Any:
-        checksums.verify(self.workdir, step)
-        return self._read(
-            step, lambda: self._manager.restore(step, args=ocp.args.Composite(**items))
-        )
-
-    def _read(self, step: int, read: Callable[[], T]) -> T:
-        """Calls `read`, which reads from the checkpoint of `step`, and retries it if it fails.
-
-        If the read keeps failing, this raises `CheckpointError`. It raises the more specific
-        `DamagedCheckpointError` only if the checkpoint's content is corrupt.
-        """
-        try:
-            return retried(f"reading the checkpoint of step {step} in {self._folder}", read)
-        except CheckpointError as error:
-            if checksums.is_noted(self.workdir, step):
-                checksums.verify(self.workdir, step)
-            elif is_corruption(error.__cause__):
-                raise DamagedCheckpointError(str(error)) from error
-            raise
-
     def close(self) -> None:
         """Waits for pending saves, and raises a `CheckpointError` if one of them failed."""
         with as_checkpoint_error(self._writing):
@@ -337,16 +234,6 @@ class Checkpoints:
     def _join(self) -> None:
         if self._summing is not None:
             self._summing.join()
-
-    def set_aside(self, step: int) -> storage.Path:
-        """Moves a damaged checkpoint out of the way, and returns its new path."""
-        aside = self.workdir / "damaged" / str(step)
-        aside.parent.mkdir(exist_ok=True)
-        shutil.rmtree(aside, ignore_errors=True)
-        (self._folder / str(step)).rename(aside)
-        self._manager.reload()
-        checksums.remove_others(self.workdir, self.steps())
-        return aside
 
 
 class InMemory:
@@ -396,36 +283,6 @@ class InMemory:
         """Does nothing, because there are no pending writes."""
 
 
-def shapes(state: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
-    """Returns each array's shape without the leading node axis, keyed by its checkpoint path."""
-    return {path: tuple(x.shape[1:]) for path, x in ocp.tree.to_flat_dict(state).items()}
-
-
-def host_arrays_like(tree: Any) -> Any:
-    """Returns a tree of placeholders that tells Orbax to restore each leaf as a NumPy array.
-
-    The placeholders have the shapes and dtypes of `tree`, but take no memory.
-    """
-    return jax.tree.map(lambda x: np.broadcast_to(np.zeros([], x.dtype), x.shape), tree)
-
-
 def _save_args(x: Any) -> ocp.SaveArgs:
     """Returns Orbax options that chunk a large array by node, so each node can be read alone."""
     return ocp.SaveArgs(shard_axes=(0,) if np.size(x) > 2**18 else ())
-
-
-def _abstract(x: Any) -> Any:
-    if isinstance(x, np.ndarray):
-        return x
-    here = jax.device_put(0, jax.local_devices()[0]).sharding
-    return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding or here)
-
-
-def _placed(x: Any, like: Any) -> Any:
-    """Converts a restored NumPy array to the dtype and sharding of `like`. JAX arrays are kept."""
-    if isinstance(x, jax.Array):
-        return x
-    x = np.asarray(x, like.dtype)
-    if isinstance(like, np.ndarray):
-        return x
-    return jax.make_array_from_callback(like.shape, like.sharding, lambda index: x[index])

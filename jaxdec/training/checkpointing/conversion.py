@@ -86,7 +86,7 @@ def for_resume(run: Run, nodes: int) -> Conversion:
     """Returns the conversion of one of the run's own checkpoints, which has `nodes` nodes."""
     before = serialization.fields_of(run.config) | {"nodes": nodes}
     saved = migration.named_leaves(run.abstract_state())
-    return _Planner(run, before, saved, is_same_optimizer=run.config.check_workdir).plan()
+    return _Planner(run, before, saved, is_same_optimizer=run.settings.check_workdir).plan()
 
 
 def for_restore(run: Run, before: dict[str, Any], saved: Named) -> Conversion:

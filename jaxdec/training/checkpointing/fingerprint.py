@@ -5,15 +5,14 @@ import functools
 import importlib.metadata
 import json
 import warnings
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import numpy as np
 
 from jaxdec import storage
 from jaxdec.data import digests, sources
-from jaxdec.distributed import hosts
-from jaxdec.distributed.world import World
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.training import consistency
@@ -21,7 +20,6 @@ from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import per_node, probes, workdir
 from jaxdec.training.checkpointing.checkpoint import is_saved
 from jaxdec.training.checkpointing.retries import retried
-from jaxdec.training.mpi.disks import Disks
 
 FILE = "fingerprint.json"
 Fingerprint = dict[str, Any]
@@ -30,7 +28,15 @@ _SHOWN = 3  # changes that an error lists
 _SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
 
 
-def check_or_record(run: Run, folder: storage.Path, world: World | None, *, finished: bool) -> None:
+class _Disks(Protocol):
+    """The part of a `Store` that deals with the copies of a workdir."""
+
+    @property
+    def is_owner(self) -> bool: ...
+    def on_each_disk(self, f: Callable[[], Any], error: type[Exception]) -> Any: ...
+
+
+def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> None:
     """Checks that a resumed run has its original model, loss, optimizer and data.
 
     They are compared with a summary in the workdir's fingerprint.json. A new run, which has no
@@ -43,22 +49,18 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
       ConfigError: The task differs from the one that wrote the checkpoints.
       CheckpointError: fingerprint.json cannot be read or written.
     """
-    dataset = run.dataset
-    if not isinstance(dataset, sources.UserData) or (finished and not run.config.check_workdir):
+    processes, dataset = run.processes, run.dataset
+    if not isinstance(dataset, sources.UserData) or (finished and not run.settings.check_workdir):
         return
-    processes = world or hosts
-    disks = None if world is None else Disks(world, folder)
-    on_each_disk = hosts.on_process_0 if disks is None else disks.on_each
-    before = _read(folder, disks) if run.config.check_workdir else None
+    before = _read(run, folder, store) if run.settings.check_workdir else None
     if finished and before is None:
         return
-    own = run.own_nodes
-    local = dataset.named_sources(own, run.config.batch_size // run.config.nodes)
-    has_many_disks = disks is not None and disks.world.reduce(disks.is_owner, sum) > 1
+    local = dataset.named_sources(run.own_nodes, run.settings.node_batch_size)
+    has_many_disks = processes.any(store.is_owner and not processes.is_first)
     reports = processes.gather(json.dumps(_describe_data(run, local, before, has_many_disks)))
 
     train = next(iter(local.values()))
-    now: Fingerprint = {"nodes": run.config.nodes, "data": {}}  # Only process 0 fills this in.
+    now: Fingerprint = {"nodes": run.settings.nodes, "data": {}}  # Only process 0 fills this in.
 
     def describe() -> dict[str, Any]:
         """Checks the data and the model's shapes, and returns the batch for the loss's probe."""
@@ -75,9 +77,9 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
         _refuse(folder, changes + ([] if is_upgraded else _model_changes(before, now)))
         return before["batch"]
 
-    batch = processes.on_process_0(describe, ConfigError)
+    batch = processes.on_first(describe, ConfigError)
     probe_loss = functools.cache(lambda: _probe_loss(run, train, batch))
-    if run.model_shards > 1 and world is None:
+    if run.model_shards > 1 and not run.settings.is_one_node:
         probe_loss()  # It runs on the mesh, so all processes take part.
 
     def decide() -> str | None:
@@ -93,7 +95,7 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
             _refuse(folder, _probe_changes(before, now))
             weights = before["weights"], now["weights"]
             if (
-                run.config.restore is None
+                run.settings.restore is None
                 and None not in weights
                 and not digests.same_digest(*weights)
             ):
@@ -108,21 +110,20 @@ def check_or_record(run: Run, folder: storage.Path, world: World | None, *, fini
         if workdir.read_if_exists(folder / FILE) != content.encode():
             workdir.write_whole(folder / FILE, content)
 
-    if (content := processes.on_process_0(decide, ConfigError)) is not None:
-        on_each_disk(lambda: write(content), CheckpointError)
+    if (content := processes.on_first(decide, ConfigError)) is not None:
+        store.on_each_disk(lambda: write(content), CheckpointError)
 
 
-def _read(folder: storage.Path, disks: Disks | None) -> Fingerprint | None:
+def _read(run: Run, folder: storage.Path, store: _Disks) -> Fingerprint | None:
     """Reads fingerprint.json, which summarizes the saved run's model, loss, optimizer and data.
 
     Of several disks, it reads the copy beside the newest checkpoint. Returns None if no disk has
     the file, or none has a checkpoint. All processes must call this.
     """
-    copies: list[_Copy] = []
-    on_each_disk = hosts.on_process_0 if disks is None else disks.on_each
-    on_each_disk(lambda: copies.append(_copy_in(folder)), CheckpointError)
-    if disks is not None:
-        copies = [_Copy(*each) for found in disks.world.gather(copies) for each in found]
+    own: list[_Copy] = []
+    store.on_each_disk(lambda: own.append(_copy_in(folder)), CheckpointError)
+    everyone = map(json.loads, run.processes.gather(json.dumps(own)))
+    copies = [_Copy(*each) for found in everyone for each in found]
 
     def choose() -> Fingerprint | None:
         if not any(each.is_saved for each in copies):
@@ -136,7 +137,7 @@ def _read(folder: storage.Path, disks: Disks | None) -> Fingerprint | None:
         except ValueError as error:
             raise CheckpointError(f"{folder / FILE} is damaged ({error}); remove it") from error
 
-    return (hosts if disks is None else disks.world).on_process_0(choose, CheckpointError)
+    return run.processes.on_first(choose, CheckpointError)
 
 
 class _Copy(NamedTuple):
@@ -192,7 +193,7 @@ def _describe_data(
             continue
         # Resizing a run changes the data of each node, and possibly the number of batches.
         is_divided = name.startswith("train(") or isinstance(source, sources.Stream)
-        if is_divided and before["nodes"] != run.config.nodes:
+        if is_divided and before["nodes"] != run.settings.nodes:
             old = old | {"length": None, "digests": {}}
         found = digests.changes(name, old, described[name], source)
         if found and may_move and name.startswith("train("):
@@ -251,7 +252,7 @@ def _probe_optimizers(run: Run, before: Fingerprint | None) -> dict[str, probes.
     for name, algorithm in probes.optimizers(run).items():
         may_sample = before is None or "sampled" in before["probes"][name]
         probe = functools.partial(probes.probe_optimizer, may_sample=may_sample)
-        arguments = algorithm, run.model.params, run.config.steps, run.model_shards
+        arguments = algorithm, run.model.params, run.settings.steps, run.model_shards
         found[name] = probes.attempt(probe, *arguments)
     return found
 

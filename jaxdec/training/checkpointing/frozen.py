@@ -71,4 +71,5 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
 
 def restored(run: Run, folder: storage.Path) -> Run:
     """Returns a copy of `run` that uses the frozen parameters saved in `folder`."""
-    return run.with_frozen(read(run.model.frozen, folder))
+    frozen = run.model.frozen
+    return run.with_frozen(read(frozen, folder)) if jax.tree.leaves(frozen) else run

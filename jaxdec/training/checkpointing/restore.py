@@ -8,17 +8,13 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.errors import ConfigError, DamagedCheckpointError
+from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import conversion, stored, workdir
-from jaxdec.training.checkpointing.checkpoint import (
-    Checkpoints,
-    InMemory,
-    Window,
-)
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
+from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.placement import Placement
 from jaxdec.training.state import TrainState
 
@@ -73,18 +69,12 @@ def conversion_from(source: Source, run: Run) -> conversion.Conversion:
     return converting
 
 
-def restored_state(
-    source: Source, run: Run, read: conversion.Reader | None = None
-) -> tuple[TrainState, str]:
+def restored_state(source: Source, run: Run, read: conversion.Reader) -> tuple[TrainState, str]:
     """Returns the state with which `run` starts from `source`, and a line for the log.
 
-    `read` reads the checkpoint's arrays. By default, each process reads them from its own disk.
+    `read` reads the checkpoint's arrays.
     """
-    if read is None:
-        saved = StoredState(source.folder, source.step)
-        saved.verify()
-        read = saved.restore
-    sources, how = source_nodes(source.nodes, run.config.nodes, run.config.restore_rule)
+    sources, how = source_nodes(source.nodes, run.settings.nodes, run.settings.restore_rule)
     converting = conversion_from(source, run)
     line = "; ".join(
         [f"starting at step {source.step} from {source.folder}: {how}", *converting.notes]
@@ -123,87 +113,25 @@ def _mismatch(named: str, array: str, source: dict[str, Any], config: ConfigDict
     )
 
 
-def resume(
-    checkpoints: Checkpoints | InMemory,
-    like: TrainState,
-    note: Callable[[str], None],
-    *,
-    is_alone: bool,
-    run: Run | None = None,
-) -> tuple[TrainState, Window] | None:
-    """Restores the newest readable checkpoint, or returns None if there is no checkpoint.
-
-    The result is a pair: the training state, and the metrics that had not been logged yet when the
-    checkpoint was saved.
-
-    Args:
-      checkpoints: The run's checkpoints.
-      like: A state with the target shapes, dtypes and shardings.
-      note: A function that logs progress messages.
-      is_alone: Whether only this process reads the checkpoints. If so, a damaged checkpoint is
-        moved aside and the previous one is used.
-      run: The run, which is needed to resize a checkpoint with another number of nodes.
-
-    Raises:
-      CheckpointError: No checkpoint can be read by all processes.
-    """
-    if isinstance(checkpoints, InMemory):
-        return None
-    newest = max(stored.steps(checkpoints.workdir), default=None)
-    if run is not None and newest is not None and newest not in checkpoints.steps():
-        return _resume_by_node(StoredState(checkpoints.workdir, newest), run, note)
-    while (latest := checkpoints.latest_step()) is not None:
-        try:
-            if run is not None and (
-                checkpoints.num_nodes(latest) != run.config.nodes or not run.config.check_workdir
-            ):
-                return _resume_by_node(StoredState(checkpoints.workdir, latest), run, note)
-            found = checkpoints.restore(latest, like)
-        except DamagedCheckpointError as error:
-            if len(checkpoints.steps()) == 1 or not is_alone:
-                raise
-            aside = checkpoints.set_aside(latest)
-            note(f"the checkpoint of step {latest} is damaged and was moved to {aside}: {error}")
-            continue
-        note(f"continuing from the checkpoint of step {latest}")
-        return found
-    return None
-
-
-def _resume_by_node(
-    saved: StoredState, run: Run, note: Callable[[str], None]
-) -> tuple[TrainState, Window]:
-    """Restores the checkpoint `saved` by reading its nodes' states one at a time.
-
-    This is needed if `run` has another node count or optimizer, or if MPI processes each saved
-    their own node.
-    """
-    config = run.config
-    saved.verify()
-    state = resumed_state(run, saved.restore, saved.step, saved.nodes, note)
-    # After a resize, the metrics that were not logged yet belong to the former nodes.
-    return state, saved.log()["window"] if saved.nodes == config.nodes else []
-
-
 def resumed_state(
     run: Run, read: conversion.Reader, step: int, nodes: int, note: Callable[[str], None]
 ) -> TrainState:
     """Reads the run's own checkpoint of `step`, which has `nodes` nodes, and logs how."""
-    sources, _ = source_nodes(nodes, run.config.nodes, run.config.restore_rule)
+    sources, _ = source_nodes(nodes, run.settings.nodes, run.settings.restore_rule)
     converting = conversion.for_resume(run, nodes)
     state = converting.state(read, step, sources)
-    note("; ".join([describe_resume(run.config, step, nodes), *converting.notes]))
+    note("; ".join([describe_resume(run.settings, step, nodes), *converting.notes]))
     return state
 
 
-def describe_resume(config: ConfigDict, step: int, nodes: int) -> str:
+def describe_resume(settings: Settings, step: int, nodes: int) -> str:
     """Returns the log line for resuming a checkpoint that has `nodes` nodes."""
-    if nodes == config.nodes:
+    if nodes == settings.nodes:
         return f"continuing from the checkpoint of step {step}"
-    _, how = source_nodes(nodes, config.nodes, config.restore_rule)
+    _, how = source_nodes(nodes, settings.nodes, settings.restore_rule)
     return (
-        f"elastic: resuming from step {step} with {config.nodes} nodes instead of {nodes}, and "
-        f"batch_size={config.batch_size}: {how}"
+        f"elastic: resuming from step {step} with {settings.nodes} nodes instead of {nodes}, and "
+        f"batch_size={settings.batch_size}: {how}"
     )
 
 

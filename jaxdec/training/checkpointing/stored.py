@@ -1,13 +1,15 @@
-"""Reads one node's state, or the mean over nodes, from a checkpoint.
+"""Reads checkpoints: the whole state, one node, or the mean over nodes.
 
 The memory needed does not grow with the number of nodes.
 """
 
+import contextlib
 import dataclasses
 import functools
 import json
-from collections.abc import Sequence
-from typing import Any
+import shutil
+from collections.abc import Iterator, Sequence
+from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -16,10 +18,10 @@ import orbax.checkpoint as ocp
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.training.checkpointing import checksums, migration, per_node
 from jaxdec.training.checkpointing.frozen_files import stacked_frozen
-from jaxdec.training.checkpointing.retries import retried
+from jaxdec.training.checkpointing.retries import as_checkpoint_error, is_corruption, retried
 from jaxdec.training.checkpointing.stored_arrays import (
     Index,
     StoredArray,
@@ -47,8 +49,39 @@ def stacked_steps(workdir: storage.Path) -> list[int]:
     )
 
 
+def set_aside(workdir: storage.Path, step: int) -> str | None:
+    """Moves this disk's files of a damaged checkpoint to damaged/, and returns one new path."""
+    aside = None
+    for folder in (workdir, *(workdir / per_node.FOLDER).glob("[0-9]*")):
+        if (path := folder / "checkpoints" / str(step)).exists():
+            aside = folder / "damaged" / str(step)
+            with as_checkpoint_error(f"moving {path} to {aside}"):
+                aside.parent.mkdir(exist_ok=True)
+                shutil.rmtree(aside, ignore_errors=True)
+                path.rename(aside)
+                for record in (folder / checksums.FOLDER).glob(f"{step}.*.json"):
+                    record.unlink()
+    return None if aside is None else str(aside)
+
+
+class Saved(Protocol):
+    """A checkpoint as the processes of a run read it together. See `StoredState`."""
+
+    @property
+    def step(self) -> int: ...
+    @property
+    def nodes(self) -> int: ...
+    def verify(self) -> None: ...
+    def log(self) -> dict[str, Any]: ...
+    def window(self) -> list[dict[str, list[float]]]: ...
+    def restore(self, like: PyTree, sources: Sequence[int] | None) -> PyTree: ...
+
+
 class StoredState:
     """A checkpoint that is read on demand. No method waits for other processes.
+
+    Its methods raise `DamagedCheckpointError` if the checkpoint's content is wrong, and
+    `CheckpointError` if it cannot be read for another reason.
 
     Args:
       workdir: The run's workdir.
@@ -58,10 +91,6 @@ class StoredState:
 
     Attributes:
       step: The step of the checkpoint.
-      tree: The saved `TrainState`, as nested dicts of `StoredArray`s.
-      nodes: The number of saved nodes.
-      weights: How much each node counts when the models are averaged. Only push-sum algorithms such
-        as `sgp` have these weights. None means that all nodes count equally.
     """
 
     def __init__(self, workdir: storage.Path, step: int, folders: Sequence[storage.Path] = ()):
@@ -69,20 +98,39 @@ class StoredState:
         folders = folders or steps(workdir).get(step, [workdir])
         self._folders = [storage.absolute(folder) for folder in folders]
         self._paths = [folder / "checkpoints" / str(step) for folder in self._folders]
-        try:
-            self.tree = open_tree([path / "state" for path in self._paths])
-        except CheckpointError:
-            self.verify()  # Names the damaged file, if that is the cause.
-            raise
-        self.nodes: int = jax.tree.leaves(self.tree["params"])[0].shape[0]
-        self._version = self._manifest()
-        self.weights = push_weights(self.tree.get("opt_state"))
-        if self.weights is not None:
-            self.weights = np.stack(list(self.weights.rows()))
-            weighted = functools.partial(
-                dataclasses.replace, weights=self.weights / self.weights.mean()
-            )
-            self.tree["params"] = jax.tree.map(weighted, self.tree["params"])
+        self._is_verified = False
+
+    @functools.cached_property
+    def _opened(self) -> tuple[PyTree, bytes | None]:
+        """The saved arrays, and the manifest of the checkpoint at the time they were opened."""
+        with self._reading():
+            return open_tree([path / "state" for path in self._paths]), self._manifest()
+
+    @functools.cached_property
+    def tree(self) -> PyTree:
+        """The saved `TrainState`, as nested dicts of `StoredArray`s."""
+        tree = self._opened[0]
+        if self.weights is None:
+            return tree
+        weighted = functools.partial(
+            dataclasses.replace, weights=self.weights / self.weights.mean()
+        )
+        return tree | {"params": jax.tree.map(weighted, tree["params"])}
+
+    @functools.cached_property
+    def nodes(self) -> int:
+        """The number of saved nodes."""
+        return jax.tree.leaves(self._opened[0]["params"])[0].shape[0]
+
+    @functools.cached_property
+    def weights(self) -> Any:
+        """How much each node counts in the mean model, or None if all count equally.
+
+        Only push-sum algorithms such as `sgp` have these weights.
+        """
+        weights = push_weights(self._opened[0].get("opt_state"))
+        with self._reading():
+            return None if weights is None else np.stack(list(weights.rows()))
 
     def log(self) -> dict[str, Any]:
         """Returns the JSON metadata of the checkpoint.
@@ -93,15 +141,37 @@ class StoredState:
         `model_files.ambiguous_paths` describes.
         """
         path = self._paths[0] / "log" / "metadata"
-        return retried(f"reading {path}", lambda: json.loads(path.read_bytes()))
+        with self._reading():
+            return retried(f"reading {path}", lambda: json.loads(path.read_bytes()))
+
+    def window(self) -> list[dict[str, list[float]]]:
+        """Returns the training metrics that were not logged yet when the checkpoint was saved."""
+        return self.log()["window"]
 
     def verify(self, *, models_only: bool = False) -> None:
         """Raises `DamagedCheckpointError` if a checksum is wrong.
 
         With `models_only`, the optimizer state is skipped, except in checkpoints of version 0.1.
         """
+        if not self._is_verified:
+            self._verify(models_only)
+        self._is_verified |= not models_only
+
+    def _verify(self, models_only: bool = False) -> None:
         for folder in dict.fromkeys(self._folders):
             checksums.verify(folder, self.step, models_only=models_only)
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Finds out whether a failed read is due to damage: by checksums, or else by its error."""
+        try:
+            yield
+        except CheckpointError as error:
+            self._verify()
+            has_checksums = all(checksums.is_noted(folder, self.step) for folder in self._folders)
+            if is_corruption(error.__cause__) and not has_checksums:
+                raise DamagedCheckpointError(str(error)) from error
+            raise
 
     def arrays(self, like: PyTree) -> dict[str, Any]:
         """Returns lazy handles to the checkpoint's arrays, keyed by dotted path.
@@ -140,12 +210,13 @@ class StoredState:
         """
         if not -self.nodes <= i < self.nodes:
             raise IndexError(f"node {i} does not exist; the run has {self.nodes} nodes")
-        if self._manifest() != self._version:
+        if self._manifest() != self._opened[1]:
             raise CheckpointError(
                 f"node {i} cannot be read because its checkpoint {self._paths[0]} was "
                 "deleted or replaced after it was opened; call jaxdec.load again"
             )
-        return jax.tree.map(lambda x: row_of(x, i % self.nodes), arrays)
+        with self._reading():
+            return jax.tree.map(lambda x: row_of(x, i % self.nodes), arrays)
 
     def restore(self, like: PyTree, sources: Sequence[int] | None) -> PyTree:
         """Reads the shards that this process needs for `like`, without verifying checksums.
@@ -167,7 +238,8 @@ class StoredState:
                 return place(lambda _: np.asarray(self.step), target)
             return _restore_array(arrays[name], target, sources)
 
-        return migration.map_named(leaf, like)
+        with self._reading():
+            return migration.map_named(leaf, like)
 
     def _manifest(self) -> bytes | None:
         """Returns the bytes of Orbax's manifest file, or None if the checkpoint was deleted.

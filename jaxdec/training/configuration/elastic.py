@@ -4,11 +4,11 @@ import jax
 from ml_collections import ConfigDict
 
 from jaxdec.distributed import engine_table
-from jaxdec.distributed.world import World
 from jaxdec.training.configuration.settings import resolve_mesh
+from jaxdec.training.processes import Processes
 
 
-def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
+def fit_to_job(config: ConfigDict, processes: Processes) -> ConfigDict:
     """Returns the config with `nodes` set to fit the job's processes or devices.
 
     The config is unchanged if `config.elastic` is false, or if all nodes are simulated on one
@@ -16,8 +16,8 @@ def fit_to_job(config: ConfigDict, world: World | None) -> ConfigDict:
     """
     if not config.get("elastic"):  # A config from an earlier version may not be completed yet.
         return config
-    if world is not None:
-        return with_nodes(config, world.size)
+    if processes.nodes is not None:
+        return with_nodes(config, processes.nodes)
     if engine_table.row(config.engine).uses_mpi or config.lift == "simulate":
         return config
     nodes = jax.device_count() // resolve_mesh(config).devices_per_node

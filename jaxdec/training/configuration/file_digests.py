@@ -42,11 +42,11 @@ def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
         if isinstance(path, str | os.PathLike):
             found[f"{group}.{field}"] = [pathlib.Path(path).expanduser()]
     data = config.get("data", {})
-    name, root = data.get("name"), prepared.root(data.get("data_dir"))
+    name, given = data.get("name"), data.get("data_dir")
     if name == token_files.NAME and data.get("folder"):
-        found["data.folder"] = list(token_files.files(root, data["folder"]))
+        found["data.folder"] = list(token_files.files(prepared.root(given), data["folder"]))
     elif name in _FOLDERS:
-        found["data.name"] = sorted((root / _FOLDERS[name]).rglob("*.json"))
+        found["data.name"] = sorted((prepared.root(given) / _FOLDERS[name]).rglob("*.json"))
     return found
 
 

@@ -63,6 +63,7 @@ class AlgorithmSettings:
     name: str
     order: str | None
     clip_norm: float | None
+    b2: float | None = None
 
     @property
     def is_custom(self) -> bool:
@@ -100,7 +101,8 @@ class Settings:
 
     Attributes have the names of the corresponding config fields. `lift` says where the nodes run:
     on separate devices ("mesh") or all on one device ("simulate"). If `config.lift` is "auto", the
-    attribute holds the mode that was chosen.
+    attribute holds the mode that was chosen. Once a run is built, its config is only saved, and
+    compared with saved ones.
     """
 
     engine: str
@@ -121,7 +123,23 @@ class Settings:
     schedule: optax.Schedule
     asynchronous: AsyncSettings
     sync: SyncSchedule | None  # When the exchanges happen, if the run has local steps.
-    is_one_node: bool = False  # Whether this is an MPI process, which holds only its own node.
+    _: dataclasses.KW_ONLY
+    node_batch_size: int  # The examples that one node takes per step.
+    topology_name: str
+    outer_name: str
+    log_every: int
+    eval_every: int
+    checkpoint_every: int
+    eval_batch: int | None
+    eval_examples: int | None
+    recalibrate_batches: int
+    restore: str | None
+    restore_rule: str
+    check_workdir: bool
+    elastic: bool
+    profile_steps: int
+    wandb: str | None
+    is_one_node: bool = False  # Whether this process holds only its own node.
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
     assigns: bool = False  # Whether the loss assigns to trained parameters.
@@ -175,7 +193,7 @@ class Settings:
         None selects all nodes or all steps, respectively. `parts` lists the indices of each node's
         examples in `dataset`.
         """
-        rows, multiple = self.batch_size // self.nodes, self.accumulate * self.mesh.batch_shards
+        rows, multiple = self.node_batch_size, self.accumulate * self.mesh.batch_shards
         steps = self.steps if steps is None else steps
         with factories.as_config_error():
             return dataset.batches(parts, rows, self.seed, steps, nodes, multiple)
@@ -202,28 +220,23 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
         every, outer = config.local_steps, config.outer
         sync = None if every is None else SyncSchedule(every, outer.delay, outer.fragments)
         disable_passes = passes.parse(config.disable_passes)
-    return Settings(
-        engine=config.engine,
+    fields = {x.name: config[x.name] for x in dataclasses.fields(Settings) if x.name in config}
+    fields.update(
         lift=_execution_mode(config, mesh),
-        nodes=config.nodes,
-        steps=config.steps,
-        seed=config.seed,
-        batch_size=config.batch_size,
-        accumulate=config.accumulate,
-        vmapped=config.vmapped,
-        wire_dtype=config.wire_dtype,
-        wire_compression=config.wire_compression,
-        compiler_options=config.compiler_options,
-        watchdog_seconds=config.watchdog_seconds,
         mesh=mesh,
         topology=topology,
-        algorithm=AlgorithmSettings(algorithm.name, algorithm.order, algorithm.clip_norm),
+        algorithm=AlgorithmSettings(
+            algorithm.name, algorithm.order, algorithm.clip_norm, algorithm.b2
+        ),
         schedule=schedule,
         asynchronous=AsyncSettings(workers.mode, workers.schedule, workers.slow_factor),
         sync=sync,
+        node_batch_size=config.batch_size // config.nodes,
+        topology_name=config.topology.name,
+        outer_name=outer.name,
         disable_passes=disable_passes,
-        deterministic=config.deterministic,
     )
+    return Settings(**fields)
 
 
 def resolve_mesh(config: ConfigDict) -> MeshSettings:

@@ -10,8 +10,7 @@ import numpy as np
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.distributed import hosts
-from jaxdec.errors import CheckpointError, PeerLostError
+from jaxdec.errors import PeerLostError
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback, KeepBest, Progress
@@ -46,7 +45,7 @@ class CallbackRunner:
         self,
         step: int,
         mean_model: Callable[[], tuple[PyTree, PyTree]],
-        any_process: Callable[[bool], bool] = hosts.any_process,
+        any_process: Callable[[bool], bool] | None = None,
     ) -> bool:
         """Runs the callbacks, and returns whether one of them asked to stop the run.
 
@@ -57,10 +56,11 @@ class CallbackRunner:
           mean_model: Returns (parameters, model state such as batch norm statistics), both averaged
             over nodes.
           any_process: Returns whether a flag is set on any of the processes that make this call.
+            By default, all processes of the run make it.
         """
-        run = self._run
+        run, any_process = self._run, any_process or self._run.processes.any
         mean = functools.cache(lambda: jax.tree.map(to_host, mean_model()))
-        if jax.process_count() > 1 or run.world is not None:
+        if run.processes.count > 1:
             mean()  # It takes collectives, and a callback may ask for it on only one process.
 
         def model() -> Any:
@@ -80,21 +80,21 @@ class CallbackRunner:
             self._keep(best.Best(step, migration.named_leaves(mean())))
         return any_process(progress.stops)
 
-    def inherit_best(self, source: storage.Path, until: int) -> None:
+    def inherit_best(
+        self,
+        source: storage.Path,
+        until: int,
+        read: Callable[[storage.Path, int], best.Best | None],
+    ) -> None:
         """Lets `KeepBest` start from the model that was best in another run at step `until`.
 
         That run may have had other test data or another loss, so the model is evaluated again, and
-        logged at its own step. All processes must call this.
+        logged at its own step. `read` is `Store.read_best`. All processes must call this.
         """
         run, log = self._run, self._log
         watched = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
-        if not watched:
+        if not watched or (kept := read(source, until)) is None:
             return
-        read = functools.partial(best.read, source, until)
-        found = read() if run.world is None else run.world.on_process_0(read, CheckpointError)
-        if found is None:
-            return
-        kept = best.Best(*found)
         params, statistics = migration.map_named(
             kept.arrays.get, (run.model.params, run.model.statistics)
         )

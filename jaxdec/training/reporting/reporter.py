@@ -1,10 +1,9 @@
 """Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
-from ml_collections import ConfigDict
-
-from jaxdec.distributed import hosts
+from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.reporting.metrics import StepClock, Window, finite
 from jaxdec.training.run_context import RunContext
@@ -21,22 +20,23 @@ class Due(NamedTuple):
     saves: bool
 
 
-def due(config: ConfigDict, step: int, since: int | None = None) -> Due:
+def due(settings: Settings, step: int, since: int | None = None) -> Due:
     """Returns whether logging, evaluation and checkpointing are due at any step in (since, step].
 
     `since` defaults to the previous step. At the last step, all actions are due.
 
     >>> from jaxdec import default_config
+    >>> from jaxdec.training.configuration.settings import resolve
     >>> config = default_config()
     >>> config.log_every, config.eval_every, config.checkpoint_every = 10, 20, 30
-    >>> due(config, 20)
+    >>> due(resolve(config), 20)
     Due(logs=True, evaluates=True, saves=False)
-    >>> due(config, 31, since=21)
+    >>> due(resolve(config), 31, since=21)
     Due(logs=True, evaluates=False, saves=True)
     """
     since = step - 1 if since is None else since
-    intervals = (config.log_every, config.eval_every, config.checkpoint_every)
-    return Due(*(step == config.steps or step // each > since // each for each in intervals))
+    intervals = (settings.log_every, settings.eval_every, settings.checkpoint_every)
+    return Due(*(step == settings.steps or step // each > since // each for each in intervals))
 
 
 class Reporter:
@@ -59,7 +59,6 @@ class Reporter:
         run = session.run
         self._session, self._run, self._evaluation = session, run, evaluation or run.evaluation()
         self.is_stopped = False
-        self._any_process = (run.world or hosts).any_process
         self.step = self.saved = int(session.state.step)
         self.due = Due(False, False, False)
         self.clock = StepClock(skip=run.first_steps)
@@ -69,7 +68,7 @@ class Reporter:
         """Counts a completed step, and works out whether to log, evaluate or save after it."""
         self._session.checkpoints.check()
         self.step += 1
-        self.due = due(self._run.config, self.step)
+        self.due = due(self._run.settings, self.step)
         self.clock.step()
         self._session.log.advance()
         self._session.trace.step(self.step)
@@ -82,7 +81,7 @@ class Reporter:
         """
         entries = finite(self.window.entries(), self.step)
         if self.due.logs:
-            rate = self.clock.lap() * self._run.config.batch_size
+            rate = self.clock.lap() * self._run.settings.batch_size
             self._session.log.training(self.step, entries, rate)
             self.window.clear()
 
@@ -98,7 +97,7 @@ class Reporter:
             self.save(self.step, state, self.window.entries())
         if self.due.evaluates:
             self.evaluate(self.step, state, sent * self.step * self._traffic)
-            self._run_callbacks(state)
+            self.run_callbacks(self.step, state)
 
     def catch_up(self, sent: float) -> None:
         """Runs an evaluation that was missed because the run was interrupted.
@@ -110,35 +109,44 @@ class Reporter:
         session = self._session
         if (
             session.checkpoints.latest_step() != self.step
-            or not due(self._run.config, self.step).evaluates
+            or not due(self._run.settings, self.step).evaluates
         ):
             return
-        if self._any_process(not session.log.has_evaluation(self.step)):
+        if self._run.processes.any(not session.log.has_evaluation(self.step)):
             self.evaluate(self.step, session.state, sent * self._traffic)
-        self._run_callbacks(session.state)
+        self.run_callbacks(self.step, session.state)
 
     @property
     def _traffic(self) -> float:
         return self._run.relative_traffic(self.step)
 
-    def _run_callbacks(self, state: TrainState) -> None:
-        """Runs the callbacks, and saves `state` if they stop the run or raise."""
+    def run_callbacks(
+        self,
+        step: int,
+        state: TrainState,
+        save: Callable[[], None] | None = None,
+        any_process: Callable[[bool], bool] | None = None,
+    ) -> None:
+        """Runs the callbacks after an evaluation, and saves the run if they stop it or raise.
+
+        `save` replaces the saving of `state`. See `CallbackRunner` for `any_process`.
+        """
         if (callbacks := self._session.callbacks) is None:
             return
         self.is_stopped = True
         try:
             self.is_stopped = callbacks(
-                self.step,
+                step,
                 lambda: self._evaluation.mean_model(
                     state.params, state.statistics, state.node_weights
                 ),
-                self._any_process,
+                any_process,
             )
         finally:
-            if self.is_stopped and self.saved != self.step:
-                self.save(self.step, state, self.window.entries())
+            if self.is_stopped and self.saved != step:
+                save() if save else self.save(step, state, self.window.entries())
         if self.is_stopped:
-            self._session.log.note(f"a callback stopped the run at step {self.step}")
+            self._session.log.note(f"a callback stopped the run at step {step}")
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
         """Evaluates `state`, and logs the metrics with `sent`, the bytes sent per node so far.
@@ -146,7 +154,7 @@ class Reporter:
         At the last step, it also computes the task's expensive final metrics, such as BLEU.
         """
         scores = self._evaluation(state.params, state.statistics, step, state.node_weights)
-        if step == self._run.config.steps:
+        if step == self._run.settings.steps:
             scores |= self._run.final_scores(self._evaluation, state)
         sent += self._session.bytes_offset
         self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})

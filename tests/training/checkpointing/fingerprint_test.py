@@ -17,6 +17,7 @@ import jaxdec
 from jaxdec.data import digests
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.training.checkpointing import fingerprint
+from jaxdec.training.store import Store
 from tests import ROOT
 from tests.cluster import Cluster
 
@@ -171,11 +172,11 @@ def layers(folder, optimizer, count=34, **fields):
     """Checks or records the fingerprint of a model with `count` arrays, without training it."""
 
     def check(run, *_):
-        fingerprint.check_or_record(run, folder, None, finished=False)
+        fingerprint.check(run, folder, Store(run, folder), finished=False)
         raise StopIteration
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(StopIteration):  # noqa: PT012
-        patch.setattr(jaxdec.trainer, "train_run", check)
+        patch.setattr(jaxdec.engines, "train", check)
         patch.setattr(fingerprint, "is_saved", lambda _: (folder / fingerprint.FILE).exists())
         fit(
             folder, model=[jnp.zeros(4)] * count, loss=lambda ws, b: squared({"w": sum(ws)}, b),

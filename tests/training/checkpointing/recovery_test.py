@@ -9,8 +9,8 @@ from unittest import mock
 
 import jax.numpy as jnp
 import numpy as np
-import orbax.checkpoint as ocp
 import pytest
+import tensorstore as ts
 
 import jaxdec
 from jaxdec.errors import CheckpointError, ConfigError, TrainingInterruptedError
@@ -46,17 +46,17 @@ def _resumed_step(folder):
 def test_read_errors_are_retried_and_are_never_damage(folder, monkeypatch):
     wrapped = Exception("Encountered error while reading array index")
     wrapped.__cause__ = ValueError("UNAVAILABLE: Input/output error")
-    read, failures = ocp.CheckpointManager.restore, []
+    read, failures = ts.open, []
 
     def flaky(*args, **kwargs):
         if failures:
             raise failures.pop()
         return read(*args, **kwargs)
 
-    monkeypatch.setattr(ocp.CheckpointManager, "restore", flaky)
+    monkeypatch.setattr(ts, "open", flaky)
     for error in (OSError(errno.ESTALE, "Stale file handle"), wrapped):
         failures += [error] * 6  # More than one start attempts.
-        with pytest.raises(CheckpointError, match="reading the checkpoint of step 2"):
+        with pytest.raises(CheckpointError, match=r"reading \S*checkpoints/2/state failed"):
             _resumed_step(folder)
         assert _resumed_step(folder) == 2
     assert not (folder / "damaged").exists()

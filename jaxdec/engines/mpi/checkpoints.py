@@ -5,6 +5,7 @@
 
 import contextlib
 import dataclasses
+import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -16,13 +17,13 @@ from etils import epath
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.distributed.world import World
+from jaxdec.engines.mpi.disks import Disks
 from jaxdec.errors import CheckpointError
 from jaxdec.training.checkpointing import checksums, migration, per_node, stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, Window
 from jaxdec.training.checkpointing.per_node import Manifest, Part
 from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
-from jaxdec.training.checkpointing.stored_arrays import row_of
-from jaxdec.training.mpi.disks import Disks
+from jaxdec.training.checkpointing.stored_arrays import place
 from jaxdec.training.state import TrainState
 
 
@@ -186,11 +187,27 @@ class SavedNodes:
     step: int
     locations: Sequence[tuple[int | None, Sequence[int]]]
     is_partial: bool = False
+    _opened: dict[int | None, stored.StoredState] = dataclasses.field(default_factory=dict)
 
     @property
     def nodes(self) -> int:
         """The number of nodes whose state is in the checkpoint."""
         return len(self.locations)
+
+    def verify(self) -> None:
+        """Verifies this process's share of the nodes, without waiting for the others."""
+        for node in self._share():
+            self._open(node)[0].verify()
+
+    def _share(self) -> list[int]:
+        """Returns the saved nodes that this process reads, if each is to be read once."""
+        rank, every = self.world.rank, enumerate(self.locations)
+        return [node for node, (_, readers) in every if readers[node % len(readers)] == rank]
+
+    def restore(self, like: migration.Selection, sources: Sequence[int] | None) -> migration.Named:
+        """Like `read`, but places the arrays as in `like`, with a node axis of length 1."""
+        arrays = self.read(like, sources)
+        return {name: place(arrays.pop(name)[None].__getitem__, x) for name, x in like.items()}
 
     def log(self) -> dict[str, Any]:
         """Returns the JSON metadata of the checkpoint. See `StoredState.log`."""
@@ -235,14 +252,13 @@ class SavedNodes:
         Counters and PRNG keys cannot be averaged, so they are taken from node 0.
         """
         sums: dict[str, np.ndarray] = {}
-        for node, (_, readers) in enumerate(self.locations):
-            if readers[node % len(readers)] == self.world.rank:
-                for name, x in self._read_node(like, node).items():
-                    if jnp.issubdtype(x.dtype, jnp.inexact):
-                        x = np.asarray(x, np.promote_types(x.dtype, np.float32))
-                        sums[name] = np.asarray(sums[name] + x) if name in sums else x
-                    elif node == 0:
-                        sums[name] = x
+        for node in self._share():
+            for name, x in self._read_node(like, node).items():
+                if jnp.issubdtype(x.dtype, jnp.inexact):
+                    x = np.asarray(x, np.promote_types(x.dtype, np.float32))
+                    sums[name] = np.asarray(sums[name] + x) if name in sums else x
+                elif node == 0:
+                    sums[name] = x
         own = {name: (x.shape, x.dtype.name) for name, x in sums.items()}
         types = self.world.reduce(own, lambda every: max(every, key=len))
         sums = {name: sums[name] if name in sums else np.zeros(*types[name]) for name in types}
@@ -256,7 +272,8 @@ class SavedNodes:
         """Returns the checkpoint with the state of `node`, and that node's row in its arrays."""
         part = self.locations[node][0]
         folder = self.workdir if part is None else per_node.folder_of(self.workdir, part)
-        return stored.StoredState(self.workdir, self.step, [folder]), node if part is None else 0
+        saved = self._opened.setdefault(part, stored.StoredState(self.workdir, self.step, [folder]))
+        return saved, node if part is None else 0
 
     def _read_node(self, like: PyTree, node: int) -> dict[str, np.ndarray]:
         saved, row = self._open(node)
@@ -264,16 +281,23 @@ class SavedNodes:
         saved.verify(models_only=is_model)
         saved.check_matches(like)
         arrays = saved.arrays(like)
-        names = (name for name in migration.named_leaves(like) if name != "step")
-        return {name: np.require(row_of(arrays[name], row), None, ["C", "W"]) for name in names}
+        names = [name for name in migration.named_leaves(like) if name != "step"]
+        rows = saved.node([arrays[name] for name in names], row)
+        return {name: np.require(x, None, ["C", "W"]) for name, x in zip(names, rows, strict=True)}
 
 
 def find_latest(
-    world: World, workdir: storage.Path, *, strict: bool = True, elastic: bool = False
+    world: World,
+    workdir: storage.Path,
+    *,
+    strict: bool = True,
+    elastic: bool = False,
+    before: float = math.inf,
 ) -> SavedNodes | None:
     """Returns the newest checkpoint for which every node's files are visible to some process.
 
-    Returns None if there is no such checkpoint. If `elastic` is True or the saved run is elastic,
+    Only steps below `before` count. Returns None if there is no such checkpoint.
+    If `elastic` is True or the saved run is elastic,
     the nodes of a missing disk are left out with a warning instead of the error below.
 
     Raises:
@@ -281,7 +305,8 @@ def find_latest(
         lists a node whose files no process can find, which indicates a missing disk.
     """
     parts = retried(f"listing {workdir}", lambda: per_node.list_parts(workdir))
-    stacked = max(stored.stacked_steps(workdir), default=-1)
+    parts = [part for part in parts if part.step < before]
+    stacked = max((step for step in stored.stacked_steps(workdir) if step < before), default=-1)
     nodes = stored.StoredState(workdir, stacked, [workdir]).nodes if stacked >= 0 else 0
     elastic = world.any_process(elastic or per_node.is_elastic(workdir))
     reports = world.gather((world.rank, stacked, nodes, parts))

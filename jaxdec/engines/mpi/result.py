@@ -9,11 +9,11 @@ import numpy as np
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.distributed.world import World
+from jaxdec.engines.mpi.checkpoints import find_latest
 from jaxdec.errors import CheckpointError
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import migration, stored
 from jaxdec.training.checkpointing.checkpoint import InMemory
-from jaxdec.training.mpi.checkpoints import find_latest
 from jaxdec.training.results.collect import NodeModels, make_result
 from jaxdec.training.results.loading import stored_models
 from jaxdec.training.results.result import Result
@@ -51,7 +51,7 @@ def _from_memory(run: Run, world: World, memory: InMemory) -> tuple[PyTree, PyTr
 
 
 def _from_workdir(run: Run, world: World, folder: storage.Path) -> tuple[PyTree, PyTree]:
-    saved = find_latest(world, folder, elastic=run.config.elastic)
+    saved = find_latest(world, folder, elastic=run.settings.elastic)
     if saved is None:
         raise CheckpointError(
             f"the checkpoints of {folder} were deleted, so the trained model cannot be loaded; "
@@ -71,7 +71,7 @@ def _from_workdir(run: Run, world: World, folder: storage.Path) -> tuple[PyTree,
     if all(world.rank in readers for _, readers in saved.locations):
         whole = stored.StoredState(folder, saved.step)
         read = functools.partial(whole.node, stored_models(folder, whole, run.model))
-    if run.config.recalibrate_batches:
+    if run.settings.recalibrate_batches:
         placed = run.placement.replicate(params, run.state_specs.params)
         statistics = run.evaluation().recalibrate(placed, statistics)
     return NodeModels(held, read), (params, statistics)

@@ -11,12 +11,14 @@ from typing import TypeVar
 
 from jaxdec.data.sources import UserData
 from jaxdec.distributed.world import World
+from jaxdec.engines.mpi.processes import MpiProcesses
 from jaxdec.errors import ConfigError, PeerLostError
 from jaxdec.training.build import Run
 from jaxdec.training.configuration import elastic
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
+from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 
 T = TypeVar("T")
@@ -38,7 +40,15 @@ class Snapshots:
     _log: RunLog | None = None
     _callbacks: CallbackRunner | None = None
     survivors: Sequence[int] = ()
-    bytes_sent: Callable[[int], float] | None = None
+    bytes_sent: Callable[[int], float | None] = lambda step: None
+
+    def attach(self, context: RunContext) -> RunContext:
+        """Returns the context of an attempt whose training loop keeps its copies here."""
+        run, offset = context.run, context.bytes_offset
+        self.bytes_sent = lambda step: run.bytes_until(step) + offset
+        if context.folder is None:
+            self.carry_over(int(context.state.step), context.log, context.callbacks)
+        return dataclasses.replace(context, snapshots=self)
 
     def carry_over(self, step: int, log: RunLog, callbacks: CallbackRunner | None) -> None:
         """Preserves the metrics and the best model when training restarts after a process died.
@@ -79,8 +89,11 @@ def for_survivors(run: Run, snapshots: Snapshots) -> Run:
     """Rebuilds a run for the surviving processes, which take over the data of the dead ones."""
     user_data = None
     if isinstance(run.dataset, UserData):
-        user_data = run.dataset.shared_among(snapshots.survivors, run.config.nodes)
-    return run.rebuild(elastic.fit_to_job(run.config, run.world), user_data=user_data)
+        user_data = run.dataset.shared_among(snapshots.survivors, run.settings.nodes)
+    assert isinstance(run.processes, MpiProcesses)
+    processes = MpiProcesses(run.processes.world)
+    config = elastic.fit_to_job(run.config, processes)
+    return run.rebuild(config, user_data=user_data, processes=processes)
 
 
 def train_with_survivors(world: World, train: Callable[[Snapshots], T]) -> T:
