@@ -67,7 +67,7 @@ def parse(
         named = [_with_name(arg) for arg in argv if not UNSET.fullmatch(arg)]
         rest = flags.FLAGS(_with_file(named))
         if CONFIG.value is not None:
-            serialization.complete(CONFIG.value)  # Raises if the file could not be loaded.
+            serialization.complete_file(CONFIG.value)  # Raises if the file could not be loaded.
             path = config_flags.get_config_filename(flags.FLAGS["config"])
             task.record_file(CONFIG.value, path.partition(":")[0])
             for field in unset:

@@ -91,10 +91,10 @@ def configured(
     for overrides in added:
         try:
             config = get_config().lock()
-            serialization.complete(config)
+            shadowed = serialization.complete_file(config)
             if path is not None:
                 task.record_file(config, path)
-            config.update_from_flattened_dict(overrides)
+            config.update_from_flattened_dict(serialization.moved(overrides, shadowed))
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(
                 f"sweep adds {overrides}, which the config rejects: {error}"

@@ -17,6 +17,8 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools import export, replay, sweep
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.configuration import serialization
+from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.tasks import task
 from tests import ROOT, runs
 
 FORMATS = sorted((ROOT / "tests" / "workdirs").glob("format_*"))
@@ -169,5 +171,35 @@ def test_an_own_field_whose_name_jaxdec_took_is_refused_with_a_remedy(name):
     old = jaxdec.default_config().unlock()
     del old["outer"], old["local_steps"]
     old[name] = 5
-    with pytest.raises(jaxdec.errors.ConfigError, match=f"rename it, .* config.my_{name}"):
+    with pytest.raises(jaxdec.errors.ConfigError, match=f"move it to .*_fields.{name}"):
         serialization.complete(old)
+
+
+OWN_FIELDS = """
+import jaxdec
+def get_config():
+    config = jaxdec.default_config()
+    del config["outer"], config["local_steps"], config["elastic"]  # As in version 0.1.0.
+    config.local_steps, config.outer = 5, "mine"
+    config.steps = 2 * config.get_ref("local_steps")
+    return config
+def task(config):
+    return jaxdec.Task(model=(config.local_steps, config.outer, config.steps), loss=None, train=[])
+def sweep(add):
+    add(local_steps=3)
+"""
+
+
+def test_an_old_file_keeps_its_own_fields_whose_names_jaxdec_took(tmp_path):
+    path = tmp_path / "own.py"
+    path.write_text(OWN_FIELDS)
+    with pytest.warns(UserWarning, match="is taken as a field of your own"):
+        [(_, config)] = sweep.read(str(path))
+    assert resolve(config).sync is None
+    assert task.load(config).model == (3, "mine", 6)
+    assert serialization.identity(config).items() >= {"local_steps": 3, "outer": "mine"}.items()
+
+    old = runpy.run_path(str(path))["get_config"]()
+    old.local_steps, old.task = 3, config.task
+    saved = json.loads(old.to_json()) | {"jaxdec": {"format": 2, "own_fields": ["outer"]}}
+    assert serialization.read(saved) == serialization.fields_of(config)

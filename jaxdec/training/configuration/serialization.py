@@ -12,6 +12,7 @@ If `BEFORE` has no entry for the field, the field's default is used.
 """
 
 import json
+import warnings
 from typing import Any
 
 from flax.traverse_util import flatten_dict, unflatten_dict
@@ -21,6 +22,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import file_digests
 from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH, default_config
 from jaxdec.training.tasks import task
+from jaxdec.training.tasks.task import SHADOWED
 
 FORMAT = 2
 RECORD = "jaxdec"
@@ -102,7 +104,7 @@ def read(saved: Fields) -> Fields:
                 f"its config has {unknown[0]}={fields[unknown[0]]!r}, a field of a newer jaxdec; "
                 "upgrade jaxdec"
             )
-    return unflatten_dict(before | fields, sep=".")
+    return unflatten_dict(before | moved(fields, _shadowed(saved)), sep=".")
 
 
 def fields_of(config: ConfigDict) -> Fields:
@@ -118,13 +120,12 @@ def complete(config: ConfigDict) -> None:
     Raises:
       ConfigError: Such a config has a field of its own that jaxdec now reads.
     """
-    has_group = isinstance(config.get("outer"), ConfigDict) and "fragments" in config.outer
-    for name in ("outer", "local_steps"):
-        if name in config and not has_group:
-            raise ConfigError(
-                f"config.{name} is a field of your own, but jaxdec uses that name for local steps "
-                f"since version 0.2.0; rename it, for example to config.my_{name}"
-            )
+    for name in _shadowed(config):
+        raise ConfigError(
+            f"config.{name} is a field of your own, but jaxdec uses that name for local steps "
+            f"since version 0.2.0; rename it, or move it to config.{SHADOWED}.{name}, which "
+            f"task(config) sees as config.{name}"
+        )
     today = default_config()
     today.update_from_flattened_dict(BEFORE)
     with config.unlocked():
@@ -135,6 +136,38 @@ def complete(config: ConfigDict) -> None:
             ours, theirs = (config[group], today[group]) if group else (config, today)
             if name not in ours:
                 ours[name] = dict(theirs.items(preserve_field_references=True))[name]
+
+
+def complete_file(config: ConfigDict) -> list[str]:
+    """Like `complete`, for a config that a file has just returned.
+
+    If the file predates the fields `local_steps` and `outer`, its own fields of those names are
+    moved to the group `SHADOWED`. Returns their names.
+    """
+    names = [] if "elastic" in config else _shadowed(config)  # Another field of version 0.2.0.
+    with config.unlocked():
+        for name in names:
+            config.update({SHADOWED: ConfigDict({name: dict(config.items(True))[name]})})
+            del config[name]
+            warnings.warn(
+                f"config.{name} is taken as a field of your own, because the file is for jaxdec "
+                "0.1.0; to train with local steps, start it from jaxdec.default_config()",
+                stacklevel=2,
+            )
+    complete(config)
+    return names
+
+
+def moved(fields: Fields, names: list[str]) -> Fields:
+    """Returns `fields`, keyed by dotted name, with those under `names` in the group `SHADOWED`."""
+    return {f"{SHADOWED}.{k}" if k.split(".")[0] in names else k: v for k, v in fields.items()}
+
+
+def _shadowed(config: ConfigDict | Fields) -> list[str]:
+    """Returns the user's own fields whose names jaxdec has used for local steps since 0.2.0."""
+    outer = config.get("outer")
+    has_group = isinstance(outer, ConfigDict | dict) and "fragments" in outer
+    return [name for name in ("outer", "local_steps") if name in config and not has_group]
 
 
 def identity(config: ConfigDict) -> Fields:
@@ -148,9 +181,10 @@ def identity(config: ConfigDict) -> Fields:
     own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
     fields["task.file"] = task.label(own)
     fields["eval_batch"] = config.eval_batch or MAX_EVAL_BATCH  # The default of version 0.1.
+    prefix = f"{SHADOWED}." if fields.get("local_steps") is None else ""
     return unflatten_dict(
         {
-            name: value
+            name.removeprefix(prefix): value
             for name, value in fields.items()
             if name in FORMAT_1 or name not in before or value != before[name]
         },

@@ -24,6 +24,8 @@ from jaxdec.errors import ConfigError
 
 # The value of `config.task.file` for a run of `fit`, whose task is not defined by a file.
 OBJECTS = "jaxdec.fit"
+# The config group for a user's own fields whose names jaxdec has taken since.
+SHADOWED = "shadowed_fields"
 _UNNAMED = "config.py"  # The name of a stored config file that defines no task.
 
 
@@ -138,6 +140,8 @@ def load(config: ConfigDict) -> Task:
             f"config.task.file={path} defines no task; add def task(config): return "
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
+    if SHADOWED in config:
+        config = ConfigDict({**config, **config[SHADOWED]})
     try:
         found = make(config)
     except ConfigError:
