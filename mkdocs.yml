@@ -59,6 +59,7 @@ nav:
       - Callbacks and early stopping: callbacks.md
       - Frameworks and optimizers: frameworks.md
       - From an NNX script: nnx.md
+      - Your own loop: own-loop.md
       - Fine-tuning a pretrained model: fine-tuning.md
       - Algorithms: algorithms.md
       - Topologies: topologies.md
@@ -72,7 +73,8 @@ nav:
       - Large models: large-models.md
       - Launching: launch.md
       - Local steps for slow links: slow-links.md
-      - Asynchronous workers and slow links: asynchronous.md
+      - The host engine: host-engine.md
+      - Asynchronous workers: asynchronous.md
       - Checking overlap: overlap.md
       - Optimizations: passes.md
       - Predicting the speed-up: pays.md

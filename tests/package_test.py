@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+import re
 import subprocess
 import sys
 import types
@@ -67,5 +68,7 @@ def test_there_are_no_import_cycles():
 
 
 def test_the_citation_and_the_changelog_have_the_current_version():
-    assert f"\nversion: {jaxdec.__version__}\n" in (ROOT / "CITATION.cff").read_text()
-    assert f"\n## {jaxdec.__version__}\n" in (ROOT / "CHANGELOG.md").read_text()
+    versions = re.findall(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)
+    is_unreleased = ".dev" in jaxdec.__version__
+    assert versions[0] == ("Unreleased" if is_unreleased else jaxdec.__version__)
+    assert f"\nversion: {versions[is_unreleased]}\n" in (ROOT / "CITATION.cff").read_text()

@@ -143,7 +143,6 @@ def tables() -> dict[str, str]:
     return {
         "mpi_device": table("device", lambda values: f"{max(values):.1f}"),
         "mpi_memory": table("peak", study.mean_and_error),
-        "mpi_seconds": table("cpu_seconds", study.mean_and_error),
     }
 
 

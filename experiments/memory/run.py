@@ -44,7 +44,7 @@ def tables() -> dict[str, str]:
         rows = [[stage, *(cell(stage, n) for n in NODES)] for stage in stages]
         return study.markdown(["stage", *(f"{n} nodes" for n in NODES)], rows)
 
-    return {"memory": table("peak"), "seconds": table("cpu_seconds")}
+    return {"memory": table("peak")}
 
 
 def main() -> None:

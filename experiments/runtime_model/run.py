@@ -28,13 +28,6 @@ from jaxdec.tools.runtime.options import load_of, options
 HERE = pathlib.Path(__file__).parent
 UNMEASURED = "Not measured yet."
 CLUSTER = HERE.parent / "cluster" / "cluster.sh"
-SHORT = {
-    "all-reduce": "all-reduce",
-    "complete": "complete",
-    "ring": "ring",
-    "one-peer exponential": "one-peer exp.",
-    "alternating exponential ring": "AER",
-}
 
 
 def on_cluster(hosts: int, module: str, *arguments: str) -> None:
@@ -109,14 +102,6 @@ def _conditions() -> dict[tuple[int, int, float], list[Cell]]:
     return found
 
 
-def _matrix() -> str:
-    rows = [
-        [str(hosts), str(rate), f"{spread:g}", *map(_milliseconds, row)]
-        for (hosts, rate, spread), row in _conditions().items()
-    ]
-    return markdown(["hosts", "Mbit/s", "spread", *SHORT.values()], rows)
-
-
 def _summary() -> str:
     rows = []
     for hosts in (4, 8):
@@ -183,7 +168,6 @@ def tables() -> dict[str, str]:
     """Returns the README's tables. Entries are measured / predicted milliseconds (error)."""
     return {
         "summary": _summary(),
-        "matrix": _matrix(),
         "held out": _held_out() if _are_measured(cells.held_out()) else UNMEASURED,
         "factors": _factors(),
         "crossovers": _crossovers(),

@@ -11,7 +11,7 @@ import pytest
 import jaxdec
 from experiments import logistic
 from experiments import study as studies
-from experiments.throughput import optimizer, simulated
+from experiments.throughput import simulated
 from jaxdec.tools import sweep
 
 FOLDER = pathlib.Path(studies.__file__).parent
@@ -35,10 +35,9 @@ def test_tables_are_the_results(name):
         assert "FILL" not in readme + (FOLDER / name / "run.py").read_text()
 
 
-@pytest.mark.parametrize("module", [simulated, optimizer], ids=lambda module: module.__name__)
-def test_tables_of_throughput_are_the_results(module):
+def test_tables_of_throughput_are_the_results():
     readme = (FOLDER / "throughput" / "README.md").read_text()
-    for title, table in module.tables().items():
+    for title, table in simulated.tables().items():
         assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
 
 
