@@ -75,3 +75,10 @@ class SmallNorm(nnx.Module):
     def __call__(self, batch: jax.Array) -> jax.Array:
         x = self.first(batch.reshape(len(batch), -1))
         return self.last(nnx.relu(self.norm(x)))
+
+
+def damage(checkpoint):
+    """Flips a bit in each of a checkpoint's data files."""
+    for path in checkpoint.rglob("d/*"):
+        content = path.read_bytes()
+        path.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -175,6 +176,17 @@ def test_two_processes_are_the_same_run_as_one(alone, together):
         assert (together / "plots" / f"{name}.png").exists()
     assert len(list(together.glob("events.out.tfevents.*"))) == 2  # it was started twice
     assert not list(together.rglob("*.partial"))
+
+
+@pytest.mark.slow
+def test_two_processes_fall_back_from_a_damaged_checkpoint(alone, together, tmp_path):
+    folder = shutil.copytree(together, tmp_path / "run")
+    (folder / "summary.json").unlink()
+    # Only process 1 verifies these files.
+    runs.damage(folder / f"checkpoints/{FIELDS['steps']}/state/ocdbt.process_1")
+    assert _Pair(folder).end() == [(0, ""), (0, "")]
+    assert (folder / f"damaged/{FIELDS['steps']}").is_dir()
+    _assert_same_end(folder, alone)
 
 
 @pytest.mark.slow
