@@ -1,7 +1,7 @@
 """Non-blocking messages between MPI processes, and the detection of failed peers.
 
 The "host" and "async" training engines send all their MPI messages through `Transport`. A message
-is either a raw buffer, or a control message made of JSON values and arrays. Nothing is pickled.
+is either a raw buffer, or a control message made of built-in data and arrays. Nothing is pickled.
 
 Under `mpirun --with-ft ulfm`, MPI reports a dead process at once. A hung process is detected by its
 missing heartbeats. Another process on the same host then kills the hung one, so that mpirun can
@@ -17,7 +17,6 @@ rejoining would need MPI calls that block all other processes.
 
 import collections
 import contextlib
-import json
 import math
 import os
 import signal
@@ -29,6 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from jaxdec.distributed import messages
 from jaxdec.distributed.heartbeat import Heartbeat
 from jaxdec.errors import LeftBehindError, PeerTimeoutError
 
@@ -189,25 +189,14 @@ class Transport:
         Args:
           peer: The receiving rank, which may be this one.
           channel: The name of the queue from which the receiver reads the message with `take`.
-          message: JSON values and arrays. Tuples arrive as lists, and arrays as NumPy arrays.
-            The arrays must not be modified until they are sent.
+          message: Built-in data and arrays. Named tuples arrive as plain ones, and arrays as NumPy
+            arrays. The arrays must not be modified until they are sent.
 
         Returns:
           The pending sends, which can be tested with `is_done`.
         """
-        parts: list[np.ndarray] = []
-
-        def describe(value: Any) -> dict[str, Any]:
-            array = np.asarray(value, order="C")
-            if array.dtype.hasobject:
-                raise TypeError(
-                    f"a message holds a {type(value).__name__}, but only JSON values and arrays "
-                    "can be sent; convert it to those, or use mpi4py's own collectives"
-                )
-            parts.extend(chunks(array, array.nbytes))
-            return {"__array__": (array.shape, array.dtype.name)}
-
-        text = json.dumps((self._run, channel, message), default=describe).encode()
+        text, arrays = messages.encode([self._run, channel, message])
+        parts = [part for x in arrays for part in chunks(x, x.nbytes)]
         with self._lock:
             return [
                 self._start(self._control.Isend, [text], peer, _JSON_TAG, self._sends),
@@ -226,9 +215,9 @@ class Transport:
         messages from that rank are considered.
         """
         with self._lock:
-            messages = self._inbox.get((self._run, channel), [])
-            matches = (i for i, (sender, _) in enumerate(messages) if source in (None, sender))
-            return next(map(messages.pop, matches), None)
+            queue = self._inbox.get((self._run, channel), [])
+            matches = (i for i, (sender, _) in enumerate(queue) if source in (None, sender))
+            return next(map(queue.pop, matches), None)
 
     def poll(self) -> None:
         """Lets MPI progress on pending sends, receives control messages, and detects dead peers.
@@ -502,19 +491,11 @@ class Transport:
         that is receiving the JSON into the buffer `text`. This generator yields False until the
         whole message has arrived.
         """
-        source, parts = header.peer, []
-
-        def allocate(value: dict[str, Any]) -> Any:
-            if "__array__" not in value:
-                return value
-            array = np.empty(*value["__array__"])
-            parts.extend(chunks(array, array.nbytes))
-            return array
-
         yield from iter(lambda: self.is_done(header), True)
-        run, channel, message = json.loads(text, object_hook=allocate)
-        arrays = self._start(self._control.Irecv, parts, source, _ARRAY_TAG, self._receives)
-        yield from iter(lambda: self.is_done(arrays), True)
+        source, ((run, channel, message), arrays) = header.peer, messages.decode(text)
+        parts = [part for x in arrays for part in chunks(x, x.nbytes)]
+        filling = self._start(self._control.Irecv, parts, source, _ARRAY_TAG, self._receives)
+        yield from iter(lambda: self.is_done(filling), True)
         match channel:
             case "heartbeat":
                 self._timeouts[source] = message

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from jaxdec.distributed import gpus, signals
+from jaxdec.distributed import gpus, messages, signals
 from jaxdec.distributed.launchers import COORDINATOR, SIZE, free_port, number
 from jaxdec.distributed.transport import HEARTBEAT_SECONDS, TIMEOUT_SECONDS, Transport
 from jaxdec.errors import (
@@ -64,10 +64,25 @@ def ring_hops(
         yield shards[(position - hop) % size], shards[(position - hop - 1) % size], hop < size - 1
 
 
+def ring_reduce(
+    array: np.ndarray, position: int, size: int, combine: np.ufunc = np.add
+) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Reduces a flat array in place over a ring of `size` members, of which this is `position`.
+
+    For each hop, it yields the array to send to the next member, and a buffer that the caller must
+    fill from the previous one.
+    """
+    for sent, shard, is_reduced in ring_hops(array, position, size):
+        received = np.empty_like(shard) if is_reduced else shard
+        yield sent, received
+        if is_reduced:
+            combine(shard, received, out=shard)
+
+
 class World:
     """The processes that mpirun started, one per node, and the collectives between them.
 
-    Collectives carry JSON values and arrays. Unlike MPI's collectives, they raise `PeerLostError`
+    Collectives carry built-in data and arrays. Unlike MPI's collectives, they raise `PeerLostError`
     if a participating process is lost. While a collective waits, other threads can still send and
     receive messages.
 
@@ -241,20 +256,25 @@ class World:
         for part in zip(*(np.array_split(x.reshape(-1), parts) for x in arrays), strict=True):
             self._ring_sum(part)
 
+    def average_in_place(self, sums: Sequence[np.ndarray], count: int) -> None:
+        """Adds up arrays over all processes, and divides those of floats by `count`."""
+        self.sum_in_place(sums)
+        for x in sums:
+            if np.issubdtype(x.dtype, np.inexact):
+                x /= count
+
     def _ring_sum(self, arrays: Sequence[np.ndarray]) -> None:
         n, position = len(self.members), self.members.index(self.rank)
-        for hop in zip(*(ring_hops(x, position, n) for x in arrays), strict=True):
-            sent = np.concatenate([shard.view(np.uint8) for shard, _, _ in hop])
-            pieces = []
-            for piece in np.array_split(sent, 1 if self.give_way is None else PIECES):
+        for hop in zip(*(ring_reduce(x, position, n) for x in arrays), strict=True):
+            (sent, buffers), pieces = zip(*hop, strict=True), []
+            for piece in np.array_split(messages.pack(sent), PIECES if self.give_way else 1):
                 if self.give_way is not None:
                     self.give_way()
                 self.send([self.members[(position + 1) % n]], piece)
                 pieces.append(self.receive(self.members[position - 1]))
-            ends = np.cumsum([shard.nbytes for _, shard, _ in hop])
-            received = np.split(np.concatenate(pieces), ends[:-1])
-            for (_, shard, is_reduced), raw in zip(hop, received, strict=True):
-                shard[:] = shard + raw.view(shard.dtype) if is_reduced else raw.view(shard.dtype)
+            received = messages.unpack(np.concatenate(pieces), buffers)
+            for buffer, x in zip(buffers, received, strict=True):
+                buffer[:] = x
 
     def any_process(self, flag: bool) -> bool:
         """Returns whether the flag is set on any participating process."""

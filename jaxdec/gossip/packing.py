@@ -88,12 +88,22 @@ def pack(tree: PyTree, buckets: int) -> tuple[list[jax.Array], Callable[..., PyT
     def unpack(results: list[jax.Array]) -> PyTree:
         found = list(leaves)
         for bucket, result in zip(members, results, strict=True):
-            ends = np.cumsum([leaves[i].size for i in bucket])[:-1].tolist()
-            for i, part in zip(bucket, jnp.split(result, ends), strict=True):
-                found[i] = part.reshape(leaves[i].shape)
+            for i, part in zip(bucket, unravel(result, [leaves[i] for i in bucket]), strict=True):
+                found[i] = part
         return jax.tree.unflatten(structure, found)
 
     return packed, unpack
+
+
+def unravel(row: jax.Array, likes: Sequence[Any]) -> list[jax.Array]:
+    """Splits a flat array into arrays with the shapes of `likes`.
+
+    >>> [x.tolist() for x in unravel(jnp.arange(3), [np.zeros(1), np.zeros((1, 2))])]
+    [[0], [[1, 2]]]
+    """
+    ends = np.cumsum([like.size for like in likes])[:-1].tolist()
+    pieces = jnp.split(row, ends)
+    return [x.reshape(like.shape) for x, like in zip(pieces, likes, strict=True)]
 
 
 def by_shard(f: Callable[..., PyTree], specs: PyTree, out_specs: PyTree) -> Callable[..., PyTree]:

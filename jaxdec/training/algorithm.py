@@ -237,11 +237,7 @@ def algorithm_for(
     Raises:
       ConfigError: No combination works, or the engine cannot supply a required keyword.
     """
-    may_average_gradients = config.algorithm.name in (
-        "allreduce",
-        factories.ALLREDUCED,
-        factories.OWN,
-    )
+    may_average_gradients = config.algorithm.name in (*factories.ALL_REDUCING, factories.OWN)
     weighted = [(WEIGHT,), ()] if may_average_gradients and WEIGHT in objective.metrics else [()]
     params = objective.pure.params
     if sync is not None:
@@ -320,7 +316,7 @@ def _all_reduces(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
     """
     name = algorithm.config.algorithm.name
     if name != factories.OWN:
-        return name in ("allreduce", factories.ALLREDUCED)
+        return name in factories.ALL_REDUCING
     if "ppermute" in algorithm._traits(gossip, params, 0).collectives:
         return False
     return bool(algorithm._traits(Gossip(isolated(gossip.topology.n)), params, 0).collectives)

@@ -2,9 +2,10 @@
 
 from unittest import mock
 
+import numpy as np
 import pytest
 
-from jaxdec.distributed import heartbeat, transport
+from jaxdec.distributed import heartbeat, messages
 from tests import runs
 from tests.engines.host_test import start
 
@@ -27,6 +28,11 @@ def test_a_peer_is_not_blamed_for_this_process_being_suspended(monkeypatch):
     assert send.call_count == 5
 
 
+def test_built_in_data_keeps_its_types():
+    message = {1: (b"\0", {2.5}), ("a", np.int8(1)): [frozenset(), {"__array__": None}]}
+    assert messages.decode(messages.encode(message)[0]) == (message, [])
+
+
 def test_an_object_in_a_message_is_refused_with_a_remedy():
-    with pytest.raises(TypeError, match="holds a set, but only JSON values and arrays"):
-        transport.Transport.post(mock.Mock(_run=0), 0, "channel", {"ranks": {1}})
+    with pytest.raises(TypeError, match="holds a slice, but only built-in data and arrays"):
+        messages.encode({"ranks": slice(1)})

@@ -15,6 +15,7 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
+from jaxdec.distributed import messages
 from jaxdec.distributed.transport import FIRST_TAG, MAX_SLEEP
 from jaxdec.distributed.world import World
 from jaxdec.engines.asynchronous.group import Group
@@ -216,18 +217,14 @@ class MpiEndpoint:
     def _swap(self, peer: int, params: PyTree) -> PyTree:
         """Sends a model to a peer, and returns the peer's model once all of it has arrived."""
         began, transport = time.monotonic(), self._transport
-        ours = np.concatenate(
-            [np.ravel(x).view(np.uint8) for x in jax.device_get(jax.tree.leaves(params))]
-        )
+        ours = messages.pack(jax.device_get(jax.tree.leaves(params)))
         theirs = np.empty_like(ours)
         both = transport.receive(theirs, peer, FIRST_TAG), transport.send(ours, peer, FIRST_TAG)
         self._wait(lambda: all(map(transport.is_done, both)), peer)
         likes, structure = jax.tree.flatten(self._like)
-        parts = np.split(theirs, np.cumsum([x.size * x.dtype.itemsize for x in likes])[:-1])
-        leaves = jax.tree.map(lambda x, like: x.view(like.dtype).reshape(like.shape), parts, likes)
         self._seconds.append(time.monotonic() - began)
         transport.timeout = heartbeat_timeout(statistics.median(self._seconds))
-        return jax.tree.unflatten(structure, leaves)
+        return jax.tree.unflatten(structure, messages.unpack(theirs, likes))
 
     def _wait(self, condition: Callable[[], T | None], peer: int | None = None) -> T:
         """Waits until `condition()` returns a true value, and sends heartbeats meanwhile.

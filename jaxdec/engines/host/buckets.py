@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -119,14 +118,3 @@ def join(parts: Sequence[PyTree]) -> PyTree:
 def ravel(arrays: Sequence[jax.Array | np.ndarray]) -> np.ndarray:
     """Copies arrays of one dtype into one flat array in host memory."""
     return np.concatenate([np.asarray(x).reshape(-1) for x in arrays])
-
-
-def unravel(row: jax.Array, likes: Sequence[Any]) -> list[jax.Array]:
-    """Splits a flat array into arrays with the shapes of `likes`.
-
-    >>> [x.tolist() for x in unravel(jnp.arange(3), [np.zeros(1), np.zeros((1, 2))])]
-    [[0], [[1, 2]]]
-    """
-    ends = np.cumsum([like.size for like in likes])[:-1].tolist()
-    pieces = jnp.split(row, ends)
-    return [x.reshape(like.shape) for x, like in zip(pieces, likes, strict=True)]

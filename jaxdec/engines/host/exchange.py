@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from jaxdec.distributed.transport import FIRST_TAG, IDLE_SLEEP, MAX_SLEEP, MIN_SLEEP, Transfer
-from jaxdec.distributed.world import World, ring_hops
+from jaxdec.distributed.world import World, ring_reduce
 from jaxdec.engines.host.rounds import Rounds
 
 T = TypeVar("T")
@@ -225,12 +225,9 @@ class Exchange:
         result to the future `arrived`.
         """
         n, rank = self.world.size, self.world.rank
-        for sent, shard, is_reduced in ring_hops(message, rank, n):
+        for sent, received in ring_reduce(message, rank, n, combine):
             self._outgoing.append((sent, (rank + 1) % n, tag, 0))
-            received = np.empty_like(shard) if is_reduced else shard
             yield [self._transport.receive(received, (rank - 1) % n, tag)]
-            if is_reduced:
-                combine(shard, received, out=shard)
         arrived.set_result([message])
 
     def _receive(self, step: int, number: int) -> tuple[list[np.ndarray], list[Transfer]]:

@@ -16,11 +16,23 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec._typing import PyTree
+from jaxdec.distributed import messages
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.errors import ConfigError
 from jaxdec.xla import compiler, internals
-from jaxdec.xla.jaxprs import ancestors, axis_names, inner_of, inputs_of, size_of, work_of
+from jaxdec.xla.jaxpr_edit import as_function
+from jaxdec.xla.jaxprs import (
+    ancestors,
+    axes_within,
+    free_inputs,
+    inner_of,
+    inputs_of,
+    outputs_of,
+    size_of,
+    variables,
+    work_of,
+)
 
 AXIS = "node"
 _REDUCTIONS: dict[str, np.ufunc] = {"psum": np.add, "pmax": np.maximum, "pmin": np.minimum}
@@ -79,32 +91,23 @@ class Program:
         )
         borrowed = {*jaxpr.constvars, *jaxpr.invars[donated:]}
         borrowed.update(v for x in jaxpr.eqns if _communicates(x) for v in x.outvars)
-        needed = {v for v in jaxpr.outvars if not isinstance(v, core.Literal)}
+        needed = set(variables(jaxpr.outvars))
         self._stages: list[_Stage] = []
         for group in reversed(_repeat_broadcasts(_schedule(jaxpr.eqns))):
-            outputs = [v for each in group for v in each.outvars]
             if _communicates(group[0]):
                 inputs = [v for each in group for v in each.invars]
+                outputs = [v for each in group for v in each.outvars]
                 function = self._collective(group)
             else:
-                made, outputs = set(outputs), [v for v in outputs if v in needed]
-                inputs = list({v: 0 for each in group for v in inputs_of(each) if v not in made})
+                inputs, outputs = free_inputs(group), [v for v in outputs_of(group) if v in needed]
                 reused = _reusable(inputs, outputs, needed | borrowed)
-                part = internals.replace_jaxpr(
-                    jaxpr,
-                    constvars=[],
-                    invars=inputs,
-                    outvars=outputs,
-                    eqns=group,
-                    effects=set().union(*(each.effects for each in group)),
-                )
                 jitted = jax.jit(
-                    core.jaxpr_as_fun(core.ClosedJaxpr(part, ())),
+                    as_function(jaxpr, group, inputs, outputs),
                     donate_argnums=[i for i, v in enumerate(inputs) if v in reused],
                     compiler_options=compiler_options,
                 )
                 function = functools.partial(_launch, jitted)
-            last_uses = {v for v in inputs if not isinstance(v, core.Literal)} - needed
+            last_uses = set(variables(inputs)) - needed
             self._stages.insert(0, _Stage(function, inputs, outputs, last_uses))
             needed |= last_uses
 
@@ -180,10 +183,7 @@ def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: An
     """
 
     def unpack(wait: Callable[[], np.ndarray], likes: list[Any]) -> list[jax.Array]:
-        parts = np.split(wait(), np.cumsum([like.size for like in likes])[:-1])
-        return jax.tree.map(
-            lambda x, y: jax.device_put(x.reshape(y.shape), y.sharding), parts, likes
-        )
+        return jax.device_put(messages.unpack(wait(), likes), [x.sharding for x in likes])
 
     results: list[Any] = []
     for members in buckets.members(operands):
@@ -199,7 +199,7 @@ def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: An
 
 def _communicates(equation: core.JaxprEqn) -> bool:
     """Returns whether a jaxpr equation uses the axis "node", and so must run outside `jax.jit`."""
-    return AXIS in axis_names(equation) or any(map(_communicates, inner_of(equation)))
+    return AXIS in axes_within(equation)
 
 
 def _sends(equation: core.JaxprEqn) -> bool:
@@ -223,15 +223,10 @@ def _schedule(equations: Sequence[core.JaxprEqn]) -> list[list[core.JaxprEqn]]:
         for each in filter(_sends, level):
             kind = id(each) if inner_of(each) else (each.primitive, each.params.get("perm"))
             sends[kind].append(each)
-        sent = {v for each in filter(_sends, level) for v in inputs_of(each)}
-        before, meanwhile = [], []
-        for each in reversed([each for each in level if not _communicates(each)]):
-            if sent.isdisjoint(each.outvars):
-                meanwhile.append(each)
-            else:
-                before.append(each)
-                sent.update(inputs_of(each))
-        groups += [before[::-1], *sends.values(), meanwhile[::-1]]
+        local = [each for each in level if not _communicates(each)]
+        before = ancestors(list(filter(_sends, level)), local)
+        early = set(map(id, before))
+        groups += [before, *sends.values(), [each for each in local if id(each) not in early]]
     return [group for group in groups if group]
 
 

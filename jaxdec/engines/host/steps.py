@@ -27,6 +27,7 @@ from jaxdec.engines.host.compression import Compressor
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.gossip import Delivered
+from jaxdec.gossip.packing import unravel
 from jaxdec.training import infinite_entries
 from jaxdec.training.build import Run
 
@@ -229,12 +230,12 @@ class GossipStepper:
         leaves = jax.tree.leaves(part)
         structure: Any = jax.tree.structure(part)
         if weights is None:
-            means = buckets.unravel(theirs[0] / self._settings.nodes, leaves)
+            means = unravel(theirs[0] / self._settings.nodes, leaves)
             deltas = jax.tree.map(lambda x, q, mean: (mean - q).astype(x.dtype), leaves, own, means)
         else:
             form = self._run.gossip.format(leaves[0].dtype)
             delta = functools.partial(encoding.mixing_delta, form, weights)
-            deltas = jax.tree.map(delta, leaves, own, *(buckets.unravel(x, own) for x in theirs))
+            deltas = jax.tree.map(delta, leaves, own, *(unravel(x, own) for x in theirs))
         delivered = _delivered(self._run, structure.unflatten(deltas))
         tx = self._algorithm(delivered)
         updates, state = tx.update(structure.unflatten(gradient), state, part, phase=0)
@@ -277,7 +278,7 @@ class AllReduceStepper:
         parts = [
             jax.tree.unflatten(
                 jax.tree.structure(part),
-                buckets.unravel(divided_by_weight(total[:-1], total[-1]), jax.tree.leaves(part)),
+                unravel(divided_by_weight(total[:-1], total[-1]), jax.tree.leaves(part)),
             )
             for total, part in zip(sums, self._buckets.split(params), strict=True)
         ]

@@ -262,10 +262,7 @@ class SavedNodes:
         own = {name: (x.shape, x.dtype.name) for name, x in sums.items()}
         types = self.world.reduce(own, lambda every: max(every, key=len))
         sums = {name: sums[name] if name in sums else np.zeros(*types[name]) for name in types}
-        self.world.sum_in_place(list(sums.values()))
-        for x in sums.values():
-            if jnp.issubdtype(x.dtype, jnp.inexact):
-                x /= self.nodes
+        self.world.average_in_place(list(sums.values()), self.nodes)
         return sums
 
     def _open(self, node: int) -> tuple[stored.StoredState, int]:

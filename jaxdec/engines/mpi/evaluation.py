@@ -106,9 +106,7 @@ def _average(world: World, tree: PyTree) -> PyTree:
         i: np.array(x[0], np.promote_types(x.dtype, np.float32), order="C")
         for i, x in floats.items()
     }
-    world.sum_in_place(list(sums.values()))
-    for x in sums.values():
-        x /= len(world.members)
+    world.average_in_place(list(sums.values()), len(world.members))
     counters = world.reduce(
         [None if i in sums else x for i, x in enumerate(leaves)],
         lambda every: nodes.mean(jax.tree.map(lambda *xs: np.concatenate(xs), *every)),

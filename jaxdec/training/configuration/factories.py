@@ -35,6 +35,7 @@ SLOWMO_MEAN_EVERY = 12
 # a `Gossip` to a transform.
 DECENTRALIZED, OWN = "optax", "own"
 ALLREDUCED = "optax_allreduce"  # A user's optax transform, applied to the mean gradient.
+ALL_REDUCING = ("allreduce", ALLREDUCED)  # They average gradients instead of gossiping.
 CUSTOM_ALGORITHMS = (DECENTRALIZED, OWN, ALLREDUCED)
 CUSTOM = "custom"  # The value of `config.topology.name` for the graph in `config.topology.graph`.
 # Up to this many microbatches are unrolled, so that gossip can overlap with all of them.

@@ -73,7 +73,7 @@ class AlgorithmSettings:
     @property
     def gossips(self) -> bool:
         """Whether nodes exchange models with neighbours, rather than all-reduce gradients."""
-        return self.name not in ("allreduce", factories.ALLREDUCED)
+        return self.name not in factories.ALL_REDUCING
 
     @property
     def waits_for_gradient(self) -> bool:
