@@ -15,7 +15,6 @@ import jaxdec
 from jaxdec import nodes
 from jaxdec.errors import ConfigError
 from jaxdec.training import arguments
-from jaxdec.training.algorithm import _collectives
 from jaxdec.xla import compiler, cpu_rewrites, jaxprs, late_gather, overlap, passes, sequential
 from tests import ROOT
 
@@ -200,7 +199,7 @@ COLLECTIVES = {
 def test_every_collective_is_counted_and_checked_for_deadlocks(name):
     collective, x = COLLECTIVES[name], jnp.ones((2, 4))
     lifted = functools.partial(nodes.on_mesh, mesh=nodes.make_mesh(2))
-    assert list(_collectives(lifted(collective).trace(x).jaxpr.eqns))
+    assert any(map(jaxprs.is_collective, jaxprs.walk(lifted(collective).trace(x).jaxpr.eqns)))
     with pytest.raises(ValueError, match="would deadlock"):
         lifted(lambda x: lax.cond(x[0] > 0, collective, lambda x: x, x)).trace(x)
 
