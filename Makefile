@@ -4,7 +4,9 @@ BIN := $(VENV)/bin
 PYTHON ?= $(shell for p in python3 python3.12 python3.11 python3.13; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
 QUICKSTART ?= runs/quickstart
-# The dev extra installs libtpu, with which JAX would look for a TPU first.
+# With EXTRAS=dev,audit-tpu, the tests also compile for TPUs.
+EXTRAS ?= dev
+# With libtpu installed, JAX would look for a TPU first.
 export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -28,7 +30,7 @@ test-slow: $(BIN)/.dev
 	$(PYTEST) -m slow
 
 # The slow tests that fit into CI: jobs on several hosts, faults, resuming, the manual and the notebooks.
-JOBS = tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
+JOBS = tests/compat/engines_test.py tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
 	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
 	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py tests/compat/per_node_test.py \
 	tests/documentation_test.py tests/wheel_test.py
@@ -69,5 +71,5 @@ $(BIN)/python:
 $(BIN)/.core $(BIN)/.dev: $(BIN)/python pyproject.toml $(wildcard constraints/*.txt)
 	tested=constraints/$$($(BIN)/python -c 'import sys; print("py%d%d.txt" % sys.version_info[:2])'); \
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
-		$$(test -f $$tested && echo "-c $$tested") -e '.$(if $(filter %.dev,$@),[dev])'
+		$$(test -f $$tested && echo "-c $$tested") -e '.$(if $(filter %.dev,$@),[$(EXTRAS)])'
 	touch $@

@@ -28,3 +28,5 @@ jobs:
           UV_PYTHON_INSTALL_DIR: /opt/python
           UV_PYTHON_BIN_DIR: /usr/local/bin
       - run: .ci/run
+        env:
+          EXTRAS: dev,audit-tpu
