@@ -31,6 +31,7 @@ test-slow: $(BIN)/.dev
 
 # The slow tests that fit into CI: jobs on several hosts, faults, resuming, the manual and the notebooks.
 JOBS = tests/compat/engines_test.py tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
+	tests/peers \
 	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
 	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py tests/compat/per_node_test.py \
 	tests/documentation_test.py tests/wheel_test.py

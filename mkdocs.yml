@@ -73,6 +73,7 @@ nav:
       - Large models: large-models.md
       - Launching: launch.md
       - Local steps for slow links: slow-links.md
+      - Machines that come and go: peers.md
       - The host engine: host-engine.md
       - Asynchronous workers: asynchronous.md
       - Checking overlap: overlap.md

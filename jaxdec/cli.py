@@ -27,6 +27,8 @@ COMMANDS = {
     "launch": Command(
         "jaxdec.tools.launch.command", "main", "start several processes, or print a job file"
     ),
+    "hub": Command("jaxdec.tools.hub", "main", "run the hub of peers that join and leave"),
+    "status": Command("jaxdec.tools.status", "main", "show the runs and peers on a hub"),
     "check": Command("jaxdec.tools.check", "start", "test a config on this machine or cluster"),
     "sweep": Command("jaxdec.tools.sweep", "main", "run a config's hyperparameter sweep"),
     "compare": Command("jaxdec.tools.compare.command", "main", "tabulate and plot existing runs"),

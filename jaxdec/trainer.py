@@ -10,6 +10,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import engines, storage
 from jaxdec.data.sources import EachNode
+from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training import arguments, consistency
@@ -160,7 +161,7 @@ def fit(
             **fields,
         )
         folder = None if workdir is None else storage.path(workdir)
-        with engines.connected(request.config) as processes:
+        with engines.connected(request.config, folder) as processes:
             result = engines.train(request.build(processes), folder, request.callbacks).result()
     release_memory()
     return result
@@ -231,7 +232,11 @@ def train_and_evaluate(
         scores = evaluate_checkpoint(config, folder)
         console_for(processes).print(summary_table(scores))
         return scores
-    with contextlib.nullcontext() if world is None else world.watching(config.watchdog_seconds):
+    with contextlib.ExitStack() as stack:
+        if world is not None:
+            stack.enter_context(world.watching(config.watchdog_seconds))
+        elif engine_table.row(config.engine).uses_hub:
+            processes = stack.enter_context(engines.connected(config, folder))
         summary = engines.train(consistency.build_alike(config, processes), folder).summary
     console_for(processes).print(summary_table(summary))
     return summary

@@ -25,16 +25,27 @@ class Engine(NamedTuple):
 
     Attributes:
       module: The module in `jaxdec.engines` with its training loop.
-      uses_mpi: Whether processes connect through MPI, and nodes communicate outside the compiled
-        step. Otherwise, one XLA program runs all nodes.
+      uses_mpi: Whether processes connect through MPI.
       is_synchronous: Whether all nodes take the same steps.
       features: What it supports.
+      uses_hub: Whether processes meet at a hub, and may join and leave.
     """
 
     module: str
     uses_mpi: bool
     is_synchronous: bool
     features: frozenset[Feature]
+    uses_hub: bool = False
+
+    @property
+    def is_one_program(self) -> bool:
+        """Whether one XLA program runs all nodes, and they communicate in the compiled step."""
+        return not (self.uses_mpi or self.uses_hub)
+
+    @property
+    def has_workers(self) -> bool:
+        """Whether the nodes are asynchronous workers, which average in pairs after any step."""
+        return self.uses_mpi and not self.is_synchronous
 
     @property
     def is_synchronous_mpi(self) -> bool:
@@ -53,6 +64,13 @@ TABLE = {
         _ALL - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC},
     ),
     "async": Engine("asynchronous.trainer", True, False, frozenset()),
+    "peers": Engine(
+        "peers.trainer",
+        False,
+        False,
+        frozenset({Feature.LOCAL_STEPS, Feature.SHARED_ITERATOR, Feature.LINE_SEARCH}),
+        uses_hub=True,
+    ),
 }
 
 
@@ -75,7 +93,7 @@ def require(name: str, feature: Feature, what: str, remedy: str) -> None:
     >>> require("async", Feature.LOCAL_STEPS, "local_steps=3", "set it to None")
     Traceback (most recent call last):
     jaxdec.errors.ConfigError: local_steps=3 is not supported by config.engine='async'; set it to
-    None, or use config.engine='spmd' or 'host'
+    None, or use config.engine='spmd' or 'host' or 'peers'
     """
     if feature not in row(name).features:
         others = " or ".join(repr(other) for other in TABLE if feature in TABLE[other].features)

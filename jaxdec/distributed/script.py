@@ -131,7 +131,8 @@ def initialize(
     connection.world = connection.stack.enter_context(
         startup.connect(connection.engine, given, connect_timeout, IDLE_WATCHDOG_SECONDS)
     )
-    if processes is None and connection.world is None and not jax.distributed.is_initialized():
+    is_alone = connection.world is None and not jax.distributed.is_initialized()
+    if processes is None and is_alone and not engine_table.row(connection.engine).uses_hub:
         launchers.check_kubernetes(os.environ)
     _connection = connection
     # A spawned data loader imports the script again, and must not join the job.
@@ -178,6 +179,8 @@ def is_first_process() -> bool:
       >>> jaxdec.is_first_process()
       True
     """
+    if engine_table.row(default_engine()).uses_hub:  # Launched peers share their machine's disk.
+        return os.environ.get(launchers.PROCESS, "0") == "0"
     world = _world()
     return jax.process_index() == 0 if world is None else world.rank == world.members[0]
 

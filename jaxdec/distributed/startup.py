@@ -35,13 +35,13 @@ def connect(
         GPUs equally.
 
     Yields:
-      The group of MPI processes, or None if the engine is "spmd" or the job has one process.
+      The group of MPI processes, or None if the engine uses no MPI or the job has one process.
 
     Raises:
       HostsError: The processes could not be connected.
     """
     given = launchers.with_variables(given, os.environ)
-    if given.processes == 1:
+    if given.processes == 1 or engine_table.row(engine).uses_hub:
         yield None
     elif engine_table.row(engine).uses_mpi:
         ask_launcher_for_mpi(engine)

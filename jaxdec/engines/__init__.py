@@ -34,14 +34,24 @@ def processes_of(world: World | None) -> Processes:
 
 
 @contextlib.contextmanager
-def connected(config: ConfigDict) -> Iterator[Processes]:
+def connected(config: ConfigDict, folder: storage.Path | None = None) -> Iterator[Processes]:
     """Yields the processes with which a script trains the run of `config`, and watches them."""
+    if engine_table.row(config.engine).uses_hub:
+        from jaxdec.engines.peers import trainer
+
+        with trainer.connected(config, folder) as process:
+            yield process
+        return
     with script.training(config.engine, config.watchdog_seconds) as world:
         yield processes_of(world)
 
 
 def train(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback] = ()) -> Store:
     """Trains a run to its last step, unless it has already finished, and returns its store."""
+    if run.settings.traits.uses_hub:
+        from jaxdec.engines.peers import trainer as peer
+
+        return peer.train(run, callbacks)
     if world := getattr(run.processes, "world", None):
         from jaxdec.engines.mpi import trainer
 

@@ -219,7 +219,7 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
       slow: The fraction of the median speed below which a link is reported as slow.
     """
     console = screen(quiet=jax.process_index() != 0)
-    if engine_table.row(config.engine).uses_mpi:
+    if not engine_table.row(config.engine).is_one_program:
         raise ConfigError(
             f"config.engine={config.engine!r} does not use the JAX collectives that jaxdec check "
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"

@@ -32,7 +32,7 @@ def can_batch(run: Run) -> bool:
     both are global to the process.
     """
     config, dataset = run.config, run.dataset
-    if run.settings.traits.uses_mpi or run.settings.lift != "simulate":
+    if not run.settings.traits.is_one_program or run.settings.lift != "simulate":
         return False
     if isinstance(dataset, UserData):
         sources = dataset.named_sources(run.placement.own, config.batch_size // config.nodes)

@@ -630,7 +630,7 @@ def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placemen
 def _assign_devices(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
     if (
         settings.is_one_node
-        and settings.traits.is_synchronous
+        and not settings.traits.has_workers
         and settings.mesh.devices_per_node > 1
     ):
         sizes = settings.mesh

@@ -11,6 +11,7 @@ from jaxdec import nodes
 from jaxdec.data.indexed import examples, known_length
 from jaxdec.data.normalize import Normalizer
 from jaxdec.data.sources import EachNode
+from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import factories
 from jaxdec.training.placement import Placement
@@ -41,6 +42,11 @@ def steps_for(
         return batches * rows
 
     if isinstance(train, EachNode):
+        if engine_table.row(config.engine).uses_hub:
+            raise ConfigError(
+                f"epochs={epochs} needs the size of all nodes' data, which a peer with "
+                "train=each_node(...) does not know; pass steps instead of epochs"
+            )
         own = {
             i: count(train.load(i), batch_size / config.nodes)
             for i in _own_nodes(config, processes)

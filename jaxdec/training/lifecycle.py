@@ -77,8 +77,9 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     """Yields the first lines of a run's output."""
     settings = run.settings
     placed = {"simulate": "simulated", "mesh": "on a mesh"}[settings.lift]
-    placed = f"engine {settings.engine}" if settings.traits.uses_mpi else placed
-    graph = f" on {run.topology.name}" if settings.algorithm.gossips else ""
+    placed = placed if settings.traits.is_one_program else f"engine {settings.engine}"
+    has_graph = settings.algorithm.gossips and not settings.traits.uses_hub
+    graph = f" on {run.topology.name}" if has_graph else ""
     yield (
         f"{settings.algorithm.name}{graph}: {settings.nodes} nodes, {placed}, "
         f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"

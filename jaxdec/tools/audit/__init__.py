@@ -153,7 +153,7 @@ def _memory(run: Run, target: Target, steps: Sequence[Compiled]) -> Memory:
 
 
 def _build(config: ConfigDict, target: Target) -> Run:
-    if engine_table.row(config.engine).uses_mpi:
+    if not engine_table.row(config.engine).is_one_program:
         raise ConfigError(
             f"config.engine={config.engine!r} cannot be audited, because its communication is not "
             "compiled; use --config.engine=spmd"

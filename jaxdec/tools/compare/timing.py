@@ -67,7 +67,7 @@ def _step_seconds(run: Outcome, network: Network, compute: Compute) -> float:
         return compute.mean
     settings = resolve(run.config)
     graph, n = settings.topology, settings.nodes
-    if not settings.traits.is_synchronous:
+    if settings.traits.has_workers:
         return pairs.pace(Work(compute, run.bytes_per_step), network, graph).seconds
     overlapped, after_gradient, all_reduce = ENGINES[settings.engine]
     overlap = after_gradient if settings.algorithm.waits_for_gradient else overlapped

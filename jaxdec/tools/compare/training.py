@@ -13,7 +13,7 @@ import numpy as np
 
 from jaxdec import engines, storage, trainer
 from jaxdec.data.sources import EachNode
-from jaxdec.distributed import script
+from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.tools.compare import rates, together, workdirs
 from jaxdec.tools.compare.comparison import Comparison
@@ -109,6 +109,11 @@ def compare(
         with _naming(name), silenced(not verbose or bool(checked)):
             variant = Variant(shared, overrides)
             request = variant.request(seeds[0], variant.rates[0])
+            if engine_table.row(engine := request.config.engine).uses_hub:
+                raise ConfigError(
+                    f"engine={engine!r} trains one shared run, but compare trains many; remove "
+                    "`engine` to simulate them"
+                )
             with engines.connected(request.config) as processes:
                 checked[name] = variant, request.build(processes)
     is_first = script.is_first_process()

@@ -2,6 +2,7 @@
 
   jaxdec launch --processes=2 my_script.py --my_flag=1
   jaxdec launch --processes=2 --devices=4 train --config=quickstart --workdir=runs/local
+  jaxdec launch --processes=3 --engine=peers my_script.py
   jaxdec launch --print=slurm > job.sbatch
 
 On this machine, the launcher calls jaxdec.initialize() in each process before the script runs. With
@@ -17,7 +18,7 @@ import tempfile
 from collections.abc import Sequence
 
 from jaxdec.distributed import engine_table, launchers
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, HostsError
 from jaxdec.tools.launch import job_files, local
 
 COMMANDS = ("train", "check", "calibrate")  # Those that run on several processes.
@@ -46,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if program[0] not in COMMANDS and not os.path.isfile(program[0]):
             raise ConfigError(f"the script {program[0]} does not exist; check its path")
         return _launch(program, processes, devices, arguments.engine)
-    except ConfigError as error:
+    except (ConfigError, HostsError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
 
@@ -56,6 +57,9 @@ def _launch(program: Sequence[str], processes: int, devices: int | None, engine:
     command = [sys.executable, "-m", *module, *program]
     if engine_table.row(engine).uses_mpi:
         return local.run_under_mpirun(command, processes, devices)
+    if engine_table.row(engine).uses_hub:
+        selects = [f"--config.engine={engine}"] * (program[0] in COMMANDS)
+        return local.run_peers([*command, *selects], processes, devices)
     with tempfile.TemporaryDirectory() as requests:
         variables = {launchers.ENGINE_REQUEST: requests}
         code = local.Launcher(command, processes, devices, variables=variables).wait()
@@ -87,7 +91,7 @@ def _parser() -> argparse.ArgumentParser:
         "--engine",
         choices=launchers.ENGINES,
         default=engine_table.DEFAULT,
-        help="the engine that the program uses; host and async run under mpirun",
+        help="the program's engine; host and async run under mpirun, and peers get a hub",
     )
     parser.add_argument("--print", choices=job_files.FILES, help="print a job file and exit")
     parser.add_argument(

@@ -1,5 +1,6 @@
 """Runs a job as subprocesses on this machine, and stops them all if one fails."""
 
+import contextlib
 import os
 import secrets
 import shutil
@@ -11,8 +12,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import IO
 
+from jaxdec import peers
 from jaxdec.distributed import launchers
 from jaxdec.errors import RETRY, ConfigError
+from jaxdec.peers import options
 
 # After a process fails, the others have this many seconds to report it and exit by themselves.
 PATIENCE = 4.0
@@ -29,6 +32,7 @@ class Launcher:
         devices to the environment.
       grace: Seconds from SIGTERM to SIGKILL for processes that outlive a failed one.
       variables: Further environment variables.
+      survives_kills: Whether the others go on if a process is killed with SIGKILL.
     """
 
     def __init__(
@@ -38,8 +42,9 @@ class Launcher:
         devices: int | None,
         grace: float = 30.0,
         variables: Mapping[str, str] | None = None,
+        survives_kills: bool = False,
     ):
-        self._grace = grace
+        self._grace, self._survives_kills = grace, survives_kills
         self._lock = threading.Lock()
         self._stops = 0
         _on_stop_signals(self.stop)  # First, so that no child is ever left behind.
@@ -92,6 +97,8 @@ class Launcher:
         first, terminate_at, kill_at, forwarded = 0, None, None, 0
         while True:
             codes, now = [child.poll() for child in self._children], time.monotonic()
+            if self._survives_kills and set(codes) != {-signal.SIGKILL}:
+                codes = [0 if code == -signal.SIGKILL else code for code in codes]
             if not first and any(codes):
                 first, terminate_at = next(filter(None, codes)), now + PATIENCE
             if None not in codes:
@@ -115,6 +122,24 @@ class Launcher:
             with self._lock:
                 target.write(f"[{process}] {line}")
                 target.flush()
+
+
+def run_peers(command: Sequence[str], processes: int, devices: int | None) -> int:
+    """Runs `command` as peers that start together, and returns the job's exit code.
+
+    They meet at the hub that the environment names, or else at a temporary one on loopback.
+    """
+    peers.check_installed()
+    from jaxdec.peers import hub
+
+    with contextlib.ExitStack() as stack:
+        variables = {options.MIN_PEERS: os.environ.get(options.MIN_PEERS) or str(processes)}
+        if not os.environ.get(options.HUB):
+            variables[options.HUB] = path = str(stack.enter_context(hub.temporary()))
+            print(f"started a hub; to add a peer, set {options.HUB}={path}", flush=True)
+        return Launcher(
+            command, processes, devices, variables=variables, survives_kills=True
+        ).wait()
 
 
 def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None) -> int:

@@ -11,6 +11,7 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms, analysis
 from jaxdec import topology as topologies
 from jaxdec.algorithms.local_updates import SyncSchedule
+from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.tools.runtime import local_steps, pairs
@@ -37,6 +38,7 @@ LOCAL_STEPS = 8
 # The candidates for a config with local steps. Formats are in order of decreasing precision.
 INTERVALS = (1, 2, 5, 10, 20, 30, 50, 100, 200, 500, 1000)
 WIRE_FORMATS = (None, "bfloat16", "int8")
+HUB_TRIPS = 3  # The round trips to the hub with which a peer opens a round.
 TIE = 0.03  # step times within this fraction tie, and the faster-mixing option wins
 
 
@@ -75,6 +77,13 @@ class Load(NamedTuple):
     wire: float  # the message size relative to the model size
     formats: tuple[tuple[str | None, float], ...] = ()  # `wire` for each of `WIRE_FORMATS`
     sync: SyncSchedule | None = None  # the schedule of exchanges, with local steps
+    uses_hub: bool = False  # whether the nodes are peers, which have no choice of graph
+
+    def pause(self, network: Network, sync: SyncSchedule | None) -> float:
+        """Returns the seconds per step that peers spend on opening rounds at their hub."""
+        if sync is None or not self.uses_hub:
+            return 0.0
+        return HUB_TRIPS * 2 * network.between.latency * sync.fragments / sync.every
 
 
 def load_of(config: ConfigDict, profile: Profile) -> Load:
@@ -121,7 +130,10 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         return algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2 / model.bytes
 
     formats = tuple((dtype, relative_size(dtype)) for dtype in WIRE_FORMATS)
-    return Load(algorithm.name, waits, relative_size(config.wire_dtype), formats, sync)
+    uses_hub = engine_table.row(config.engine).uses_hub
+    if uses_hub and sync is None:
+        raise ConfigError(f"config.engine={config.engine!r} needs config.local_steps; try 30")
+    return Load(algorithm.name, waits, relative_size(config.wire_dtype), formats, sync, uses_hub)
 
 
 def options(
@@ -166,6 +178,7 @@ def options(
                 step_seconds(work, each, graph, overlap, steps=steps, draws=draws)
                 if sync is None
                 else local_steps.step_seconds(work, each, graph, overlap, sync, draws=draws)
+                + load.pause(each, sync)
                 for each in _errors(profile, network)
             ]
         )
@@ -202,12 +215,12 @@ def options(
     found = [
         dataclasses.replace(option(ALL_REDUCE, complete, summing), speedup=(1.0, 1.0, 1.0)),
     ]
-    overlap = waiting if load.waits else gossip
+    overlap = "previous" if load.uses_hub else waiting if load.waits else gossip
     for number, graph in enumerate(_graphs(config, nodes, network.devices)):
         name, is_own = _name(graph, network.devices), number == 0
         if load.sync is None:
             found.append(option(name, graph, overlap, instability(config.algorithm, graph), is_own))
-        elif is_own or load.name not in ("diloco", "allreduce"):  # these have no choice of graph
+        elif is_own or not (load.uses_hub or load.name in ("diloco", "allreduce")):
             graph = complete if load.name == "allreduce" else graph
             problem = outer_instability(config.outer, graph)
             own = [(config.wire_dtype, load.wire, load.sync)] if is_own else []
@@ -247,6 +260,7 @@ def _shortest_intervals(
         for every in intervals:
             sync = SyncSchedule(every, -(-own.delay * every // own.every), own.fragments)
             seconds = np.median(local_steps.step_seconds(sized, network, graph, overlap, sync))
+            seconds += load.pause(network, sync)
             if is_busy := seconds <= (1 + TIE) * (work.compute.mean + work.update):
                 break
         if every < shortest and wire < smallest:

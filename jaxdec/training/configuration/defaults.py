@@ -27,7 +27,8 @@ FIELDS: dict[str, tuple[object, str]] = {
         "spmd",
         "'spmd' trains all nodes synchronously in one XLA program. 'host' is synchronous too, "
         "with one MPI process per node. 'async' runs asynchronous workers that average in pairs "
-        "(AD-PSGD), and needs a connected bipartite topology.",
+        "(AD-PSGD), and needs a connected bipartite topology. 'peers' trains with local steps on "
+        "machines that join and leave, and meet at the hub in $JAXDEC_HUB.",
     ),
     "lift": (
         "auto",

@@ -18,7 +18,7 @@ def fit_to_job(config: ConfigDict, processes: Processes) -> ConfigDict:
         return config
     if processes.nodes is not None:
         return with_nodes(config, processes.nodes)
-    if engine_table.row(config.engine).uses_mpi or config.lift == "simulate":
+    if not engine_table.row(config.engine).is_one_program or config.lift == "simulate":
         return config
     nodes = jax.device_count() // resolve_mesh(config).devices_per_node
     return with_nodes(config, nodes) if nodes and jax.device_count() > 1 else config

@@ -260,7 +260,7 @@ def _execution_mode(config: ConfigDict, mesh: MeshSettings) -> str:
     With "simulate", the "spmd" engine runs all nodes on one device. No other engine can spread its
     nodes over a mesh.
     """
-    if engine_table.row(config.engine).uses_mpi:
+    if not engine_table.row(config.engine).is_one_program:
         return "simulate"
     if config.lift != "auto":
         return config.lift

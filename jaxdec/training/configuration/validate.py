@@ -128,6 +128,8 @@ def validate(
     settings = resolve(config)
     _check_mesh(config, settings, devices, abstract)
     _check_size(settings)
+    if settings.traits.uses_hub:
+        _check_peers(config, settings)
     _check_local_steps(config, settings)
     _check_options(config, settings)
     _check_unbalanced_graph(settings)
@@ -136,9 +138,9 @@ def validate(
     _check_engine(config, settings)
     if settings.traits.is_synchronous_mpi:
         _check_host(config, settings)
-    if not settings.traits.is_synchronous:
+    if settings.traits.has_workers:
         _check_asynchronous(config, settings)
-    else:
+    elif settings.traits.is_synchronous:
         _check_stability(config, settings)  # This is slow for many nodes, so it comes last.
     return settings, builtin
 
@@ -260,7 +262,7 @@ def _check_mesh(
     needed = mesh.devices
     each = _product(mesh)
     asks_for_mesh = config.lift == "mesh" or (
-        config.lift == "auto" and not settings.traits.uses_mpi and each and not abstract
+        config.lift == "auto" and settings.traits.is_one_program and each and not abstract
     )
     if asks_for_mesh and needed > count:
         raise ConfigError(
@@ -275,7 +277,7 @@ def _check_size(settings: Settings) -> None:
     topology = (settings.mesh.local > 1 and settings.topology.outer) or settings.topology
     permuted = [topology.rounds[t] for t in topology.distinct_phases if not topology.is_mean(t)]
     with factories.as_config_error():
-        if settings.algorithm.gossips and not settings.traits.uses_mpi:
+        if settings.algorithm.gossips and settings.traits.is_one_program:
             check_neighbours(topology.name, max(map(len, permuted), default=0))
         _ = settings.phases
 
@@ -376,6 +378,28 @@ def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
         )
 
 
+def _check_peers(config: ConfigDict, settings: Settings) -> None:
+    named = f"config.engine={settings.engine!r}"
+    if settings.sync is None:
+        raise ConfigError(
+            f"{named} exchanges models in rounds; set config.local_steps to the steps in a round, "
+            "such as 30"
+        )
+    if config.outer.name not in ("nesterov", "local_sgd"):
+        raise ConfigError(
+            f"config.outer.name={config.outer.name!r} is not supported by {named}, whose members "
+            "change; use 'nesterov' or 'local_sgd'"
+        )
+    default = default_config().topology
+    for field, value in config.topology.items():
+        if value != default.get(field):
+            raise ConfigError(
+                f"config.topology.{field}={value!r:.40} is not supported by {named}, which draws a "
+                f"new ring of its live peers in each round; use the default {default.name!r}, "
+                "which also has one partner per round"
+            )
+
+
 def _check_host(config: ConfigDict, settings: Settings) -> None:
     field = "algorithm" if settings.sync is None else "outer"
     if config.elastic and config[field].name in algorithms.having(depends_on_members=True):
@@ -427,7 +451,13 @@ def _check_engine(config: ConfigDict, settings: Settings) -> None:
 
 
 def _check_processes(settings: Settings) -> None:
-    if not settings.traits.uses_mpi and settings.lift == "simulate":
+    if settings.traits.uses_hub:
+        raise ConfigError(
+            f"config.engine={settings.engine!r} needs independent processes, but jax.distributed "
+            f"connects {jax.process_count()}; pass --engine={settings.engine} to jaxdec launch, or "
+            f"engine={settings.engine!r} to jaxdec.initialize"
+        )
+    if settings.traits.is_one_program and settings.lift == "simulate":
         raise ConfigError(
             "config.lift='simulate' needs a single process, but this job has "
             f"{jax.process_count()}; set config.lift='mesh', or start one process"

@@ -163,8 +163,33 @@ def _draw_consensus(axes: Axes, history: Sequence[Mapping[str, Any]]) -> None:
     label_axes(axes, "step", "consensus distance", log=True)
 
 
+def plot_members(history: Sequence[Mapping[str, Any]]) -> Figure:
+    """Plots every metric of a run with peers, above the steps at which each node took part."""
+    names, records = task_metrics(history), [record for record in history if "peers" in record]
+    figure = NotebookFigure(figsize=(6.4, 2.4 * len(names) + 2), layout="constrained")
+    grid = figure.add_gridspec(len(names) + 1, height_ratios=[2] * len(names) + [1])
+    members = figure.add_subplot(grid[-1])
+    for row, name in enumerate(names):
+        _draw_metric(axes := figure.add_subplot(grid[row], sharex=members), history, name)
+        axes.set_xlabel("")
+        axes.tick_params(labelbottom=False)
+    spans: dict[int, list[tuple[float, float]]] = {}
+    for before, record in itertools.pairwise([{"step": 0}, *records]):
+        for node, loss in enumerate(record.get("train/loss_nodes", ())):
+            if loss is not None:
+                spans.setdefault(node, []).append((before["step"], record["step"] - before["step"]))
+    for node, found in spans.items():
+        members.broken_barh(found, (node - 0.35, 0.7), color=NODE, linewidth=0, antialiased=False)
+    members.yaxis.set_major_locator(ticker.MaxNLocator(6, integer=True, min_n_ticks=1))
+    label_axes(members, "step", "node present", log=False)
+    add_legend(figure)
+    return figure
+
+
 def plot_history(history: Sequence[Mapping[str, Any]]) -> Figure:
-    """Plots every metric of a run and its consensus distance, one panel each."""
+    """Plots every metric of a run and its consensus distance or its members, one panel each."""
+    if any("peers" in record for record in history):
+        return plot_members(history)
     names = task_metrics(history)
     columns = min(3, len(names) + 1)
     rows = -(-(len(names) + 1) // columns)
@@ -226,10 +251,16 @@ def add_legend(figure: Figure, location: Any = "outside upper center") -> None:
 
 
 def save_run(folder: storage.Path, topology: Topology, history: Sequence[dict[str, Any]]) -> None:
-    """Saves one PNG per metric in `folder`, plus consensus_distance.png and topology.png."""
+    """Saves one PNG per metric in `folder`, one of the consensus distance, and one of the graph.
+
+    A run with peers has no fixed graph, and gets members.png instead.
+    """
     figures = {name.replace("/", "_"): plot_metric(history, name) for name in task_metrics(history)}
     figures["consensus_distance"] = plot_consensus(history)
-    figures["topology"] = plot_topology(topology)
+    if any("peers" in record for record in history):
+        figures["members"] = plot_members(history)
+    else:
+        figures["topology"] = plot_topology(topology)
     with as_checkpoint_error(f"writing {folder}"), storage.Mirror(folder) as mirror:
         for name, figure in figures.items():
             figure.savefig(mirror.folder / f"{name}.png", dpi=130)

@@ -1,0 +1,1 @@
+"""Training on machines that join and leave. `jaxdec.peers` has the protocol."""

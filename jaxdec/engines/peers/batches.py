@@ -1,0 +1,32 @@
+"""The batches of one peer: parts of the data that all peers share, or of its private data."""
+
+import functools
+import sys
+from collections.abc import Callable
+
+import jax
+
+from jaxdec import data
+from jaxdec.data import sources
+from jaxdec.training.build import Run
+
+_ENDLESS = sys.maxsize // 2**20  # A peer may take any number of steps.
+
+
+def batches_of(run: Run, start: int) -> Callable[[int, int], data.Batch]:
+    """Returns a function from a node and a step of the simulated run to a batch with one node.
+
+    With private data, the function ignores its arguments, and returns this peer's next batch.
+    `start` is the run's step in the peer's own checkpoint.
+    """
+    if run.dataset.train is not None:
+        of_node = functools.cache(lambda node: run.node_batches([node]))
+        return lambda node, step: of_node(node)[step]
+    # An iterator yields global batches. A peer uses their parts one after another.
+    nodes = range(run.settings.nodes) if run.draws_in_order else run.own_nodes
+    parts = (
+        jax.tree.map(lambda x, i=i: x[i : i + 1], batch)
+        for batch in sources.drawn(run.node_batches(nodes, _ENDLESS), start)
+        for i in range(len(nodes))
+    )
+    return lambda node, step: next(parts)

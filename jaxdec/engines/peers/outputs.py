@@ -1,0 +1,106 @@
+"""The logs, evaluations and checkpoints of one peer."""
+
+import contextlib
+import json
+from typing import IO, Any
+
+import numpy as np
+
+from jaxdec import storage
+from jaxdec.engines.peers.replica import Replica
+from jaxdec.peers.peer import Peer
+from jaxdec.peers.records import Entry
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
+from jaxdec.training.reporting.reporter import Reporter, due
+from jaxdec.training.run_context import RunContext
+
+JOURNAL = "rounds.jsonl"
+
+
+class Outputs:
+    """Implements `jaxdec.peers.learner.Observer`. The journal stays open until `stack` closes."""
+
+    def __init__(
+        self, context: RunContext, replica: Replica, peer: Peer, stack: contextlib.ExitStack
+    ):
+        self._context, self._replica, self._peer = context, replica, peer
+        self._evaluation = context.run.evaluation()
+        self._reporter = Reporter(context, self._evaluation)
+        self._step, self._taken = self._reporter.step, 0
+        self._logged = max((x["step"] for x in context.log.history if "peers" in x), default=0)
+        self._journal: IO[bytes] | None = None
+        if context.folder is not None and not storage.is_remote(context.folder):
+            with as_checkpoint_error(f"writing {JOURNAL}"):
+                self._journal = stack.enter_context(open(context.folder / JOURNAL, "ab", 0))  # noqa: SIM115
+        self.journal("connected", peer=peer.id, node=peer.node)
+
+    def should_leave(self) -> bool:
+        return self._context.terminated.is_set()
+
+    def note(self, text: str) -> None:
+        self._context.log.note(text)
+
+    def journal(self, event: str, **fields: Any) -> None:
+        if event == "step":
+            self._taken += 1
+            self._context.trace.step(self._reporter.step + self._taken)
+        if self._journal is not None:
+            with as_checkpoint_error(f"writing {JOURNAL}"):
+                self._journal.write(json.dumps({"event": event} | fields).encode() + b"\n")
+
+    def log(self, entry: Entry) -> None:
+        nodes = {node: x for node, x in zip(entry.nodes, entry.metrics, strict=False) if x}
+        if entry.step <= self._logged or not nodes:
+            return
+        self._logged = entry.step
+        found: dict[str, Any] = {"peers": len(entry.nodes)}
+        found["examples_per_second"] = entry.examples_per_second
+        for name in ("gradient_norm", *self._context.run.objective.metrics):
+            values = {node: x[name] for node, x in nodes.items() if name in x}
+            if values:
+                every = [values.get(node, np.nan) for node in range(max(nodes) + 1)]
+                found |= {f"train/{name}": np.nanmean(every), f"train/{name}_nodes": every}
+        self._context.log.record(entry.step, found)
+
+    def reached(self, step: int) -> bool:
+        self._context.checkpoints.check()
+        if step <= self._step:  # The run has resumed from before this workdir's checkpoint.
+            return False
+        now = due(self._context.run.settings, step, self._step)
+        self._advance(step)
+        if now.saves:
+            self.save(step)
+        return now.evaluates and self._evaluate(step)
+
+    def _advance(self, step: int) -> None:
+        for _ in range(self._step, step):
+            self._context.log.advance()
+        self._step = step
+
+    def save(self, step: int) -> None:
+        """Saves a checkpoint in the workdir, unless that has one of this step or a later one."""
+        if step > (self._context.checkpoints.latest_step() or 0):
+            self._replica.metrics()  # A model that has diverged is not saved.
+            self._reporter.save(step, self._replica.checkpoint(step), [])
+
+    def finish(self, step: int) -> None:
+        """Saves and evaluates the final model, which the replica now holds."""
+        if step < self._context.run.settings.steps:  # This peer may have been ahead of the stop.
+            step = max(step, self._step + 1)
+        self._advance(step)
+        self.save(step)
+        self._evaluate(step)
+
+    def _evaluate(self, step: int) -> bool:
+        """Evaluates this peer's model, and returns whether a callback asks to stop."""
+        run, state = self._context.run, self._replica.current
+        scores = self._evaluation(state.params, state.statistics, step)
+        scores = {name: x for name, x in scores.items() if not name.endswith("_nodes")}
+        if step == run.settings.steps:
+            scores |= run.final_scores(self._evaluation, state)
+        sent = self._peer.result(self._peer.call("traffic"))
+        own = {"consensus_distance": self._replica.consensus_distance, "bytes_sent_per_node": sent}
+        self.journal("evaluated", step=step)
+        self._context.log.evaluation(step, scores | own)
+        self._reporter.run_callbacks(step, state, save=lambda: self.save(step))
+        return self._reporter.is_stopped

@@ -1,0 +1,282 @@
+"""A peer's model and optimizers, as the `Learner` that the protocol's loop drives."""
+
+import collections
+import dataclasses
+import functools
+import math
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jaxdec import data
+from jaxdec._typing import PyTree
+from jaxdec.algorithms.local_updates import FragmentState, LocalStepsState
+from jaxdec.engines import encoding
+from jaxdec.engines.peers import schedules
+from jaxdec.gossip import Gossip
+from jaxdec.models.adapters.base import is_key
+from jaxdec.peers.learner import Arrays
+from jaxdec.peers.records import MessageError
+from jaxdec.topology import isolated
+from jaxdec.training import infinite_entries
+from jaxdec.training.build import Run
+from jaxdec.training.optimizer_noise import NODE
+from jaxdec.training.reporting.metrics import check_finite, weighted_mean
+from jaxdec.training.state import AXES, TrainState
+from jaxdec.training.step import make_node_step
+from jaxdec.training.tasks.objective import WEIGHT
+
+ALONE = Gossip(isolated(1))
+
+
+class Replica:
+    """Implements `jaxdec.peers.learner.Learner`. All arrays have a node axis of length 1.
+
+    Args:
+      run: The run.
+      state: The initial state, whose arrays are consumed.
+      identity: The peer's unique name, from which its PRNG keys derive.
+      batches: Returns the batch of a node and a step of the simulated run.
+
+    Attributes:
+      current: The state of the inner optimization, without the outer optimizer's.
+    """
+
+    def __init__(
+        self, run: Run, state: TrainState, identity: str, batches: Callable[[int, int], data.Batch]
+    ):
+        self._run, self._batches, self._identity = run, batches, zlib.crc32(identity.encode())
+        self._local, placement = run.algorithm.local_steps(ALONE), run.placement
+        self._frozen = placement.replicate(run.model.frozen)
+        shardings = dataclasses.replace(
+            placement.shardings(run.state_specs), step=placement.replicated
+        )
+        self._step = placement.lift(
+            self._node_step,
+            in_axes=(AXES, 0, None, None),
+            out_axes=(AXES, 0),
+            out_shardings=(shardings, None),
+        )
+        self._outer = placement.lift(self._outer_step, out_shardings=placement.stacked)
+        self._corrections: dict[int, PyTree] = {}
+        self._distances: dict[int, float] = {}
+        self._pending: dict[str, jax.Array] | None = None
+        size = max(run.settings.log_every, self._local.schedule.every)
+        self._window = collections.deque[dict[str, float]](maxlen=size)
+        self._taken = self._at = 0
+        self._adopt(state)
+        # The corrections replace the snapshots, which would be one more copy of the model.
+        for snapshot in jax.tree.leaves([each.snapshot for each in state.opt_state.fragments]):
+            snapshot.delete()
+
+    def _adopt(self, state: TrainState) -> None:
+        self._fragments = [each._replace(snapshot=None) for each in state.opt_state.fragments]
+        self.current = dataclasses.replace(state, opt_state=state.opt_state._replace(fragments=()))
+
+    def _node_step(self, state: TrainState, batch: data.Batch, frozen: PyTree, seed: Any) -> Any:
+        run, updates = self._run, state.opt_state.steps
+
+        def own(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+            assert run.algorithm.own is not None
+            tx = run.algorithm.own(gossip)
+
+            def update(grads: PyTree, inner: Any, *args: Any, **extra: Any) -> Any:
+                return tx.update(
+                    grads, schedules.at_step(inner, state.step, updates), *args, **extra
+                )
+
+            return optax.GradientTransformationExtraArgs(tx.init, update)
+
+        algorithm = dataclasses.replace(run.algorithm, sync=None, own=run.algorithm.own and own)
+        tx = algorithm(ALONE, lambda _: run.settings.schedule(state.step))
+
+        def update(grads: PyTree, outer: LocalStepsState, params: PyTree, **extra: Any) -> Any:
+            if NODE in extra:  # A joiner has copied the key from which the optimizer draws noise.
+                extra[NODE] = np.uint32(self._identity)
+            changes, inner = tx.update(grads, outer.inner, params, **extra)
+            changes = jax.tree.map(lambda u, x: jnp.asarray(u, x.dtype), changes, params)
+            return changes, LocalStepsState(optax.safe_increment(updates), inner, ())
+
+        return make_node_step(
+            run.mesh_objective,
+            optax.GradientTransformationExtraArgs(tx.init, update),
+            accumulate=run.settings.accumulate,
+            seed=seed,
+            extra_args=algorithm.extra_args,
+        )(state, batch, frozen, phase=0)
+
+    def _outer_step(self, fragment: FragmentState, params: PyTree) -> tuple[PyTree, FragmentState]:
+        snapshot = infinite_entries.zeroed(params) if self._run.algorithm.has_infinite else params
+        correction, new = self._local.exchange(fragment._replace(snapshot=snapshot), 0)
+        return correction, new._replace(snapshot=None)
+
+    def warm_up(self) -> None:
+        for fragment in range(len(self._fragments)):
+            message = [np.asarray(x) for x in self.start_exchange(0, fragment)]
+            self.settle(fragment)
+            self.mix(fragment, message, message, 0.5)
+        zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._run.abstract_batch())
+        jax.block_until_ready(self._dispatch(zeros, 0))
+
+    def _dispatch(self, batch: data.Batch, step: int) -> dict[str, jax.Array]:
+        placement, seed = self._run.placement, np.uint32((self._identity + self._taken) % 2**32)
+        state = dataclasses.replace(self.current, step=placement.replicate(np.int32(step)))
+        self.current, metrics = self._step(state, placement.put_batch(batch), self._frozen, seed)
+        return metrics
+
+    def train(self, node: int, index: int, step: int) -> None:
+        metrics = self._dispatch(self._batches(node, index), step)
+        self._collect()  # Those of the step before, so that the device never waits for the host.
+        self._pending, self._taken, self._at = metrics, self._taken + 1, step
+
+    def _collect(self) -> None:
+        if self._pending is not None:
+            found = {
+                name.removeprefix("train/").removesuffix("_nodes"): float(np.asarray(x)[0])
+                for name, x in self._pending.items()
+            }
+            self._pending = None
+            check_finite(found, "this peer", f"step {self._at + 1}")
+            self._window.append(found)
+
+    def metrics(self) -> dict[str, float]:
+        self._collect()
+        weights = [each.get(WEIGHT, 1.0) for each in self._window]
+        return {
+            name: float(weighted_mean([each[name] for each in self._window], weights))
+            for name in (self._window[0] if self._window else ())
+            if name != WEIGHT
+        }
+
+    @property
+    def consensus_distance(self) -> float:
+        """The consensus distance of this peer and its latest partners, before they averaged."""
+        return math.sqrt(sum(self._distances.values())) / 2
+
+    def _format(self, x: jax.Array) -> encoding.Format:
+        return self._run.gossip.format(x.dtype)
+
+    def start_exchange(self, round_: int, fragment: int) -> Iterator[jax.Array]:
+        params = self._local.select(self.current.params, fragment)
+        self._corrections[fragment], new = self._outer(self._fragments[fragment], params)
+        self._fragments[fragment], settings = new, self._run.settings
+        return (
+            x
+            if settings.wire_dtype is None
+            else _encode(self._format(x), x, settings.seed, round_ % 2**31, i)
+            for i, x in enumerate(jax.tree.leaves(new.anchor))
+            if x.size
+        )
+
+    def settle(self, fragment: int) -> None:
+        params = _added(self.current.params, self._corrections.pop(fragment), _add_in_place)
+        self.current = dataclasses.replace(self.current, params=params)
+
+    def mix(self, fragment: int, own: Arrays, theirs: Arrays, weight: float) -> None:
+        # One array at a time, so that neither message is ever whole on the device.
+        params = jax.tree.leaves(self.current.params)
+        structure: Any = jax.tree.structure(self.current.params)
+        anchor: list[Any] = structure.flatten_up_to(self._fragments[fragment].anchor)
+        sent = [i for i, z in enumerate(anchor) if z is not None and z.size]
+        pairs = list(zip(sent, own, theirs, strict=True))
+        squares = sum(float(_distance(self._format(anchor[i]), anchor[i], *x)) for i, *x in pairs)
+        if not math.isfinite(squares):
+            raise MessageError("it has values that are not finite")
+        self._distances[fragment] = squares
+        for i, *messages in pairs:
+            mixed = _mix(self._format(anchor[i]), weight, params[i], anchor[i], *messages)
+            params[i], anchor[i] = (self._placed(x) for x in mixed)
+        self.current = dataclasses.replace(self.current, params=structure.unflatten(params))
+        self._fragments[fragment] = self._fragments[fragment]._replace(
+            anchor=structure.unflatten(anchor)
+        )
+
+    def _placed(self, x: jax.Array) -> jax.Array:
+        sharding = self._run.placement.stacked
+        return x if sharding is None else jax.device_put(x, sharding)
+
+    def _settled(self) -> TrainState:
+        params = self.current.params
+        for correction in self._corrections.values():
+            params = _added(params, correction, jnp.add)
+        opt_state = self.current.opt_state._replace(fragments=tuple(self._fragments))
+        return dataclasses.replace(self.current, params=params, opt_state=opt_state)
+
+    def checkpoint(self, step: int) -> TrainState:
+        """Returns the state at the run's step `step`, as the other engines save it."""
+        state, has_snapshot = self._settled(), self._local.schedule.delay > 0
+        fragments = [x._replace(snapshot=x.anchor) if has_snapshot else x for x in self._fragments]
+        opt_state = state.opt_state._replace(fragments=tuple(fragments))
+        counter = self._run.placement.replicate(np.int32(step))
+        return dataclasses.replace(state, step=counter, opt_state=opt_state)
+
+    def state(self) -> Iterator[jax.Array]:
+        state = self._settled()
+        return _raw((state.params, state.statistics, state.opt_state))
+
+    def load_state(self, arrays: Arrays) -> None:
+        self._corrections.clear()
+        self._distances.clear()
+        old = self._settled()
+        new = self._replaced((old.params, old.statistics, old.opt_state), arrays)
+        self._adopt(TrainState(old.step, *new))
+
+    def model(self) -> Iterator[jax.Array]:
+        return _raw((self._settled().params, self.current.statistics))
+
+    def load_model(self, arrays: Arrays) -> None:
+        """Makes a model that `model` has returned the parameters, the anchor and the statistics."""
+        self._corrections.clear()
+        self._distances.clear()
+        params, statistics = self._replaced((self.current.params, self.current.statistics), arrays)
+        self.current = dataclasses.replace(self.current, params=params, statistics=statistics)
+        anchor = infinite_entries.zeroed(params) if self._run.algorithm.has_infinite else params
+        for i, fragment in enumerate(self._fragments):
+            self._fragments[i] = fragment._replace(anchor=self._local.select(anchor, i))
+
+    def _replaced(self, tree: PyTree, arrays: Arrays) -> PyTree:
+        """Returns `arrays` on the devices, in the structure of `tree`, whose arrays are freed."""
+
+        def replace(old: Any, array: np.ndarray) -> jax.Array:
+            if not is_key(old):
+                old.delete()
+            new = self._run.placement.put(np.array(array))
+            return jax.random.wrap_key_data(new, dtype=old.dtype) if is_key(old) else new
+
+        leaves, structure = jax.tree.flatten(tree)
+        return jax.tree.unflatten(
+            structure, [replace(*x) for x in zip(leaves, arrays, strict=True)]
+        )
+
+
+def _raw(tree: PyTree) -> Iterator[jax.Array]:
+    return (jax.random.key_data(x) if is_key(x) else x for x in jax.tree.leaves(tree))
+
+
+def _added(params: PyTree, fragment: PyTree, add: Callable[..., jax.Array]) -> PyTree:
+    return jax.tree.map(lambda x, y: x if y is None else add(x, y), params, fragment)
+
+
+_add_in_place = jax.jit(jnp.add, donate_argnums=0)
+
+
+@functools.partial(jax.jit, static_argnums=(0, 2))
+def _encode(form: encoding.Format, x: jax.Array, seed: int, round_: int, index: int) -> jax.Array:
+    return encoding.encode(form, [(index, x)], jax.random.fold_in(jax.random.key(seed), round_))[0]
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _distance(form: encoding.Format, like: jax.Array, own: Any, theirs: Any) -> jax.Array:
+    difference = encoding.decode(form, like, theirs) - encoding.decode(form, like, own)
+    return jnp.sum(jnp.abs(difference) ** 2)
+
+
+@functools.partial(jax.jit, static_argnums=(0, 1), donate_argnums=(2, 3))
+def _mix(form: encoding.Format, weight: float, x: jax.Array, z: jax.Array, *messages: Any) -> Any:
+    delta = encoding.mixing_delta(form, [(weight, weight)], z, *messages)
+    return x + delta, z + delta

@@ -1,0 +1,59 @@
+"""Makes the schedules of a user's optimizer follow the run's step, instead of the peer's own."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+# The optax states whose `count` only selects a schedule's value. Adam's `count` corrects its bias.
+_SCHEDULES = ("ScaleByScheduleState", "WrappedScheduleState", "WeightDecaySchedule")
+
+
+def _is_state(x: Any) -> bool:
+    return hasattr(x, "_fields")
+
+
+def _is_schedule(state: Any) -> bool:
+    kind = type(state)
+    return kind.__module__.startswith("optax.") and kind.__name__ in _SCHEDULES
+
+
+def at_step(state: optax.OptState, step: jax.Array, updates: jax.Array) -> optax.OptState:
+    """Returns an optimizer state whose schedules are at `step`.
+
+    `updates` is the number of updates that the state has seen. Inside `optax.MultiSteps`, schedules
+    count applied updates, so `step` is divided accordingly.
+
+    >>> tx = optax.adam(optax.linear_schedule(1.0, 0.0, 10))
+    >>> [int(each.count) for each in at_step(tx.init(0.0), jnp.int32(7), jnp.int32(0))]
+    [0, 7]
+    """
+
+    def visit(x: Any) -> Any:
+        if _is_schedule(x):
+            return x._replace(count=step.astype(x.count.dtype))
+        if isinstance(x, optax.MultiStepsState):
+            applied = jnp.asarray(x.gradient_step)
+            each = jnp.maximum((updates - x.mini_step) // jnp.maximum(applied, 1), 1)
+            scaled = jnp.where(applied > 0, step // each, 0)
+            return x._replace(inner_opt_state=at_step(x.inner_opt_state, scaled, applied))
+        return type(x)(*(at_step(field, step, updates) for field in x)) if _is_state(x) else x
+
+    return jax.tree.map(visit, state, is_leaf=_is_state)
+
+
+def unknown_counters(state: optax.OptState) -> list[str]:
+    """Names the states with a step counter that may or may not drive a schedule.
+
+    >>> [unknown_counters(tx.init(0.0)) for tx in (optax.adam(1.0), optax.contrib.prodigy())]
+    [[], ['ProdigyState']]
+    """
+    found = []
+    for x in filter(_is_state, jax.tree.leaves(state, is_leaf=_is_state)):
+        module = type(x).__module__
+        is_known = module.startswith("optax.") and not module.startswith("optax.contrib")
+        if not is_known and {"count", "step", "step_count"} & set(x._fields):
+            found.append(type(x).__name__)
+        found += unknown_counters(tuple(x))
+    return found

@@ -1,0 +1,66 @@
+"""The workdir of one peer. Its checkpoints hold that peer's node only."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from jaxdec import storage
+from jaxdec._typing import PyTree
+from jaxdec.engines.peers import terms
+from jaxdec.peers.peer import Peer
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import restore, workdir
+from jaxdec.training.checkpointing.stored import Saved
+from jaxdec.training.lifecycle import console_for
+from jaxdec.training.store import Note, Start, Store
+
+
+class PeerStore(Store):
+    """Refuses a peer that does not fit the run, before its workdir is written.
+
+    The state that `start` returns counts only if neither a live peer nor the hub has a later one.
+    `peer` is None if the workdir's run has finished.
+    """
+
+    def __init__(self, run: Run, folder: storage.Path | None, peer: Peer | None):
+        super().__init__(run, folder)
+        self._peer = peer
+
+    @contextlib.contextmanager
+    def open(self) -> Iterator[bool]:
+        with super().open() as is_finished:
+            if self.folder is None:
+                self._check_terms()
+            yield is_finished
+
+    def _create(self, folder: storage.Path) -> dict[str, Any] | None:
+        workdir.check(folder, self.run.config)
+        self._check_terms()
+        return super()._create(folder)
+
+    def _check_terms(self) -> None:
+        console = console_for(self.run.processes)
+        if self._peer is not None:
+            terms.check(self.run, self._peer, lambda text: console.print(text, soft_wrap=True))
+
+    def start(self, note: Note) -> Start:
+        run = self.run
+
+        def resume(saved: Saved) -> Start:
+            return Start(saved.restore(run.abstract_state(), [0]), [])
+
+        start = resumed = self.read_newest(resume, note)
+        if start is None and self.source is not None:
+            saved = self._open_source(self.source.folder)
+            saved.verify()
+
+            def read(like: PyTree, sources: Sequence[int] | None) -> PyTree:
+                return saved.restore(like, [0] if saved.nodes == 1 else None)
+
+            note(f"starting at step {saved.step} from the mean state in {self.source.folder}")
+            start = Start(restore.restored_state(self.source, run, read)[0], [])
+        start = start or Start(run.initial_state(), [])
+        if self.folder is not None:
+            step = int(start.state.step)
+            self.checkpoints = self._writer(self.folder, step, is_saved=resumed is not None)
+        return start

@@ -1,0 +1,134 @@
+"""Checks that a peer has the run's settings, model, loss and optimizer, without sharing data."""
+
+import hashlib
+import importlib.metadata
+import json
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec.data import digests
+from jaxdec.errors import ConfigError
+from jaxdec.models.adapters.base import by_name, is_key
+from jaxdec.peers import options, records
+from jaxdec.peers.peer import Peer
+from jaxdec.training import consistency
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing import probes
+from jaxdec.training.configuration import serialization
+from jaxdec.training.configuration.factories import differences
+
+# The config fields that all peers share. Data, devices, evaluations and logs are a peer's own.
+SHARED = (
+    *("nodes", "steps", "batch_size", "seed", "local_steps", "wire_dtype"),
+    *("algorithm", "outer", "schedule", "label_smoothing"),
+)
+_SHOWN = 3
+_MAX_GROWTH = 64  # The first peer's batch may have this many times the entries of this peer's.
+
+
+def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
+    """Compares this peer with the first peer of the run, or makes it the first.
+
+    Raises:
+      ConfigError: They differ.
+    """
+    ours, batch = _describe(run), probes.synthetic_batch(run)
+    found = {}
+    if (theirs := peer.result(peer.call("terms"))) is None:
+        found = _probe(run, batch)
+        proposed = ours | {"batch": batch, "probes": found}
+        theirs = peer.result(peer.call("terms", proposed=proposed))
+    try:
+        changes = _changes(theirs, ours)
+        if not changes and not _is_usable(theirs["batch"], batch):
+            changes = ["the columns or shapes of a batch"]
+        if not changes:
+            found = found if found and theirs["batch"] == batch else _probe(run, theirs["batch"])
+            changes = _probe_changes(theirs, found, theirs["software"] != ours["software"], note)
+    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        changes = [f"its description, which cannot be read ({error!r})"]
+    if changes:
+        more = f" and {len(changes) - _SHOWN} more" if len(changes) > _SHOWN else ""
+        listed = records.plain("; ".join(changes[:_SHOWN]))
+        raise ConfigError(
+            f"the run {peer.options.run!r} on the hub and this peer differ in {listed}{more}; use "
+            f"the same script as its peers, or start another run with {options.RUN}=NAME"
+        )
+
+
+def _describe(run: Run) -> dict[str, Any]:
+    def shapes(tree: Any) -> dict[str, str]:
+        return {name: f"{x.dtype}{list(x.shape)}" for name, x in by_name(tree).items()}
+
+    model, fields = run.model, serialization.fields_of(run.config)
+    state = " ".join(shapes(run.abstract_state().opt_state).values())
+    frozen = {name: x for name, x in by_name(model.frozen).items() if not is_key(x)}
+    described = {
+        "config": {name: fields[name] for name in SHARED},
+        "model": shapes(model.params) | shapes(model.statistics),
+        "optimizer": hashlib.sha256(state.encode()).hexdigest(),
+        "frozen": {name: digests.digest(np.asarray(x).reshape(-1)) for name, x in frozen.items()},
+        "software": [
+            *map(importlib.metadata.version, ("jax", "flax", "optax")),
+            *(getattr(jax.config, name) for name in consistency.SETTINGS),
+        ],
+    }
+    return json.loads(json.dumps(described))
+
+
+def _changes(theirs: dict[str, Any], ours: dict[str, Any]) -> list[str]:
+    if found := differences(theirs["config"], ours["config"]):
+        return found
+    if found := differences(theirs["model"], ours["model"]):
+        return [f"the model's {each}" for each in found]
+    if theirs["optimizer"] != ours["optimizer"]:
+        return ["the optimizer (the arrays of its state)"]
+    before, now = theirs["frozen"], ours["frozen"]
+    return [
+        f"the frozen parameter {name}"
+        for name in sorted(before.keys() | now.keys())
+        if not (name in before and name in now and digests.same_digest(before[name], now[name]))
+    ]
+
+
+def _is_usable(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
+    """Returns whether the loss can be probed on the first peer's synthetic batch."""
+    return theirs.keys() == ours.keys() and all(
+        0 <= math.prod(theirs[name]["shape"]) <= _MAX_GROWTH * math.prod(column["shape"])
+        for name, column in ours.items()
+    )
+
+
+def _probe(run: Run, batch: dict[str, Any]) -> dict[str, probes.Probe]:
+    """Runs the loss and the optimizer on inputs that are made from shapes and a seed."""
+    like = run.abstract_batch()
+    found = {probes.LOSS: probes.attempt(probes.probe_loss, run.objective, like, batch)}
+    for name, algorithm in probes.optimizers(run).items():
+        arguments = algorithm, run.model.params, run.settings.steps
+        found[name] = probes.attempt(probes.probe_optimizer, *arguments)
+    return found
+
+
+def _probe_changes(
+    theirs: dict[str, Any], ours: dict[str, Any], is_upgraded: bool, note: Callable[[str], None]
+) -> list[str]:
+    changes = []
+    for name, new in ours.items():
+        old = theirs["probes"][name]
+        if not (old.get("finite") or new.get("finite")):
+            reason = new.get("error", "it is not finite")
+            note(
+                f"the {name} is not compared with that of other peers, because it fails on "
+                f"synthetic inputs: {reason}"
+            )
+        elif "error" in old or "error" in new:
+            changes.append(f"the {name} (only one of them accepts synthetic inputs)")
+        elif differing := probes.differing(old, new, moved=True):
+            is_random = is_upgraded and old["random"] and new["random"]
+            hint = ", possibly because other versions of JAX draw other random numbers" * is_random
+            changes.append(f"the {name} ({differing[0]}{hint})")
+    return changes

@@ -1,0 +1,146 @@
+"""Trains one peer of a run whose machines join and leave."""
+
+import contextlib
+import dataclasses
+import os
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.distributed import launchers
+from jaxdec.engines.peers import schedules
+from jaxdec.engines.peers.batches import batches_of
+from jaxdec.engines.peers.outputs import Outputs
+from jaxdec.engines.peers.replica import ALONE, Replica
+from jaxdec.engines.peers.store import PeerStore
+from jaxdec.errors import ConfigError, DataError, HostsError, TrainingInterruptedError
+from jaxdec.peers import options
+from jaxdec.peers.peer import Peer
+from jaxdec.peers.plan import Plan
+from jaxdec.peers.rounds import LeavingError, Rounds
+from jaxdec.training.build import Run
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.checkpointing import workdir
+from jaxdec.training.lifecycle import start_run
+from jaxdec.training.processes import Processes
+from jaxdec.training.run_context import RunContext
+from jaxdec.training.store import Store
+
+LINGER_SECONDS = 120.0  # A peer with a hub of its own keeps it this long for the others' results.
+
+
+class PeerProcess(Processes):
+    """A single process that trains one node. `peer` is None if the run in `folder` has finished."""
+
+    def __init__(self, peer: Peer | None, folder: storage.Path | None, nodes: int):
+        self.peer, self.folder = peer, folder
+        self.node = 0 if peer is None else peer.node % max(nodes, 1)
+
+
+def _workdirs(folder: storage.Path | None) -> list[storage.Path]:
+    """Returns this peer's workdir, and then those of the other peers of `jaxdec launch`."""
+    if folder is None or launchers.PROCESS not in os.environ:
+        return [] if folder is None else [folder]
+    index = launchers.number(os.environ, launchers.PROCESS)
+    others = sorted((folder / "peers").iterdir()) if (folder / "peers").exists() else []
+    return [folder / "peers" / str(index) if index else folder, folder, *others]
+
+
+@contextlib.contextmanager
+def connected(config: ConfigDict, folder: storage.Path | None) -> Iterator[Processes]:
+    """Connects to the hub that the environment names, or to a new one on loopback."""
+    folders = _workdirs(folder)
+    for each in folders:
+        if workdir.read_summary(each) is not None:
+            yield PeerProcess(None, each, config.nodes)
+            return
+    folder = folders[0] if folders else None
+    given = options.from_environment(folder and storage.absolute(folder))
+    with Peer(given) as peer:
+        yield PeerProcess(peer, folder, config.nodes)
+        deadline = time.monotonic() + LINGER_SECONDS
+        while peer.own_hub and time.monotonic() < deadline and peer.result(peer.call("others")):
+            time.sleep(0.2)
+
+
+def train(run: Run, callbacks: Sequence[Callback]) -> Store:
+    """Takes part in a run until it ends, and returns this peer's store."""
+    assert isinstance(run.processes, PeerProcess)
+    peer = run.processes.peer
+    store = PeerStore(run, run.processes.folder, peer)
+    with start_run(store, callbacks) as context, contextlib.ExitStack() as stack:
+        if context is not None and peer is not None:
+            store.measured = _take_part(context, peer, stack)
+    return store
+
+
+def _take_part(context: RunContext, peer: Peer, stack: contextlib.ExitStack) -> dict[str, Any]:
+    run, start = context.run, int(context.state.step)
+    _introduce(context, peer)
+    replica = Replica(run, context.state, peer.id, batches_of(run, start))
+    outputs = Outputs(context, replica, peer, stack)
+    rounds = Rounds(peer, _plan(run), replica, outputs, start)
+    try:
+        step, model = rounds.run()
+    except (LeavingError, ConfigError, DataError, HostsError, OSError) as error:
+        if rounds.has_joined:
+            outputs.save(rounds.step)
+            context.checkpoints.wait()
+        if peer.own_hub is None:
+            with contextlib.suppress(ConfigError, HostsError):
+                rounds.leave()
+        if isinstance(error, LeavingError):
+            raise TrainingInterruptedError(rounds.step) from None
+        raise
+    seconds, waited = rounds.seconds
+    replica.load_model(model)
+    outputs.finish(step)
+    if not rounds.has_joined:
+        context.log.note(
+            f"the run {peer.options.run!r} on this hub has ended, and this is its model; to start "
+            f"another run, set {options.RUN}=NAME"
+        )
+    return {
+        "steps_per_second": rounds.taken / run.settings.nodes / seconds,
+        "bytes_sent_per_node_per_step": peer.result(peer.call("traffic")) / max(rounds.taken, 1),
+        "local_steps_taken": rounds.taken,
+        "waiting": waited / seconds,
+    }
+
+
+def _introduce(context: RunContext, peer: Peer) -> None:
+    run, note = context.run, context.log.note
+    note(f"this is node {peer.node} of the run {peer.options.run!r}")
+    if peer.own_hub is not None:
+        note(
+            f"to add a peer on this machine, start the same program with {options.HUB}="
+            f"{peer.own_hub}; this hub ends with this process, and jaxdec hub starts a lasting one"
+        )
+    if run.algorithm.own is not None:
+        inner = dataclasses.replace(run.algorithm.inner, layout=None, has_infinite=False)
+        params, layout = run.model.params, run.algorithm.layout
+        state = jax.eval_shape(inner(ALONE).init, params if layout is None else layout.show(params))
+        if unknown := sorted(set(schedules.unknown_counters(state))):
+            note(
+                f"warning: the optimizer's {', '.join(unknown)} counts this peer's own steps, so a "
+                "schedule in it does not follow the run; use optax.scale_by_schedule instead"
+            )
+
+
+def _plan(run: Run) -> Plan:
+    settings = run.settings
+    assert settings.sync is not None
+    return Plan(
+        settings.steps,
+        settings.nodes,
+        settings.node_batch_size,
+        tuple(np.diff(settings.sync.offsets, prepend=-1).tolist()),
+        settings.sync.delay,
+        settings.log_every,
+        settings.checkpoint_every,
+    )

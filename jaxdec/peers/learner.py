@@ -1,0 +1,60 @@
+"""What the loop of a peer needs from a model, and from the program around it."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Protocol
+
+import numpy as np
+
+from jaxdec.peers.records import Entry
+
+Arrays = Sequence[np.ndarray]
+
+
+class Learner(Protocol):
+    """A model with parameters x, its inner optimizer, and an outer optimizer with the anchor z."""
+
+    def warm_up(self) -> None:
+        """Compiles everything, so that nobody waits for it later. It may spoil the state."""
+
+    def train(self, node: int, index: int, step: int) -> None:
+        """Takes a local step on batch `index` of the simulated `node`, at the run's step `step`."""
+
+    def metrics(self) -> dict[str, float]:
+        """Returns the mean metrics of the latest steps."""
+
+    def start_exchange(self, round_: int, fragment: int) -> Iterable[Any]:
+        """Takes the outer step z ← v on a fragment, and returns v in the wire format."""
+
+    def settle(self, fragment: int) -> None:
+        """Adds v − x₀ to x, where x₀ was the value of x in `start_exchange`."""
+
+    def mix(self, fragment: int, own: Arrays, theirs: Arrays, weight: float) -> None:
+        """Adds weight × (theirs − own) to x and z, or raises `MessageError` and changes nothing."""
+
+    def state(self) -> Iterable[Any]:
+        """Returns all that a joiner needs, as if every exchange were settled."""
+
+    def load_state(self, arrays: Arrays) -> None:
+        """Replaces the state by one that `state` has returned."""
+
+    def model(self) -> Iterable[Any]:
+        """Returns the arrays that are averaged to the final model."""
+
+
+class Observer(Protocol):
+    """Shows and keeps what happens in a peer's loop."""
+
+    def should_leave(self) -> bool:
+        """Returns whether the peer was asked to leave the run."""
+
+    def note(self, text: str) -> None:
+        """Shows a message."""
+
+    def journal(self, event: str, **fields: Any) -> None:
+        """Records something that changed or copied the model."""
+
+    def log(self, entry: Entry) -> None:
+        """Receives the next entry of the run's history."""
+
+    def reached(self, step: int) -> bool:
+        """Evaluates or saves the model at the run's step. Returns whether the run should end."""

@@ -1,0 +1,118 @@
+"""The binary formats: a message of arrays, and a request for a part of one.
+
+A message is a header followed by the arrays' bytes. It does not describe the arrays. The reader
+knows their shapes and dtypes from its own model, so a sender cannot make it allocate anything.
+"""
+
+import enum
+import math
+import os
+import struct
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jaxdec.peers import PROTOCOL
+from jaxdec.peers.records import MessageError
+
+_MAGIC = b"jaxdec"
+_HEADER = struct.Struct("<6sHQ")  # The magic, the protocol and the round.
+_REQUEST = struct.Struct("<H?QQQ")
+ALIGNMENT = 64  # Of each array, so that XLA can use the mapped file without a copy.
+REQUEST_BYTES = _REQUEST.size
+
+
+class Spec(NamedTuple):
+    """What a reader expects of one array. `is_finite` rejects NaN and infinity."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    is_finite: bool = True
+
+    @property
+    def nbytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
+
+
+def spec_of(array: np.ndarray) -> Spec:
+    """Returns what to expect of other peers' arrays. A mask with ∞ here may have it there too."""
+    return Spec(array.shape, array.dtype, _is_finite(array))
+
+
+def size(specs: Sequence[Spec]) -> int:
+    """Returns the number of bytes in a message."""
+    return ALIGNMENT + sum(_padded(spec.nbytes) for spec in specs)
+
+
+def write(path: str, round_: int, arrays: Iterable[Any]) -> list[Spec]:
+    """Writes a message of round `round_` to a file, and returns what reading it should expect."""
+    specs = []
+    with open(path, "wb") as file:
+        file.write(_HEADER.pack(_MAGIC, PROTOCOL, round_).ljust(ALIGNMENT, b"\0"))
+        for array in map(np.asarray, arrays):
+            specs.append(spec_of(array))
+            file.write(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+            file.write(bytes(-array.nbytes % ALIGNMENT))
+    return specs
+
+
+def read(path: str, specs: Sequence[Spec]) -> tuple[int, list[np.ndarray]]:
+    """Returns the round and the arrays of a message. They map the file, which may then be deleted.
+
+    Raises:
+      MessageError: The message has another size or version, or values that are not finite.
+    """
+    if (found := os.path.getsize(path)) != size(specs):
+        raise MessageError(f"it has {found} bytes instead of {size(specs)}")
+    content = np.asarray(np.memmap(path, np.uint8, "r"))
+    magic, protocol, round_ = _HEADER.unpack_from(content.data)
+    if (magic, protocol) != (_MAGIC, PROTOCOL):
+        raise MessageError(f"it is not a message of protocol {PROTOCOL}")
+    arrays, offset = [], ALIGNMENT
+    for spec in specs:
+        arrays.append(content[offset : offset + spec.nbytes].view(spec.dtype).reshape(spec.shape))
+        offset += _padded(spec.nbytes)
+        if spec.is_finite and not _is_finite(arrays[-1]):
+            raise MessageError("it has values that are not finite")
+    return round_, arrays
+
+
+def _padded(count: int) -> int:
+    return count + -count % ALIGNMENT
+
+
+def _is_finite(array: np.ndarray) -> bool:
+    return array.dtype.kind in "iub" or bool(np.isfinite(array).all())
+
+
+class Request(NamedTuple):
+    """Asks a peer for `length` bytes of a message, from `offset` on.
+
+    `number` is the round of a model. With `is_state`, it is a joiner's random name for a copy of
+    the peer's whole state.
+    """
+
+    is_state: bool
+    number: int
+    offset: int
+    length: int
+
+    def encode(self) -> bytes:
+        return _REQUEST.pack(PROTOCOL, *self)
+
+    @classmethod
+    def parse(cls, content: bytes) -> "Request":
+        """Returns the request in `content`, or raises `MessageError`."""
+        if len(content) != REQUEST_BYTES or _REQUEST.unpack(content)[0] != PROTOCOL:
+            raise MessageError(f"it is not a request of protocol {PROTOCOL}")
+        return cls(*_REQUEST.unpack(content)[1:])
+
+
+class Reply(bytes, enum.Enum):
+    """The first byte of the answer to a request. After `DATA` come the requested bytes."""
+
+    DATA = b"D"
+    NOT_YET = b"N"
+    BUSY = b"B"
+    GONE = b"G"

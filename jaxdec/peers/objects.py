@@ -1,0 +1,103 @@
+"""A run's checkpoints and final model, in the hub's object store."""
+
+import asyncio
+import contextlib
+import io
+import os
+import time
+from collections.abc import Callable
+from typing import Any
+
+from nats.aio.client import Client
+from nats.js import api, errors
+from nats.js.object_store import ObjectStore
+
+from jaxdec.peers.connection import Connection, first_of
+from jaxdec.peers.records import MessageError
+from jaxdec.peers.shelf import STALL_SECONDS
+
+CHUNK = 2**18
+YIELD_SECONDS = 0.5  # The longest pause before each chunk of an upload that gives way.
+
+
+class _Upload(io.FileIO):
+    """A file whose reads, which happen in a thread, pause while `gives_way` returns True."""
+
+    gives_way: Callable[[], bool]
+
+    def readinto(self, buffer: Any) -> int | None:
+        deadline = time.monotonic() + YIELD_SECONDS
+        while self.gives_way() and time.monotonic() < deadline:
+            time.sleep(0.02)
+        return super().readinto(buffer)
+
+
+class _Download(io.BufferedWriter):
+    """A file that refuses to grow beyond `size` bytes."""
+
+    size: int
+
+    def write(self, content: Any) -> int:
+        if self.tell() + len(content) > self.size:
+            raise MessageError("it is larger than announced")
+        return super().write(content)
+
+
+class Objects:
+    """Uploads and downloads files. A transfer that an outage interrupts starts again."""
+
+    def __init__(self, connection: Connection, run: str):
+        self._connection, self._bucket = connection, f"jaxdec_models_{run}"
+
+    async def _store(self, client: Client) -> ObjectStore:
+        streams = client.jetstream(timeout=STALL_SECONDS)
+        try:
+            return await streams.object_store(self._bucket)
+        except errors.NotFoundError:
+            return await streams.create_object_store(self._bucket)
+
+    async def upload(self, name: str, path: str, gives_way: Callable[[], bool]) -> None:
+        """Stores a file. The upload slows down while `gives_way` returns True."""
+
+        async def put(client: Client) -> None:
+            meta = api.ObjectMeta(name, options=api.ObjectMetaOptions(max_chunk_size=CHUNK))
+            with _Upload(path) as file:
+                file.gives_way = gives_way
+                await (await self._store(client)).put(name, file, meta)  # type: ignore[arg-type]
+
+        await self._connection.run(put)
+
+    async def download(self, name: str, size: int, path: str) -> None:
+        """Writes an object of `size` bytes to a file.
+
+        Raises:
+          MessageError: The object is missing, is damaged, or has another size.
+        """
+
+        async def watch() -> Any:
+            before = -1
+            while before < (before := os.path.getsize(path)):
+                await asyncio.sleep(STALL_SECONDS)
+            raise ConnectionError
+
+        async def get(client: Client) -> None:
+            store = await self._store(client)
+            try:
+                if (found := (await store.get_info(name)).size) != size:
+                    raise MessageError(f"it has {found} bytes instead of {size}")
+                with _Download(io.FileIO(path, "w")) as file:
+                    file.size = size
+                    await first_of(store.get(name, writeinto=file), watch())
+            except (errors.NotFoundError, errors.DigestMismatchError):
+                raise MessageError("it is missing or damaged") from None
+
+        await self._connection.run(get)
+
+    async def delete(self, name: str) -> None:
+        """Deletes an object, if it exists."""
+
+        async def delete(client: Client) -> None:
+            with contextlib.suppress(errors.NotFoundError):
+                await (await self._store(client)).delete(name)
+
+        await self._connection.run(delete)

@@ -1,0 +1,172 @@
+"""The JSON documents that peers keep on the hub, and a parser that checks their types."""
+
+import dataclasses
+import functools
+import json
+import math
+import re
+import types
+import typing
+from typing import Annotated, Any, Literal, TypeVar
+
+T = TypeVar("T")
+
+LEASE_SECONDS = 15.0
+LAG = 2  # A peer whose model is more than this many rounds old must catch up.
+MAX_NODES = 10_000
+MAX_TEXT = 2000
+NAME = r"[A-Za-z0-9_-]{1,32}"  # Of a run or a member. Both become parts of NATS subjects.
+
+PeerId = Annotated[str, re.compile(rf"{NAME}\.[0-9a-f]{{8}}")]  # The member, and a random part.
+Count = Annotated[int, range(2**53)]
+Node = Annotated[int, range(MAX_NODES)]
+# A peer that is "behind" has missed rounds. One that is "idle" has found no data left to claim.
+Phase = Literal["joining", "behind", "training", "idle", "leaving"]
+
+
+class MessageError(ValueError):
+    """Something that another peer has written is malformed."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Lease:
+    """What a peer says about itself. The hub deletes a lease that is not renewed."""
+
+    peer: PeerId
+    name: str
+    certificate: str  # Authenticates both ends of a direct connection.
+    address: str | None = None  # HOST:PORT, if the peer accepts direct connections.
+    node: Node = 0
+    phase: Phase = "joining"
+    generation: Count = 0
+    round: Count = 0
+    metrics: dict[str, float] = dataclasses.field(default_factory=dict)  # Of its latest steps.
+    examples_per_second: float = 0.0
+    waiting: float = 0.0  # The fraction of its time that it has waited for others or for the hub.
+    sent: Count = 0  # Bytes of models and checkpoints.
+    received: Count = 0
+    route: Literal["hub", "direct"] | None = None  # Of its latest fetch.
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the peer's model is fit to be copied or averaged."""
+        return self.phase in ("training", "idle")
+
+
+@dataclasses.dataclass(frozen=True)
+class Entry:
+    """One point of the run's history."""
+
+    step: Count
+    examples_per_second: float
+    nodes: tuple[Node, ...]
+    metrics: tuple[dict[str, float], ...]  # One for each of `nodes`.
+
+
+@dataclasses.dataclass(frozen=True)
+class Stored:
+    """A checkpoint or a final model in the hub's object store."""
+
+    name: str
+    step: Count
+
+
+@dataclasses.dataclass(frozen=True)
+class Record:
+    """The state of a run. It changes only by compare-and-swap.
+
+    Attributes:
+      steps: The step at which the run ends.
+      step: The examples that all peers had trained on when the round opened, over the batch size.
+      generation: Counts how often the run was started or resumed without a live peer.
+      first_claim: The value of the data counter that stands for block 0.
+      round: The current round. Round 0 only gathers peers.
+      opener: The peer that opened the round.
+      members: The peers that exchange models in this round. It is empty after all have left.
+      is_last: Whether the members offer their final models, for `opener` to average.
+      entries: The length of the run's history.
+      entry: The newest entry of the history. Older ones have keys of their own.
+      checkpoints: The newest checkpoints, oldest first.
+      result: The final model.
+    """
+
+    steps: Count
+    step: Count
+    generation: Count
+    first_claim: int
+    round: Count
+    opener: PeerId
+    members: tuple[PeerId, ...]
+    is_last: bool = False
+    entries: Count = 0
+    entry: Entry | None = None
+    checkpoints: tuple[Stored, ...] = ()
+    result: Stored | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Seat:
+    """The latest holder of a node index. `place` is a hash of its host and workdir."""
+
+    node: Node
+    peer: PeerId
+    place: str | None
+
+
+def encode(document: Any) -> bytes:
+    """Returns the JSON text of a document of this module, or of anything that JSON can hold."""
+    return json.dumps(document, default=dataclasses.asdict, separators=(",", ":")).encode()
+
+
+def parse(kind: type[T], content: bytes) -> T:
+    r"""Parses JSON text as a value of the type `kind`. Control characters in strings become "?".
+
+    Raises:
+      MessageError: The text is not such a value.
+
+    >>> parse(Stored, b'{"name": "a\\u001b[2J", "step": 3}')
+    Stored(name='a?[2J', step=3)
+    """
+    try:
+        return convert(kind, json.loads(content))
+    except (ValueError, RecursionError, OverflowError) as error:
+        raise MessageError(f"malformed {kind.__name__}: {plain(str(error))}") from None
+
+
+def plain(text: str) -> str:
+    """Replaces the characters that could control a terminal."""
+    return "".join(x if x.isprintable() else "?" for x in text)
+
+
+@functools.cache
+def _field_types(kind: type) -> dict[str, Any]:
+    return typing.get_type_hints(kind, include_extras=True)
+
+
+def convert(kind: Any, value: Any) -> Any:
+    """Converts parsed JSON to the type `kind`, or raises `ValueError`. `dict` takes any dict."""
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin in (types.UnionType, typing.Union):
+        return None if value is None else convert(arguments[0], value)
+    if origin is Annotated and type(value) is arguments[0]:
+        allowed = arguments[1]
+        if value in allowed if isinstance(allowed, range) else allowed.fullmatch(value):
+            return value
+    elif origin is Literal and value in arguments:
+        return value
+    elif origin is tuple and type(value) is list:
+        return tuple(convert(arguments[0], each) for each in value)
+    elif origin is dict and type(value) is dict:
+        return {convert(str, name): convert(arguments[1], each) for name, each in value.items()}
+    elif isinstance(kind, type) and dataclasses.is_dataclass(kind) and type(value) is dict:
+        fields = _field_types(kind)
+        if missing := fields.keys() - value.keys():
+            raise ValueError(f"{min(missing)} is missing")
+        return kind(**{name: convert(each, value[name]) for name, each in fields.items()})
+    elif kind is float and type(value) in (int, float) and math.isfinite(value):
+        return float(value)
+    elif kind is str and type(value) is str and len(value) <= MAX_TEXT:
+        return plain(value)
+    elif kind in (int, bool, dict) and type(value) is kind:
+        return value
+    raise ValueError(f"unexpected value {value!r:.40}")

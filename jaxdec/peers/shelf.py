@@ -1,0 +1,100 @@
+"""The messages that a peer offers to others. They are files, and never change."""
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import time
+from collections.abc import Callable
+
+from jaxdec.peers.messages import Reply, Request
+
+HOLD_SECONDS = 1.0  # A request for a message that is not ready waits this long for it.
+ACTIVE_SECONDS = 5.0  # A transfer counts as running for this long after its latest read.
+STALL_SECONDS = 30.0  # A transfer fails after this long without progress.
+_MAX_WANTED = 64
+
+Key = tuple[bool, int]  # As in `Request`: whether it is a state, and its number.
+
+
+@dataclasses.dataclass
+class _Offer:
+    path: str
+    size: int
+    touched: float
+    is_open: bool = False  # Whether a transfer has begun and not yet reached the end.
+
+
+class Shelf:
+    """Keeps the models of the latest rounds, and any message that is still being fetched.
+
+    Args:
+      want: Asks the training loop for a copy of its state, which it offers under the given number.
+
+    Attributes:
+      fragments: The number of rounds that it takes to exchange the whole model.
+      sent: The number of bytes that were read.
+    """
+
+    def __init__(self, want: Callable[[int], None]):
+        self._want, self._wanted = want, list[int]()
+        self._offers: dict[Key, _Offer] = {}
+        self._newest, self._added = -1, asyncio.Event()
+        self.fragments, self.sent = 1, 0
+
+    def offer(self, key: Key, path: str) -> None:
+        """Takes over a file, and deletes it when nobody needs it any more."""
+        self._offers[key] = _Offer(path, os.path.getsize(path), time.monotonic())
+        self._newest = self._newest if key[0] else key[1]
+        self._added.set()
+        self._added = asyncio.Event()
+        self.tidy()
+
+    def tidy(self) -> None:
+        """Deletes old messages, unless they are being fetched."""
+        for (is_state, number), offer in list(self._offers.items()):
+            is_recent = time.monotonic() < offer.touched + STALL_SECONDS
+            is_needed = is_recent and (offer.is_open or is_state)
+            if not (
+                is_needed or (not is_state and 0 <= self._newest - number <= self.fragments + 1)
+            ):
+                os.remove(self._offers.pop((is_state, number)).path)
+
+    def transfers(self, is_state: bool = False) -> int:
+        """Returns the number of models, or of states, that are being fetched."""
+        since = time.monotonic() - ACTIVE_SECONDS
+        running = (key for key, x in self._offers.items() if x.is_open and x.touched > since)
+        return sum(key[0] == is_state for key in running)
+
+    async def answer(self, request: Request) -> Reply:
+        """Decides on a request. After `Reply.DATA`, the requested range can be read."""
+        is_state, number = key = request.is_state, request.number
+        if key not in self._offers:
+            if not is_state and number <= self._newest:
+                return Reply.GONE
+            if is_state and number not in self._wanted:
+                if self.transfers(is_state=True) >= 2:
+                    return Reply.BUSY
+                self._wanted = [*self._wanted[-_MAX_WANTED:], number]
+                self._want(number)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._added.wait(), HOLD_SECONDS)
+        if (offer := self._offers.get(key)) is None:
+            return Reply.NOT_YET
+        if request.offset + request.length > offer.size:
+            return Reply.GONE
+        # On a slow uplink, each round would add a transfer, and none would ever end.
+        is_new = request.offset == 0 and not (is_state or offer.is_open)
+        return Reply.BUSY if is_new and self.transfers() > self.fragments else Reply.DATA
+
+    def read(self, request: Request) -> bytes:
+        """Returns the requested bytes, or none if the message was deleted meanwhile."""
+        if (offer := self._offers.get((request.is_state, request.number))) is None:
+            return b""
+        offer.touched, offer.is_open = (
+            time.monotonic(),
+            request.offset + request.length < offer.size,
+        )
+        self.sent += request.length
+        with open(offer.path, "rb", buffering=0) as file:
+            return os.pread(file.fileno(), request.length, request.offset)

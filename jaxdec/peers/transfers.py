@@ -1,0 +1,252 @@
+"""Fetches a message from another peer, over a direct TLS connection or through the hub."""
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable
+
+import nats.errors
+from nats.aio.client import Client
+from nats.aio.msg import Msg
+
+from jaxdec.errors import ConfigError
+from jaxdec.peers import certificates, invitation, messages, records
+from jaxdec.peers.board import Board
+from jaxdec.peers.connection import RETRY_SECONDS, Connection, first_of, spawn
+from jaxdec.peers.messages import Reply, Request
+from jaxdec.peers.records import Lease, MessageError
+from jaxdec.peers.shelf import STALL_SECONDS, Key, Shelf
+
+PIECE = 2**18  # The bytes in one message through the hub. NATS allows 1 MiB by default.
+MAX_IN_FLIGHT = 64  # Pieces.
+QUEUE_SECONDS = 1.5  # If a piece takes longer than this, fewer are kept in flight.
+CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
+CONNECT_SECONDS = 5.0
+DETOUR_SECONDS = 300.0  # A peer that could not be reached directly is tried again after this long.
+_GREETING_BYTES = 256
+_BROKEN = (OSError, EOFError, ValueError)  # OSError includes timeouts and TLS errors.
+
+
+class FetchError(Exception):
+    """A fetch has failed. The message says what is wrong with the other peer."""
+
+
+class _Download:
+    """The progress of one fetch, which writes to the open file `descriptor`."""
+
+    def __init__(self, key: Key, size: int, descriptor: int, patience: float):
+        self.key, self.size, self._descriptor = key, size, descriptor
+        self.received, self._start_by = 0, time.monotonic() + patience
+        self.heard = time.monotonic()
+
+    def is_ready(self, reply: bytes) -> bool:
+        """Returns whether data follows `reply`, or False if the request should be repeated."""
+        self.heard = time.monotonic()
+        if reply == Reply.BUSY:
+            raise FetchError("it is still sending earlier rounds over a slow link")
+        if reply not in (Reply.DATA, Reply.NOT_YET):
+            raise FetchError("it no longer has it")
+        if reply == Reply.NOT_YET and self.heard > self._start_by:
+            raise FetchError("it did not reach this round in time")
+        return reply == Reply.DATA
+
+    def write(self, offset: int, content: bytes | memoryview) -> None:
+        try:
+            if os.pwrite(self._descriptor, content, offset) < len(content):
+                raise OSError("the disk is full")
+        except OSError as error:
+            raise FetchError(f"it sent what cannot be stored in TMPDIR ({error})") from None
+        self.received, self.heard = self.received + len(content), time.monotonic()
+
+
+class Transfers:
+    """Serves a peer's shelf, and fetches from the shelves of others.
+
+    Attributes:
+      connection: The connection to the hub that carries models.
+      received: The number of bytes fetched.
+      route: How the latest fetch went: "direct" or "hub".
+    """
+
+    def __init__(
+        self,
+        found: invitation.Invitation,
+        board: Board,
+        shelf: Shelf,
+        peer: str,
+        note: Callable[[str], None],
+    ):
+        self._board, self._shelf, self._peer, self._note = board, shelf, peer, note
+        self.identity = certificates.Identity()
+        self.connection = Connection(found, self._subscribe, ping_seconds=8)
+        self._detours: dict[str, float] = {}
+        self.received = 0
+        self.route: str | None = None
+
+    async def listen(self, host: str, port: int, folder: str) -> int:
+        """Accepts direct connections, and returns the port. `folder` is a private folder."""
+        context = self.identity.server_context(folder)
+        try:
+            self._server = await asyncio.start_server(self._serve, host, port, ssl=context)
+        except OSError as error:
+            given = invitation.join_address(host, port)
+            raise ConfigError(f"JAXDEC_LISTEN={given}: {error.strerror}; choose another") from None
+        return self._server.sockets[0].getsockname()[1]
+
+    async def fetch(self, peer: str, key: Key, size: int, path: str, patience: float) -> None:
+        """Copies a message of `size` bytes to a new file.
+
+        `patience` is the number of seconds to wait for the other peer to offer the message.
+
+        Raises:
+          FetchError: The peer has left, does not offer the message, or has stopped sending.
+        """
+        while (lease := await self._board.lease(peer)) is None:
+            if self._board.is_settled:
+                raise FetchError("it has left")
+            await asyncio.sleep(RETRY_SECONDS)
+        with open(path, "wb") as file:
+            download = _Download(key, size, file.fileno(), patience)
+            try:
+                await first_of(self._download(lease, download), self._watch(peer, download))
+            except BaseException:
+                os.remove(path)
+                raise
+            finally:
+                self.received += download.received
+
+    async def _watch(self, peer: str, download: _Download) -> None:
+        while time.monotonic() < download.heard + STALL_SECONDS:
+            await asyncio.sleep(CHECK_SECONDS)
+            if await self._board.lease(peer) is None and self._board.is_settled:
+                raise FetchError("it has left")
+        raise FetchError("it has stopped answering")
+
+    async def _download(self, lease: Lease, download: _Download) -> None:
+        if lease.address is not None and time.monotonic() >= self._detours.get(lease.peer, 0):
+            try:
+                await self._directly(lease, download)
+                self.route = "direct"
+                return
+            except _BROKEN as error:
+                if not download.received and lease.peer not in self._detours:
+                    reason = str(error) or "no answer"
+                    self._note(f"cannot reach {lease.name} directly ({reason}); using the hub")
+                self._detours[lease.peer] = time.monotonic() + DETOUR_SECONDS * (
+                    not download.received
+                )
+        await self._through_hub(lease.peer, download)
+        self.route = "hub"
+
+    async def _through_hub(self, peer: str, download: _Download) -> None:
+        async def get(offset: int) -> float:
+            """Fetches one piece, and returns how long that took."""
+            request = Request(*download.key, offset, min(PIECE, download.size - offset))
+
+            async def ask(client: Client) -> Msg:
+                try:
+                    subject = f"jaxdec.fetch.{peer}"
+                    return await client.request(subject, request.encode(), STALL_SECONDS)
+                except nats.errors.NoRespondersError:
+                    if download.received:  # It may be reconnecting.
+                        raise
+                    raise FetchError("it is not connected") from None
+
+            started = time.monotonic()
+            while not download.is_ready((reply := (await self.connection.run(ask)).data)[:1]):
+                started = time.monotonic()
+            if len(reply) != 1 + request.length:
+                raise FetchError("it sent a piece of the wrong size")
+            download.write(offset, memoryview(reply)[1:])
+            return time.monotonic() - started
+
+        offsets = list(range(download.received, download.size, PIECE))[::-1]
+        window, flying = 1, set[asyncio.Task[float]]()
+        try:
+            while offsets or flying:
+                while offsets and len(flying) < window:
+                    flying.add(asyncio.create_task(get(offsets.pop())))
+                done, _ = await asyncio.wait(flying, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    window += 2 if task.result() < QUEUE_SECONDS else -1
+                    window = min(max(window, 2), MAX_IN_FLIGHT)
+                flying -= done
+        finally:
+            for task in flying:
+                task.cancel()
+            await asyncio.gather(*flying, return_exceptions=True)
+
+    async def _subscribe(self, client: Client) -> None:
+        async def answer(message: Msg) -> None:
+            with contextlib.suppress(MessageError, nats.errors.Error):
+                request = Request.parse(message.data)
+                reply = await self._shelf.answer(request) if request.length <= PIECE else Reply.GONE
+                content = self._shelf.read(request) if reply == Reply.DATA else b""
+                await message.respond(reply.value + content)
+
+        async def on_request(message: Msg) -> None:
+            spawn(answer(message))
+
+        await client.subscribe(f"jaxdec.fetch.{self._peer}", cb=on_request)
+
+    async def _directly(self, lease: Lease, download: _Download) -> None:
+        host, port = invitation.split_address("its address", str(lease.address))
+        context = certificates.client_context(lease.certificate)
+        connecting = asyncio.open_connection(host, port, ssl=context, limit=4 * PIECE)
+        reader, writer = await asyncio.wait_for(connecting, CONNECT_SECONDS)
+        try:
+            # The signature names the receiver, which therefore cannot use it anywhere else.
+            greeting = f"{self._peer} {self.identity.sign(_challenge(lease.peer)).hex()}"
+            writer.write(greeting.encode().ljust(_GREETING_BYTES))
+            request = Request(*download.key, 0, download.size).encode()
+            writer.write(request)
+            while not download.is_ready(await reader.readexactly(1)):
+                writer.write(request)
+            while left := download.size - download.received:
+                download.write(download.received, await reader.readexactly(min(PIECE, left)))
+        finally:
+            writer.transport.abort()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def read(count: int) -> bytes:
+            return await asyncio.wait_for(reader.readexactly(count), STALL_SECONDS)
+
+        async def send() -> None:
+            while True:
+                request = Request.parse(await read(messages.REQUEST_BYTES))
+                writer.write((reply := await self._shelf.answer(request)).value)
+                end = request.offset + request.length * (reply == Reply.DATA)
+                for offset in range(request.offset, end, PIECE):
+                    piece = request._replace(offset=offset, length=min(PIECE, end - offset))
+                    writer.write(self._shelf.read(piece))
+                    await asyncio.wait_for(writer.drain(), STALL_SECONDS)
+
+        async def while_leased(peer: str) -> None:
+            while await self._board.lease(peer) is not None:
+                await asyncio.sleep(CHECK_SECONDS)
+
+        with contextlib.suppress(*_BROKEN), contextlib.closing(writer):
+            peer, signature = parse_greeting(await read(_GREETING_BYTES))
+            lease = await self._board.lease(peer)
+            if lease and certificates.is_signed(
+                lease.certificate, _challenge(self._peer), signature
+            ):
+                await first_of(send(), while_leased(peer))
+
+
+def _challenge(server: str) -> bytes:
+    return f"jaxdec fetch from {server}".encode()
+
+
+def parse_greeting(content: bytes) -> tuple[str, bytes]:
+    """Returns the peer and the signature with which a direct connection begins.
+
+    Raises:
+      MessageError: It is not a greeting.
+    """
+    try:
+        peer, signature = content.decode().split()
+        return records.convert(records.PeerId, peer), bytes.fromhex(signature)
+    except ValueError:
+        raise MessageError("it is not a greeting") from None

@@ -1,0 +1,311 @@
+"""engine="peers", with a real server on loopback."""
+
+import json
+import os
+import signal
+import sys
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import jaxdec
+from jaxdec.data import split
+from jaxdec.data.dataset import NodeBatches
+from jaxdec.data.indexed import Arrays
+from jaxdec.engines.peers import schedules
+from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.training.configuration.validate import validate
+from tests import ROOT, runs
+from tests.cluster import Process, until
+from tests.peers.conftest import hub  # noqa: F401
+from tests.programs import peer as program
+
+# ruff: noqa: F811 (the fixture `hub`)
+
+
+def journal(folder):
+    path = folder / "rounds.jsonl"
+    return [json.loads(x) for x in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+def count(folder, event):
+    return sum(x["event"] == event for x in journal(folder))
+
+
+def members(folder):
+    return [x["members"] for x in journal(folder) if x["event"] == "round"][-1]
+
+
+def replayed(folder, shared):
+    """Repeats a peer's journal in float64, and yields whenever it needs another peer's result."""
+    data = Arrays({"x": program.X, "y": program.Y}, "train")
+    parts = split("iid", data.groups, program.NODES, 0)
+    groups, pending = [np.array([0, 1, 1, 1.0]), np.array([1, 0, 0, 0.0])], {}
+    x, z, outer, mu, nu, t = (*np.zeros((5, 4)), 0)  # The entries are b and w.
+
+    def wait_for(*key):
+        while key not in shared:
+            yield
+        return shared[key]
+
+    for e in journal(folder):
+        match e["event"]:
+            case "connected":
+                me = e["peer"]
+            case "step":
+                batch = NodeBatches(data, parts, program.ROWS, 0, 0, [e["node"]])[e["index"]]
+                inputs = np.c_[np.ones(program.ROWS), batch["x"][0]]
+                g = 2 * inputs.T @ (inputs @ x - batch["y"][0]) / program.ROWS
+                mu, nu, t = 0.9 * mu + 0.1 * g, 0.999 * nu + 0.001 * g * g, t + 1
+                direction = mu / (1 - 0.9**t) / (np.sqrt(nu / (1 - 0.999**t)) + 1e-8)
+                x = x - program.rate(e["step"]) * direction
+            case "round":
+                now = e["round"]
+                shared["model", me, now] = x + sum(pending.values())
+            case "outer_step":
+                group = groups[e["fragment"]]
+                outer = np.where(group, 0.75 * outer + z - x, outer)
+                z = z - group * 0.7 * (z - x + 0.75 * outer)
+                pending[e["fragment"]], shared["sent", me, now] = group * (z - x), z
+            case "settled":
+                x = x + pending.pop(e["fragment"])
+            case "mixed":
+                theirs = yield from wait_for("sent", e["partner"], e["round"])
+                delta = (
+                    groups[e["fragment"]] * e["weight"] * (theirs - shared["sent", me, e["round"]])
+                )
+                x, z = x + delta, z + delta
+            case "copied" | "saved":
+                key = e["event"], e.get("number", e.get("step"))
+                shared[key] = x + sum(pending.values()), z, outer, mu, nu, t
+            case "joined":
+                (x, z, outer, mu, nu, t), pending = (yield from wait_for("copied", e["number"])), {}
+            case "revived" if e["checkpoint"] is not None:
+                x, z, outer, mu, nu, t = yield from wait_for("saved", e["checkpoint"])
+            case "evaluated":
+                shared["evaluated", folder, e["step"]] = x
+            case "averaged":
+                models = []
+                for member in e["members"]:
+                    models.append((yield from wait_for("model", member, e["round"])))
+                shared["final",] = np.mean(models, axis=0)
+
+
+def replay(folders):
+    shared = {}
+    peers = [replayed(folder, shared) for folder in folders]
+    while peers:
+        before = len(shared), len(peers)
+        peers = [each for each in peers if next(each, "done") != "done"]
+        assert (len(shared), len(peers)) != before, "a peer has used what no other has made"
+    return shared
+
+
+def flat(model):
+    return np.r_[model["b"], model["w"]]
+
+
+@pytest.mark.slow
+def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(hub, tmp_path):
+    options = dict(steps=30_000, eval_every=30, checkpoint_every=90, log_every=30)
+    folders, started = [tmp_path / name for name in "abc"], []
+
+    def start(folder, **variables):
+        command = [sys.executable, "-m", "tests.programs.peer", folder, json.dumps(options)]
+        variables |= {"JAXDEC_HUB": hub.options().hub, "JAX_NUM_CPU_DEVICES": "1"}
+        started.append(Process(command, cwd=ROOT, env=os.environ | variables))
+        return started[-1]
+
+    def mixes(folder, *running):
+        before = count(folder, "mixed")
+        until(lambda: count(folder, "mixed") > before + 5, *running)
+
+    try:
+        a = start(folders[0], JAXDEC_LISTEN="127.0.0.1:0")
+        until(lambda: count(folders[0], "step") > 20, a)
+        a.send_signal(signal.SIGSTOP)  # So that the run stays short, however slowly b starts.
+        b = start(folders[1])
+        until(lambda: count(folders[1], "connected"), a, b)
+        a.send_signal(signal.SIGCONT)
+        mixes(folders[1], a, b)
+        hub.kill()
+        hub.start()
+        until(lambda: "connected to the hub again" in b.output(), a, b)
+        mixes(folders[1], a, b)
+        a.send_signal(signal.SIGSTOP)
+        until(lambda: "did not reach this round in time" in b.output(), b)
+        a.kill()
+        until(lambda: len(members(folders[1])) == 1, b)
+        b.terminate()
+        assert "SIGTERM at step" in b.finish(1)
+        (tmp_path / "stop").touch()
+        assert "from the hub's checkpoint" in start(folders[2]).finish()
+    finally:
+        for process in started:
+            with process, process.log:
+                process.kill()
+
+    expected = replay(folders)
+    final = flat(np.load(folders[2] / "final.npz"))
+    np.testing.assert_allclose(final, expected["final",], atol=1e-5)
+    for folder in folders[:2]:
+        steps = [x["step"] for x in journal(folder) if x["event"] == "evaluated"][:-1]
+        found = [flat(np.load(folder / f"model_{step}.npz")) for step in steps]
+        assert found
+        np.testing.assert_allclose(
+            found, [expected["evaluated", folder, x] for x in steps], atol=1e-5
+        )
+    loaded = jaxdec.load(folders[2], program.MODEL)
+    assert np.array_equal(flat(loaded.model), final)
+    assert set(loaded.history["peers"].values()) == {1, 2}
+    assert min(loaded.history["train/loss"]) < 60
+    assert (folders[2] / "plots" / "members.png").exists()
+    assert np.isfinite(flat(jaxdec.load(folders[1], program.MODEL).model)).all()
+    secret = json.loads((hub.folder / "hub.json").read_text())["members"]["default"]
+    line = hub.invitation_file().read_text().strip()
+    written = b"".join(x.read_bytes() for each in folders for x in each.rglob("*") if x.is_file())
+    assert secret.encode() not in written
+    assert line.encode() not in written
+
+
+@pytest.mark.slow
+def test_a_lone_peer_trains_as_one_simulated_node_and_refuses_others(
+    hub, tmp_path, monkeypatch, undrawn
+):
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+
+    def fit(loss=program.loss, frozen=1.0, **options):
+        model = nnx.Dict(w=nnx.Param(jnp.zeros(3)), b=nnx.LoRAParam(jnp.zeros(())))
+        model["w"][...] += frozen
+        settings = dict(model=model, trainable=nnx.LoRAParam, nodes=1, fragments=1, steps=22)
+        return program.fit(loss, **settings | options)
+
+    result = fit(workdir=tmp_path / "first")
+    assert result.summary["local_steps_taken"] == 22
+    simulated = fit(engine="spmd")
+    np.testing.assert_allclose(result.model["b"][...], simulated.model["b"][...], atol=1e-5)
+    late = fit(train={"x": 2 * program.X, "y": program.Y})
+    assert (late.summary["local_steps_taken"], late.model["b"][...]) == (0, result.model["b"][...])
+    assert late.history["train/loss"] == result.history["train/loss"]
+    for changed, message in [
+        (dict(steps=23), "differ in steps: 22 vs. 23"),
+        (dict(trainable=nnx.Param), "the model's w"),
+        (dict(frozen=1.1), "the frozen parameter w"),
+        (dict(loss=lambda *given: 2 * program.loss(*given)), r"the loss or model \(its"),
+        (dict(optimizer=optax.adam(0.05)), r"the optimizer \(the arrays"),
+        (dict(optimizer=optax.adam(program.rate, b1=0.8)), r"the optimizer \(its updates"),
+    ]:
+        with pytest.raises(ConfigError, match=message):
+            fit(workdir=tmp_path / "refused", **changed)
+    assert not (tmp_path / "refused").exists()
+    hub.kill()
+    assert fit(workdir=tmp_path / "first").model["b"][...] == result.model["b"][...]
+    assert runs.call("export", str(tmp_path / "first"), str(tmp_path / "out")).returncode == 0
+
+
+@pytest.mark.slow
+def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch, capsys, undrawn):
+    monkeypatch.delenv("JAXDEC_HUB", raising=False)
+
+    class Model(nnx.Module):
+        def __init__(self, rngs):
+            self.norm, self.drop = nnx.BatchNorm(3, rngs=rngs), nnx.Dropout(0.1, rngs=rngs)
+            self.linear = nnx.Linear(3, 1, rngs=rngs)
+
+    def loss(model, batch):
+        return jnp.mean((model.linear(model.drop(model.norm(batch["x"])))[:, 0] - batch["y"]) ** 2)
+
+    def fit(**options):
+        test = {"x": program.X, "y": program.Y}
+        train = [{name: x[i : i + 8] for name, x in test.items()} for i in range(0, 64, 8)] * 20
+        settings = dict(steps=60, eval_every=20, wire_dtype="int8", mesh={"data": 2}, test=test)
+        settings |= dict(
+            model=Model(nnx.Rngs(0)), train=iter(train), optimizer="decentralized_adamw"
+        )
+        return program.fit(loss, algorithm={"learning_rate": 0.05}, **settings | options)
+
+    with pytest.raises(TrainingInterruptedError):
+        fit(workdir=tmp_path / "run", callbacks=[lambda _: signal.raise_signal(signal.SIGTERM)])
+    result = fit(workdir=tmp_path / "run")
+    assert "to add a peer on this machine" in capsys.readouterr().out
+    assert result.summary["local_steps_taken"] == 2 * (60 - 18)
+    assert result.summary["eval/loss"] < 0.4 * program.Y.var()
+    further = fit(restore=tmp_path / "run", steps=72)
+    assert further.summary["local_steps_taken"] == 2 * 12
+    assert further.summary["eval/loss"] < 0.4 * program.Y.var()
+
+
+CLASSES = """
+import sys, jaxdec, numpy as np, optax
+digits = jaxdec.data.load("digits")
+train, test = (x.take(np.arange(len(x))) for x in (digits.train, digits.test))
+
+def load(node):
+    return {name: x[train["labels"] % 2 == node] for name, x in train.items()}
+
+def loss(w, batch):
+    logits, labels = batch["inputs"].reshape(-1, 64) @ w, batch["labels"]
+    value = optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+    return value, {"accuracy": (logits.argmax(-1) == labels).mean()}
+
+result = jaxdec.fit(
+    np.zeros((64, 10), "f"), loss, train=jaxdec.each_node(load), test=test, workdir=sys.argv[1],
+    optimizer=optax.sgd(0.1), nodes=2, local_steps=5, steps=300, eval_every=300, wire_dtype="int8",
+)
+result.export(sys.argv[1] + "/model.safetensors")
+"""
+
+
+@pytest.mark.slow
+def test_launched_peers_with_private_classes_learn_them_all(hub, tmp_path):
+    (tmp_path / "script.py").write_text(CLASSES)
+    words = ["launch", "--processes=2", "--devices=1", "--engine=peers", "script.py", "run"]
+    environment = {k: v for k, v in os.environ.items() if k != "JAXDEC_HUB"}
+    process = Process([sys.executable, "-m", "jaxdec.cli", *words], cwd=tmp_path, env=environment)
+    with process, process.log:
+        try:
+            process.finish()
+        finally:
+            process.terminate()
+    folders = tmp_path / "run", tmp_path / "run" / "peers" / "1"
+    first, second = (jaxdec.load(each, np.zeros((64, 10), "f")) for each in folders)
+    assert np.array_equal(first.model, second.model)
+    assert first.summary["eval/accuracy"] > 0.8  # Either half of the classes gives at most 0.52.
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (dict(local_steps=None), "set config.local_steps"),
+        (dict(outer="diloco"), "use 'nesterov' or 'local_sgd'"),
+        (dict(topology="ring"), "topology.name='ring' is not supported.*'one_peer_exponential'"),
+    ],
+)
+def test_what_needs_fixed_members_is_refused(options, message):
+    config = jaxdec.default_config()
+    config.engine, config.local_steps = "peers", options.get("local_steps", 5)
+    config.outer.name = options.get("outer", "nesterov")
+    config.topology.name = options.get("topology", config.topology.name)
+    with pytest.raises(ConfigError, match=message):
+        validate(config)
+
+
+@pytest.mark.parametrize(
+    ("make", "step"),
+    [
+        (lambda rate: optax.sgd(rate), 40),
+        (lambda rate: optax.inject_hyperparams(optax.sgd)(rate), 40),
+        (lambda rate: optax.partition({"a": optax.sgd(rate)}, "a"), 40),
+        (lambda rate: optax.MultiSteps(optax.sgd(rate), 2), 20),
+    ],
+)
+def test_schedules_follow_the_step_of_the_run(make, step):
+    tx, one = make(lambda count: 1.0 * count), jnp.ones(())
+    state = tx.init(one)
+    for taken in range(4):
+        state = schedules.at_step(state, jnp.int32(37 + taken), jnp.int32(taken))
+        update, state = tx.update(one, state, one)
+    assert update == -step

@@ -1,0 +1,129 @@
+"""The parsers of everything that another machine writes, and the peer's options."""
+
+import contextlib
+import dataclasses
+import json
+import os
+import tempfile
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from jaxdec.errors import ConfigError
+from jaxdec.peers import invitation, messages, options, records, transfers
+from jaxdec.peers.plan import Plan
+from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
+from jaxdec.peers.rounds import partner_of
+from tests import runs
+
+fuzzed = settings(max_examples=150, deadline=None, derandomize=True, database=None)
+PEER = "ada.0123abcd"
+ENTRY = Entry(3, 1.5, (0,), ({"loss": 2.0},))
+DOCUMENTS = [
+    Lease(PEER, "a", "b", metrics={"loss": 1.0}),
+    Record(9, 3, 1, -2, 4, PEER, (PEER,), entry=ENTRY, checkpoints=(Stored("a", 1),)),
+]
+ARRAYS = [np.float32(2), np.arange(6, dtype="f").reshape(2, 3), np.zeros(0, "f"), np.ones(3, bool)]
+values = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
+    lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
+    max_leaves=4,
+)
+
+
+@fuzzed
+@given(st.sampled_from(DOCUMENTS), st.data())
+def test_a_document_is_refused_or_well_formed(document, data):
+    fields = json.loads(records.encode(document))
+    assert records.parse(type(document), records.encode(fields)) == document
+    fields[data.draw(st.sampled_from(sorted(fields)))] = data.draw(values)
+    with contextlib.suppress(MessageError):
+        found = records.parse(type(document), json.dumps(fields).encode())
+        assert records.parse(type(document), records.encode(found)) == found
+        assert all(x.isprintable() for x in vars(found).values() if isinstance(x, str))
+        assert type(found.round) is int
+        assert found.round >= 0
+
+
+@fuzzed
+@given(st.binary(max_size=40) | st.sampled_from([b"[" * 10**5, b"1" * 10**5, b"a.b c", b"{}"]))
+def test_arbitrary_bytes_are_refused(content):
+    for parse in (transfers.parse_greeting, lambda x: records.parse(Record, x)):
+        with pytest.raises(MessageError):
+            parse(content)
+    with contextlib.suppress(MessageError):
+        assert messages.Request.parse(content).encode()[3:] == content[3:]
+
+
+@fuzzed
+@given(st.integers(0, 255), st.integers(0, 8), st.binary(max_size=8))
+def test_a_damaged_message_is_refused_or_has_finite_arrays_of_the_right_shapes(at, cut, insert):
+    with tempfile.TemporaryDirectory() as folder:
+        specs = messages.write(path := os.path.join(folder, "message"), 5, ARRAYS)
+        with open(path, "rb") as file:
+            content = file.read()
+        with open(path, "wb") as file:
+            file.write(damaged := content[:at] + insert + content[at + cut :])
+        try:
+            round_, arrays = messages.read(path, specs)
+        except MessageError:
+            assert damaged != content
+            return
+    assert (len(damaged), damaged[:8]) == (len(content), content[:8])
+    assert [(x.shape, x.dtype) for x in arrays] == [(x.shape, x.dtype) for x in ARRAYS]
+    assert all(np.isfinite(x).all() for x in arrays)
+    if damaged == content:
+        assert round_ == 5
+        assert all(map(np.array_equal, arrays, ARRAYS))
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        "nats://ada:hunter2@example.org",
+        "tls://hunter2@example.org",
+        "ada:hunter2@example.org",
+        invitation.Invitation(("tls://a:1",), "ada", "hunter2", None).line()[:-9],
+    ],
+)
+def test_an_invalid_invitation_is_not_quoted(given):
+    done = runs.call("status", given)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+    assert "hunter2" not in done.stderr
+    assert given not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"JAXDEC_RUN": "a.b"},
+        {"JAXDEC_NODE": "-1"},
+        {"JAXDEC_LISTEN": "7000"},
+        {"JAXDEC_ADDRESS": "example.org"},
+    ],
+)
+def test_an_invalid_variable_is_named(variables):
+    with pytest.raises(ConfigError, match=next(iter(variables))):
+        options.from_environment(None, variables)
+
+
+@pytest.mark.parametrize("count", [2, 3, 64])
+def test_each_member_is_fetched_from_once(count):
+    members = [str(i) for i in range(count)]
+    partners = [partner_of(each, members, 7) for each in members]
+    assert sorted(partners) == sorted(members)
+    assert all(map(str.__ne__, partners, members))
+
+
+def test_blocks_hold_each_batch_of_the_simulated_run_once():
+    plan = Plan(steps=23, nodes=3, node_batch_size=1, lengths=(2, 3))
+    found = [(plan.node(block), i) for block in range(99) for i in plan.batches(block)]
+    assert sorted(found) == [(node, i) for node in range(3) for i in range(23)]
+    for block in range(15):
+        steps = [plan.step(block, i, members=3) for i in range(len(plan.batches(block)))]
+        assert steps == list(plan.batches(block))
+    alone = [plan.step(b, i, members=1) for b in range(15) for i in range(len(plan.batches(b)))]
+    assert alone == [i // 3 for i in range(69)]
+    assert dataclasses.replace(plan, delay=5).delay_rounds == 2

@@ -1,0 +1,284 @@
+"""Peers without JAX, in threads, against a real server."""
+
+import asyncio
+import dataclasses
+import json
+import os
+import pathlib
+import shutil
+import threading
+import time
+
+import numpy as np
+import pytest
+
+from jaxdec.errors import ConfigError, PeerTimeoutError
+from jaxdec.peers import certificates, invitation, messages, transfers
+from jaxdec.peers.board import Board
+from jaxdec.peers.options import Options
+from jaxdec.peers.peer import Peer
+from jaxdec.peers.plan import Plan
+from jaxdec.peers.rounds import LeavingError, Rounds
+from tests import runs
+from tests.cluster import until
+
+pytestmark = pytest.mark.slow
+
+PLAN = Plan(steps=100, nodes=3, node_batch_size=1, lengths=(5,), delay=2, checkpoint_every=20)
+
+
+class Toy(threading.Thread):
+    """A peer whose x moves towards its own target, and is averaged with its partners'."""
+
+    def __init__(self, options, target=0.0, plan=PLAN, poisons=False):
+        super().__init__(daemon=True)
+        self.options, self.target, self.plan = options, target, plan
+        self.x, self.poisons, self.leaves = np.zeros(3), poisons, False
+        self.events, self.notes, self.entries, self.outcome = [], [], [], None
+        self.start()
+
+    def run(self):
+        try:
+            with Peer(self.options) as self.peer:
+                rounds = Rounds(self.peer, self.plan, self, self)
+                try:
+                    self.outcome = rounds.run()
+                except LeavingError as error:
+                    rounds.leave()
+                    self.outcome = error
+        except Exception as error:
+            self.outcome = error
+
+    def finish(self):
+        self.join(runs.HANGS)
+        assert not self.is_alive(), self.notes
+        return self.outcome
+
+    def of(self, kind):
+        return [fields for event, fields in self.events if event == kind]
+
+    def train(self, node, index, step):
+        self.x += 0.01 * (self.target - self.x)
+        time.sleep(0.002)
+
+    def start_exchange(self, round_, fragment):
+        return [self.x * np.nan if self.poisons else self.x]
+
+    def mix(self, fragment, own, theirs, weight):
+        self.x += weight * (theirs[0] - own[0])
+
+    def load_state(self, arrays):
+        self.x = np.array(arrays[0])
+
+    def reached(self, step):
+        return False
+
+    def should_leave(self):
+        return self.leaves
+
+    def journal(self, event, **fields):
+        self.events.append((event, fields))
+
+    def warm_up(self): ...
+    def settle(self, fragment): ...
+    def metrics(self):
+        return {"loss": float(self.x[0])}
+
+    def state(self):
+        return [self.x]
+
+    model = state
+
+    def note(self, text):
+        self.notes.append(text)
+
+    def log(self, entry):
+        self.entries.append(entry)
+
+
+def batches(*toys):
+    return [(x["node"], x["index"]) for toy in toys for x in toy.of("step")]
+
+
+def test_peers_share_the_data_and_end_with_one_model(hub):
+    options = hub.options(min_peers=3)
+    websocket = invitation.read(options.hub, "")
+    websocket = dataclasses.replace(websocket, urls=("tls://127.0.0.1:1", websocket.urls[1]))
+    toys = [
+        Toy(options, 0.0),
+        Toy(dataclasses.replace(options, listen="127.0.0.1:0"), 3.0),
+        Toy(dataclasses.replace(options, hub=websocket.line()), 6.0),
+    ]
+    (step, (first,)), *others = [toy.finish() for toy in toys]
+    assert step == 100
+    assert all(np.array_equal(first, model) for _, (model,) in others)
+    assert sorted(toy.peer.node for toy in toys) == [0, 1, 2]
+    assert len(set(batches(*toys))) == len(batches(*toys)) >= 300 - 2 * 2 * 5
+    assert toys[0].entries == toys[1].entries == toys[2].entries != []
+    for toy in toys:
+        steps = [x["step"] for x in toy.of("step")]
+        assert steps == sorted(steps)
+        assert toy.of("mixed")
+
+    late = Toy(hub.options())
+    assert np.array_equal(late.finish()[1][0], first)
+    assert late.entries == toys[0].entries
+    assert not late.of("step")
+    shown = runs.call("status", options.hub).stdout
+    assert "run default: step 100 of 100" in shown
+    assert "finished" in shown
+
+
+def test_a_run_outlives_its_hub_and_all_its_peers(hub):
+    plan = dataclasses.replace(PLAN, steps=10**6)
+    first = Toy(hub.options(name="[red]a\x1b[2J"), 1.0, plan)
+    until(lambda: len(first.of("saved")) > 1)
+    second = Toy(hub.options(), 1.0, plan)
+    until(lambda: second.of("mixed"))
+    shown = runs.call("status", hub.options().hub).stdout
+    assert "2 peers" in shown
+    assert "[red]a?[2J" in shown
+
+    hub.kill()
+    until(
+        lambda: all(any("lost the connection" in x for x in toy.notes) for toy in (first, second))
+    )
+    before = len(second.of("mixed"))
+    hub.start()
+    until(lambda: len(second.of("mixed")) > before + 2)
+    assert len(first.of("revived")) == 1
+    assert not second.of("revived")
+    assert len(set(used := batches(first, second))) == len(used)
+
+    for toy in (first, second):
+        toy.leaves = True
+        assert isinstance(toy.finish(), LeavingError)
+    third = Toy(hub.options(), 1.0, plan)
+    until(lambda: third.of("step"))
+    third.leaves = True
+    third.finish()
+    saved = max(x["step"] for toy in (first, second) for x in toy.of("saved"))
+    assert third.of("revived") == [{"checkpoint": saved}]
+    assert third.of("step")[0] == {"node": 0, "index": saved // 5 * 5, "step": saved}
+
+
+def test_a_peer_that_sends_nan_is_ignored_and_named(hub):
+    good = Toy(hub.options(min_peers=2), 1.0)
+    bad = Toy(hub.options(min_peers=2, name="broken"), 1.0, poisons=True)
+    until(lambda: any("model of broken" in x and "not finite" in x for x in good.notes))
+    bad.leaves = True
+    assert np.isfinite(good.finish()[1][0]).all()
+    assert not good.of("mixed")
+    bad.finish()
+
+
+@pytest.mark.parametrize(("listen", "route"), [(None, "hub"), ("127.0.0.1:0", "direct")])
+def test_a_large_message_arrives_intact(hub, listen, route):
+    sent = np.random.default_rng(0).standard_normal(10**6)
+    with Peer(hub.options(listen=listen)) as server, Peer(hub.options()) as client:
+        specs = messages.write(path := server.new_file(), 7, [sent])
+
+        def fetch(number, size):
+            what = dict(is_state=False, number=number, size=size, patience=runs.HANGS)
+            return client.call("fetch", peer=server.id, path=client_path, **what)
+
+        client_path = client.new_file()
+        early = fetch(7, messages.size(specs))
+        server.call("offer", is_state=False, number=7, path=path, fragments=1)
+        assert client.result(early) is None
+        assert np.array_equal(messages.read(client_path, specs)[1][0], sent)
+        until(lambda: server.result(server.call("others"))[0]["route"] == route)
+        assert client.result(fetch(6, 64)) == "it no longer has it"
+        assert client.result(fetch(7, messages.size(specs) + 1)) == "it no longer has it"
+        assert not os.path.exists(client_path)
+
+
+def test_revoking_closes_the_hub_and_the_direct_path(hub):
+    ada = invitation.read(str(hub.invite("ada")), "")
+    identity = certificates.Identity()
+
+    async def answer(server, peer, signer):
+        host, port = invitation.split_address("", server.address)
+        context = certificates.client_context(server.certificate)
+        reader, writer = await asyncio.open_connection(host, port, ssl=context)
+        signature = signer.sign(transfers._challenge(server.peer)).hex()
+        writer.write(f"{peer} {signature}".encode().ljust(256))
+        writer.write(messages.Request(False, 1, 0, 1).encode())
+        try:
+            return await reader.read(1)
+        except ConnectionError:
+            return b""
+        finally:
+            writer.transport.abort()
+
+    async def check():
+        board = Board(ada, "default")
+        await board.connection.open()
+        (server,) = await board.leases()
+        own = dataclasses.replace(server, peer="ada.00000000", certificate=identity.certificate)
+        assert await answer(server, own.peer, identity) == b""
+        await board.renew(own)
+        assert await answer(server, own.peer, identity) == messages.Reply.NOT_YET
+        assert await answer(server, own.peer, certificates.Identity()) == b""
+        with pytest.raises(TimeoutError):  # The lease of another member.
+            await asyncio.wait_for(board.renew(dataclasses.replace(own, peer=server.peer)), 0.5)
+        assert runs.call("hub", f"--store={hub.folder}", "--revoke=ada").returncode == 0
+        with pytest.raises(ConfigError, match="refuses the invitation of 'ada'"):
+            await asyncio.wait_for(board.connection.keep(), runs.HANGS)
+        async with asyncio.timeout(runs.HANGS):  # Until the lease expires.
+            while await answer(server, own.peer, identity):
+                pass
+        await board.connection.close()
+
+    with Peer(hub.options(listen="127.0.0.1:0")) as peer:
+        asyncio.run(check())
+        assert peer.result(peer.call("others")) == []
+    assert not hub.invitation_file("ada").exists()
+
+
+def test_a_hub_admits_only_its_members_and_is_recognized(hub):
+    def connect(found, **changes):
+        with Peer(Options(hub=dataclasses.replace(found, **changes).line())):
+            pass
+
+    found = invitation.read(hub.options().hub, "")
+    with pytest.raises(PeerTimeoutError, match="certificate"):
+        connect(found, certificate=certificates.Identity().certificate)
+    with pytest.raises(ConfigError, match="refuses the invitation") as raised:
+        connect(found, password="mistaken")
+    assert "mistaken" not in str(raised.value)
+    second = runs.call("hub", f"--store={hub.folder}", "--listen=127.0.0.1:0")
+    assert (second.returncode, "is in use by process" in second.stderr) == (2, True)
+    assert not any(path.stat().st_mode & 0o077 for path in (hub.folder, hub.invitation_file()))
+    hub.revoke("default")
+    with pytest.raises(ConfigError, match="refuses the invitation"):
+        connect(found)
+
+
+def test_another_protocol_is_refused(hub):
+    async def write():
+        board = Board(invitation.read(hub.options().hub, ""))
+        await board.connection.open()
+        await board.write("default.protocol", 99)
+        await board.connection.close()
+
+    asyncio.run(write())
+    with pytest.raises(ConfigError, match="uses protocol 99"), Peer(hub.options()):
+        pass
+
+
+def test_a_store_of_format_1_opens(hub):
+    """The sample holds a finished run of one `Toy`. Its key and passwords are left out."""
+    hub.kill()
+    shutil.rmtree(hub.folder / "jetstream")
+    sample = pathlib.Path(__file__).parent / "store_1"
+    shutil.copytree(sample / "jetstream", hub.folder / "jetstream")
+    settings = json.loads((hub.folder / "hub.json").read_text())
+    secret = {name: settings[name] for name in ("certificate", "members")}
+    settings = json.loads((sample / "hub.json").read_text()) | secret
+    (hub.folder / "hub.json").write_text(json.dumps(settings))
+    hub.start()
+    toy = Toy(hub.options())
+    step, (model,) = toy.finish()
+    assert (step, [entry.step for entry in toy.entries]) == (20, [10, 20])
+    np.testing.assert_allclose(model, 1 - 0.99**20)
