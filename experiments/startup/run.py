@@ -1,6 +1,6 @@
 """Measures the CPU time that `fit` needs for its first step, beside that of a plain JAX step.
 
-Run: python -m experiments.startup.run   (about three minutes on two cores)
+Run: python -m experiments.startup.run   (about two CPU minutes)
 """
 
 import json
