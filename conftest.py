@@ -1,5 +1,6 @@
 """Eight CPU devices and strict array semantics, for the tests and the doctests alike."""
 
+import gc
 import os
 import pathlib
 import signal
@@ -25,6 +26,9 @@ if EMITTERS not in FLAGS:
     )
     if tried.returncode == 0:
         os.environ.update(faster)
+
+# Tracing creates many objects, and JAX's caches keep them, so collections find little garbage.
+gc.set_threshold(50_000, 20, 20)
 
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")

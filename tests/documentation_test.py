@@ -29,9 +29,9 @@ NAMED = re.compile(r"# (\w+\.py)\n")  # A block that starts with this comment is
 # Pages whose commands run, one after another; those of the others are parsed.
 RUN = ["README", "your-model", "configs"]
 
-# Parses a JSON list of command lines and validates their configs, without needing the datasets.
+# Parses each program's command lines and validates their configs, without needing the datasets.
 PARSER = """
-import argparse, importlib, json, sys
+import argparse, importlib, json, multiprocessing, sys
 import jax
 from absl import app
 from absl.testing import flagsaver
@@ -49,7 +49,7 @@ def parse(parser, words=None):
 
 app.run = check
 argparse.ArgumentParser.parse_args = parse
-for words in json.loads(sys.argv[1]):
+def run(words):
     importlib.import_module(cli.COMMANDS[words[0]].module)  # defines its flags
     sys.argv = ["jaxdec", *words]
     print(*words, file=sys.stderr)
@@ -59,6 +59,14 @@ for words in json.loads(sys.argv[1]):
         except SystemExit as ended:
             if ended.code:
                 raise
+
+# Each program gets a process, so that it lacks the others' flags. Forks share the slow imports.
+for lines in json.loads(sys.argv[1]):
+    child = multiprocessing.get_context("fork").Process(target=lambda: list(map(run, lines)))
+    child.start()
+    child.join()
+    if child.exitcode:
+        sys.exit(1)
 """
 
 
@@ -127,16 +135,15 @@ def test_a_pretrained_model_is_tuned():
         pytest.skip(f"the model's hub cannot be reached: {failed!r}")
 
 
-@pytest.mark.parametrize("program", [name for name in cli.COMMANDS if name != "replay"])
-def test_commands_are_parsed(program, tmp_path):
+def test_commands_are_parsed(tmp_path):
     found = []
     for page in PAGES:
         _write_files(page, tmp_path)
         found += [words for block in _blocks(page, "bash") for words in _commands(block)]
     found += [words[words.index("check") :] for words in found if "check" in words]  # via launch
-    lines = [words for words in found if words[0] == program]
-    assert lines
-    done = _run(["-c", PARSER, json.dumps(lines)], tmp_path)
+    lines = {name: [x for x in found if x[0] == name] for name in cli.COMMANDS if name != "replay"}
+    assert [name for name in lines if not lines[name]] == []
+    done = _run(["-c", PARSER, json.dumps([*lines.values()])], tmp_path)
     assert done.returncode == 0, done.stderr
 
 

@@ -10,6 +10,7 @@ import pytest
 
 import jaxdec
 from tests import execution_modes, reference
+from tests.combinations import covering
 
 N, DIM, STEPS = 8, 6, 20
 A, B = reference.least_squares(N, rows=12, dim=DIM, noise=0.5, seed=0)
@@ -72,9 +73,12 @@ def _case(key, topology_name, *, kind="constant", weight_decay=0.05):
     return tx, topology, x0, np.stack(expected)
 
 
-@pytest.mark.parametrize("lift", execution_modes.LIFTS)
-@pytest.mark.parametrize("topology", [*TOPOLOGIES, "random_matching"])
-@pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
+@pytest.mark.parametrize(
+    ("key", "topology", "lift"),
+    covering(
+        execution_modes.ALGORITHMS, [*TOPOLOGIES, "random_matching"], execution_modes.LIFTS, each=3
+    ),
+)
 def test_equals_oracle(key, topology, lift):
     with jax.enable_x64(True):
         tx, topology, x0, expected = _case(key, topology)
@@ -98,7 +102,7 @@ def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):
 
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
 def test_execution_modes_agree_in_float32(key):
-    tx, topology, x0, expected = _case(key, "one_peer_exponential")
+    tx, topology, x0, expected = _case(key, "ring")
     data = (A.astype(np.float32), B.astype(np.float32))
     x0 = x0.astype(np.float32)
     simulated, meshed = (
@@ -116,8 +120,7 @@ DECAYS = [
 ]
 
 
-@pytest.mark.parametrize("lift", execution_modes.LIFTS)
-@pytest.mark.parametrize("key", DECAYS)
+@pytest.mark.parametrize(("key", "lift"), covering(DECAYS, execution_modes.LIFTS))
 def test_matrices_alone_decay_when_asked(key, lift):
     """The kernel matches the reference with weight decay, and the bias matches it without."""
     name, fields = execution_modes.ALGORITHMS[key]

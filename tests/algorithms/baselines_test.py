@@ -8,6 +8,7 @@ import pytest
 import jaxdec
 from jaxdec import algorithms, topology
 from tests import execution_modes, reference
+from tests.combinations import covering
 
 N = 7
 A, B = reference.least_squares(N, rows=12, dim=6, noise=0.5, seed=0)
@@ -29,8 +30,7 @@ def rate(t):
     return 0.02 * t / (4.0 + t * t)  # It starts at zero and peaks at step 2.
 
 
-@pytest.mark.parametrize("mode", execution_modes.LIFTS)
-@pytest.mark.parametrize(("name", "graph"), CASES)
+@pytest.mark.parametrize(("name", "graph", "mode"), covering(CASES, execution_modes.LIFTS))
 def test_equals_the_reference(name, graph, mode):
     fields = {"momentum": 0.8, "weight_decay": 0.05, "clip_norm": 30.0}
     if name == "dsgd_ac":

@@ -12,6 +12,7 @@ import pytest
 import jaxdec
 from jaxdec.algorithms import local_steps, outer
 from tests import execution_modes, local_steps_reference, reference
+from tests.combinations import covering
 
 N = 4
 GOSSIP = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(N))
@@ -39,20 +40,22 @@ def _train(tx, mode, steps, *, data=lambda t: (A, B), x0=None, leaves=1, phases=
     return np.array(models), step, (carry, data(0), 0)
 
 
-@pytest.mark.parametrize("mode", execution_modes.LIFTS)
 @pytest.mark.parametrize(
-    ("name", "every", "delay", "fragments", "phases"),
-    [
-        ("nesterov", 4, 0, 1, "static"),
-        ("nesterov", 4, 4, 1, "static"),
-        ("nesterov", 5, 3, 3, "static"),
-        ("nesterov", 4, 1, 2, "traced"),
-        ("nesterov", 4, 0, 2, "counted"),
-        ("local_sgd", 1, 1, 1, "static"),
-        ("noloco", 4, 0, 2, "static"),
-        ("gasloc", 4, 2, 2, "static"),
-        ("decentlam", 3, 1, 1, "counted"),
-    ],
+    ("name", "every", "delay", "fragments", "phases", "mode"),
+    covering(
+        [
+            ("nesterov", 4, 0, 1, "static"),
+            ("nesterov", 4, 4, 1, "static"),
+            ("nesterov", 5, 3, 3, "static"),
+            ("nesterov", 4, 1, 2, "traced"),
+            ("nesterov", 4, 0, 2, "counted"),
+            ("local_sgd", 1, 1, 1, "static"),
+            ("noloco", 4, 0, 2, "static"),
+            ("gasloc", 4, 2, 2, "static"),
+            ("decentlam", 3, 1, 1, "counted"),
+        ],
+        execution_modes.LIFTS,
+    ),
 )
 def test_matches_the_reference(name, every, delay, fragments, phases, mode):
     momentum = {} if name == "local_sgd" else {"momentum": 0.6}

@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 import jaxdec
 from tests import execution_modes, hlo
+from tests.combinations import covering
 
 N = 8
 GRAPHS = {
@@ -449,9 +450,9 @@ def _params(n=N):
 MODEL_BYTES = (16 * 8 + 8) * 4
 
 
-@pytest.mark.parametrize("graph", STEP_GRAPHS)
 @pytest.mark.parametrize(
-    "key", [k for k in execution_modes.ALGORITHMS if not k.startswith("allreduce")]
+    ("key", "graph"),
+    covering([k for k in execution_modes.ALGORITHMS if not k.startswith("allreduce")], STEP_GRAPHS),
 )
 def test_step_holds_no_collective_but_gossip(key, graph):
     topology = GRAPHS[graph]

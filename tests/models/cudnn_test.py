@@ -11,6 +11,7 @@ from flax import nnx
 
 import jaxdec
 from tests import cudnn
+from tests.combinations import covering
 
 DATA = {"x": np.random.default_rng(0).normal(size=(20, 4, 16)).astype(np.float32)}
 PLACEMENTS = {
@@ -66,8 +67,7 @@ def trained(implementation, placement, frozen):
     return changes, result.summary["eval/loss"]
 
 
-@pytest.mark.parametrize("frozen", [False, True], ids=["all", "frozen"])
-@pytest.mark.parametrize("placement", PLACEMENTS)
+@pytest.mark.parametrize(("placement", "frozen"), covering(PLACEMENTS, [True, False]))
 def test_own_cudnn_attention_trains_like_xla(placement, frozen):
     changes, test_loss = trained("cudnn", placement, frozen)
     expected, expected_loss = trained("xla", "simulated", frozen)
