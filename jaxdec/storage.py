@@ -1,6 +1,7 @@
 """Paths and writes for folders that are either local or in a Google Cloud Storage bucket."""
 
 import contextlib
+import hashlib
 import importlib.metadata
 import os
 import pathlib
@@ -20,6 +21,8 @@ PathLike: TypeAlias = str | os.PathLike[str]
 UPLOAD_SECONDS = 30.0
 # One slash is enough, because pathlib turns "gs://bucket" into "gs:/bucket".
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(.*)", re.DOTALL)
+_WHOLE = 2**26  # Files up to this many bytes are hashed completely.
+_PARTS, _PART = 64, 2**20  # The number and size of the chunks sampled from larger files.
 _CLIENT_MODULES = ("aiohttp", "gcsfs", "google", "tensorflow")
 
 
@@ -107,6 +110,26 @@ def write_atomically(target: Path, content: bytes) -> None:
             partial.unlink()
         raise
     os.replace(partial, target)
+
+
+def digest(path: PathLike) -> str:
+    """Returns the hexadecimal SHA-256 of a file's size and content.
+
+    For a file above 64 MiB, only 64 evenly spaced chunks of 1 MiB are read. This is fast, but may
+    miss a change to a single byte. It does detect a token file that was rebuilt from another text,
+    with another tokenizer or in another order.
+
+    Raises:
+      OSError: The file cannot be read.
+    """
+    with open(pathlib.Path(path).expanduser(), "rb") as file:
+        size = file.seek(0, os.SEEK_END)
+        found = hashlib.sha256(f"{size}:".encode())
+        parts, length = (1, size) if size <= _WHOLE else (_PARTS, _PART)
+        for part in range(parts):
+            file.seek((size - length) * part // max(parts - 1, 1))
+            found.update(file.read(length))
+    return found.hexdigest()
 
 
 class Mirror:

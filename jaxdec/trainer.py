@@ -188,7 +188,8 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
       CheckpointError: The checkpoint cannot be read.
     """
     folder = storage.path(folder)
-    run = frozen.restored(consistency.build_alike(config), folder)
+    run = frozen.restored(consistency.build_alike(config, folder=folder), folder)
+    config = run.config if run.origin else config  # It has the model's revision.
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
     if theirs != config.nodes and not config.elastic:
         raise ConfigError(
@@ -237,6 +238,6 @@ def train_and_evaluate(
             stack.enter_context(world.watching(config.watchdog_seconds))
         elif engine_table.row(config.engine).uses_hub:
             processes = stack.enter_context(engines.connected(config, folder))
-        summary = engines.train(consistency.build_alike(config, processes), folder).summary
+        summary = engines.train(consistency.build_alike(config, processes, folder), folder).summary
     console_for(processes).print(summary_table(summary))
     return summary

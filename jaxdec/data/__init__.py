@@ -10,6 +10,7 @@ from typing import Any
 from jaxdec import errors
 from jaxdec.data import (
     cifar10,
+    conversations,
     digits,
     fashion_mnist,
     imagenet,
@@ -36,6 +37,7 @@ from jaxdec.errors import DataError
 
 NAMES: dict[str, Callable[..., Any]] = {
     "cifar10": cifar10.load,
+    "conversations": conversations.load,
     "digits": digits.load,
     "fashion_mnist": fashion_mnist.load,
     "imagenet2012": imagenet.load,
@@ -47,14 +49,15 @@ NAMES: dict[str, Callable[..., Any]] = {
 
 
 def load(name: str, data_dir: str | os.PathLike[str] | None = None, **fields: Any) -> Dataset:
-    """Loads a built-in dataset by name. Nothing is downloaded.
+    """Loads a dataset by name. Nothing is downloaded, except the tokenizer for "conversations".
 
     Args:
       name: a key of `NAMES`.
       data_dir: the folder of prepared datasets; defaults to $TFDS_DATA_DIR or
         ~/tensorflow_datasets.
       **fields: dataset options: `context` for text, `augment` for images, `crop` for imagenet2012,
-        and `folder` and `vocabulary` for tokens.
+        `folder` and `vocabulary` for tokens, and `files`, `test_files`, `pretrained` and `revision`
+        for conversations.
 
     Returns:
       The training and test splits.

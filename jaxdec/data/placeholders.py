@@ -4,7 +4,10 @@ import dataclasses
 
 import numpy as np
 
+from jaxdec.data.chat_tokenizer import Tokens
+from jaxdec.data.conversations import MAX_DEFAULT_CONTEXT
 from jaxdec.data.dataset import Batch, Dataset
+from jaxdec.data.packing import pack
 from jaxdec.data.sentence_pairs import SentencePairs, Texts
 from jaxdec.data.translation import LONGEST, PairsDataset
 
@@ -65,8 +68,23 @@ class PairsOutline:
         return SentencePairs(zeros[0], zeros[1], (int(sides[0].max()), int(sides[1].max())))
 
 
-OUTLINES: dict[str, Outline | PairsOutline] = {
+@dataclasses.dataclass(frozen=True)
+class PackedOutline:
+    """The numbers of rows in a dataset of packed examples."""
+
+    train: int
+    test: int
+
+    def dataset(self, context: int = MAX_DEFAULT_CONTEXT) -> Dataset:
+        """Returns a placeholder whose rows each hold one example, with a label at every token."""
+        example = Tokens(np.zeros(context + 1, np.int32), np.ones(context + 1, bool))
+        train, test = (pack([[example] * rows], context) for rows in (self.train, self.test))
+        return Dataset(train, test, input_shape=(context,), classes=1)
+
+
+OUTLINES: dict[str, Outline | PairsOutline | PackedOutline] = {
     "cifar10": Outline(50_000, 10_000, 10, (32, 32, 3)),
+    "conversations": PackedOutline(1_000, 50),
     "digits": Outline(1_437, 360, 10, (8, 8)),
     "fashion_mnist": Outline(60_000, 10_000, 10, (28, 28, 1)),
     "imagenet2012": Outline(1_281_167, 50_000, 1000, (224, 224, 3)),

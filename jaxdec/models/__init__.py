@@ -14,6 +14,7 @@ from jaxdec.models.efficientnet import EfficientNetB0
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.mlp import Mlp
 from jaxdec.models.mobilenet import MobileNetV2
+from jaxdec.models.pretrained import from_pretrained
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.models.resnet import ResNet, ResNet20
 from jaxdec.models.transformer import Transformer
@@ -99,6 +100,7 @@ __all__ = [
     "Transformer",
     "Vgg16",
     "by_name",
+    "from_pretrained",
     "functional",
     "sharding",
     "take_apart",

@@ -57,28 +57,43 @@ class CausalAttention(nnx.Module):
         self.flash = flash
 
     def __call__(
-        self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None = None
+        self,
+        q: jax.Array,
+        k: jax.Array,
+        v: jax.Array,
+        key: jax.Array | None = None,
+        positions: jax.Array | None = None,
     ) -> jax.Array:
         """Returns causal attention for queries `q`, keys `k` and values `v`.
 
         `q` has shape [batch, length, heads, head size]. `k` and `v` may have fewer heads. `key` is
-        the PRNG key for dropout.
+        the PRNG key for dropout. For packed sequences, `positions` [batch, length] has each token's
+        position in its own example, beyond which it does not attend. They do not use cuDNN.
         """
         batch, length, heads, head_size = q.shape
-        if self.flash and cudnn_obstacle(q.dtype, head_size, self.drop.rate) is None:
+        may_flash = self.flash and positions is None
+        if may_flash and cudnn_obstacle(q.dtype, head_size, self.drop.rate) is None:
             return attend_per_device(_with_cudnn, q, k, v)
         if batch * heads * length**2 > MAX_STORED_SCORES:
-            return remat(CausalAttention._with_xla)(self, q, k, v, key)
-        return self._with_xla(q, k, v, key)
+            return remat(CausalAttention._with_xla)(self, q, k, v, key, positions)
+        return self._with_xla(q, k, v, key, positions)
 
     def _with_xla(
-        self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None
+        self,
+        q: jax.Array,
+        k: jax.Array,
+        v: jax.Array,
+        key: jax.Array | None,
+        positions: jax.Array | None = None,
     ) -> jax.Array:
         # The "xla" implementation of jax.nn.dot_product_attention gives the same result, but has
         # no dropout, computes all masked scores, and is slower on CPU.
         batch, length, heads, _ = q.shape
         k, v = (jnp.repeat(x, heads // x.shape[2], axis=2) for x in (k, v))
         causal = jnp.broadcast_to(jnp.tri(length, dtype=bool), (batch, length, length))
+        if positions is not None:
+            query, seen = (jax.lax.broadcasted_iota(jnp.int32, causal.shape, i) for i in (1, 2))
+            causal &= query - seen <= positions[..., jnp.newaxis]
         if length < MIN_SPLIT_LENGTH or self.drop.rate:  # Dropout draws one mask for all scores.
             return attend(q, k, v, causal, lambda weights: self.drop(weights, rngs=key))
         half = length // 2

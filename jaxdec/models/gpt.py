@@ -1,11 +1,14 @@
 """A decoder-only transformer with the architecture of GPT-2 or Llama."""
 
+import dataclasses
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import nnx
 from jax.typing import DTypeLike
 
@@ -15,6 +18,31 @@ from jaxdec.models.scan import LayerStack
 from jaxdec.models.tied import tied_logits
 
 STYLES = ("gpt2", "llama")
+
+
+class RopeScaling(NamedTuple):
+    """Llama 3's extension of rotary embeddings to long contexts, with transformers' names.
+
+    A frequency is divided by `factor` if it completes fewer than `low_freq_factor` turns within the
+    original context. It is kept if it completes more than `high_freq_factor`, and interpolated in
+    between.
+    """
+
+    factor: float
+    low_freq_factor: float
+    high_freq_factor: float
+    original_max_position_embeddings: int
+
+
+@dataclasses.dataclass(frozen=True)
+class Origin:
+    """The arguments with which `from_pretrained` loads a model's initial parameters again."""
+
+    name: str
+    revision: str
+    lora_rank: int
+    dtype: str
+    scan_layers: bool
 
 
 class Gpt(nnx.Module):
@@ -50,7 +78,16 @@ class Gpt(nnx.Module):
       scan_layers: whether to stack the blocks' parameters and run the blocks in a `lax.scan`.
         This changes the parameter tree and the initial values.
       flash_attention: whether to use cuDNN's flash attention where it is supported.
+      head_size: the size of an attention head. Defaults to width / heads.
+      biases: the linear layers that have a bias, out of "qkv", "attention_out", "gate", "up" and
+        "down". Defaults to all of them for "gpt2", and none for "llama".
+      qk_norm: whether to normalize the queries and keys of each head, as Qwen3 does.
+      norm_epsilon: the constant ε of the norms.
+      rope_scaling: the scaling of the rotary embeddings' frequencies, for "llama".
       rngs: the random streams for initialization.
+
+    Attributes:
+      origin: the published model that `from_pretrained` loaded, or None.
 
     Raises:
       ValueError: the style is unknown, `width`, `heads` and `kv_heads` are incompatible, or the
@@ -60,6 +97,8 @@ class Gpt(nnx.Module):
     >>> model(jnp.zeros((2, 8), jnp.int32)).shape
     (2, 8, 100)
     """
+
+    origin: Origin | None = None
 
     def __init__(
         self,
@@ -80,19 +119,26 @@ class Gpt(nnx.Module):
         tie_embeddings: bool = True,
         scan_layers: bool = False,
         flash_attention: bool = True,
+        head_size: int | None = None,
+        biases: Collection[str] | None = None,
+        qk_norm: bool = False,
+        norm_epsilon: float = 1e-5,
+        rope_scaling: RopeScaling | None = None,
         rngs: nnx.Rngs,
     ):
         if style not in STYLES:
             raise ValueError(f"{style=} is unknown; choices: {', '.join(STYLES)}")
         kv_heads = heads if kv_heads is None else kv_heads
         for name, value in dict(
-            heads=heads, kv_heads=kv_heads, mlp=mlp, rope_base=rope_base
+            heads=heads, kv_heads=kv_heads, mlp=mlp, rope_base=rope_base, head_size=head_size
         ).items():
             if value is not None and not value > 0:
                 raise ValueError(f"{name}={value} must be positive")
         if heads % kv_heads:
             raise ValueError(f"{kv_heads=} must divide {heads=}")
-        if width % heads or (style == "llama" and width // heads % 2):
+        if head_size is not None and style == "llama" and head_size % 2:
+            raise ValueError(f"{head_size=} must be even for style {style!r}")
+        if head_size is None and (width % heads or (style == "llama" and width // heads % 2)):
             even = "an even multiple" if style == "llama" else "a multiple"
             raise ValueError(f"{width=} must be {even} of {heads=} for style {style!r}")
         if len(input_shape) != 1:
@@ -103,7 +149,7 @@ class Gpt(nnx.Module):
             raise ValueError(f"{vocabulary_multiple=} must be at least 1")
         (self.context,) = input_shape
         self.layers, self.heads, self.kv_heads = layers, heads, kv_heads
-        self.flash_attention = flash_attention
+        self.head_size, self.flash_attention = head_size or width // heads, flash_attention
         self.dtype = blocks.compute_dtype(dtype)
         self.remat = remat
         init = nnx.initializers.normal(0.02)
@@ -126,6 +172,11 @@ class Gpt(nnx.Module):
             mlp=mlp,
             rope_base=rope_base,
             flash_attention=flash_attention,
+            head_size=head_size,
+            biases=biases,
+            qk_norm=qk_norm,
+            norm_epsilon=norm_epsilon,
+            rope_scaling=rope_scaling,
             dtype=self.dtype,
         )
         self.blocks = (
@@ -133,19 +184,31 @@ class Gpt(nnx.Module):
             if scan_layers
             else nnx.List([make_block(rngs=rngs) for _ in range(layers)])
         )
-        self.norm = _norm(style, width, rngs)
+        self.norm = _norm(style, width, norm_epsilon, rngs)
         self.head = (
             None if tie_embeddings else nnx.Embed(rows, width, embedding_init=init, rngs=rngs)
         )
 
     def __call__(
-        self, tokens_BxT: jax.Array, rngs: nnx.Rngs | jax.Array | None = None
+        self,
+        tokens_BxT: jax.Array,
+        rngs: nnx.Rngs | jax.Array | None = None,
+        *,
+        segments: jax.Array | None = None,
     ) -> jax.Array:
-        """Returns the next-token logits, float32 [B, T, vocabulary]."""
-        return self.logits(self.features(tokens_BxT, rngs))
+        """Returns the next-token logits, float32 [B, T, vocabulary].
+
+        For packed sequences, `segments` [B, T] has the number of each token's example. Tokens
+        attend only within their example, whose positions start at 0.
+        """
+        return self.logits(self.features(tokens_BxT, rngs, segments=segments))
 
     def features(
-        self, tokens_BxT: jax.Array, rngs: nnx.Rngs | jax.Array | None = None
+        self,
+        tokens_BxT: jax.Array,
+        rngs: nnx.Rngs | jax.Array | None = None,
+        *,
+        segments: jax.Array | None = None,
     ) -> jax.Array:
         """Returns the input of the output layer, [B, T, width]."""
         length = tokens_BxT.shape[1]
@@ -158,15 +221,17 @@ class Gpt(nnx.Module):
         keys = attention.split_key(key, self.layers + 1)
         # The lookup is in float32 so that the gradients of repeated tokens accumulate in float32.
         x = self.embed(tokens_BxT)
+        positions = None if segments is None else _positions(segments)
         if self.positions is not None:
-            x += jnp.broadcast_to(self.positions(jnp.arange(length)), x.shape)
+            at = jnp.arange(length) if positions is None else positions
+            x += jnp.broadcast_to(self.positions(at), x.shape)
         x = self.drop(x, rngs=keys[0]).astype(self.dtype)
         if isinstance(self.blocks, LayerStack):
-            x = self.blocks(x, None if key is None else jnp.array(keys[1:]))
+            x = self.blocks(x, None if key is None else jnp.array(keys[1:]), positions)
         else:
             apply_block = remat(Block.__call__) if self.remat else Block.__call__
             for block, key in zip(self.blocks, keys[1:], strict=True):
-                x = apply_block(block, x, key)
+                x = apply_block(block, x, key, positions)
         return self.norm(x).astype(self.dtype)
 
     def logits(self, features_BxTxD: jax.Array) -> jax.Array:
@@ -174,12 +239,15 @@ class Gpt(nnx.Module):
         head = self.embed if self.head is None else self.head
         return tied_logits(features_BxTxD, head.embedding.astype(self.dtype)).astype(jnp.float32)
 
+    def block_at(self, path: Sequence[Any]) -> nnx.Module:
+        """Returns the block that holds the parameter at `path`, or the stack of all blocks."""
+        return self.blocks.layers if isinstance(self.blocks, LayerStack) else self.blocks[path[1]]
+
     def describe_attention(self) -> str:
         """Returns a log line that names the attention implementation, and why it was chosen."""
         if not self.flash_attention:
             return "attention: XLA (flash_attention=False)"
-        head_size = self.embed.features // self.heads
-        obstacle = attention.cudnn_obstacle(self.dtype, head_size, self.drop.rate)
+        obstacle = attention.cudnn_obstacle(self.dtype, self.head_size, self.drop.rate)
         return f"attention: XLA ({obstacle})" if obstacle else "attention: cuDNN flash attention"
 
     def split_axes(self, devices: int) -> dict[str, int]:
@@ -230,55 +298,72 @@ class Block(nnx.Module):
         mlp: int | None = None,
         rope_base: float = 10_000.0,
         flash_attention: bool = True,
+        head_size: int | None = None,
+        biases: Collection[str] | None = None,
+        qk_norm: bool = False,
+        norm_epsilon: float = 1e-5,
+        rope_scaling: RopeScaling | None = None,
         dtype: DTypeLike,
         rngs: nnx.Rngs,
     ):
-        def linear(inputs: int, outputs: int, std: float = 0.02) -> nnx.Linear:
+        def linear(name: str, inputs: int, outputs: int, std: float = 0.02) -> nnx.Linear:
             return nnx.Linear(
                 inputs,
                 outputs,
-                use_bias=style == "gpt2",
+                use_bias=style == "gpt2" if biases is None else name in biases,
                 kernel_init=nnx.initializers.normal(std),
                 dtype=dtype,
                 rngs=rngs,
             )
 
-        residual_std = 0.02 / math.sqrt(2 * layers)
+        def norm(size: int) -> nnx.LayerNorm | nnx.RMSNorm:
+            return _norm(style, size, norm_epsilon, rngs)
+
+        residual_std, head_size = 0.02 / math.sqrt(2 * layers), head_size or width // heads
         self.heads, self.kv_heads = heads, kv_heads or heads
         self.rope_base = rope_base if style == "llama" else None
-        self.dtype = dtype
-        self.attention_norm = _norm(style, width, rngs)
-        self.qkv = linear(width, (heads + 2 * self.kv_heads) * (width // heads))
+        self.rope_scaling, self.dtype = rope_scaling, dtype
+        self.attention_norm = norm(width)
+        self.qkv = linear("qkv", width, (heads + 2 * self.kv_heads) * head_size)
+        self.query_norm = norm(head_size) if qk_norm else None
+        self.key_norm = norm(head_size) if qk_norm else None
         self.attend = attention.CausalAttention(dropout, flash_attention)
-        self.attention_out = linear(width, width, residual_std)
-        self.mlp_norm = _norm(style, width, rngs)
+        self.attention_out = linear("attention_out", heads * head_size, width, residual_std)
+        self.mlp_norm = norm(width)
         hidden = mlp or (4 * width if style == "gpt2" else -(-8 * width // 3 // 64) * 64)
-        self.gate = linear(width, hidden) if style == "llama" else None
-        self.up = linear(width, hidden)
-        self.down = linear(hidden, width, residual_std)
+        self.gate = linear("gate", width, hidden) if style == "llama" else None
+        self.up = linear("up", width, hidden)
+        self.down = linear("down", hidden, width, residual_std)
         self.drop = nnx.Dropout(dropout)
 
-    def __call__(self, x_BxTxD: jax.Array, key: jax.Array | None = None) -> jax.Array:
+    def __call__(
+        self, x_BxTxD: jax.Array, key: jax.Array | None = None, positions: jax.Array | None = None
+    ) -> jax.Array:
+        """Applies the block. For packed sequences, `positions` [B, T] restart in each example."""
         keys = attention.split_key(key, 3)
         x = x_BxTxD
-        attended = self._attention(self.attention_norm(x).astype(self.dtype), keys[0])
+        attended = self._attention(self.attention_norm(x).astype(self.dtype), keys[0], positions)
         x += self.drop(attended, rngs=keys[1])
         return x + self.drop(self._mlp(self.mlp_norm(x).astype(self.dtype)), rngs=keys[2])
 
-    def _attention(self, x_BxTxD: jax.Array, key: jax.Array | None) -> jax.Array:
-        batch, length, width = x_BxTxD.shape
+    def _attention(
+        self, x_BxTxD: jax.Array, key: jax.Array | None, positions: jax.Array | None
+    ) -> jax.Array:
+        batch, length, _ = x_BxTxD.shape
         # Columns are grouped by key-value head, as (queries..., key, value), so that tensor
         # parallelism can shard them.
         qkv = self.qkv(x_BxTxD).astype(self.dtype)  # A LoRA adapter may return float32.
-        qkv = qkv.reshape(batch, length, self.kv_heads, -1, width // self.heads)
         group = self.heads // self.kv_heads
+        qkv = qkv.reshape(batch, length, self.kv_heads, group + 2, -1)
         q, k, v = (
-            x.reshape(batch, length, -1, width // self.heads)
+            x.reshape(batch, length, -1, qkv.shape[-1])
             for x in jnp.split(qkv, [group, group + 1], axis=3)
         )
+        if self.query_norm is not None and self.key_norm is not None:
+            q, k = self.query_norm(q).astype(self.dtype), self.key_norm(k).astype(self.dtype)
         if self.rope_base is not None:
-            q, k = rotate(q, self.rope_base), rotate(k, self.rope_base)
-        return self.attention_out(self.attend(q, k, v, key).reshape(batch, length, width))
+            q, k = (rotate(x, self.rope_base, positions, self.rope_scaling) for x in (q, k))
+        return self.attention_out(self.attend(q, k, v, key, positions).reshape(batch, length, -1))
 
     def _mlp(self, x_BxTxD: jax.Array) -> jax.Array:
         if self.gate is None:
@@ -286,12 +371,39 @@ class Block(nnx.Module):
         return self.down(nnx.silu(self.gate(x_BxTxD)) * self.up(x_BxTxD))
 
 
-def rotate(x_BxTxHxD: jax.Array, base: float = 10_000.0) -> jax.Array:
+def qkv_order(heads: int, kv_heads: int, columns: int) -> np.ndarray:
+    """Returns the indices that sort columns [queries, keys, values] into the order of `Block.qkv`.
+
+    >>> qkv_order(heads=4, kv_heads=2, columns=8).tolist()
+    [0, 1, 4, 6, 2, 3, 5, 7]
+    """
+    size = columns // (heads + 2 * kv_heads)
+    parts = np.split(np.arange(columns), [heads * size, (heads + kv_heads) * size])
+    return np.hstack([part.reshape(kv_heads, -1) for part in parts]).ravel()
+
+
+def _positions(segments_BxT: jax.Array) -> jax.Array:
+    """Returns each token's position within its run of equal segment numbers.
+
+    >>> _positions(jnp.array([[1, 1, 2, 2, 2, 0]])).tolist()
+    [[0, 1, 0, 1, 2, 0]]
+    """
+    index = jax.lax.broadcasted_iota(jnp.int32, segments_BxT.shape, 1)
+    is_first = segments_BxT != jnp.roll(segments_BxT, 1, axis=1)
+    return index - jax.lax.cummax(jnp.where(is_first, index, 0), axis=1)
+
+
+def rotate(
+    x_BxTxHxD: jax.Array,
+    base: float = 10_000.0,
+    positions: jax.Array | None = None,
+    scaling: RopeScaling | None = None,
+) -> jax.Array:
     """Applies rotary position embeddings (RoPE, arXiv 2104.09864).
 
     The pair (x_i, x_{i+D/2}) at position t is rotated by the angle t · base^(−2i/D). The example
     shows that the dot product of two rotated vectors depends on their relative position, not their
-    absolute positions.
+    absolute positions. `positions` [B, T] replaces t = 0, 1, …, and `scaling` changes the angles.
 
     >>> q = rotate(jnp.ones((1, 4, 1, 2)))
     >>> [f"{jnp.vdot(q[0, t + 1], q[0, t]):.4f}" for t in range(3)]
@@ -299,7 +411,12 @@ def rotate(x_BxTxHxD: jax.Array, base: float = 10_000.0) -> jax.Array:
     """
     length, half = x_BxTxHxD.shape[1], x_BxTxHxD.shape[-1] // 2
     frequencies = base ** (-jnp.arange(half) / half)
-    angles = jnp.outer(jnp.arange(length), frequencies).reshape(1, length, 1, half)
+    if scaling is not None:
+        factor, low, high, context = scaling
+        kept = jnp.clip((frequencies * context / (2 * math.pi) - low) / (high - low), 0, 1)
+        frequencies *= kept + (1 - kept) / factor
+    positions = jnp.arange(length) if positions is None else positions
+    angles = jnp.outer(positions, frequencies).reshape(-1, length, 1, half)
     shape = (*x_BxTxHxD.shape[:-1], half)
     cos, sin = (jnp.broadcast_to(f(angles), shape) for f in (jnp.cos, jnp.sin))
     first, second = x_BxTxHxD[..., :half], x_BxTxHxD[..., half:]
@@ -307,6 +424,6 @@ def rotate(x_BxTxHxD: jax.Array, base: float = 10_000.0) -> jax.Array:
     return jnp.concatenate(turned, axis=-1).astype(x_BxTxHxD.dtype)
 
 
-def _norm(style: str, width: int, rngs: nnx.Rngs) -> nnx.LayerNorm | nnx.RMSNorm:
+def _norm(style: str, width: int, epsilon: float, rngs: nnx.Rngs) -> nnx.LayerNorm | nnx.RMSNorm:
     norm = nnx.LayerNorm if style == "gpt2" else nnx.RMSNorm
-    return norm(width, epsilon=1e-5, dtype=jnp.float32, rngs=rngs)
+    return norm(width, epsilon=epsilon, dtype=jnp.float32, rngs=rngs)

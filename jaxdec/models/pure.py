@@ -67,10 +67,10 @@ class Pure(NamedTuple):
         )
 
 
-def outputs(module: Any, inputs: Any, key: jax.Array | None) -> Any:
+def outputs(module: Any, inputs: Any, key: jax.Array | None, **keywords: Any) -> Any:
     """Calls a module, passing `key` as `rngs` if there is a key and the module accepts one."""
     needs_key = key is not None and "rngs" in inspect.signature(type(module).__call__).parameters
-    return module(inputs, rngs=key) if needs_key else module(inputs)
+    return module(inputs, rngs=key, **keywords) if needs_key else module(inputs, **keywords)
 
 
 def take_apart(

@@ -14,6 +14,7 @@ from rich.table import Table
 from jaxdec import errors, storage
 from jaxdec.data import (
     cifar10,
+    conversations,
     fashion_mnist,
     imagenet,
     prepared,
@@ -43,15 +44,16 @@ PREPARABLE: dict[str, Preparable] = {
     "trans_de_en": trans_de_en,
     "wmt14_en_de": wmt14,
 }
+_READ_IN_PLACE = {each.NAME: each.NEEDS for each in (conversations, token_files)}
 
 
 def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> Table:
     """Prepares a dataset if necessary, and returns a table of its splits."""
     if name == "digits":
         raise DataError("the dataset digits comes with jaxdec; there is nothing to prepare")
-    if name == token_files.NAME:
+    if name in _READ_IN_PLACE:
         raise DataError(
-            f"there is nothing to prepare; the dataset 'tokens' needs {token_files.NEEDS}"
+            f"there is nothing to prepare; the dataset {name!r} needs {_READ_IN_PLACE[name]}"
         )
     if name not in PREPARABLE:
         raise DataError(f"{name!r} is unknown; {errors.suggestion(name, PREPARABLE)}")
@@ -80,7 +82,8 @@ def listed(data_dir: pathlib.Path) -> Table:
         except DataError:
             size = "damaged"
         table.add_row(name, size, module.NEEDS)
-    table.add_row(token_files.NAME, "–", token_files.NEEDS)
+    for name, needs in _READ_IN_PLACE.items():
+        table.add_row(name, "–", needs)
     return table
 
 

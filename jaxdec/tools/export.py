@@ -1,4 +1,4 @@
-"""Write a run's mean model to Orbax or safetensors: jaxdec export WORKDIR OUT.
+"""Write a run's mean model to Orbax, safetensors, transformers or PEFT: jaxdec export WORKDIR OUT.
 
 A config file can define its own model in a function task(config). For such a run, exporting
 executes that file's Python source, which is stored in the workdir's config.json. Export only
@@ -15,7 +15,8 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training.checkpointing import fingerprint, stored
+from jaxdec.models import publish
+from jaxdec.training.checkpointing import base_model, fingerprint, stored
 from jaxdec.training.checkpointing.workdir import read_config, read_if_exists
 from jaxdec.training.results import model_files
 from jaxdec.training.results.arrays import RunArrays, load_arrays
@@ -23,19 +24,26 @@ from jaxdec.training.results.loading import load
 from jaxdec.training.tasks.task import OBJECTS
 
 
-def export(workdir: storage.PathLike, out: storage.PathLike) -> int:
+def export(workdir: storage.PathLike, out: storage.PathLike, format: str | None = None) -> int:
     """Writes the mean model of a run's newest checkpoint, and returns the checkpoint's step.
+
+    `format` is as in `Result.export`.
 
     Raises:
       ConfigError: `workdir` holds no run, the run has no checkpoint, or `out` exists.
       CheckpointError: the checkpoint cannot be read.
     """
     folder, out = storage.path(workdir, "workdir"), storage.path(out, "OUT")
-    model_files.check_destination(out)
+    model_files.check_destination(out, format)
     config = read_config(folder, f"workdir={folder}")
-    if config["task"]["file"] != OBJECTS:
+    if format is not None and base_model.read(folder) is None:
+        raise ConfigError(
+            f"--format={format} needs a run that fine-tunes a published model, which "
+            f"workdir={folder} does not; leave out --format"
+        )
+    if format is not None or config["task"]["file"] != OBJECTS:
         result = load(folder)
-        result.export(out)
+        result.export(out, format)
         return int(result.summary["steps"])
     run = load_arrays(folder)
     if run.statistics and config["recalibrate_batches"]:
@@ -77,10 +85,16 @@ def main(argv: list[str] | None = None) -> int:
     """Runs the command. On failure, prints one line to stderr and returns 2."""
     parser = argparse.ArgumentParser(prog="jaxdec export", description=__doc__)
     parser.add_argument("workdir", help="folder or gs:// URL of a run")
-    parser.add_argument("out", help="Orbax folder or *.safetensors file to write, local or gs://")
+    parser.add_argument("out", help="folder or *.safetensors file to write, local or gs://")
+    parser.add_argument(
+        "--format",
+        choices=publish.FORMATS,
+        help="for a pretrained model: a folder that transformers loads, or a PEFT adapter; by "
+        "default, a folder is an Orbax checkpoint",
+    )
     arguments = parser.parse_args(argv)
     try:
-        step = export(arguments.workdir, arguments.out)
+        step = export(arguments.workdir, arguments.out, arguments.format)
     except (ConfigError, CheckpointError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2

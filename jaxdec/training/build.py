@@ -18,6 +18,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models import builders, sharding
 from jaxdec.models.annotations import Annotation
+from jaxdec.models.gpt import Gpt, Origin
 from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
@@ -93,6 +94,11 @@ class Run:
     def model_name(self) -> str:
         """The name of a built-in model, or the class name of a custom one."""
         return _name(self.config, self.task)
+
+    @property
+    def origin(self) -> Origin | None:
+        """The published model that the run fine-tunes, if `from_pretrained` loaded its model."""
+        return self.task.model.origin if type(self.task.model) is Gpt else None
 
     @functools.cached_property
     def tx(self) -> optax.GradientTransformationExtraArgs:

@@ -23,6 +23,7 @@ from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run, build
 from jaxdec.training.checkpointing import probes, stored
+from jaxdec.training.checkpointing.base_model import pinned
 from jaxdec.training.configuration import elastic, file_digests, serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.processes import JAX_PROCESSES, Processes
@@ -34,7 +35,7 @@ SETTINGS = ("jax_enable_x64", "jax_default_prng_impl", "jax_threefry_partitionab
 OWN = ("watchdog_seconds", "profile_steps", "wandb")
 FILES = (
     *("restore", "task.file", "task.source", "data.data_dir", "data.folder"),
-    *("topology.matrices", "clock.measured"),
+    *("topology.matrices", "clock.measured", "data.files", "data.test_files", "model.pretrained"),
 )
 READ = 2**26  # At most this many bytes of a dataset split are compared.
 SHOWN = 4  # An error lists at most this many differences.
@@ -124,17 +125,19 @@ def _unlike(everyone: Sequence[dict[str, Any]]) -> list[str]:
     return found
 
 
-def build_alike(config: ConfigDict, processes: Processes = JAX_PROCESSES) -> Run:
+def build_alike(
+    config: ConfigDict, processes: Processes = JAX_PROCESSES, folder: storage.Path | None = None
+) -> Run:
     """Builds the run of a config, and checks that all processes have built the same run.
 
     If `config.elastic` is true, `config.nodes` is first set to fit the available processes or
-    devices.
+    devices. A pretrained model keeps the revision that it has in the workdir `folder`.
 
     Raises:
       ConfigError: The config is invalid on some process, or differs between processes.
     """
     config = elastic.fit_to_job(config, processes)
-    return built(config, lambda: build(config, processes=processes), processes)
+    return built(config, lambda: build(pinned(config, folder), processes=processes), processes)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:
@@ -186,6 +189,7 @@ def _describe_run(run: Run) -> dict[str, Any]:
     return {
         "config": digests
         | {"task": task.label(config.task.to_dict()), "restore": _describe_source(config.restore)},
+        "revision of the pretrained model": run.origin and run.origin.revision,
         "parameters": _shapes((model.params, model.statistics, model.frozen)),
         "batch": _shapes(run.abstract_batch()),
         "data": {"train": _describe_split(run.dataset.train), "test": "none"}

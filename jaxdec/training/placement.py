@@ -149,8 +149,12 @@ class Placement:
 
     def spread(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
         """Copies one node's arrays to the devices of all nodes, which adds a leading node axis."""
-        stacked = jax.tree.map(lambda x: np.broadcast_to(np.asarray(x), (self.n, *x.shape)), tree)
-        return self.put(stacked, specs)
+        whole = tuple(range(self.n))
+
+        def spread(x: Any, sharding: NamedSharding | None) -> jax.Array:
+            return self._put(np.broadcast_to(np.asarray(x), (self.n, *x.shape)), whole, sharding)
+
+        return self._map(spread, tree, specs)  # One array at a time, since they may be on disk.
 
     def abstract(self, tree: PyTree, specs: PyTree = REPLICATED) -> PyTree:
         """Returns sharded `ShapeDtypeStruct`s of shape [nodes, ...], given one node's arrays."""

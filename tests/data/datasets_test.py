@@ -29,7 +29,7 @@ from jaxdec.data import (
 )
 from jaxdec.tools import data as command
 
-PREPARED = sorted(set(data.NAMES) - {"digits", "tokens"})
+PREPARED = sorted(set(data.NAMES) - {"conversations", "digits", "tokens"})
 
 
 @pytest.fixture(autouse=True)

@@ -373,7 +373,7 @@ def test_positions_matter(name, monkeypatch):
     if name == "gpt2":
         model.positions.embedding[...] *= 0
     else:
-        monkeypatch.setattr("jaxdec.models.gpt.rotate", lambda x, base: x)
+        monkeypatch.setattr("jaxdec.models.gpt.rotate", lambda x, *_: x)
     assert difference() < 1e-5
 
 

@@ -28,6 +28,10 @@ _MODE_FLAGS = ("deterministic", "use_running_average")
 _NEVER_TRAINED = (nnx.BatchStat, nnx.Cache, nnx.Intermediate, nnx.RngState)
 
 
+class FrozenParam(nnx.Param):
+    """A parameter that is trained only if an explicit `trainable` filter selects it."""
+
+
 @dataclasses.dataclass(frozen=True, eq=False)
 class NnxAdapter(Adapter):
     """Rebuilds an NNX module, or a dict of modules, from its arrays.
@@ -91,7 +95,8 @@ def split(
 ) -> tuple[NnxAdapter, Arrays]:
     """Splits an NNX module, or a dict of modules, into its static structure and its arrays.
 
-    The filter `trainable` selects the parameters to train, by default every `nnx.Param`.
+    The filter `trainable` selects the parameters to train, by default every `nnx.Param` that is not
+    a `FrozenParam`.
 
     `use` is a function that calls the model in the same way as a training step. `state` names
     parameters that count as state instead.
@@ -103,7 +108,7 @@ def split(
         return name in state or f"{name}.value" in state
 
     def is_trained(path: Path, x: Any) -> bool:
-        chosen = nnx.Param if trainable is None else trainable
+        chosen = nnx.All(nnx.Param, nnx.Not(FrozenParam)) if trainable is None else trainable
         return not (isinstance(x, _NEVER_TRAINED) or is_state(path, x)) and selects(chosen, path, x)
 
     def is_frozen(path: Path, x: Any) -> bool:

@@ -9,13 +9,15 @@ from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError
+from jaxdec.models import pretrained
 from jaxdec.models.adapters.base import is_key
+from jaxdec.models.gpt import Origin
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import empty_arrays, migration
+from jaxdec.training.checkpointing import base_model, empty_arrays, migration
 from jaxdec.training.checkpointing.checkpoint import is_saved
 from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, open_frozen
 from jaxdec.training.checkpointing.retries import as_checkpoint_error
-from jaxdec.training.checkpointing.stored_arrays import StoredArray, place
+from jaxdec.training.checkpointing.stored_arrays import place
 
 FOLDER = FROZEN
 
@@ -24,18 +26,34 @@ def save(run: Run, folder: storage.Path) -> None:
     """Writes the frozen parameters to `folder`, the run's workdir.
 
     All JAX processes must call this. Nothing is written if `folder` already holds both frozen
-    parameters and a checkpoint.
+    parameters and a checkpoint. The unchanged weights of a published model are only referred to.
 
     Raises:
       CheckpointError: The parameters cannot be written.
     """
     path = storage.absolute(folder / FOLDER)
-    if not jax.tree.leaves(run.model.frozen):
+    origin, has_any = run.origin, bool(jax.tree.leaves(run.model.frozen))
+
+    def is_done() -> bool:
+        return (not has_any or has_frozen(folder)) and is_saved(folder)
+
+    if hosts.on_process_0(is_done, CheckpointError):
         return
-    if not hosts.on_process_0(lambda: has_frozen(folder) and is_saved(folder), CheckpointError):
+    refers = origin is not None and all(hosts.gather("yes" * _is_published(run, origin)))
+    reference = None if origin is None else base_model.Reference(origin, refers)
+    hosts.on_process_0(lambda: base_model.write(folder, reference), CheckpointError)
+    if has_any and not refers:
         with as_checkpoint_error(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
             arrays = run.placement.replicate(run.model.frozen, run.frozen_specs)
             checkpointer.save(path, empty_arrays.padded(arrays), force=True)
+
+
+def _is_published(run: Run, origin: Origin) -> bool:
+    """Returns whether the frozen parameters of `run` are those of the published model `origin`."""
+    if run.origin != origin or not origin.lora_rank:
+        return False
+    # Only a user's code can have changed the weights after loading them.
+    return run.config.task.file is None or pretrained.is_published(run.model.frozen, origin)
 
 
 def read(like: PyTree, folder: storage.Path) -> PyTree:
@@ -53,7 +71,7 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     if stored is None:
         return like
     if like is None:
-        return jax.device_put(jax.tree.map(StoredArray.read, stored))
+        return jax.device_put(jax.tree.map(lambda x: x.read(), stored))
     arrays = migration.named_leaves(stored)
 
     def restore(name: str, x: Any) -> Any:
@@ -72,4 +90,7 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
 def restored(run: Run, folder: storage.Path) -> Run:
     """Returns a copy of `run` that uses the frozen parameters saved in `folder`."""
     frozen = run.model.frozen
+    reference = base_model.read(folder)
+    if reference and reference.has_frozen and _is_published(run, reference.origin):
+        return run  # A second copy would double the memory.
     return run.with_frozen(read(frozen, folder)) if jax.tree.leaves(frozen) else run

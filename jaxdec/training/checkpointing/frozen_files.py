@@ -7,15 +7,17 @@ import numpy as np
 import orbax.checkpoint as ocp
 
 from jaxdec import storage
-from jaxdec.training.checkpointing import migration
+from jaxdec.training.checkpointing import base_model, migration
 from jaxdec.training.checkpointing.retries import retried
-from jaxdec.training.checkpointing.stored_arrays import StoredArray, open_tree
+from jaxdec.training.checkpointing.stored_arrays import open_tree
 
 FROZEN = "frozen"  # The subfolder with the parameters that are not trained.
 
 
 def has_frozen(folder: storage.Path) -> bool:
-    """Returns whether a run's frozen parameters are saved completely."""
+    """Returns whether a run's frozen parameters are saved completely, or are published ones."""
+    if (reference := base_model.read(folder)) and reference.has_frozen:
+        return True
     path = folder / FROZEN  # In a bucket, a killed run can leave it unfinished under this name.
     return retried(
         f"reading {path}", lambda: path.exists() and ocp.utils.is_checkpoint_finalized(path)
@@ -24,11 +26,13 @@ def has_frozen(folder: storage.Path) -> bool:
 
 def read_frozen(folder: storage.Path) -> Any:
     """Returns a run's frozen parameters as nested dicts of NumPy arrays, or None if it has none."""
-    return jax.tree.map(StoredArray.read, open_frozen(folder))
+    return jax.tree.map(lambda x: x.read(), open_frozen(folder))
 
 
 def open_frozen(folder: storage.Path) -> Any:
     """Returns lazy handles to the frozen parameters saved in a workdir, or None if it has none."""
+    if (reference := base_model.read(folder)) and reference.has_frozen:
+        return reference.frozen()
     return open_tree([folder / FROZEN]) if has_frozen(folder) else None
 
 

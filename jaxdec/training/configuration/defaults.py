@@ -264,7 +264,13 @@ FIELDS: dict[str, tuple[object, str]] = {
         "Fraction at the end of the training set that is held out and evaluated instead of the "
         "test set.",
     ),
-    "data.context": (int, "Tokens per example (text datasets)."),
+    "data.context": (int, "Tokens per example (text datasets), or per packed row (conversations)."),
+    "data.files": (
+        str,
+        "JSON Lines, JSON or Parquet files, folders or glob patterns, separated by commas "
+        "(conversations).",
+    ),
+    "data.test_files": (str, "Test records. None holds out 5 % of data.files (conversations)."),
     "data.folder": (str, "Subfolder of data_dir with train.bin and test.bin (tokens)."),
     "data.vocabulary": (int, "Vocabulary size (tokens)."),
     "data.augment": (bool, "Apply random crops and flips in training (image datasets)."),
@@ -276,6 +282,19 @@ FIELDS: dict[str, tuple[object, str]] = {
         "selects the model's default.",
     ),
     "model.name": ("mlp", "Name of the model, such as 'cnn'. An unknown name lists the choices."),
+    "model.pretrained": (
+        str,
+        "Hugging Face Hub name or folder of a GPT-2, Llama, Qwen2 or Qwen3 model to start from "
+        "(gpt).",
+    ),
+    "model.revision": (
+        str,
+        "Branch, tag or commit of model.pretrained. None uses the workdir's, or else 'main'.",
+    ),
+    "model.lora_rank": (
+        int,
+        "Rank of the LoRA adapters of model.pretrained. 0 or None trains all parameters.",
+    ),
     "model.hidden": (tuple, "Widths of the hidden layers (mlp)."),
     "model.channels": (tuple, "Output channels of each convolution (cnn)."),
     "model.dense": (int, "Width of the dense layer before the head (cnn)."),

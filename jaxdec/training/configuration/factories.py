@@ -4,10 +4,12 @@ Invalid fields raise a `ConfigError` that gives the field, its value and a remed
 """
 
 import functools
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -16,6 +18,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, errors, models
 from jaxdec import topology as topologies
+from jaxdec.data import conversations
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
@@ -158,15 +161,28 @@ def make_dataset(config: ConfigDict, *, abstract: bool = False) -> data.Dataset:
     share = fields.pop("validation_split")
     del fields["partition"], fields["alpha"]
     given = {field: value for field, value in fields.items() if value is not None}
+    if name == conversations.NAME:
+        if config.model.pretrained is None:
+            raise ConfigError(
+                f"config.model.pretrained is not set, but config.data.name={name!r} needs its "
+                "tokenizer; set it to a folder, or to a name on the Hugging Face Hub"
+            )
+        given |= {field: config.model[field] for field in ("pretrained", "revision")}
     with as_config_error():
         dataset = data.outline(name, **given) if abstract else _load(name, folder, **given)
         return dataset if share is None else dataset.with_validation(share)
 
 
 def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = False) -> nnx.Module:
-    """Initializes the config's model, with shapes in place of arrays if `abstract` is true."""
+    """Initializes the config's model, with shapes in place of arrays if `abstract` is true.
+
+    The weights of a pretrained model stay on disk until the run needs them.
+    """
     fields = config.model.to_dict()
     name = fields.pop("name")
+    if config.model.pretrained is not None:
+        model = _open_pretrained(config, dataset)
+        return jax.eval_shape(lambda model: model, model) if abstract else model
 
     def initialized() -> nnx.Module:
         rngs = nnx.Rngs(config.seed)
@@ -174,6 +190,32 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
 
     with as_config_error():
         return nnx.eval_shape(initialized) if abstract else initialized()
+
+
+def _open_pretrained(config: ConfigDict, dataset: data.Dataset) -> models.Gpt:
+    """Returns the config's published model, whose weights are still on disk."""
+    given = {field: value for field, value in config.model.items() if value is not None}
+    name, source = given.pop("name"), given.pop("pretrained")
+    if name != "gpt":
+        raise ConfigError(f"config.model.pretrained needs config.model.name='gpt', not {name!r}")
+    for field in sorted(given.keys() - inspect.signature(models.from_pretrained).parameters):
+        raise ConfigError(
+            f"config.model.{field}={given[field]!r} does not apply to a pretrained model; set it "
+            "to None"
+        )
+    with as_config_error():
+        model = models.from_pretrained(source, seed=config.seed, lazy=True, **given)
+    if len(dataset.input_shape) != 1 or dataset.classes > model.embed.num_embeddings:
+        raise ConfigError(
+            f"config.data.name={config.data.name!r} does not hold ids of the "
+            f"{model.embed.num_embeddings} tokens of {source}; use data for its tokenizer"
+        )
+    if dataset.input_shape[0] > model.context:
+        raise ConfigError(
+            f"config.data.context={dataset.input_shape[0]} is more than {source} supports; set it "
+            f"to {model.context} or less"
+        )
+    return model
 
 
 def make_partition(config: ConfigDict, dataset: data.Dataset | UserData) -> Any:

@@ -1,6 +1,6 @@
 """Hashes the files that a config refers to, in order to detect changes.
 
-These are mixing matrices, measured step times, token files and prepared datasets.
+These are mixing matrices, measured step times, token files, conversations and prepared datasets.
 """
 
 import hashlib
@@ -9,7 +9,18 @@ import pathlib
 from collections.abc import Mapping
 from typing import Any
 
-from jaxdec.data import fashion_mnist, imagenet, prepared, stdlib, token_files, trans_de_en, wmt14
+from jaxdec.data import (
+    conversations,
+    fashion_mnist,
+    imagenet,
+    prepared,
+    record_files,
+    stdlib,
+    token_files,
+    trans_de_en,
+    wmt14,
+)
+from jaxdec.storage import digest
 
 # The subfolder of each dataset in the data directory.
 _FOLDERS = {
@@ -20,8 +31,6 @@ _FOLDERS = {
     "trans_de_en": trans_de_en.NAME,
     "wmt14_en_de": wmt14.NAME,
 }
-_WHOLE = 2**26  # Files up to this many bytes are hashed completely.
-_PARTS, _PART = 64, 2**20  # The number and size of the chunks sampled from larger files.
 
 
 def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
@@ -42,6 +51,9 @@ def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
         if isinstance(path, str | os.PathLike):
             found[f"{group}.{field}"] = [pathlib.Path(path).expanduser()]
     data = config.get("data", {})
+    for field in ("files", "test_files"):
+        if data.get("name") == conversations.NAME and data.get(field):
+            found[f"data.{field}"] = record_files.find(data[field])
     name, given = data.get("name"), data.get("data_dir")
     if name == token_files.NAME and data.get("folder"):
         found["data.folder"] = list(token_files.files(prepared.root(given), data["folder"]))
@@ -62,23 +74,3 @@ def digests(config: Mapping[str, Any]) -> dict[str, str]:
         field: hashlib.sha256("".join(map(digest, paths)).encode()).hexdigest()
         for field, paths in files(config).items()
     }
-
-
-def digest(path: str | os.PathLike[str]) -> str:
-    """Returns the hexadecimal SHA-256 of a file's size and content.
-
-    For a file above 64 MiB, only 64 evenly spaced chunks of 1 MiB are read. This is fast, but may
-    miss a change to a single byte. It does detect a token file that was rebuilt from another text,
-    with another tokenizer or in another order.
-
-    Raises:
-      OSError: The file cannot be read.
-    """
-    with open(pathlib.Path(path).expanduser(), "rb") as file:
-        size = file.seek(0, os.SEEK_END)
-        found = hashlib.sha256(f"{size}:".encode())
-        parts, length = (1, size) if size <= _WHOLE else (_PARTS, _PART)
-        for part in range(parts):
-            file.seek((size - length) * part // max(parts - 1, 1))
-            found.update(file.read(length))
-    return found.hexdigest()

@@ -11,13 +11,13 @@ from ml_collections import ConfigDict
 from jaxdec import nodes, storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
-from jaxdec.models import builders
+from jaxdec.models import builders, pretrained
 from jaxdec.models.adapters import flax_linen
 from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing import best, frozen, migration, stored
+from jaxdec.training.checkpointing import base_model, best, frozen, migration, stored
 from jaxdec.training.checkpointing.frozen_files import has_frozen, read_frozen
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
@@ -42,7 +42,8 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
     Args:
       workdir: The run's local folder or `gs://` URL.
       model: A model with the structure of the one passed to `jaxdec.fit`, or a function that builds
-        it. Its values are ignored. A run that was trained from a config file does not need it.
+        it. Its values are ignored. A run that was trained from a config file does not need it,
+        and neither does a model from `jaxdec.models.from_pretrained`.
 
     Returns:
       A `Result`, as `jaxdec.fit` returns it.
@@ -65,7 +66,10 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
     config = ConfigDict(read_config(folder, f"workdir={folder}"))
     saved, run = stored.latest(folder), None
     saved.verify(models_only=True)
-    if config.task.file == OBJECTS:
+    reference = base_model.read(folder)
+    if reference and (config.task.file is None or (config.task.file == OBJECTS and model is None)):
+        pure = _split_as_saved(folder, config, saved, pretrained.reopen(reference.origin))
+    elif config.task.file == OBJECTS:
         pure = _split_as_saved(folder, config, saved, model)
     else:
         announce_stored_code(config, folder / "config.json")

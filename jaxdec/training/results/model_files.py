@@ -1,4 +1,4 @@
-"""Writes a model's arrays to an Orbax checkpoint or a safetensors file."""
+"""Writes a model's arrays to an Orbax checkpoint, a safetensors file or a Hugging Face folder."""
 
 import importlib.util
 import pathlib
@@ -12,16 +12,18 @@ import numpy as np
 import orbax.checkpoint as ocp
 from flax import nnx
 
-from jaxdec import storage
+from jaxdec import errors, storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
-from jaxdec.models import pure
+from jaxdec.models import publish, pure
 from jaxdec.models.adapters.base import by_name, is_array, is_key
 from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 
 
-def check_destination(out: storage.Path) -> None:
-    """Raises a `ConfigError` if `out` exists, or needs safetensors and that is not installed."""
+def check_destination(out: storage.Path, format: str | None = None) -> None:
+    """Raises a `ConfigError` if `out` exists, or its format is unknown or lacks a package."""
+    if format is not None and format not in publish.FORMATS:
+        raise ConfigError(f"{format=} is unknown; {errors.suggestion(format, publish.FORMATS)}")
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; choose another path")
     if out.suffix == ".safetensors" and importlib.util.find_spec("safetensors") is None:
@@ -39,7 +41,7 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
     with as_checkpoint_error(f"writing {out}"):
         out.parent.mkdir(parents=True, exist_ok=True)
         if out.suffix == ".safetensors":
-            _write_safetensors(arrays, out)
+            _write_safetensors(_unboxed(arrays), out)
             return
         if empty := [name for name, x in by_name(arrays).items() if 0 in x.shape]:
             warnings.warn(
@@ -57,6 +59,32 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
             checkpointer.save(
                 storage.absolute(out), {"value": arrays} if is_array(arrays) else arrays
             )
+
+
+def write_published(model: Any, out: storage.Path, format: str) -> None:
+    """Saves a fine-tuned model to the folder `out`, in one of `publish.FORMATS`.
+
+    A local folder appears only when it is complete. In a bucket, its config is written last.
+    """
+    files = publish.files(model, format)
+
+    def write_to(folder: storage.Path) -> None:
+        for name, content in files:
+            if isinstance(content, bytes):
+                storage.write_atomically(folder / name, content)
+            else:
+                _write_safetensors(content, folder / name, {"format": "pt"})
+
+    with as_checkpoint_error(f"writing {out}"):
+        if storage.is_remote(out):
+            write_to(out)
+            return
+        out.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=out.parent) as private:
+            partial = pathlib.Path(private, out.name)
+            partial.mkdir()
+            write_to(partial)
+            partial.rename(out)
 
 
 def ambiguous_paths(model: pure.Pure) -> dict[str, tuple[str, list[str]]]:
@@ -93,17 +121,19 @@ def _as_numpy(x: jax.Array) -> np.ndarray:
     return np.asarray(jax.random.key_data(x) if is_key(x) else x, order="C")
 
 
-def _write_safetensors(arrays: PyTree, out: storage.Path) -> None:
+def _write_safetensors(
+    arrays: dict[str, Any], out: storage.Path, metadata: dict[str, str] | None = None
+) -> None:
     import safetensors.numpy
 
-    tensors = {name: _as_numpy(x) for name, x in _unboxed(arrays).items()}
+    tensors = {name: _as_numpy(x) for name, x in arrays.items()}
     # Serializing in memory would need two more copies of the model.
     with tempfile.TemporaryDirectory(dir=None if storage.is_remote(out) else out.parent) as folder:
         partial = pathlib.Path(folder, out.name)
         partial.touch()
         mode = partial.stat().st_mode  # Follows the umask, which safetensors ignores.
         try:
-            safetensors.numpy.save_file(tensors, partial)
+            safetensors.numpy.save_file(tensors, partial, metadata)
         except safetensors.SafetensorError as error:
             raise OSError(str(error)) from error
         if storage.is_remote(out):

@@ -107,7 +107,7 @@ class Result:
             return self._bound(self._nodes(i))
         return self._bound(jax.tree.map(lambda x: x[i], self._nodes))
 
-    def export(self, path: storage.PathLike) -> None:
+    def export(self, path: storage.PathLike, format: str | None = None) -> None:
         """Saves the average of the nodes' models, for use without jaxdec.
 
         Batch statistics and frozen parameters are included.
@@ -116,17 +116,24 @@ class Result:
 
         Args:
           path: A new file ending in ".safetensors", or else a new folder for an Orbax checkpoint.
+            With `format`, a new folder.
+          format: For a model from `jaxdec.models.from_pretrained`: "huggingface" writes a model
+            that transformers loads, with the LoRA adapters merged into its weights. "peft" writes
+            only the adapters, for PEFT. Both include the tokenizer.
 
         Raises:
-          ConfigError: `path` exists, or safetensors is not installed.
+          ConfigError: `path` exists, the model does not suit `format`, or safetensors is missing.
           CheckpointError: `path` cannot be written.
         """
         if not script.is_first_process():
             return
         out = storage.path(path, "path")
-        model_files.check_destination(out)
-        arrays = arrays_of(self._bind(*self._mean, self._frozen))
-        model_files.write(arrays, out, fits_on_device=self._shards == 1)
+        model_files.check_destination(out, format)
+        model = self._bind(*self._mean, self._frozen)
+        if format is None:
+            model_files.write(arrays_of(model), out, fits_on_device=self._shards == 1)
+        else:
+            model_files.write_published(model, out, format)
 
     def _bound(self, arrays: tuple[PyTree, PyTree]) -> Any:
         return self._bind(*shard_locally(arrays, self._shards), self._placed_frozen)

@@ -26,7 +26,7 @@ def make_task(
     """
     builder = functools.partial(factories.make_model, config, dataset)
     return Task(
-        model=builder if lazy else builder(abstract=abstract),
+        model=builder if lazy and config.model.pretrained is None else builder(abstract=abstract),
         loss=make_loss(config.label_smoothing),
         train=dataset,
         test=dataset.test,

@@ -48,6 +48,9 @@ def make_loss(
     logits of a `Gpt` would take much memory, they are computed for a few sequence positions at a
     time, and recomputed in the backward pass.
 
+    A batch of packed sequences also has "segments", which are passed to the model, and may have
+    "scored", the only positions at which a `Gpt` then computes logits. See `data.packing.pack`.
+
     Args:
       label_smoothing: The probability mass that is spread evenly over all classes, in [0, 1).
 
@@ -69,11 +72,16 @@ def make_loss(
     ) -> tuple[jax.Array, dict[str, jax.Array]]:
         dropout_key, smoothing = (key, label_smoothing) if train else (None, 0.0)
         inputs, labels = batch["inputs"], batch["labels"]
-        # A subclass may override `__call__`, which the chunked path would skip.
-        if type(model) is Gpt and labels.size * model.embed.num_embeddings > MAX_LOGITS:
-            features = model.features(inputs, dropout_key)
+        packed = {"segments": batch["segments"]} if "segments" in batch else {}
+        if type(model) is not Gpt:  # A subclass may override `__call__`.
+            return scores(outputs(model, inputs, dropout_key, **packed), labels, smoothing)
+        features = model.features(inputs, dropout_key, **packed)
+        if "scored" in batch:
+            features = jnp.take_along_axis(features, batch["scored"][..., jnp.newaxis], axis=1)
+            labels = jnp.take_along_axis(labels, batch["scored"], axis=1)
+        if labels.size * model.embed.num_embeddings > MAX_LOGITS:
             return _means(_chunked_sums(model, features, labels, smoothing), labels)
-        return scores(outputs(model, inputs, dropout_key), labels, smoothing)
+        return scores(model.logits(features), labels, smoothing)
 
     return cross_entropy
 

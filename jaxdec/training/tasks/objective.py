@@ -18,6 +18,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders, node_mesh
 from jaxdec.models.adapters.base import by_name, is_key
+from jaxdec.models.pretrained import read_stored
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.training.placement import to_host
 from jaxdec.training.tasks import assignments
@@ -287,6 +288,7 @@ def _traced(
     def with_state(names: frozenset[str]) -> Objective:
         pure = split(names)
         arrays = jax.tree.map(unplaced, (pure.params, pure.statistics, pure.frozen))
+        arrays = arrays if lazy else read_stored(arrays)
         pure = pure._replace(params=arrays[0], statistics=arrays[1], frozen=arrays[2])
         return _inspected(Objective(pure, loss, {}, spans_nodes, assigned_state=names), batch)
 

@@ -13,7 +13,7 @@ from jaxdec import algorithms, data, models, topology
 from jaxdec.data.translation import END, PairsDataset, SentencePairs, Texts
 from jaxdec.training.build import build
 from jaxdec.training.configuration import factories, validate
-from tests import ROOT, runs
+from tests import ROOT, runs, tiny_llama
 
 FILES = sorted(path.stem for path in (ROOT / "configs").glob("*.py") if path.stem != "__init__")
 SWEPT = sorted(set(FILES) - {"default", "quickstart"})
@@ -47,6 +47,8 @@ LARGE = {
     ("stdlib_gpt",),
     ("trans_de_en",),
 }
+# The arguments of `Gpt` that only the config of a published model sets.
+FROM_PRETRAINED = ("biases", "head_size", "norm_epsilon", "qk_norm", "rope_scaling")
 PARAMETERS = {
     ("cifar10", "resnet20"): 269_722,
     ("cifar10", "vgg16"): 14_728_266,
@@ -64,6 +66,8 @@ PARAMETERS = {
 def _config(name, *arguments, **fields):
     config = importlib.import_module(f"configs.{name}").get_config(*arguments)
     config.mesh.model = min(config.mesh.model, 2)  # the tests have only eight devices
+    if config.model.pretrained:
+        config.model.pretrained, config.data.context = tiny_llama.folder(), 64
     config.update_from_flattened_dict(fields)
     return config
 
@@ -277,8 +281,8 @@ def test_the_learning_rate_goes_where_the_recipe_says(case, highest, lowest):
     ("section", "table", "given"),
     [
         ("algorithm", algorithms.NAMES, {"gossip", "learning_rate"}),
-        ("data", data.NAMES, {"data_dir"}),
-        ("model", models.NAMES, {"self", "input_shape", "classes", "rngs"}),
+        ("data", data.NAMES, {"data_dir", "pretrained", "revision"}),
+        ("model", models.NAMES, {"self", "input_shape", "classes", "rngs", *FROM_PRETRAINED}),
         ("topology", topology.NAMES, {"n"}),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

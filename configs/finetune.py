@@ -1,0 +1,49 @@
+"""Fine-tunes a published language model on your conversations, with LoRA and local steps.
+
+Claim: no published result is reproduced; experiments/finetune compares it with all-reduce.
+Run: jaxdec train --config=finetune --workdir=DIR --config.data.files=chats.jsonl
+     --config.model.pretrained=NAME selects another model; needs jaxdec[huggingface]
+     --config.model.lora_rank=0 trains all parameters, with a smaller learning rate
+Expect: depends on your data. docs/fine-tuning.md describes the files and the export.
+Hardware: any for the default model, which has 135 million parameters.
+"""
+
+from ml_collections import ConfigDict
+
+import jaxdec
+
+
+def get_config() -> ConfigDict:
+    config = jaxdec.default_config()
+    config.nodes = 4
+    config.batch_size = 2 * config.get_ref("nodes")
+    config.steps = 300
+    config.schedule.name = "cosine"
+    config.schedule.warmup_steps = config.get_ref("steps") // 20
+    config.schedule.end = 0.1
+
+    config.data.name = "conversations"
+    config.data.files = "chats.jsonl"
+    config.model.name = "gpt"
+    config.model.pretrained = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    config.model.lora_rank = 8
+
+    config.topology.name = "one_peer_exponential"
+    config.local_steps = 15
+    one = config.get_ref("local_steps").to_float() ** 0  # None if local steps are turned off.
+    config.outer.learning_rate = 1.0 * one
+    config.outer.momentum = 0.5 * one
+    config.algorithm.name = "decentralized_adamw"
+    config.algorithm.learning_rate = 1e-3
+    config.algorithm.weight_decay = 0.0
+    config.algorithm.clip_norm = 1.0
+
+    config.checkpoint_every = config.get_oneway_ref("eval_every")
+    return config
+
+
+def sweep(add):
+    """Sweeps the learning rate, with three seeds each."""
+    for seed in range(3):
+        for rate in (3e-4, 1e-3, 3e-3):
+            add(**{"algorithm.learning_rate": rate}, seed=seed)

@@ -1,0 +1,61 @@
+"""Low-rank adaptation (LoRA, arXiv 2106.09685) of the linear layers of a `Gpt`."""
+
+from collections.abc import Sequence
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+
+from jaxdec.models.gpt import qkv_order
+from jaxdec.models.node_mesh import StackedParam
+
+
+class StackedLoraParam(StackedParam, nnx.LoRAParam):
+    """A LoRA factor that holds the values of all layers of a scanned `LayerStack`."""
+
+
+class Adapter(nnx.Module):
+    """The update A B of one matrix, initialized as in PEFT: A is uniform, and B is zero.
+
+    Args:
+      shape: The shape of the matrix, [inputs, outputs] or [layers, inputs, outputs].
+      rank: The inner dimension of A B.
+      rng: The source of A.
+    """
+
+    def __init__(self, shape: Sequence[int], rank: int, rng: np.random.Generator):
+        *layers, inputs, outputs = shape
+        param = StackedLoraParam if layers else nnx.LoRAParam
+        a = rng.uniform(-1, 1, (*layers, inputs, rank)) / np.sqrt(inputs)
+        self.a = param(jax.device_put(a.astype(np.float32)))
+        self.b = param(jax.device_put(np.zeros((*layers, rank, outputs), np.float32)))
+
+
+class LoraLinear(nnx.Module):
+    """Computes x W + (x A) B + bias. In PEFT's terms, alpha equals the rank.
+
+    Args:
+      base: The layer with W and the bias.
+      adapters: One adapter for each of the matrices that transformers has for this layer, such as
+        the query, key and value projections.
+      heads: The numbers of query and key-value heads, if this is the QKV projection.
+    """
+
+    def __init__(
+        self, base: nnx.Linear, adapters: Sequence[Adapter], heads: tuple[int, int] | None
+    ):
+        self.kernel, self.bias, self.dtype = base.kernel, base.bias, base.dtype
+        self.adapters, self.heads = nnx.List(adapters), heads
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        # Joining the small factors leaves two products for any number of adapters.
+        a = jnp.concatenate([each.a[...] for each in self.adapters], axis=1)
+        b = jax.scipy.linalg.block_diag(*(each.b[...] for each in self.adapters))
+        if self.heads is not None:
+            b = b[:, qkv_order(*self.heads, b.shape[1])]
+        x, kernel, a, b = (each.astype(self.dtype) for each in (x, self.kernel[...], a, b))
+        y = x @ kernel + x @ a @ b
+        if self.bias is None:
+            return y
+        return y + jnp.broadcast_to(self.bias[...].astype(self.dtype), y.shape)

@@ -1,0 +1,125 @@
+"""Loads a published language model from the Hugging Face Hub or a folder."""
+
+import dataclasses
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+from jax.typing import DTypeLike
+
+from jaxdec import storage
+from jaxdec._typing import PyTree
+from jaxdec.data import huggingface
+from jaxdec.errors import ConfigError
+from jaxdec.models import families, lora, tensors
+from jaxdec.models.adapters.base import by_name
+from jaxdec.models.adapters.flax_nnx import FrozenParam
+from jaxdec.models.gpt import Gpt, Origin
+
+
+def from_pretrained(
+    name: storage.PathLike,
+    *,
+    revision: str | None = None,
+    lora_rank: int = 0,
+    dtype: DTypeLike = "float32",
+    dropout: float = 0.0,
+    remat: bool = False,
+    scan_layers: bool = True,
+    seed: int = 0,
+    lazy: bool = False,
+) -> Gpt:
+    """Loads a GPT-2, Llama, Qwen2 or Qwen3 model that transformers saved as safetensors.
+
+    Needs the extra `jaxdec[huggingface]`. No code of the model's repository is executed.
+
+    Args:
+      name: A folder, or the name of a model on the Hugging Face Hub.
+      revision: A branch, tag or commit on the Hub. Defaults to "main".
+      lora_rank: If positive, adds LoRA adapters of this rank to the linear layers of all blocks.
+        `fit` then trains only the adapters, unless it gets another `trainable`.
+      dtype: The compute dtype, "float32" or "bfloat16". With LoRA, the frozen weights are stored in
+        this dtype too. Trained parameters are always float32.
+      dropout: The dropout rate in training. It replaces the rates in the model's config.
+      remat: Whether to use gradient checkpointing on each block.
+      scan_layers: Whether to run the blocks in a `lax.scan`, which compiles faster.
+      seed: The seed for the adapters' initial values.
+      lazy: Whether to leave the weights on disk, for a model that does not fit on one device. It
+        cannot be called, but `fit` reads each parameter into its shards.
+
+    Returns:
+      A model that maps token ids [batch, length] to logits.
+
+    Raises:
+      ConfigError: The model cannot be found, or has a setting or tensor that is not supported.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+      >>> model = jaxdec.models.from_pretrained(name, lora_rank=8)  # doctest: +SKIP
+      >>> model(jnp.array([[1, 4093, 198]])).shape  # doctest: +SKIP
+      (1, 3, 49152)
+    """
+    if lora_rank < 0:
+        raise ConfigError(f"{lora_rank=} must be positive, or 0 to train all parameters")
+    repository = huggingface.resolve(name, revision)
+    family, arguments = families.read_config(repository.json("config.json"), repository.name)
+    arguments |= dict(dtype=dtype, dropout=dropout, remat=remat, scan_layers=scan_layers)
+    model = nnx.eval_shape(lambda: Gpt(**arguments, rngs=nnx.Rngs(0)))
+    links, checkpoint = tensors.links(family, model), tensors.Checkpoint(repository, family)
+    checkpoint.check({k: shape for link in links.values() for k, shape in link.shapes().items()})
+
+    def stored(path: tuple[Any, ...], variable: nnx.Param) -> nnx.Param:
+        if lora_rank:
+            return FrozenParam(checkpoint.stored(links[path], model.dtype))
+        return type(variable)(checkpoint.stored(links[path], jnp.float32))
+
+    state = nnx.map_state(stored, nnx.state(model))
+    model = nnx.merge(nnx.graphdef(model), state if lazy else read_stored(state))
+    rng = np.random.default_rng(seed)
+    for path, link in links.items():
+        if lora_rank and path[-1] == "kernel":
+            block, layer = model.block_at(path), path[-2]
+            adapters = [lora.Adapter((*link.shape[:-1], n), lora_rank, rng) for n in link.widths]
+            heads = (model.heads, model.kv_heads) if layer == "qkv" else None
+            setattr(block, layer, lora.LoraLinear(getattr(block, layer), adapters, heads))
+    model.origin = Origin(
+        repository.name, repository.revision, lora_rank, model.dtype.name, scan_layers
+    )
+    return model
+
+
+def read_stored(tree: PyTree) -> PyTree:
+    """Reads the weights of `tree` that are still on disk to the default device, one at a time."""
+    leaves, structure = jax.tree.flatten(tree)
+    stored = [i for i, x in enumerate(leaves) if isinstance(x, tensors.StoredWeight)]
+    # The largest come first, while there is still room for their temporary copies.
+    for i in sorted(stored, key=lambda i: -leaves[i].size):
+        leaves[i] = jax.device_put(np.asarray(leaves[i])).block_until_ready()
+    return jax.tree.unflatten(structure, leaves)
+
+
+def reopen(origin: Origin) -> Gpt:
+    """Returns the model that `origin` describes, with its weights still on disk."""
+    return from_pretrained(**dataclasses.asdict(origin), lazy=True)
+
+
+def is_published(frozen: PyTree, origin: Origin) -> bool:
+    """Returns whether `frozen` holds exactly the weights that LoRA freezes in a published model.
+
+    Of an array that spans processes, only the shards of this process are compared.
+    """
+    ours, theirs = by_name(frozen), by_name(nnx.state(reopen(origin), FrozenParam))
+
+    def is_equal(x: Any, stored: tensors.StoredWeight) -> bool:
+        if (x.shape, x.dtype) != (stored.shape, stored.dtype):
+            return False
+        whole = stored.read()
+        if not isinstance(x, jax.Array):
+            return np.array_equal(x, whole)
+        return all(np.array_equal(each.data, whole[each.index]) for each in x.addressable_shards)
+
+    has_all = bool(theirs) and ours.keys() == theirs.keys()
+    return has_all and all(is_equal(x, theirs[name]) for name, x in ours.items())

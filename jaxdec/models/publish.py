@@ -1,0 +1,141 @@
+"""Converts a fine-tuned model to the files of transformers, or to a PEFT adapter."""
+
+import functools
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from flax import nnx
+
+from jaxdec.data import huggingface
+from jaxdec.errors import ConfigError
+from jaxdec.models import families, pretrained, tensors
+from jaxdec.models.adapters.base import by_name
+from jaxdec.models.adapters.flax_nnx import FrozenParam
+from jaxdec.models.gpt import Gpt
+
+FORMATS = ("huggingface", "peft")
+MAX_FILE_BYTES = 2 * 10**9  # One file at a time is held in memory.
+
+# The name of a file, and its bytes or tensors.
+File = tuple[str, bytes | dict[str, np.ndarray]]
+
+
+def files(model: Any, format: str) -> Iterator[File]:
+    """Returns the files of a model in one of `FORMATS`, made on demand. The config comes last.
+
+    Raises:
+      ConfigError: The model is not from `from_pretrained`, or cannot be stored in that format.
+    """
+    if not isinstance(model, Gpt) or model.origin is None:
+        raise ConfigError(
+            f"{format=} needs a model from jaxdec.models.from_pretrained or "
+            f"config.model.pretrained, not this {type(model).__name__}; leave out the format"
+        )
+    origin = model.origin
+    ours, theirs = (_shapes(each) for each in (model, pretrained.reopen(origin)))
+    for name, _ in sorted(ours.items() ^ theirs.items()):
+        raise ConfigError(
+            f"{format=} needs the structure of {origin.name}, but {name} was added, removed or "
+            "resized; leave out the format"
+        )
+    if format == "peft" and not pretrained.is_published(nnx.state(model, FrozenParam), origin):
+        raise ConfigError(
+            f"{format=} holds only LoRA adapters, but this model's other weights are not those of "
+            f"{origin.name} (lora_rank={origin.lora_rank}); use the format 'huggingface'"
+        )
+    return _files(model, format, huggingface.resolve(origin.name, origin.revision))
+
+
+def _files(model: Gpt, format: str, repository: huggingface.Repository) -> Iterator[File]:
+    config = repository.json("config.json")
+    family, _ = families.read_config(config, repository.name)
+    for filename in (*huggingface.TOKENIZER_FILES, "generation_config.json"):
+        if (path := repository.file(filename)) is not None:
+            yield filename, path.read_bytes()
+    if format == "peft":
+        yield from _adapter(model, family, repository)
+        return
+    yield from _in_files(_merged(model, family))
+    dtype = model.embed.embedding.dtype.name
+    changed = {"architectures": [family.architecture], "dtype": dtype, "torch_dtype": dtype}
+    yield "config.json", _json(config | changed)
+
+
+def _shapes(model: Gpt) -> dict[str, tuple[int, ...]]:
+    return {name: x.shape for name, x in by_name(nnx.state(model, nnx.Param)).items()}
+
+
+def _factors(model: Gpt, path: tuple[Any, ...]) -> list[tuple[np.ndarray, ...]]:
+    """Returns A [blocks, inputs, rank] and B [blocks, rank, outputs] of a parameter's adapters."""
+    if path[-1] != "kernel":
+        return []
+    adapters = getattr(getattr(model.block_at(path), path[-2]), "adapters", ())
+    return [
+        tuple(np.asarray(x.get_value()).reshape(-1, *x.shape[-2:]) for x in (each.a, each.b))
+        for each in adapters
+    ]
+
+
+def _merged(model: Gpt, family: families.Family) -> Iterator[tuple[str, np.ndarray]]:
+    """Yields the model's tensors, with the adapters added to their matrices."""
+
+    def update(factors: list[tuple[np.ndarray, ...]], block: int, part: int) -> np.ndarray:
+        a, b = factors[part]
+        return a[block] @ b[block]
+
+    state = dict(nnx.to_flat_state(nnx.state(model)))
+    for path, link in tensors.links(family, model).items():
+        factors = _factors(model, path)
+        add = functools.partial(update, factors) if factors else None
+        yield from link.split(state[path].get_value(), add)
+
+
+def _in_files(named: Iterator[tuple[str, np.ndarray]]) -> Iterator[File]:
+    """Groups tensors into one safetensors file, or into several and their index."""
+    places: dict[str, str] = {}
+    group: dict[str, np.ndarray] = {}
+    number, size, total = 1, 0, 0
+    for name, x in named:
+        if group and size + x.nbytes > MAX_FILE_BYTES:
+            yield f"model-{number:05}.safetensors", group
+            number, size, group = number + 1, 0, {}
+        group[name], places[name] = x, f"model-{number:05}.safetensors"
+        size, total = size + x.nbytes, total + x.nbytes
+    if number == 1:
+        yield huggingface.WEIGHTS, group
+        return
+    yield f"model-{number:05}.safetensors", group
+    yield huggingface.INDEX, _json({"metadata": {"total_size": total}, "weight_map": places})
+
+
+def _adapter(
+    model: Gpt, family: families.Family, repository: huggingface.Repository
+) -> Iterator[File]:
+    weights, targets = {}, set()
+    for path, link in tensors.links(family, model).items():
+        for part, (a, b) in enumerate(_factors(model, path)):
+            targets.add(family.modules[path[-2]][part])
+            for block, names in enumerate(link.modules):
+                name = f"base_model.model.{names[part]}"
+                weights[f"{name}.lora_A.weight"] = a[block].T
+                weights[f"{name}.lora_B.weight"] = b[block].T
+    yield "adapter_model.safetensors", weights
+    assert model.origin is not None
+    config = {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": repository.name,
+        "revision": None if repository.is_local else repository.revision,
+        "r": model.origin.lora_rank,
+        "lora_alpha": model.origin.lora_rank,
+        "target_modules": sorted(targets),
+        "fan_in_fan_out": not family.is_transposed,
+        "inference_mode": True,
+    }
+    yield "adapter_config.json", _json(config)
+
+
+def _json(content: dict[str, Any]) -> bytes:
+    return (json.dumps(content, indent=2) + "\n").encode()

@@ -1,0 +1,179 @@
+"""Converts between the parameters of a `Gpt` and the tensors that transformers saves."""
+
+import contextlib
+import functools
+import pathlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+import numpy as np
+from flax import nnx
+
+from jaxdec.data.huggingface import Repository
+from jaxdec.errors import ConfigError
+from jaxdec.models.families import Family
+from jaxdec.models.gpt import Gpt, qkv_order
+
+
+class StoredWeight(jax.ShapeDtypeStruct):
+    """A parameter that is still on disk. It is traced as a shape, and `np.asarray` reads it."""
+
+    _read: Callable[[], np.ndarray]
+
+    def __init__(self, shape: tuple[int, ...], dtype: Any, read: Callable[[], np.ndarray]):
+        super().__init__(shape, dtype)
+        object.__setattr__(self, "_read", read)
+
+    def read(self, index: tuple[slice, ...] = ()) -> np.ndarray:
+        """Reads the whole parameter, and returns `parameter[index]`."""
+        return self._read()[index]
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        return np.asarray(self.read(), dtype)
+
+
+class Link:
+    """The tensors of transformers that one parameter of a `Gpt` consists of.
+
+    Args:
+      family: The model's family.
+      model: The model.
+      path: The parameter's path in the model, such as ("blocks", 0, "qkv", "kernel").
+      shape: The parameter's shape.
+
+    Attributes:
+      modules: The names of the modules in transformers, for each block that the parameter covers.
+      widths: How many of the parameter's columns each of a block's modules has.
+    """
+
+    def __init__(self, family: Family, model: Gpt, path: tuple[Any, ...], shape: tuple[int, ...]):
+        *_, module, kind = path
+        layers: Any = [None]
+        self.shape = self._layer_shape = shape
+        if path[:2] == ("blocks", "layers"):  # See `LayerStack`.
+            layers = range(model.layers)
+            self._layer_shape = shape[1:] or (shape[0] // model.layers,)
+        elif path[0] == "blocks":
+            layers = [path[1]]
+        self.modules = [family.module_names(module, layer) for layer in layers]
+        self._suffix = ".bias" if kind == "bias" else ".weight"
+        self._is_transposed = family.is_transposed and kind == "kernel"
+        columns, heads = self._layer_shape[-1], (model.heads, model.kv_heads, model.kv_heads)
+        self._order = qkv_order(*heads[:2], columns) if module == "qkv" else None
+        is_split = len(self.modules[0]) > 1
+        self.widths = [columns * n // sum(heads) for n in heads] if is_split else [columns]
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        """Returns the shape of each tensor, by name."""
+        step = -1 if self._is_transposed else 1
+        return {
+            name + self._suffix: (*self._layer_shape[:-1], width)[::step]
+            for names in self.modules
+            for name, width in zip(names, self.widths, strict=True)
+        }
+
+    def join(self, read: Callable[[str], np.ndarray], dtype: Any) -> np.ndarray:
+        """Returns the parameter, given a function that reads one tensor by name."""
+        joined = np.empty((len(self.modules), *self._layer_shape), dtype)
+        for layer, names in zip(joined, self.modules, strict=True):
+            for name, columns in zip(names, self._columns(), strict=True):
+                tensor = read(name + self._suffix)
+                layer[..., columns] = tensor.T if self._is_transposed else tensor
+        return joined.reshape(self.shape)
+
+    def split(
+        self, parameter: Any, update: Callable[[int, int], np.ndarray] | None = None
+    ) -> Iterator[tuple[str, np.ndarray]]:
+        """Yields the name and value of each tensor.
+
+        `update(i, j)` returns a matrix [inputs, outputs] to add to `modules[i][j]`.
+        """
+        layers = np.asarray(parameter).reshape(-1, *self._layer_shape)
+        for i, (layer, names) in enumerate(zip(layers, self.modules, strict=True)):
+            for j, (name, columns) in enumerate(zip(names, self._columns(), strict=True)):
+                x = layer[..., columns]
+                x = x if update is None else (x + update(i, j)).astype(x.dtype)
+                yield name + self._suffix, np.ascontiguousarray(x.T if self._is_transposed else x)
+
+    def _columns(self) -> list[Any]:
+        """Returns where the columns of each of a block's tensors are in the parameter."""
+        if self._order is None:
+            return [slice(None)]
+        return np.split(np.argsort(self._order), np.cumsum(self.widths)[:-1])
+
+
+def links(family: Family, model: Gpt) -> dict[tuple[Any, ...], Link]:
+    """Returns the `Link` of each parameter except LoRA's, by path."""
+    base = nnx.state(model, nnx.All(nnx.Param, nnx.Not(nnx.LoRAParam)))
+    return {path: Link(family, model, path, x.shape) for path, x in nnx.to_flat_state(base)}
+
+
+class Checkpoint:
+    """The safetensors files of a published model, from which tensors are read one at a time.
+
+    Raises:
+      ConfigError: A file is missing or damaged.
+    """
+
+    def __init__(self, repository: Repository, family: Family):
+        self._name = repository.name
+        self._found: dict[str, tuple[pathlib.Path, str]] = {}  # The file and key of each tensor.
+        self._kinds: dict[str, tuple[tuple[int, ...], str]] = {}
+        for path in repository.weight_files():
+            with _opened(path) as file:
+                for key in file.keys():  # noqa: SIM118
+                    if key.endswith(family.buffers):
+                        continue
+                    # A model that was saved without its output layer has no prefix.
+                    has_prefix = key.startswith((family.prefix, "lm_head."))
+                    name, tensor = key if has_prefix else family.prefix + key, file.get_slice(key)
+                    self._found[name] = path, key
+                    self._kinds[name] = tuple(tensor.get_shape()), tensor.get_dtype()
+        self._embedding = f"{family.module_names('embed', None)[0]}.weight"
+
+    def read(self, name: str) -> np.ndarray:
+        """Reads one tensor. Its file is closed again, which releases the mapped pages."""
+        path, key = self._found[name]
+        with _opened(path) as file:
+            return file.get_tensor(key)
+
+    def stored(self, link: Link, dtype: Any) -> StoredWeight:
+        """Returns a parameter without reading it yet."""
+        return StoredWeight(link.shape, dtype, functools.partial(link.join, self.read, dtype))
+
+    def check(self, wanted: dict[str, tuple[int, ...]]) -> None:
+        """Raises a `ConfigError` unless the files hold exactly the tensors of the given shapes."""
+        found, head = dict(self._kinds), "lm_head.weight"
+        if head not in wanted and {head, self._embedding} <= found.keys():
+            if not np.array_equal(self.read(head), self.read(self._embedding)):
+                raise ConfigError(
+                    f"pretrained={self._name!r} has tie_word_embeddings=True, but its {head} "
+                    "differs from the embedding; set it to false in config.json"
+                )
+            del found[head]
+        for name in sorted(wanted.keys() | found.keys()):
+            shape, dtype = found.get(name, (None, "F32"))
+            if shape != wanted.get(name):
+                has = f"no tensor {name}" if shape is None else f"a tensor {name} of shape {shape}"
+                needs = f"the shape {wanted[name]}" if name in wanted else "no such tensor"
+                raise ConfigError(
+                    f"pretrained={self._name!r} has {has}, but its config.json implies {needs}; "
+                    "use a causal language model whose files belong together"
+                )
+            if dtype not in ("F32", "BF16", "F16"):
+                raise ConfigError(
+                    f"pretrained={self._name!r} stores {name} as {dtype}; use a version of the "
+                    "model that is not quantized"
+                )
+
+
+@contextlib.contextmanager
+def _opened(path: pathlib.Path) -> Iterator[Any]:
+    import safetensors
+
+    try:
+        with safetensors.safe_open(path, "numpy") as file:
+            yield file
+    except (OSError, safetensors.SafetensorError) as error:
+        raise ConfigError(f"{path} cannot be read ({error}); download it again") from error

@@ -1,0 +1,76 @@
+"""Refers from a workdir to the published model that its run fine-tunes, instead of copying it."""
+
+import copy
+import dataclasses
+import json
+from typing import Any, NamedTuple
+
+from flax import nnx
+from flax.traverse_util import unflatten_dict
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.data import huggingface
+from jaxdec.errors import CheckpointError
+from jaxdec.models import pretrained
+from jaxdec.models.adapters.flax_nnx import FrozenParam
+from jaxdec.models.gpt import Origin
+from jaxdec.training.checkpointing import workdir
+from jaxdec.training.checkpointing.retries import as_checkpoint_error
+
+FILE = "pretrained.json"
+
+
+class Reference(NamedTuple):
+    """The content of pretrained.json."""
+
+    origin: Origin
+    has_frozen: bool  # Whether the run's frozen parameters are the published ones, and not saved.
+
+    def frozen(self) -> dict[str, Any]:
+        """Returns the frozen parameters, unread and nested as in an Orbax checkpoint."""
+        state = nnx.to_flat_state(nnx.state(pretrained.reopen(self.origin), FrozenParam))
+        return unflatten_dict({(*map(str, path), "value"): x.get_value() for path, x in state})
+
+
+def write(folder: storage.Path, reference: Reference | None) -> None:
+    """Writes a workdir's reference. None removes one that a run without a checkpoint has left."""
+    if reference is not None:
+        content = dataclasses.asdict(reference.origin) | {"has_frozen": reference.has_frozen}
+        workdir.write_json(folder / FILE, content)
+    elif workdir.read_if_exists(folder / FILE) is not None:
+        with as_checkpoint_error(f"removing {folder / FILE}"):
+            (folder / FILE).unlink()
+
+
+def read(folder: storage.Path) -> Reference | None:
+    """Returns a workdir's reference, or None if its model is not from `from_pretrained`."""
+    if (content := workdir.read_if_exists(folder / FILE)) is None:
+        return None
+    try:
+        fields = dict(json.loads(content))
+        has_frozen = fields.pop("has_frozen")
+        return Reference(Origin(**fields), has_frozen)
+    except (KeyError, TypeError, ValueError) as error:
+        raise CheckpointError(f"{folder / FILE} is damaged ({error}); restore it") from error
+
+
+def pinned(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
+    """Returns the config with the exact revision of its pretrained model, if it has one.
+
+    Without a revision, a run keeps that of its workdir `folder` or of the run that it restores, so
+    that it still resumes after the model has been updated on the Hub.
+    """
+    if "model" not in config or "task" not in config:  # Validation reports that.
+        return config
+    name, revision = config.model.get("pretrained"), config.model.get("revision")
+    if name is None:
+        return config
+    restored = config.restore and storage.path(config.restore, "config.restore")
+    for each in filter(None, (folder, restored)):
+        if revision is None and workdir.read_if_exists(each / "config.json") is not None:
+            saved = workdir.read_config(each, str(each))["model"]
+            revision = saved["revision"] if saved["pretrained"] == name else None
+    config = copy.deepcopy(config)
+    config.model.revision = huggingface.resolve(name, revision).revision
+    return config

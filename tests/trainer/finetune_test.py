@@ -1,0 +1,215 @@
+"""The recipe `finetune` and `fit` train, resume, load and export a published model."""
+
+import json
+import os
+import shutil
+
+import jax
+import numpy as np
+import optax
+import pytest
+import safetensors.numpy
+from flax import nnx
+
+import jaxdec
+from configs import finetune
+from jaxdec.data import huggingface
+from jaxdec.errors import ConfigError
+from jaxdec.models import from_pretrained, publish
+from jaxdec.models.tensors import StoredWeight
+from jaxdec.trainer import train_and_evaluate
+from tests import runs, tiny_llama
+from tests.engines.host_test import start
+from tests.peers.conftest import hub
+
+__all__ = ["hub", "start"]  # Fixtures.
+
+pytestmark = pytest.mark.usefixtures("undrawn")
+
+SMALL = {"nodes": 2, "steps": 4, "local_steps": 2, "data.context": 64, "lift": "simulate"}
+TOKENS = np.arange(24).reshape(2, 12)
+
+
+def small(files, **fields):
+    config = finetune.get_config()
+    config.model.pretrained, config.data.files = tiny_llama.folder(), files
+    config.update_from_flattened_dict(SMALL | {"algorithm.learning_rate": 0.02} | fields)
+    return config
+
+
+def logits(model):
+    return jax.jit(lambda model: model(TOKENS))(model)
+
+
+def exported(workdir, out):
+    assert runs.call("export", str(workdir), str(out), "--format=huggingface").returncode == 0
+    return safetensors.numpy.load_file(out / "model.safetensors")
+
+
+def assert_close(found, expected):
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=2e-4), found, expected)
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    return tiny_llama.sums(tmp_path_factory.mktemp("data") / "sums.jsonl")
+
+
+@pytest.fixture(scope="module")
+def run(files, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("finetune") / "run"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("jaxdec.training.reporting.plots.save_run", lambda *_: None)
+        train_and_evaluate(small(files, checkpoint_every=2), folder)
+    return folder
+
+
+def test_the_workdir_refers_to_the_base_model(run):
+    revision = huggingface.resolve(tiny_llama.folder()).revision
+    assert json.loads((run / "config.json").read_text())["model"]["revision"] == revision
+    assert not (run / "frozen").exists()
+    arrays = jaxdec.load_arrays(run)
+    assert "kernel" not in str(jax.tree.structure(arrays.params))
+    embedding = tiny_llama.weights()["model.embed_tokens.weight"]
+    np.testing.assert_array_equal(jax.tree.leaves(arrays.frozen["embed"]), [embedding])
+
+
+def test_the_export_needs_no_data_and_is_the_trained_model(run, files, tmp_path, monkeypatch):
+    monkeypatch.setattr(publish, "MAX_FILE_BYTES", 9000)
+    monkeypatch.setattr("jaxdec.training.configuration.factories._load", None)
+    done = runs.call("export", str(run), str(tmp_path / "out"), "--format=huggingface")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert len(list(tmp_path.glob("out/model-*.safetensors"))) > 2
+    assert os.listdir(tmp_path) == ["out"]
+    merged = from_pretrained(tmp_path / "out")
+    assert_close(logits(merged), logits(jaxdec.load(run).model))
+    assert np.abs(logits(merged) - logits(from_pretrained(tiny_llama.folder()))).max() > 0.1
+    test = jaxdec.data.load(
+        "conversations", files=files, pretrained=tmp_path / "out", context=64
+    ).test
+    loss, _ = jax.jit(lambda m: jaxdec.make_loss()(m, test.tree, None, False))(merged)
+    assert loss == pytest.approx(runs.summary(run)["eval/loss"], abs=1e-5)
+
+
+@pytest.mark.slow
+def test_a_run_resumes_to_the_bit_and_is_evaluated_and_restored(run, files, tmp_path, capsys):
+    copy = shutil.copytree(run, tmp_path / "copy")
+    (copy / "summary.json").unlink()
+    shutil.rmtree(copy / "checkpoints" / "4")
+    summary = train_and_evaluate(small(files, checkpoint_every=2), copy)
+    assert "57 training and 3 test records" in capsys.readouterr().out
+    np.testing.assert_equal(jaxdec.load_arrays(copy).params, jaxdec.load_arrays(run).params)
+    scores = train_and_evaluate(small(files, mode="evaluate"), copy)
+    assert scores["eval/loss"] == summary["eval/loss"]
+    longer = train_and_evaluate(small(files, steps=8, restore=str(run)), tmp_path / "longer")
+    assert longer["eval/loss"] < summary["eval/loss"]
+    assert not (tmp_path / "longer" / "frozen").exists()
+
+
+def test_a_run_keeps_its_revision_and_refuses_changed_files(run, files, tmp_path):
+    copy, model = shutil.copytree(run, tmp_path / "copy"), tmp_path / "model"
+    for name in ("config.json", "pretrained.json"):
+        (copy / name).write_text((copy / name).read_text().replace(tiny_llama.folder(), str(model)))
+    config = small(files, checkpoint_every=2, **{"model.pretrained": tiny_llama.write(model)})
+    assert train_and_evaluate(config, copy)["steps"] == 4
+    tiny_llama.write(model, tiny_llama.weights(seed=1))
+    for use in (lambda: train_and_evaluate(config, copy), lambda: jaxdec.load(copy)):
+        with pytest.raises(ConfigError, match="put back the model that the run began with"):
+            use()
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"model.pretrained": None}, "config.model.pretrained is not set"),
+        ({"model.layers": 3}, "config.model.layers=3 does not apply"),
+        ({"model.lora_rank": -1}, "lora_rank=-1 must be positive"),
+        ({"data.context": 256}, "set it to 128 or less"),
+        ({"data.files": "nowhere.jsonl"}, "'nowhere.jsonl' matches no JSON Lines"),
+    ],
+)
+def test_mistakes_are_one_error_before_anything_is_written(fields, message, files, tmp_path):
+    with pytest.raises(ConfigError, match=message):
+        train_and_evaluate(small(files, **fields), tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rank", [8, 0])
+def test_fsdp_reads_weights_into_shards_and_matches_simulation(rank, files, tmp_path, monkeypatch):
+    fields = {"model.lora_rank": rank, "algorithm.eps": 1e-3}
+    train_and_evaluate(small(files, **fields), tmp_path / "whole")
+    put = jax.device_put
+
+    def no_whole_weight(x, *arguments, **options):
+        assert not isinstance(x, StoredWeight)
+        assert np.shape(x) != (260, 16) or arguments or options
+        return put(x, *arguments, **options)
+
+    sharded = {"lift": "mesh", "mesh.model": 2, "model.remat": True}
+    with monkeypatch.context() as patch:
+        patch.setattr(jax, "device_put", no_whole_weight)
+        train_and_evaluate(small(files, **fields, **sharded), tmp_path / "sharded")
+    assert_close(*(exported(tmp_path / x, tmp_path / f"{x}.out") for x in ("sharded", "whole")))
+    done = runs.call("export", str(tmp_path / "sharded"), str(tmp_path / "peft"), "--format=peft")
+    assert done.returncode == (0 if rank else 2)
+    assert (tmp_path / "peft").exists() == bool(rank)
+
+
+@pytest.mark.slow
+def test_the_host_engine_matches_simulation(run, files, tmp_path, start):
+    fields = SMALL | {"engine": "host", "algorithm.learning_rate": 0.02, "data.files": files}
+    fields |= {"model.pretrained": tiny_llama.folder()}
+    flags = [f"--config.{name}={value}" for name, value in fields.items()]
+    command = "tests.programs.undrawn", "jaxdec", "--config=finetune", f"--workdir={tmp_path}/mpi"
+    job = start(2, *command, *flags)
+    out, err = job.communicate(timeout=runs.HANGS)
+    assert job.returncode == 0, out + err
+    assert not (tmp_path / "mpi" / "frozen").exists()
+    assert_close(exported(tmp_path / "mpi", tmp_path / "a"), exported(run, tmp_path / "b"))
+
+
+@pytest.mark.slow
+def test_a_peer_learns(files, tmp_path, hub, monkeypatch):
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+    summary = train_and_evaluate(small(files, engine="peers", steps=10), tmp_path / "run")
+    assert summary["eval/loss"] < 5.2
+    assert not (tmp_path / "run" / "frozen").exists()
+    assert exported(tmp_path / "run", tmp_path / "out").keys() == tiny_llama.weights().keys()
+
+
+@pytest.mark.slow
+def test_asynchronous_workers_learn_in_bfloat16(files, tmp_path):
+    fields = {
+        "engine": "async",
+        "topology.name": "complete",
+        "steps": 20,
+        "model.dtype": "bfloat16",
+    }
+    summary = train_and_evaluate(small(files, local_steps=None, **fields), tmp_path / "run")
+    assert summary["eval/loss"] < 5.2  # It starts above log(260) = 5.6.
+    assert {x.dtype.name for x in exported(tmp_path / "run", tmp_path / "out").values()} == {
+        "bfloat16"
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_fit_copies_the_base_model_only_if_it_was_changed(is_changed, files, tmp_path):
+    model = from_pretrained(tiny_llama.folder(), lora_rank=2, lazy=not is_changed)
+    if is_changed:
+        model.norm.scale[...] *= 2
+    data = jaxdec.data.load("conversations", files=files, pretrained=tiny_llama.folder())
+    result = jaxdec.fit(
+        model, jaxdec.make_loss(), train=data.train, test=data.test, optimizer=optax.adam(0.02),
+        nodes=2, batch_size=2, steps=2, lift="simulate", workdir=tmp_path / "run",
+    )  # fmt: skip
+    assert jax.tree.structure(result.params) == jax.tree.structure(nnx.state(model, nnx.LoRAParam))
+    assert (tmp_path / "run" / "frozen").exists() == is_changed
+    exported(tmp_path / "run", tmp_path / "out")
+    assert_close(logits(from_pretrained(tmp_path / "out")), logits(result.model))
+    if is_changed:
+        with pytest.raises(ConfigError, match="other weights are not those of"):
+            result.export(tmp_path / "adapter", format="peft")
+    with pytest.raises(ConfigError, match="did you mean huggingface"):
+        result.export(tmp_path / "other", format="hugging_face")
