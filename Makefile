@@ -11,7 +11,7 @@ export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install quickstart test test-slow test-jobs test-internals lint clean
+.PHONY: install install-interop quickstart test test-slow test-jobs test-internals test-interop lint clean
 
 install: $(BIN)/.dev
 
@@ -31,7 +31,7 @@ test-slow: $(BIN)/.dev
 
 # The slow tests that fit into CI: jobs on several hosts, faults, resuming, the manual and the notebooks.
 JOBS = tests/compat/engines_test.py tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
-	tests/peers \
+	tests/peers tests/trainer/finetune_test.py \
 	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
 	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py tests/compat/per_node_test.py \
 	tests/documentation_test.py tests/wheel_test.py
@@ -48,6 +48,16 @@ ENGINES = tests/distributed/script_test.py::test_sigterm_to_the_mpi_launch_scrip
 
 test-internals: $(BIN)/.dev
 	$(PYTEST) $(ENGINES) $(INTERNALS)
+
+# Comparisons with transformers and PEFT. They download two small models, and never skip.
+INTEROP = torch==2.13.0 transformers==5.27.1 peft==0.22.0
+
+install-interop: $(BIN)/.dev
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
+		-e '.[huggingface]' $(INTEROP)
+
+test-interop: install-interop
+	$(PYTEST) tests/interop/transformers_test.py
 
 lint: $(BIN)/.dev
 	$(BIN)/ruff check .

@@ -41,7 +41,10 @@ os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.1"
 # A command may read an entry that another is still writing, and some tests compare its stderr.
 os.environ["PYTHONWARNINGS"] = "ignore:Error reading persistent compilation cache entry"
 
-collect_ignore = ["tests/workdirs"]  # Their config files share one module name.
+collect_ignore = [
+    "tests/interop",  # They need PyTorch, and are run by `make test-interop`.
+    "tests/workdirs",  # Their config files share one module name.
+]
 
 
 @pytest.fixture(autouse=True)

@@ -60,7 +60,7 @@ nav:
       - Frameworks and optimizers: frameworks.md
       - From an NNX script: nnx.md
       - Your own loop: own-loop.md
-      - Fine-tuning a pretrained model: fine-tuning.md
+      - Fine-tuning a published model: fine-tuning.md
       - Algorithms: algorithms.md
       - Topologies: topologies.md
       - Your own algorithm: your-algorithm.md

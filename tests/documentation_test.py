@@ -9,10 +9,8 @@ import shlex
 import subprocess
 import sys
 
-import httpx2  # by which huggingface_hub downloads
 import jupytext
 import pytest
-from huggingface_hub.errors import LocalEntryNotFoundError
 
 import jaxdec
 from configs import quickstart
@@ -110,7 +108,7 @@ def _write_files(page, folder):
             page, marks=[pytest.mark.slow] if page in ("README", "compare", "frameworks") else []
         )
         for page in PAGES
-        if _blocks(page, "python") and page != "fine-tuning"
+        if _blocks(page, "python") and page != "fine-tuning"  # tests/interop runs it.
     ],
 )
 def test_python_runs(page, tmp_path, monkeypatch):
@@ -119,20 +117,6 @@ def test_python_runs(page, tmp_path, monkeypatch):
     names = {}
     for block in _blocks(page, "python"):
         exec(compile(block, f"{page}.md", "exec"), names)
-
-
-@pytest.mark.slow
-def test_a_pretrained_model_is_tuned():
-    """Downloads the model and trains for one step."""
-    (block,) = _blocks("fine-tuning", "python")
-    unreachable = (httpx2.NetworkError, httpx2.ProxyError, httpx2.TimeoutException)
-    try:
-        exec(compile(block.replace("steps=30", "steps=1"), "fine-tuning.md", "exec"), {})
-    except (*unreachable, LocalEntryNotFoundError) as error:
-        failed = error.__cause__ if isinstance(error, LocalEntryNotFoundError) else error
-        if not isinstance(failed, unreachable):
-            raise
-        pytest.skip(f"the model's hub cannot be reached: {failed!r}")
 
 
 def test_commands_are_parsed(tmp_path):

@@ -15,7 +15,8 @@ import pytest
 
 from tests import ROOT, runs
 
-NOTEBOOKS = sorted((ROOT / "colab").glob("*.ipynb"))
+# tests/interop runs the notebook that needs PyTorch.
+NOTEBOOKS = sorted({*(ROOT / "colab").glob("*.ipynb")} - {ROOT / "colab" / "fine_tuning.ipynb"})
 IMPORTED = "import jaxdec; print(jaxdec.__file__)"
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 

@@ -55,7 +55,7 @@ def tables() -> dict[str, str]:
             ["model", "CPU seconds"],
             [[line["name"], f"{line['cpu_s']:.0f}"] for line in lines if not line["memory"]],
         ),
-        **{name: _as_recorded(name) for name in ("checkpoint", "public_models")},
+        "public_models": _as_recorded("public_models"),
     }
 
 
