@@ -13,26 +13,30 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.training.reporting import plots
+from tests.programs import undrawn
 
 _X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
 DATA = {"x": _X, "y": np.tanh(_X[:, ::-1])}
 
-# The arguments of `fit` that each feature changes. They are built anew for each run.
+# The arguments of `fit` that each feature changes. They are built anew for each run. Features that
+# set different arguments and work on every engine share a run.
 FEATURES = {
     "LoRA": lambda: dict(
         model=nnx.LoRALinear(4, 4, lora_rank=2, rngs=nnx.Rngs(0)), trainable=nnx.LoRAParam
     ),
-    "BatchNorm": lambda: dict(
-        model=_model(nnx.tanh, nnx.BatchNorm(4, momentum=0.5, rngs=nnx.Rngs(0)))
+    "BatchNorm, optax optimizer": lambda: dict(
+        model=_model(nnx.tanh, nnx.BatchNorm(4, momentum=0.5, rngs=nnx.Rngs(0))),
+        optimizer=optax.adam(0.05),
+        algorithm={},
     ),
-    "dropout": lambda: dict(model=_model(nnx.Dropout(0.5, rngs=nnx.Rngs(1)))),
+    "dropout, each_node, microbatches": lambda: dict(
+        model=_model(nnx.Dropout(0.5, rngs=nnx.Rngs(1))),
+        train=jaxdec.each_node(lambda node: _rows(node * 32, 32)),
+        accumulate=2,
+    ),
     "iterator": lambda: dict(train=(_rows(i % 4 * 16, 16) for i in itertools.count())),
-    "each_node": lambda: dict(train=jaxdec.each_node(lambda node: _rows(node * 32, 32))),
-    "microbatches": lambda: dict(accumulate=2),
     "restore": lambda: dict(restore="source", steps=8, callbacks=[jaxdec.KeepBest()]),
     "FSDP": lambda: dict(mesh={"model": 2}),
-    "optax optimizer": lambda: dict(optimizer=optax.adam(0.05), algorithm={}),
     "no workdir": lambda: dict(workdir=None),
 }
 PLACEMENTS = {
@@ -94,7 +98,7 @@ if __name__ == "__main__":
     folder, placement = sys.argv[1:]
     jaxdec.initialize(engine=PLACEMENTS[placement].get("engine"))
     os.chdir(folder)
-    plots.save_run = lambda *_: None  # They would take most of the time.
+    undrawn.skip_plots()
     outcomes = train_all(placement)
     if placement == "two hosts":
         outcomes["one node"] = outcome(nodes=1, topology="complete", mesh={"model": 4})

@@ -4,11 +4,11 @@ import pathlib
 import sys
 
 import jaxdec
-from jaxdec.training.reporting import plots
+from tests.programs import undrawn
 
 if __name__ == "__main__":
     jaxdec.initialize(engine="host")
-    plots.save_run = lambda *_: None  # They would take most of the time.
+    undrawn.skip_plots()
     from tests.trainer import plain_loop_test
 
     plain_loop_test.check_over_mpi(pathlib.Path(sys.argv[1]))

@@ -16,7 +16,7 @@ from configs import quickstart
 
 def get_config():
     config = quickstart.get_config()
-    config.steps = 12
+    config.nodes, config.steps = 4, 12
     config.log_every = config.eval_every = 12
     config.schedule.warmup_steps = 2
     config.model.hidden = (16,)
