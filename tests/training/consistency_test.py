@@ -17,14 +17,15 @@ from jaxdec.errors import ConfigError
 from jaxdec.training import consistency
 from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import build
+from jaxdec.training.processes import Processes
 from tests import ROOT, runs
 from tests.distributed.hosts_test import _environment, _free_port
 
 
-class Recorded:
+class Recorded(Processes):
     """A fake process that gathers the recorded report of another process."""
 
-    size = 2
+    nodes = 2
 
     def __init__(self):
         self.everyone = []
@@ -33,7 +34,7 @@ class Recorded:
         self.everyone.append(said)
         return self.everyone
 
-    def on_process_0(self, f, error):
+    def on_first(self, f, error):
         return f()
 
 
@@ -115,10 +116,10 @@ def test_an_error_of_one_is_raised_by_all():
         _say(processes, batch_size=5)
 
 
-class Threaded:
+class Threaded(Processes):
     """One of two processes, which run as threads and share the list `sent`."""
 
-    size = 2
+    nodes = 2
 
     def __init__(self, rank, sent, barrier):
         self.rank, self.sent, self.barrier = rank, sent, barrier
@@ -132,7 +133,7 @@ class Threaded:
         self.barrier.wait()
         return everyone
 
-    def on_process_0(self, f, error):
+    def on_first(self, f, error):
         return f()
 
 
