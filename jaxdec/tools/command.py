@@ -76,7 +76,8 @@ def parse(
         text = str(error).replace("\\n", "; ").replace("\\", "").replace("'", "").strip('"')
         _fail(f"config has no field {text}")
     except Exception as error:
-        _fail(" ".join(str(error).split()))
+        taken = re.search(r"Could not override field '(outer|local_steps)'", str(error))
+        _fail(serialization.taken_name(taken[1]) if taken else " ".join(str(error).split()))
     for flag in required:
         if not flag.value:
             _fail(f"--{flag.name} is missing; pass --{flag.name}=...")

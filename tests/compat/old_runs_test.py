@@ -175,6 +175,13 @@ def test_an_own_field_whose_name_jaxdec_took_is_refused_with_a_remedy(name):
         serialization.complete(old)
 
 
+def test_a_file_that_overwrites_the_group_outer_gets_the_remedy(tmp_path):
+    path = tmp_path / "own.py"
+    path.write_text(OWN_FIELDS.replace("    del config", "    # del config"))
+    done = runs.call("train", f"--config={path}", f"--workdir={tmp_path / 'run'}")
+    assert (done.returncode, "move it to config.shadowed_fields.outer" in done.stderr) == (2, True)
+
+
 OWN_FIELDS = """
 import jaxdec
 def get_config():

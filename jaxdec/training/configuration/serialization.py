@@ -121,11 +121,7 @@ def complete(config: ConfigDict) -> None:
       ConfigError: Such a config has a field of its own that jaxdec now reads.
     """
     for name in _shadowed(config):
-        raise ConfigError(
-            f"config.{name} is a field of your own, but jaxdec uses that name for local steps "
-            f"since version 0.2.0; rename it, or move it to config.{SHADOWED}.{name}, which "
-            f"task(config) sees as config.{name}"
-        )
+        raise taken_name(name)
     today = default_config()
     today.update_from_flattened_dict(BEFORE)
     with config.unlocked():
@@ -136,6 +132,15 @@ def complete(config: ConfigDict) -> None:
             ours, theirs = (config[group], today[group]) if group else (config, today)
             if name not in ours:
                 ours[name] = dict(theirs.items(preserve_field_references=True))[name]
+
+
+def taken_name(name: str) -> ConfigError:
+    """Returns the error for a user's own field that has the name of one of jaxdec's."""
+    return ConfigError(
+        f"config.{name} is a field of your own, but jaxdec uses that name for local steps since "
+        f"version 0.2.0; rename it, or move it to config.{SHADOWED}.{name}, which task(config) "
+        f"sees as config.{name}"
+    )
 
 
 def complete_file(config: ConfigDict) -> list[str]:
