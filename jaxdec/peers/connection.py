@@ -71,7 +71,7 @@ class Connection:
     def __init__(
         self,
         invitation: Invitation,
-        prepare: Callable[[Client], Awaitable[None]],
+        prepare: Callable[[Client], Awaitable[None]] | None = None,
         ping_seconds: int = 2,
     ):
         self._invitation, self._prepare, self._ping_seconds = invitation, prepare, ping_seconds
@@ -92,7 +92,8 @@ class Connection:
             client, errors = Client(), list[Exception]()
             try:
                 await self._connect(client, url, errors)
-                await self._prepare(client)
+                if self._prepare is not None:
+                    await self._prepare(client)
             except (*_NETWORK_ERRORS, OSError) as error:
                 spawn(_close(client))
                 if "authorization violation" in str(error).lower():

@@ -41,7 +41,7 @@ class Member:
         self._board = Board(found, options.run)
         self._shelf = Shelf(lambda number: emit(wanted=number))
         self._transfers = Transfers(found, self._board, self._shelf, self._id, self._note)
-        self._objects = Objects(self._transfers.connection, options.run)
+        self._objects = Objects(self._transfers.sending, options.run)
         self._lease = Lease(self._id, options.name, self._transfers.identity.certificate)
         self._record: Record | None = None
         self._revision, self._seen_since = 0, self._board.connection.since
@@ -56,7 +56,8 @@ class Member:
         options, board = self._options, self._board
         await board.connection.open()
         await board.check_protocol(options.run)
-        await self._transfers.connection.open()
+        await self._transfers.sending.open()
+        await self._transfers.fetching.open()
         if options.listen is not None:
             host, port = invitation.split_address("JAXDEC_LISTEN", options.listen)
             port = await self._transfers.listen(host, port, self._folder)
@@ -95,7 +96,8 @@ class Member:
 
         await first_of(
             self._board.connection.keep(self._note),
-            self._transfers.connection.keep(),
+            self._transfers.sending.keep(),
+            self._transfers.fetching.keep(),
             repeat(self._renew, self._is_urgent, RENEW_SECONDS),
             repeat(self._refresh, self._board.changed, POLL_SECONDS),
         )
@@ -106,7 +108,8 @@ class Member:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._board.release(self._id), 2)
         await self._board.connection.close()
-        await self._transfers.connection.close()
+        await self._transfers.sending.close()
+        await self._transfers.fetching.close()
 
     async def _renew(self) -> None:
         self._shelf.tidy()
@@ -233,6 +236,7 @@ class Member:
     async def offer(self, is_state: bool, number: int, path: str, fragments: int) -> None:
         """Offers a message to other peers, and takes over its file."""
         self._shelf.fragments = fragments
+        self._shelf.is_final = self._record is not None and self._record.is_last
         self._shelf.offer((is_state, number), path)
 
     async def fetch(

@@ -12,6 +12,7 @@ from jaxdec.peers.messages import Reply, Request
 HOLD_SECONDS = 1.0  # A request for a message that is not ready waits this long for it.
 ACTIVE_SECONDS = 5.0  # A transfer counts as running for this long after its latest read.
 STALL_SECONDS = 30.0  # A transfer fails after this long without progress.
+PROMPT_ROUNDS = 16  # An uplink counts as fast for this long after it has sent a model in time.
 _MAX_WANTED = 64
 
 Key = tuple[bool, int]  # As in `Request`: whether it is a state, and its number.
@@ -33,6 +34,7 @@ class Shelf:
 
     Attributes:
       fragments: The number of rounds that it takes to exchange the whole model.
+      is_final: Whether the newest model is the final one, which is sent however long it takes.
       sent: The number of bytes that were read.
     """
 
@@ -40,7 +42,8 @@ class Shelf:
         self._want, self._wanted = want, list[int]()
         self._offers: dict[Key, _Offer] = {}
         self._newest, self._added = -1, asyncio.Event()
-        self.fragments, self.sent = 1, 0
+        self._prompt = -PROMPT_ROUNDS  # The latest round whose model was sent in time.
+        self.fragments, self.is_final, self.sent = 1, False, 0
 
     def offer(self, key: Key, path: str) -> None:
         """Takes over a file, and deletes it when nobody needs it any more."""
@@ -84,8 +87,9 @@ class Shelf:
         if request.offset + request.length > offer.size:
             return Reply.GONE
         # On a slow uplink, each round would add a transfer, and none would ever end.
-        is_new = request.offset == 0 and not (is_state or offer.is_open)
-        return Reply.BUSY if is_new and self.transfers() > self.fragments else Reply.DATA
+        is_slow = number >= self._prompt + PROMPT_ROUNDS and self.transfers() > self.fragments
+        is_new = request.offset == 0 and not (is_state or offer.is_open or self.is_final)
+        return Reply.BUSY if is_new and is_slow else Reply.DATA
 
     def read(self, request: Request) -> bytes:
         """Returns the requested bytes, or none if the message was deleted meanwhile."""
@@ -95,6 +99,11 @@ class Shelf:
             time.monotonic(),
             request.offset + request.length < offer.size,
         )
+        if (
+            not (offer.is_open or request.is_state)
+            and self._newest - request.number < self.fragments
+        ):
+            self._prompt = request.number
         self.sent += request.length
         with open(offer.path, "rb", buffering=0) as file:
             return os.pread(file.fileno(), request.length, request.offset)

@@ -64,7 +64,8 @@ class Transfers:
     """Serves a peer's shelf, and fetches from the shelves of others.
 
     Attributes:
-      connection: The connection to the hub that carries models.
+      sending: The connection to the hub over which this peer sends models.
+      fetching: The one for its fetches, whose requests would otherwise queue on a slow uplink.
       received: The number of bytes fetched.
       route: How the latest fetch went: "direct" or "hub".
     """
@@ -79,7 +80,8 @@ class Transfers:
     ):
         self._board, self._shelf, self._peer, self._note = board, shelf, peer, note
         self.identity = certificates.Identity()
-        self.connection = Connection(found, self._subscribe, ping_seconds=8)
+        self.sending = Connection(found, self._subscribe, ping_seconds=8)
+        self.fetching = Connection(found, ping_seconds=8)
         self._detours: dict[str, float] = {}
         self.received = 0
         self.route: str | None = None
@@ -154,7 +156,7 @@ class Transfers:
                     raise FetchError("it is not connected") from None
 
             started = time.monotonic()
-            while not download.is_ready((reply := (await self.connection.run(ask)).data)[:1]):
+            while not download.is_ready((reply := (await self.fetching.run(ask)).data)[:1]):
                 started = time.monotonic()
             if len(reply) != 1 + request.length:
                 raise FetchError("it sent a piece of the wrong size")

@@ -1,5 +1,6 @@
-"""The parsers of everything that another machine writes, and the peer's options."""
+"""The parsers of everything that another machine writes, and the parts that need no server."""
 
+import asyncio
 import contextlib
 import dataclasses
 import json
@@ -16,6 +17,7 @@ from jaxdec.peers import invitation, messages, options, records, transfers
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
 from jaxdec.peers.rounds import partner_of
+from jaxdec.peers.shelf import Shelf
 from tests import runs
 
 fuzzed = settings(max_examples=150, deadline=None, derandomize=True, database=None)
@@ -127,3 +129,18 @@ def test_blocks_hold_each_batch_of_the_simulated_run_once():
     alone = [plan.step(b, i, members=1) for b in range(15) for i in range(len(plan.batches(b)))]
     assert alone == [i // 3 for i in range(69)]
     assert dataclasses.replace(plan, delay=5).delay_rounds == 2
+
+
+@pytest.mark.parametrize(("was_prompt", "is_final"), [(False, False), (True, False), (False, True)])
+def test_only_a_slow_uplink_refuses_a_third_reader(was_prompt, is_final, tmp_path, monkeypatch):
+    monkeypatch.setattr("jaxdec.peers.shelf.ACTIVE_SECONDS", runs.HANGS)
+    shelf = Shelf(print)
+    for number in range(1, 5):
+        (path := tmp_path / str(number)).write_bytes(b"ab")
+        shelf.offer((False, number), str(path))
+        if number in (2, 3) or (number == 1 and was_prompt):
+            shelf.read(messages.Request(False, number, 0, 2 if number == 1 else 1))
+    shelf.is_final = is_final
+    reply = asyncio.run(shelf.answer(messages.Request(False, 4, 0, 1)))
+    assert reply == (messages.Reply.DATA if was_prompt or is_final else messages.Reply.BUSY)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["2", "3", "4"]

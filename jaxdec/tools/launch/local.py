@@ -1,6 +1,6 @@
 """Runs a job as subprocesses on this machine, and stops them all if one fails."""
 
-import contextlib
+import functools
 import os
 import secrets
 import shutil
@@ -32,6 +32,7 @@ class Launcher:
         devices to the environment.
       grace: Seconds from SIGTERM to SIGKILL for processes that outlive a failed one.
       variables: Further environment variables.
+      index_variable: A further variable that receives each process's index.
       survives_kills: Whether the others go on if a process is killed with SIGKILL.
     """
 
@@ -42,6 +43,7 @@ class Launcher:
         devices: int | None,
         grace: float = 30.0,
         variables: Mapping[str, str] | None = None,
+        index_variable: str = launchers.PROCESS,
         survives_kills: bool = False,
     ):
         self._grace, self._survives_kills = grace, survives_kills
@@ -54,7 +56,7 @@ class Launcher:
         self._children = [
             subprocess.Popen(
                 self.command_for(command, launchers.Job(address, processes, i)),
-                env=environment | {launchers.PROCESS: str(i)},
+                env=environment | {launchers.PROCESS: str(i), index_variable: str(i)},
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 text=True,
@@ -132,14 +134,14 @@ def run_peers(command: Sequence[str], processes: int, devices: int | None) -> in
     peers.check_installed()
     from jaxdec.peers import hub
 
-    with contextlib.ExitStack() as stack:
-        variables = {options.MIN_PEERS: os.environ.get(options.MIN_PEERS) or str(processes)}
-        if not os.environ.get(options.HUB):
-            variables[options.HUB] = path = str(stack.enter_context(hub.temporary()))
-            print(f"started a hub; to add a peer, set {options.HUB}={path}", flush=True)
-        return Launcher(
-            command, processes, devices, variables=variables, survives_kills=True
-        ).wait()
+    variables = {options.MIN_PEERS: os.environ.get(options.MIN_PEERS) or str(processes)}
+    launcher = functools.partial(Launcher, command, processes, devices, survives_kills=True)
+    if os.environ.get(options.HUB):  # Peers on other machines may hold the first node indices.
+        return launcher(variables=variables).wait()
+    with hub.temporary() as path:
+        print(f"started a hub; to add a peer, set {options.HUB}={path}", flush=True)
+        variables[options.HUB] = str(path)
+        return launcher(variables=variables, index_variable=options.NODE).wait()
 
 
 def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None) -> int:
