@@ -76,7 +76,8 @@ class Objects:
 
         async def watch() -> Any:
             before = -1
-            while before < (before := os.path.getsize(path)):
+            while (now := os.path.getsize(path)) > before:
+                before = now
                 await asyncio.sleep(STALL_SECONDS)
             raise ConnectionError
 

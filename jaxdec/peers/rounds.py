@@ -251,8 +251,9 @@ class Rounds:
             self._learner.warm_up()
         self.has_joined, generation = False, None
         while (record := self._peer.record) is None or record.result is None:
-            if generation not in (None, generation := record and record.generation):
+            if record and generation not in (None, record.generation):  # Another peer has resumed.
                 self._lonely_polls = 0
+            generation = record.generation if record else 0
             donors = self._current_peers()
             if record and donors and not record.is_last and self._copy(record, donors, specs):
                 break

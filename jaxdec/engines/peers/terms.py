@@ -27,7 +27,7 @@ SHARED = (
     *("algorithm", "outer", "schedule", "label_smoothing"),
 )
 _SHOWN = 3
-_MAX_GROWTH = 64  # The first peer's batch may have this many times the entries of this peer's.
+_MAX_ENTRIES = 2**26  # Of a column of the first peer's batch, unless this peer's own has more.
 
 
 def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
@@ -98,7 +98,7 @@ def _changes(theirs: dict[str, Any], ours: dict[str, Any]) -> list[str]:
 def _is_usable(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
     """Returns whether the loss can be probed on the first peer's synthetic batch."""
     return theirs.keys() == ours.keys() and all(
-        0 <= math.prod(theirs[name]["shape"]) <= _MAX_GROWTH * math.prod(column["shape"])
+        0 <= math.prod(theirs[name]["shape"]) <= max(_MAX_ENTRIES, math.prod(column["shape"]))
         for name, column in ours.items()
     )
 
