@@ -238,6 +238,23 @@ def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch
     assert further.summary["eval/loss"] < 0.4 * program.Y.var()
 
 
+@pytest.mark.slow
+def test_peers_may_have_rows_of_different_lengths(hub, monkeypatch):
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+
+    def fit(length, scale=1):
+        def loss(table, tokens):
+            assert tokens.shape[1] <= length
+            return scale * jnp.mean(table[tokens] ** 2)
+
+        options = dict(model=np.ones(2, "f"), optimizer="dsgd", fragments=1, steps=12)
+        return program.fit(loss, train=np.ones((16, length), int), **options)
+
+    assert np.array_equal(fit(64).model, fit(16).model)
+    with pytest.raises(ConfigError, match=r"the loss or model \(its"):
+        fit(16, scale=2)
+
+
 CLASSES = """
 import sys, jaxdec, numpy as np, optax
 digits = jaxdec.data.load("digits")

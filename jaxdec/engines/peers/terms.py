@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from jaxdec.data import digests
+from jaxdec.data.normalize import columns
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.peers import options, records
@@ -27,6 +28,7 @@ SHARED = (
     *("algorithm", "outer", "schedule", "label_smoothing"),
 )
 _SHOWN = 3
+_SHORT = 8  # The tokens in a row of the batch on which losses are compared.
 _MAX_ENTRIES = 2**26  # Of a column of the first peer's batch, unless this peer's own has more.
 
 
@@ -39,7 +41,7 @@ def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
     ours, batch = _describe(run), probes.synthetic_batch(run)
     found = {}
     if (theirs := peer.result(peer.call("terms"))) is None:
-        found = _probe(run, batch)
+        batch, found = _first_probe(run, batch)
         proposed = ours | {"batch": batch, "probes": found}
         theirs = peer.result(peer.call("terms", proposed=proposed))
     try:
@@ -101,6 +103,22 @@ def _is_usable(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
         0 <= math.prod(theirs[name]["shape"]) <= max(_MAX_ENTRIES, math.prod(column["shape"]))
         for name, column in ours.items()
     )
+
+
+def _first_probe(run: Run, batch: dict[str, Any]) -> tuple[dict[str, Any], dict[str, probes.Probe]]:
+    """Chooses the batch on which all peers are compared, and returns it with this peer's probes.
+
+    Rows of tokens are cut short if the loss allows it, because another peer's may be shorter.
+    """
+    rows = {name: x for name, x in columns(run.abstract_batch()).items() if x.ndim == 3}
+    if any(x.dtype.kind in "iu" for x in rows.values()):
+        short = dict(batch)
+        for name in rows:
+            examples, length = batch[name]["shape"]
+            short[name] = batch[name] | {"shape": [examples, min(length, _SHORT)]}
+        if (found := _probe(run, short))[probes.LOSS].get("finite"):
+            return short, found
+    return batch, _probe(run, batch)
 
 
 def _probe(run: Run, batch: dict[str, Any]) -> dict[str, probes.Probe]:
