@@ -22,6 +22,7 @@ from tests import ROOT, runs
 from tests.cluster import Process, until
 from tests.peers.conftest import hub  # noqa: F401
 from tests.programs import peer as program
+from tests.programs.peer import B1, B2
 
 # ruff: noqa: F811 (the fixture `hub`)
 
@@ -59,8 +60,8 @@ def replayed(folder, shared):
                 batch = NodeBatches(data, parts, program.ROWS, 0, 0, [e["node"]])[e["index"]]
                 inputs = np.c_[np.ones(program.ROWS), batch["x"][0]]
                 g = 2 * inputs.T @ (inputs @ x - batch["y"][0]) / program.ROWS
-                mu, nu, t = 0.9 * mu + 0.1 * g, 0.999 * nu + 0.001 * g * g, t + 1
-                direction = mu / (1 - 0.9**t) / (np.sqrt(nu / (1 - 0.999**t)) + 1e-8)
+                mu, nu, t = B1 * mu + (1 - B1) * g, B2 * nu + (1 - B2) * g * g, t + 1
+                direction = mu / (1 - B1**t) / (np.sqrt(nu / (1 - B2**t)) + 1e-8)
                 x = x - program.rate(e["step"]) * direction
             case "round":
                 now = e["round"]
@@ -196,7 +197,7 @@ def test_a_lone_peer_trains_as_one_simulated_node_and_refuses_others(
         (dict(frozen=1.1), "the frozen parameter w"),
         (dict(loss=lambda *given: 2 * program.loss(*given)), r"the loss or model \(its"),
         (dict(optimizer=optax.adam(0.05)), r"the optimizer \(the arrays"),
-        (dict(optimizer=optax.adam(program.rate, b1=0.8)), r"the optimizer \(its updates"),
+        (dict(optimizer=optax.adam(program.rate, 0.8, B2)), r"the optimizer \(its updates"),
     ]:
         with pytest.raises(ConfigError, match=message):
             fit(workdir=tmp_path / "refused", **changed)

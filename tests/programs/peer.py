@@ -15,6 +15,7 @@ import optax
 import jaxdec
 
 ROWS, NODES = 4, 2
+B1, B2 = 7 / 8, 31 / 32  # Exact in float32, where 1 − 0.999 is off by 1e-5.
 _RNG = np.random.default_rng(0)
 X = _RNG.standard_normal((64, 3)).astype(np.float32)
 Y = (X @ [1.0, -2.0, 0.5] + 1 + _RNG.standard_normal(64)).astype(np.float32)
@@ -31,7 +32,9 @@ def rate(step):
 
 
 def fit(loss=loss, **options):
-    given = dict(train={"x": X, "y": Y}, optimizer=optax.adam(rate), engine="peers") | SETTINGS
+    given = (
+        dict(train={"x": X, "y": Y}, optimizer=optax.adam(rate, B1, B2), engine="peers") | SETTINGS
+    )
     return jaxdec.fit(options.pop("model", MODEL), loss, **given | options)
 
 

@@ -39,7 +39,7 @@ def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
       ConfigError: They differ.
     """
     ours, batch = _describe(run), probes.synthetic_batch(run)
-    found = {}
+    found: dict[str, probes.Probe] = {}
     if (theirs := peer.result(peer.call("terms"))) is None:
         batch, found = _first_probe(run, batch)
         proposed = ours | {"batch": batch, "probes": found}
