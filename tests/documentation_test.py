@@ -24,6 +24,7 @@ DOCS = sorted((ROOT / "docs").glob("*.md"))
 PAGES = {path.stem: path.read_text() for path in (README, *DOCS)}
 OTHERS = [ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *(ROOT / "experiments").rglob("*.md")]
 NAMED = re.compile(r"# (\w+\.py)\n")  # A block that starts with this comment is saved as a file.
+LONG = ("README", "compare", "frameworks", "slow-links", "your-algorithm", "your-model")
 # Pages whose commands run, one after another; those of the others are parsed.
 RUN = ["README", "your-model", "configs"]
 
@@ -104,9 +105,7 @@ def _write_files(page, folder):
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(
-            page, marks=[pytest.mark.slow] if page in ("README", "compare", "frameworks") else []
-        )
+        pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
         for page in PAGES
         if _blocks(page, "python") and page != "fine-tuning"  # tests/interop runs it.
     ],
@@ -152,6 +151,7 @@ def test_commands_run(page, tmp_path):
             assert done.returncode == 0, (words, done.stderr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PAGES if _blocks(page, "console")])
 def test_errors_are_what_is_printed(page, tmp_path):
     (tmp_path / "q").mkdir()

@@ -300,6 +300,7 @@ class _Slow:
         return request
 
 
+@pytest.mark.slow
 def test_a_slow_worker_takes_fewer_gradients_and_batch_statistics_stay_with_workers(
     tmp_path, capsys, monkeypatch
 ):

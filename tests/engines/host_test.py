@@ -115,6 +115,7 @@ def test_all_reduce_and_its_metrics_are_weighted(tmp_path, start):
     assert found.history["train/loss"][1] == pytest.approx(np.average(y**2, weights=counts))
 
 
+@pytest.mark.slow
 def test_buckets_arrive_and_sums_are_equal_bitwise(tmp_path, start):
     """On three nodes, so that shards differ in size; one bucket has less than one entry each."""
     n = 3

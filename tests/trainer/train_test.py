@@ -249,7 +249,6 @@ def test_gradient_checkpointing_moves_no_matrices(corpus):
                 "topology.name": "alternating_exponential_ring",
                 "topology.local": 2,
                 "algorithm.name": "awc_dmsgd",
-                "accumulate": 2,
                 **DROPOUT_GPT,
             },
             {"node": 4, "local": 2},

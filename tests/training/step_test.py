@@ -19,6 +19,7 @@ from jaxdec.training.step import make_gradient
 from jaxdec.training.tasks.objective import objective
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
 def test_overlapped_gossip_does_not_change_the_gradient(accumulate):
     """The layers compute in bfloat16, with parameters and sums in float32."""
