@@ -55,7 +55,22 @@ class LoraLinear(nnx.Module):
         if self.heads is not None:
             b = b[:, qkv_order(*self.heads, b.shape[1])]
         x, kernel, a, b = (each.astype(self.dtype) for each in (x, self.kernel[...], a, b))
-        y = x @ kernel + x @ a @ b
+        y = x @ kernel + _expand(x @ a, b)
         if self.bias is None:
             return y
         return y + jnp.broadcast_to(self.bias[...].astype(self.dtype), y.shape)
+
+
+@jax.custom_vjp
+def _expand(low: jax.Array, b: jax.Array) -> jax.Array:
+    """Returns `low @ b`. The gradient of `b` transposes `low`, and not the much wider cotangent."""
+    return low @ b
+
+
+def _backward(inputs: tuple[jax.Array, jax.Array], d_y: jax.Array) -> tuple[jax.Array, jax.Array]:
+    low, b = inputs
+    leading = tuple(range(low.ndim - 1))
+    return d_y @ b.T, jnp.tensordot(low, d_y, (leading, leading))
+
+
+_expand.defvjp(lambda low, b: (low @ b, (low, b)), _backward)

@@ -14,7 +14,7 @@ import jaxdec
 from jaxdec.data import packing
 from jaxdec.data.chat_tokenizer import Tokens
 from jaxdec.errors import ConfigError
-from jaxdec.models import Gpt, attention, from_pretrained, take_apart
+from jaxdec.models import Gpt, attention, from_pretrained, lora, take_apart
 from jaxdec.xla.jaxprs import jaxprs_of
 from tests import tiny_llama
 
@@ -103,6 +103,19 @@ def test_a_packed_batch_has_the_loss_and_gradient_of_its_examples(style, monkeyp
         *(jax.tree.leaves(loss(model, each)) for each in (packed, single)), strict=True
     ):
         np.testing.assert_allclose(x, y, atol=1e-5)
+
+
+def test_the_adapters_gradients_are_those_of_plain_products(monkeypatch):
+    model = from_pretrained(tiny_llama.folder(), lora_rank=2)
+    model = jax.tree.map(lambda x: np.asarray(x) + np.float32(0.1), model)  # B starts at zero.
+
+    def gradient():
+        return jax.jit(jax.grad(lambda m: (m(np.arange(10).reshape(2, 5)) ** 2).mean()))(model)
+
+    found = gradient()
+    monkeypatch.setattr(lora, "_expand", lambda low, b: low @ b)
+    for x, y in zip(jax.tree.leaves(found), jax.tree.leaves(gradient()), strict=True):
+        np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-6)
 
 
 def _product_shapes(jaxpr):
