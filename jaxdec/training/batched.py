@@ -31,14 +31,14 @@ def can_batch(run: Run) -> bool:
     an iterator cannot always be shared. It must not use the profiler or Weights & Biases, because
     both are global to the process.
     """
-    config, dataset = run.config, run.dataset
-    if not run.settings.traits.is_one_program or run.settings.lift != "simulate":
+    settings, dataset = run.settings, run.dataset
+    if not settings.traits.is_one_program or settings.lift != "simulate":
         return False
     if isinstance(dataset, UserData):
-        sources = dataset.named_sources(run.placement.own, config.batch_size // config.nodes)
+        sources = dataset.named_sources(run.placement.own, settings.node_batch_size)
         if any(isinstance(source, Stream) for source in sources.values()):
             return False
-    return not (config.profile_steps or config.wandb)
+    return not (settings.profile_steps or settings.wandb)
 
 
 def builtin_at_rate(run: Run) -> AtRate:
@@ -53,7 +53,7 @@ def evaluations(runs: Sequence[Run]) -> list[Evaluation]:
     The runs normally share one evaluator. Each run gets its own if the frozen parameters differ
     between runs, or if evaluation recomputes batch statistics from a run's training data.
     """
-    if _have_same_frozen(runs) and not runs[0].config.recalibrate_batches:
+    if _have_same_frozen(runs) and not runs[0].settings.recalibrate_batches:
         return [runs[0].evaluation()] * len(runs)
     return [run.evaluation() for run in runs]
 

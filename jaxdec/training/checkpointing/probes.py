@@ -55,7 +55,7 @@ _PERIOD = 65_521  # synthetic arrays repeat after this many entries; a prime, so
 def optimizers(run: Run) -> dict[str, Algorithm]:
     """Returns a run's user-defined optimizers by name. The config describes the built-in ones."""
     every = {"optimizer": run.algorithm.inner, "outer optimizer": run.algorithm.custom_outer}
-    is_registered = run.config.algorithm.name in table.NAMES.keys() - table.BUILTIN
+    is_registered = run.settings.algorithm.name in table.NAMES.keys() - table.BUILTIN
     return {
         name: algorithm
         for name, algorithm in every.items()
@@ -96,7 +96,7 @@ def synthetic_batch(run: Run) -> dict[str, Any]:
 
     Floats are between 0 and 1, and other values are 0 or 1, which nearly every loss accepts.
     """
-    parts = run.config.accumulate * run.settings.mesh.batch_shards
+    parts = run.settings.accumulate * run.settings.mesh.batch_shards
     floats = np.linspace(0.1, 0.9, _QUANTILES).tolist()
     return {
         name: {

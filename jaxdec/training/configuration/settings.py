@@ -101,8 +101,8 @@ class Settings:
 
     Attributes have the names of the corresponding config fields. `lift` says where the nodes run:
     on separate devices ("mesh") or all on one device ("simulate"). If `config.lift` is "auto", the
-    attribute holds the mode that was chosen. Once a run is built, its config is only saved, and
-    compared with saved ones.
+    attribute holds the mode that was chosen. Once a run is built, its config is only saved and
+    compared with saved ones, except that `Algorithm` takes its hyperparameters from it.
     """
 
     engine: str
