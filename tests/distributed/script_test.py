@@ -159,14 +159,14 @@ def test_a_script_that_ends_on_one_host_ends_the_job(statement, reason, cluster,
 
 def test_a_read_that_fails_on_one_host_is_retried(cluster, tmp_path):
     flaky = """
-import jax, orbax.checkpoint as ocp
-restore = ocp.StandardCheckpointHandler.restore
+import jax, tensorstore as ts
+open_array = ts.open
 def fail_once(*args, **kwargs):
-    ocp.StandardCheckpointHandler.restore = restore
+    ts.open = open_array
     print("failing")
     raise OSError(116, "Stale file handle")
 if jax.process_index():
-    ocp.StandardCheckpointHandler.restore = fail_once
+    ts.open = fail_once
 result ="""
     expected = jaxdec.fit(**placements.arguments(workdir=tmp_path / "run")).summary["eval/loss"]
     (tmp_path / "run" / "summary.json").unlink()

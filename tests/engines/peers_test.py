@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -226,7 +227,7 @@ def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch
         settings |= dict(
             model=Model(nnx.Rngs(0)), train=iter(train), optimizer="decentralized_adamw"
         )
-        return program.fit(loss, algorithm={"learning_rate": 0.05}, **settings | options)
+        return program.fit(loss, **{"algorithm": {"learning_rate": 0.05}} | settings | options)
 
     with pytest.raises(TrainingInterruptedError):
         fit(workdir=tmp_path / "run", callbacks=[lambda _: signal.raise_signal(signal.SIGTERM)])
@@ -234,9 +235,12 @@ def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch
     assert "to add a peer on this machine" in capsys.readouterr().out
     assert result.summary["local_steps_taken"] == 2 * (60 - 18)
     assert result.summary["eval/loss"] < 0.4 * program.Y.var()
-    further = fit(restore=tmp_path / "run", steps=72)
+    # Without a learning rate and outer momentum, further steps must leave the restored model alone.
+    still = dict(algorithm={"learning_rate": 0.0}, outer={"name": "nesterov", "momentum": 0.0})
+    further = fit(restore=tmp_path / "run", steps=72, **still)
     assert further.summary["local_steps_taken"] == 2 * 12
-    assert further.summary["eval/loss"] < 0.4 * program.Y.var()
+    trained, restored = (nnx.state(each.model, nnx.Param) for each in (result, further))
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), trained, restored)
 
 
 @pytest.mark.slow
