@@ -9,7 +9,7 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from jaxdec import data
+from jaxdec import data, storage
 from jaxdec import topology as topologies
 from jaxdec.data import fashion_mnist_files, stdlib, trans_de_en, translation
 from jaxdec.errors import ConfigError
@@ -220,8 +220,8 @@ def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch):
 
 
 def test_digests_tell_whether_what_a_config_names_has_changed(tmp_path, monkeypatch):
-    monkeypatch.setattr(file_digests, "_WHOLE", 100)
-    monkeypatch.setattr(file_digests, "_PART", 2)
+    monkeypatch.setattr(storage, "_WHOLE", 100)
+    monkeypatch.setattr(storage, "_PART", 2)
     (tmp_path / "w.npy").write_bytes(b"matrices")
     for split in ("train", "test"):
         (tmp_path / f"{split}.bin").write_bytes(bytes(1000))
