@@ -10,7 +10,7 @@ import pytest
 import jaxdec
 from jaxdec.training.checkpointing import stored
 from jaxdec.training.reporting.metrics import read_records
-from tests import runs
+from tests import runs, tiny_llama
 from tests.cluster import NETWORK, ROOT, Cluster, until
 from tests.programs import placements
 
@@ -155,6 +155,31 @@ def test_a_script_that_ends_on_one_host_ends_the_job(statement, reason, cluster,
     (error,) = _errors(first.finish(1))
     assert f"on host1, step 0) failed: {reason}" in error
     second.finish(1)
+
+
+def test_all_hosts_save_a_base_model_that_the_script_has_changed(cluster, tmp_path):
+    text = """
+import json, sys, jaxdec
+from tests.programs import undrawn
+
+undrawn.skip_plots()
+jaxdec.initialize()
+given = json.loads(sys.argv[1])
+model = jaxdec.models.from_pretrained(given["base"], lora_rank=2)
+model.norm.scale[...] *= 2
+data = jaxdec.data.load("conversations", files=given["files"], pretrained=given["base"])
+result = jaxdec.fit(
+    model, jaxdec.make_loss(), train=data.train, optimizer="dsgd", nodes=2, batch_size=2, steps=1,
+    workdir=given["workdir"],
+)
+print("trained on", result.summary["processes"])
+"""
+    base, files = tiny_llama.write(tmp_path / "base"), tiny_llama.sums(tmp_path / "sums.jsonl")
+    script = _script(tmp_path, text, base=base, files=files, workdir=tmp_path / "run")
+    for pod in cluster.start_pods("python", *script, count=2):
+        assert "trained on 2" in pod.finish()
+    saved = jaxdec.load(tmp_path / "run").model.norm.scale[...]
+    assert (saved == 2 * jaxdec.models.from_pretrained(base).norm.scale[...]).all()
 
 
 def test_a_read_that_fails_on_one_host_is_retried(cluster, tmp_path):

@@ -39,7 +39,7 @@ def save(run: Run, folder: storage.Path) -> None:
 
     if hosts.on_process_0(is_done, CheckpointError):
         return
-    refers = origin is not None and all(hosts.gather("yes" * _is_published(run, origin)))
+    refers = origin is not None and not hosts.any_process(not _is_published(run, origin))
     reference = None if origin is None else base_model.Reference(origin, refers)
     hosts.on_process_0(lambda: base_model.write(folder, reference), CheckpointError)
     if has_any and not refers:
