@@ -10,7 +10,6 @@ from ml_collections import ConfigDict
 
 from jaxdec import engines, storage
 from jaxdec.data.sources import EachNode
-from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
 from jaxdec.training import arguments, consistency
@@ -233,11 +232,11 @@ def train_and_evaluate(
         scores = evaluate_checkpoint(config, folder)
         console_for(processes).print(summary_table(scores))
         return scores
-    with contextlib.ExitStack() as stack:
-        if world is not None:
-            stack.enter_context(world.watching(config.watchdog_seconds))
-        elif engine_table.row(config.engine).uses_hub:
-            processes = stack.enter_context(engines.connected(config, folder))
+
+    def job(_: str, seconds: float) -> contextlib.AbstractContextManager[World | None]:
+        return world.watching(seconds) if world else contextlib.nullcontext()
+
+    with engines.connected(config, folder, job) as processes:
         summary = engines.train(consistency.build_alike(config, processes, folder), folder).summary
     console_for(processes).print(summary_table(summary))
     return summary

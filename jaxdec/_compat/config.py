@@ -1,18 +1,22 @@
-"""Helper functions of jaxdec 0.1 that take a config, implemented with the current `Settings`."""
+"""Helper functions of jaxdec 0.1 and 0.2 that take a config, implemented with `Settings`."""
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+import optax
 from flax import nnx
 from ml_collections import ConfigDict
 
 from jaxdec import data
 from jaxdec._typing import PyTree
+from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology, isolated
-from jaxdec.training import build, communication
+from jaxdec.training import algorithm, build, communication
 from jaxdec.training.configuration import validate
 from jaxdec.training.configuration.settings import Settings, resolve, resolve_data, resolve_mesh
+from jaxdec.training.tasks.objective import Objective
 from jaxdec.xla import compiler
 
 
@@ -29,6 +33,35 @@ def make_gossip(
     number of bytes in the parameters.
     """
     return communication.make_gossip(resolve(config, topology), platform, specs, size)
+
+
+def make_algorithm(
+    config: ConfigDict, gossip: Gossip, schedule: optax.Schedule | None = None
+) -> optax.GradientTransformationExtraArgs:
+    """Returns the built-in algorithm that the config names, optionally with another schedule."""
+    return algorithm.Algorithm(_resolve(config))._transform(gossip, schedule)
+
+
+def make_outer(config: ConfigDict, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+    """Returns the built-in outer optimizer that the config names."""
+    return _resolve(config).outer.make(gossip)
+
+
+def algorithm_for(
+    config: ConfigDict,
+    own: algorithm.Factory | None,
+    objective: Objective,
+    gossip: Gossip,
+    sync: SyncSchedule | None = None,
+    own_outer: algorithm.Factory | None = None,
+) -> algorithm.Algorithm:
+    """Returns the `Algorithm` of a config. See `algorithm.make_algorithm`."""
+    settings = dataclasses.replace(_resolve(config), sync=sync)
+    return algorithm.make_algorithm(settings, own, objective, gossip, own_outer)
+
+
+# The attribute `Algorithm.config`.
+config_of = property(lambda self: self.settings.config)
 
 
 def overlaps_gradient(config: ConfigDict, topology: Topology, platform: str) -> bool:

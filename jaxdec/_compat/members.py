@@ -24,6 +24,7 @@ MEMBERS: dict[str, dict[str, str]] = {
     "engines.asynchronous.trace:Trace": {"taken": "gradients"},
     "engines.host.exchange:Exchange": {"meet": "_compat.mpi:meet"},
     "engines.host.rounds:Rounds": {"parts": "routes", "tells": "has_receivers"},
+    "training.algorithm:Algorithm": {"config": "_compat.config:config_of"},
     "training.build:Run": {"world": "_compat.lifecycle:world"},
     "training.checkpointing.checkpoint:Checkpoints": {
         "arrays": "_compat.checkpoints:arrays",

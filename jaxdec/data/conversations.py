@@ -1,6 +1,5 @@
 """Conversations, instructions or text from the user's files, for fine-tuning a published model."""
 
-import dataclasses
 import hashlib
 import json
 import pathlib
@@ -28,17 +27,6 @@ class _Record(NamedTuple):
     is_text: bool
 
 
-@dataclasses.dataclass(frozen=True)
-class Conversations(Dataset):
-    """Packed training and test examples. See `packing.pack` for their arrays.
-
-    Attributes:
-      report: A line of text that counts the records, and those that were truncated or left out.
-    """
-
-    report: str = ""
-
-
 def load(
     data_dir: pathlib.Path,
     files: record_files.Files,
@@ -46,7 +34,7 @@ def load(
     revision: str | None = None,
     context: int | None = None,
     test_files: record_files.Files | None = None,
-) -> Conversations:
+) -> Dataset:
     """Reads, tokenizes and packs records. docs/fine-tuning.md describes their fields.
 
     Args:
@@ -95,7 +83,7 @@ def load(
         for s in (train, test)
     )
     rows.report = report
-    return Conversations(rows, test_rows, (context,), tokenizer.vocabulary, report)
+    return Dataset(rows, test_rows, (context,), tokenizer.vocabulary)
 
 
 def _hold_out(files: Sequence[list[_Record]]) -> tuple[list[list[_Record]], list[list[_Record]]]:

@@ -178,6 +178,7 @@ class Subset:
         self._examples = examples
         self._indices = indices
         self.groups = examples.groups[indices]
+        self.report = getattr(examples, "report", "")  # See `packing.Rows`.
 
     def __len__(self) -> int:
         return len(self._indices)

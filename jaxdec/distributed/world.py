@@ -115,7 +115,7 @@ class World:
         self.transport.hosts = dict(enumerate(self.hosts))
 
     @contextlib.contextmanager
-    def watching(self, seconds: float) -> Iterator[None]:
+    def watching(self, seconds: float) -> Iterator["World"]:
         """Exchanges heartbeats during the `with` block, so that no wait for a host lasts forever.
 
         All processes must enter it. They tolerate hangs and network outages up to the largest of
@@ -135,7 +135,7 @@ class World:
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
         try:
-            yield
+            yield self
             self._has_lost_hosts = self.any_process(bool(self.transport.unreachable))
         finally:
             ended.set()

@@ -34,15 +34,22 @@ def processes_of(world: World | None) -> Processes:
 
 
 @contextlib.contextmanager
-def connected(config: ConfigDict, folder: storage.Path | None = None) -> Iterator[Processes]:
-    """Yields the processes with which a script trains the run of `config`, and watches them."""
+def connected(
+    config: ConfigDict,
+    folder: storage.Path | None = None,
+    job: Callable[[str, float], contextlib.AbstractContextManager[World | None]] = script.training,
+) -> Iterator[Processes]:
+    """Yields the processes that train the run of `config`.
+
+    Unless they meet through a hub, `job(engine, watchdog_seconds)` provides and watches them.
+    """
     if engine_table.row(config.engine).uses_hub:
         from jaxdec.engines.peers import trainer
 
         with trainer.connected(config, folder) as process:
             yield process
         return
-    with script.training(config.engine, config.watchdog_seconds) as world:
+    with job(config.engine, config.watchdog_seconds) as world:
         yield processes_of(world)
 
 

@@ -13,7 +13,6 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax.extend import core
-from ml_collections import ConfigDict
 
 from jaxdec import algorithms
 from jaxdec._typing import PyTree
@@ -26,6 +25,7 @@ from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
 from jaxdec.training import infinite_entries, optimizer_noise
 from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.optimizer_layout import Layout, layouts
 from jaxdec.training.optimizer_noise import NODE
 from jaxdec.training.tasks import assignments
@@ -58,7 +58,7 @@ class Algorithm:
     """Creates a run's optax transform for a given `Gossip`.
 
     Attributes:
-      config: The run's config, which holds the name and hyperparameters of a built-in algorithm.
+      settings: The run's settings, which hold the name and hyperparameters of a built-in algorithm.
       own: A function from a `Gossip` to the user's transform, or None for a built-in algorithm.
       layout: Converts jaxdec's parameter pytree to the structure that the user's transform expects.
         None means no conversion.
@@ -74,7 +74,7 @@ class Algorithm:
         It is only determined for runs in which the loss assigns or the optimizer draws noise.
     """
 
-    config: ConfigDict
+    settings: Settings
     own: Factory | None = None
     layout: Layout | None = None
     extra_args: tuple[str, ...] = ()
@@ -108,12 +108,12 @@ class Algorithm:
             local = self.local_steps(gossip, schedule)
             return optax.GradientTransformationExtraArgs(local.init, local.update)
         if self.own is None:
-            return factories.make_algorithm(self.config, gossip, schedule)
+            return self.settings.algorithm.make(gossip, schedule or self.settings.schedule)
         if self.layout is not None and gossip.specs is not None:
             gossip = dataclasses.replace(gossip, specs=self.layout.show(gossip.specs))
         tx = _as_transform(self.own(gossip))
         if NODE in self.extra_args:
-            only_optax = self.config.algorithm.name == factories.OWN
+            only_optax = self.settings.algorithm.name == factories.OWN
             tx = optimizer_noise.independent(tx, only_optax=only_optax)
         return tx if self.layout is None else self.layout.wrap(tx)
 
@@ -126,11 +126,11 @@ class Algorithm:
         assert self.sync is not None
         inner = self.inner(Gossip(isolated(1)), schedule)
         custom = self.custom_outer
-        if custom is not None and self.config.outer.name == factories.DECENTRALIZED:
+        if custom is not None and self.settings.outer.name == factories.DECENTRALIZED:
             assert custom.own is not None
             per_node = functools.partial(optimizer_noise.independent_on_axes, custom.own)
             custom = dataclasses.replace(custom, own=per_node)
-        outer = factories.make_outer(self.config, gossip) if custom is None else custom(gossip)
+        outer = self.settings.outer.make(gossip) if custom is None else custom(gossip)
         return LocalSteps(inner, outer, self.sync)
 
     @property
@@ -150,7 +150,7 @@ class Algorithm:
         """
         if self.sync is None or self.own_outer is None:
             return None
-        return Algorithm(self.config, self.own_outer, self.layout)
+        return Algorithm(self.settings, self.own_outer, self.layout)
 
     def example_args(self, params: PyTree) -> dict[str, Any]:
         """Returns dummy values for the optimizer's extra keywords, such as `value` and `grad`.
@@ -210,25 +210,22 @@ class Algorithm:
             return 0.0
         if self.own is not None or self.sync is not None:
             return self._traits(gossip, params, phase).bytes_sent
-        fields = self.config.algorithm
-        return algorithms.bytes_sent(
-            fields.name, gossip, params, phase, compressor=fields.compressor, keep=fields.keep
-        )
+        named = self.settings.algorithm
+        compression = {field: named.options.get(field) for field in ("compressor", "keep")}
+        return algorithms.bytes_sent(named.name, gossip, params, phase, **compression)
 
 
-def algorithm_for(
-    config: ConfigDict,
+def make_algorithm(
+    settings: Settings,
     own: Factory | None,
     objective: Objective,
     gossip: Gossip,
-    sync: SyncSchedule | None = None,
     own_outer: Factory | None = None,
 ) -> Algorithm:
     """Returns a run's `Algorithm`, after finding out how its optimizer has to be called.
 
     `own` and `own_outer` create the user's optimizer and outer optimizer, and are None for built-in
-    ones. If nodes take several local steps without communicating, `sync` says at which steps the
-    outer optimizer combines their models.
+    ones.
 
     An optax transform declares neither the pytree structure nor the extra keywords that it expects.
     This function therefore traces its `update` with each combination of a parameter structure and a
@@ -237,18 +234,19 @@ def algorithm_for(
     Raises:
       ConfigError: No combination works, or the engine cannot supply a required keyword.
     """
-    may_average_gradients = config.algorithm.name in (*factories.ALL_REDUCING, factories.OWN)
+    name, sync = settings.algorithm.name, settings.sync
+    may_average_gradients = name in (*factories.ALL_REDUCING, factories.OWN)
     weighted = [(WEIGHT,), ()] if may_average_gradients and WEIGHT in objective.metrics else [()]
     params = objective.pure.params
     if sync is not None:
         with factories.as_config_error():
             sync.assign(params)
     if own is None and own_outer is None:
-        return _adapted(Algorithm(config, extra_args=weighted[0], sync=sync), objective, gossip)
+        return _adapted(Algorithm(settings, extra_args=weighted[0], sync=sync), objective, gossip)
     errors = []
     for layout in layouts(objective.pure):
         for weight_args, loss_args in itertools.product(weighted, _LOSS_ARGS):
-            algorithm = Algorithm(config, own, layout, (*weight_args, *loss_args), sync, own_outer)
+            algorithm = Algorithm(settings, own, layout, weight_args + loss_args, sync, own_outer)
             try:
                 traits = _checked_traits(algorithm, gossip, params)
             except ConfigError:
@@ -258,8 +256,8 @@ def algorithm_for(
                 continue
             if "value_fn" in loss_args:
                 what = "an optimizer that needs value_fn to evaluate the loss again"
-                engine_table.require(config.engine, Feature.LINE_SEARCH, what, "pass another")
-            if own is not None and config.algorithm.name == factories.OWN:
+                engine_table.require(settings.engine, Feature.LINE_SEARCH, what, "pass another")
+            if own is not None and name == factories.OWN:
                 _reject_local_steps(jax.eval_shape(own(gossip).init, layout.show(params)))
             return _adapted(algorithm, objective, gossip, traits.draws)
     cause = errors[len(_LOSS_ARGS) - 1]  # with the usual layout and every keyword
@@ -314,7 +312,7 @@ def _all_reduces(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
 
     A user's own algorithm does so if it communicates even on a graph without edges.
     """
-    name = algorithm.config.algorithm.name
+    name = algorithm.settings.algorithm.name
     if name != factories.OWN:
         return name in factories.ALL_REDUCING
     if "ppermute" in algorithm._traits(gossip, params, 0).collectives:

@@ -15,7 +15,6 @@ from jaxdec.data.sources import UserData
 from jaxdec.data.streams import Stream
 from jaxdec.training.build import Run
 from jaxdec.training.communication import deterministic_options
-from jaxdec.training.configuration import factories
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
@@ -43,7 +42,7 @@ def can_batch(run: Run) -> bool:
 
 def builtin_at_rate(run: Run) -> AtRate:
     """Returns a function from a peak learning rate to the optimizer that the run's config names."""
-    shape = factories.make_schedule(run.config, peak=1.0)
+    shape = run.settings.unit_schedule
     return lambda rate: run.algorithm(run.gossip, lambda step: rate * shape(step))
 
 

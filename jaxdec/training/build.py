@@ -24,7 +24,7 @@ from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology, isolated
 from jaxdec.training import communication, eval_batches
-from jaxdec.training.algorithm import Algorithm, Factory, algorithm_for
+from jaxdec.training.algorithm import Algorithm, Factory, make_algorithm
 from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation
@@ -93,7 +93,7 @@ class Run:
     @property
     def model_name(self) -> str:
         """The name of a built-in model, or the class name of a custom one."""
-        return _name(self.config, self.task)
+        return _name(self.settings, self.task)
 
     @property
     def origin(self) -> Origin | None:
@@ -169,7 +169,7 @@ class Run:
         is given if those batches together hold fewer than `FEW` prediction targets, such as one
         class label per image or one token per text position.
         """
-        b2, nodes = self.settings.algorithm.b2, self.settings.nodes
+        b2, nodes = self.settings.algorithm.options.get("b2"), self.settings.nodes
         if self.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
             return None
         batch = self.abstract_batch()
@@ -511,7 +511,7 @@ def build(
         parts=parts,
         topology=settings.topology,
         gossip=gossip,
-        algorithm=algorithm_for(config, optimizer, made, gossip, settings.sync, outer),
+        algorithm=make_algorithm(settings, optimizer, made, gossip, outer),
         phases=settings.phases,
         placement=placement,
         frozen_specs=frozen_specs if sharded else REPLICATED,
@@ -535,7 +535,7 @@ def model_of(config: ConfigDict) -> tuple[str, Pure]:
     builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
     task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
     task, made = _objective(settings, task, dataset, parts, [0], lazy=True)
-    return _name(config, task), made.pure
+    return _name(settings, task), made.pure
 
 
 def _own_nodes(placement: Placement, processes: Processes) -> tuple[int, ...]:
@@ -560,8 +560,8 @@ def parameter_specs(
         return sharding.specs(model, params, mesh.model, mesh.model_parallel, annotations)
 
 
-def _name(config: ConfigDict, task: Task) -> str:
-    return config.model.name if config.task.file is None else type(task.model).__name__
+def _name(settings: Settings, task: Task) -> str:
+    return settings.model_name or type(task.model).__name__
 
 
 def _task_and_data(

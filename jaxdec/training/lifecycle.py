@@ -87,13 +87,13 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     )
     if sync := settings.sync:
         yield (
-            f"{sync.every} local steps per exchange: outer optimizer {settings.outer_name}, "
+            f"{sync.every} local steps per exchange: outer optimizer {settings.outer.name}, "
             f"delay={sync.delay}, fragments={sync.fragments}"
         )
     if origin := run.origin:
         adapters = f"LoRA of rank {origin.lora_rank}" if origin.lora_rank else "no LoRA"
         yield f"pretrained: {origin.name} at {origin.revision[:8]}, {adapters}"
-    if report := getattr(run.dataset, "report", None) or getattr(run.dataset.train, "report", None):
+    if report := getattr(run.dataset.train, "report", None):
         yield f"data: {report}"
     if isinstance(run.task.model, Gpt):
         yield "attention: XLA (packed rows)" if report else run.task.model.describe_attention()

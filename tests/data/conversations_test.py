@@ -200,7 +200,7 @@ def test_rows_are_grouped_by_file(tmp_path):
 def test_what_is_truncated_or_left_out_is_reported(tmp_path):
     records = [chat("a", "b"), chat("a", "c"), chat("a", "d" * 50), chat("e" * 50, "f")]
     path = write_records(tmp_path / "long.jsonl", records)
-    assert load(path, context=32).report == (
+    assert load(path, context=32).train.report == (
         f"2 training and 1 test records in rows of 32 tokens; 2 truncated (first: {path}, line 3); "
         f"1 left out with no token to learn (first: {path}, line 4)"
     )

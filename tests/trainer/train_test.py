@@ -27,10 +27,7 @@ from jaxdec.tools.runtime.traces import step_seconds
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.build import TrainStep, build
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.configuration.factories import (
-    make_algorithm,
-    make_schedule,
-)
+from jaxdec.training.configuration.factories import make_algorithm, make_schedule
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.configuration.validate import validate
 from jaxdec.training.placement import Placement

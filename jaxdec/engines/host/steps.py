@@ -30,6 +30,7 @@ from jaxdec.gossip import Delivered
 from jaxdec.gossip.packing import unravel
 from jaxdec.training import infinite_entries
 from jaxdec.training.build import Run
+from jaxdec.training.configuration.settings import AlgorithmSettings
 
 
 class Stepper(Protocol):
@@ -100,9 +101,10 @@ class GossipStepper:
         clip = run.settings.algorithm.clip_norm
         self._clip = None if clip is None else _clipping(clip)
         if clip is not None:  # Keeps the state's structure, without clipping each bucket again.
-            unclipped = run.algorithm.config.copy_and_resolve_references()
-            unclipped.algorithm.clip_norm = float("inf")
-            self._algorithm = dataclasses.replace(run.algorithm, config=unclipped)
+            named = run.settings.algorithm
+            unclipped = AlgorithmSettings(named.name, {**named.options, "clip_norm": float("inf")})
+            settings = dataclasses.replace(run.settings, algorithm=unclipped)
+            self._algorithm = dataclasses.replace(run.algorithm, settings=settings)
         self._message = jax.jit(self._make_message, static_argnames=("number", "is_mean"))
         static = ("number", "weights", "is_mean")
         self._step = jax.jit(self._take_bucket, static_argnames=static, donate_argnums=1)

@@ -21,6 +21,7 @@ from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
 from jaxdec.training.build import model_of
 from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.settings import resolve_outer
 from jaxdec.training.configuration.validate import instability, outer_instability
 
 ALL_REDUCE = "all-reduce"
@@ -120,7 +121,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     if config.local_steps is not None:
         with factories.as_config_error():
             sync = SyncSchedule(config.local_steps, config.outer.delay, config.outer.fragments)
-        factories.make_outer(config, Gossip(topologies.complete(2)))  # validates its fields
+        resolve_outer(config).make(Gossip(topologies.complete(2)))  # validates its fields
         algorithm, waits = config.outer, False
     sender = "dsgd" if algorithm.name in algorithms.outer.NAMES else algorithm.name
     fields = {"compressor": algorithm.compressor, "keep": algorithm.keep}

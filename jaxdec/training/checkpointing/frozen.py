@@ -53,7 +53,7 @@ def _is_published(run: Run, origin: Origin) -> bool:
     if run.origin != origin or not origin.lora_rank:
         return False
     # Only a user's code can have changed the weights after loading them.
-    return run.config.task.file is None or pretrained.is_published(run.model.frozen, origin)
+    return bool(run.settings.model_name) or pretrained.is_published(run.model.frozen, origin)
 
 
 def read(like: PyTree, folder: storage.Path) -> PyTree:

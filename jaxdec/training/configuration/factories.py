@@ -1,4 +1,4 @@
-"""Creates the topology, algorithm, schedule, dataset and model that a config names.
+"""Creates the topology, schedule, dataset and model that a config names.
 
 Invalid fields raise a `ConfigError` that gives the field, its value and a remedy.
 """
@@ -22,7 +22,6 @@ from jaxdec.data import conversations
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology, serialization
 
 MODES = ("train", "evaluate")
@@ -126,28 +125,6 @@ def make_schedule(config: ConfigDict, peak: float | None = None) -> optax.Schedu
 
 def _inverse_sqrt(peak: float, warmup: int, count: Any) -> Any:
     return peak * jnp.sqrt(warmup / jnp.maximum(count + warmup, warmup))
-
-
-def make_algorithm(
-    config: ConfigDict, gossip: Gossip, schedule: optax.Schedule | None = None
-) -> optax.GradientTransformationExtraArgs:
-    """Returns the built-in algorithm that the config names, optionally with another schedule."""
-    fields = config.algorithm.to_dict()
-    name = fields.pop("name")
-    del fields["learning_rate"]
-    schedule = make_schedule(config) if schedule is None else schedule
-    with as_config_error():
-        return algorithms.by_name(name, gossip, learning_rate=schedule, **fields)
-
-
-def make_outer(config: ConfigDict, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
-    """Returns the built-in outer optimizer that the config names."""
-    fields = {field: value for field, value in config.outer.items() if value is not None}
-    name = fields.pop("name")
-    del fields["delay"], fields["fragments"]
-    with as_config_error():
-        factory = errors.lookup("outer", algorithms.outer.NAMES | algorithms.NAMES, name, fields, 1)
-        return factory(gossip, **fields)
 
 
 # The runs of a sweep share their dataset.

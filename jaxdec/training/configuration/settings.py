@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -10,11 +10,12 @@ import numpy as np
 import optax
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms, data
+from jaxdec import algorithms, data, errors
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
+from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories
 from jaxdec.xla import passes
@@ -58,12 +59,23 @@ class MeshSettings:
 
 @dataclasses.dataclass(frozen=True)
 class AlgorithmSettings:
-    """The fields of `config.algorithm` that affect how a step communicates."""
+    """The name of the algorithm, and the other fields of `config.algorithm` that are set.
+
+    The learning rate is not among the `options`, because it is part of `Settings.schedule`.
+    """
 
     name: str
-    order: str | None
-    clip_norm: float | None
-    b2: float | None = None
+    options: Mapping[str, Any]
+
+    @property
+    def order(self) -> str | None:
+        """Whether gossip runs alongside the update ("awc") or after it ("atc"), if that is set."""
+        return self.options.get("order")
+
+    @property
+    def clip_norm(self) -> float | None:
+        """The largest global norm of a gradient, or None if gradients are not clipped."""
+        return self.options.get("clip_norm")
 
     @property
     def is_custom(self) -> bool:
@@ -85,6 +97,27 @@ class AlgorithmSettings:
             return self.name == factories.OWN or self.order == "atc"
         return self.gossips and algorithms.waits_for_gradient(self.name, self.order)
 
+    def make(
+        self, gossip: Gossip, schedule: optax.Schedule
+    ) -> optax.GradientTransformationExtraArgs:
+        """Creates the built-in or registered algorithm of this name."""
+        with factories.as_config_error():
+            return algorithms.by_name(self.name, gossip, learning_rate=schedule, **self.options)
+
+
+@dataclasses.dataclass(frozen=True)
+class OuterSettings:
+    """The name of the outer optimizer, and its hyperparameters that are set."""
+
+    name: str
+    options: Mapping[str, Any]
+
+    def make(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+        """Creates the built-in or registered outer optimizer of this name."""
+        names = algorithms.outer.NAMES | algorithms.NAMES
+        with factories.as_config_error():
+            return errors.lookup("outer", names, self.name, self.options, 1)(gossip, **self.options)
+
 
 @dataclasses.dataclass(frozen=True)
 class AsyncSettings:
@@ -102,7 +135,7 @@ class Settings:
     Attributes have the names of the corresponding config fields. `lift` says where the nodes run:
     on separate devices ("mesh") or all on one device ("simulate"). If `config.lift` is "auto", the
     attribute holds the mode that was chosen. Once a run is built, its config is only saved and
-    compared with saved ones, except that `Algorithm` takes its hyperparameters from it.
+    compared with saved ones.
     """
 
     engine: str
@@ -124,9 +157,12 @@ class Settings:
     asynchronous: AsyncSettings
     sync: SyncSchedule | None  # When the exchanges happen, if the run has local steps.
     _: dataclasses.KW_ONLY
+    config: ConfigDict = dataclasses.field(repr=False)
+    unit_schedule: optax.Schedule  # The schedule with a peak learning rate of 1.
+    model_name: str | None  # None for the user's own model.
     node_batch_size: int  # The examples that one node takes per step.
     topology_name: str
-    outer_name: str
+    outer: OuterSettings
     log_every: int
     eval_every: int
     checkpoint_every: int
@@ -225,18 +261,31 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
         lift=_execution_mode(config, mesh),
         mesh=mesh,
         topology=topology,
-        algorithm=AlgorithmSettings(
-            algorithm.name, algorithm.order, algorithm.clip_norm, algorithm.b2
-        ),
+        algorithm=AlgorithmSettings(algorithm.name, _options(algorithm, "learning_rate")),
         schedule=schedule,
         asynchronous=AsyncSettings(workers.mode, workers.schedule, workers.slow_factor),
         sync=sync,
+        config=config,
+        unit_schedule=factories.make_schedule(config, peak=1.0),
+        model_name=config.model.name if config.task.file is None else None,
         node_batch_size=config.batch_size // config.nodes,
         topology_name=config.topology.name,
-        outer_name=outer.name,
+        outer=resolve_outer(config),
         disable_passes=disable_passes,
     )
     return Settings(**fields)
+
+
+def resolve_outer(config: ConfigDict) -> OuterSettings:
+    """Returns the outer optimizer that a config specifies."""
+    return OuterSettings(config.outer.name, _options(config.outer, "delay", "fragments"))
+
+
+def _options(group: ConfigDict, *omitted: str) -> dict[str, Any]:
+    """Returns the fields of `group` that are set, except for its name and `omitted`."""
+    return {
+        k: v for k, v in group.to_dict().items() if v is not None and k not in ("name", *omitted)
+    }
 
 
 def resolve_mesh(config: ConfigDict) -> MeshSettings:

@@ -131,7 +131,7 @@ def validate(
     if settings.traits.uses_hub:
         _check_peers(config, settings)
     _check_local_steps(config, settings)
-    _check_options(config, settings)
+    _check_options(settings)
     _check_unbalanced_graph(settings)
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
@@ -282,11 +282,11 @@ def _check_size(settings: Settings) -> None:
         _ = settings.phases
 
 
-def _check_options(config: ConfigDict, settings: Settings) -> None:
+def _check_options(settings: Settings) -> None:
     """Validates the gossip, optimizer and XLA options by trying to build objects from them."""
     gossip = communication.make_gossip(settings)
     if not settings.algorithm.is_custom:
-        factories.make_algorithm(config, gossip, settings.schedule)
+        settings.algorithm.make(gossip, settings.schedule)
     communication.compiler_options(settings)
 
 
@@ -314,7 +314,7 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
             f"config.outer.learning_rate={outer.learning_rate} must be 0 or more, and finite"
         )
     if config.task.file is None or outer.name not in factories.CUSTOM_ALGORITHMS:
-        factories.make_outer(config, communication.make_gossip(settings))
+        settings.outer.make(communication.make_gossip(settings))
 
 
 def _check_unbalanced_graph(settings: Settings) -> None:
