@@ -5,12 +5,10 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from jaxdec.algorithms import blocks
 from jaxdec.gossip import Gossip
-from jaxdec.gossip.permute import select_for_node
 
 
 class PushSumState(NamedTuple):
@@ -90,8 +88,7 @@ def sgp(
         if not topology.column_stochastic:
             return change, PushSumState(buffer, weight)
         # Gossip sums differences, so it returns W x − r x, where r is the row sum of W.
-        row_sums = np.stack([topology.matrix(t).sum(axis=1) for t in range(topology.period)], 1)
-        surplus = select_for_node(row_sums - 1, gossip.axis_name)[phase % topology.period]
+        surplus = gossip.surplus(phase)
         gain = dataclasses.replace(gossip, specs=None)(weight, phase) + surplus * weight
         change = blocks.add(change, blocks.scale(surplus, mass), blocks.scale(-gain, params))
         return blocks.scale(1 / (weight + gain), change), PushSumState(buffer, weight + gain)

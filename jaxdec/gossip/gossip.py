@@ -24,7 +24,7 @@ from jaxdec.gossip.packing import (
     partition_leaves,
     update_chunk,
 )
-from jaxdec.gossip.permute import Links, axis_size, links_of, mixed_messages
+from jaxdec.gossip.permute import Link, Links, axis_size, links_of, mixed_messages
 from jaxdec.topology import Topology
 from jaxdec.xla import dispatch
 
@@ -241,6 +241,76 @@ class Gossip:
 
         return self._select_round(round_, phase, tree, key)
 
+    def neighbours(
+        self, tree: PyTree, phase: int | jax.Array, key: jax.Array | None = None
+    ) -> tuple[PyTree, jax.Array]:
+        """Sends a pytree to the neighbours, and returns theirs with their mixing weights.
+
+        Use it for rules that are not linear, such as clipping or a median. All nodes get the same
+        number k of slots, which is at least the largest number of neighbours. A slot that holds
+        no neighbour, or an absent one, has the weight 0, and its value must be ignored. A node's
+        own weight is one minus the sum of the others.
+
+        A global average over n nodes takes n − 1 `ppermute` calls.
+
+        Args:
+          tree: This node's pytree of floating-point arrays. It is sent as `wire_dtype`.
+          phase: The step number, which selects the topology's mixing matrix.
+          key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
+
+        Returns:
+          A tree whose leaves have a leading axis of size k, and the k weights W[i, j].
+
+        Raises:
+          TypeError: If a leaf is not floating-point.
+          ValueError: If the axis size does not match the topology, `key` is None with "int8", or
+            `local_axis` is set.
+
+        Examples:
+          >>> import jax, jax.numpy as jnp, jaxdec
+          >>> gossip = jaxdec.Gossip(jaxdec.topology.chain(3))
+          >>> def largest(x):
+          ...     theirs, weights = gossip.neighbours(x, phase=0)
+          ...     return jnp.max(theirs, where=weights > 0, initial=-jnp.inf)
+          >>> jax.vmap(largest, axis_name="node")(jnp.array([1.0, 2.0, 3.0])).tolist()
+          [2.0, 3.0, 2.0]
+        """
+        if self.local_axis is not None:
+            raise ValueError(
+                f"local_axis={self.local_axis!r} is set, but gossip.neighbours does not support "
+                "hierarchical gossip; set local_axis=None (config.mesh.local=1)"
+            )
+        self._check_key(key)
+        self._check_tree(tree)
+        # The branches for a traced phase must agree in shape.
+        slots = 0 if isinstance(phase, int | np.integer) else max(map(len, self.topology.rounds))
+
+        def round_(phase: int, tree: PyTree, key: jax.Array | None) -> tuple[PyTree, jax.Array]:
+            links = self._exchanges(phase)
+            spare = max(0, slots - len(links))
+
+            def leaf(x: jax.Array, key: jax.Array | None) -> jax.Array:
+                if x.size == 0 or not links:
+                    return jnp.broadcast_to(x, (len(links) + spare, *x.shape))
+                message, decode = self.format(x.dtype).encode(x, key)
+                arrived = (permute.receive(message, link, self.axis_name) for link in links)
+                return jnp.stack([decode(each).astype(x.dtype) for each in arrived] + [x] * spare)
+
+            weights = [x.mine if x.hears is None else jnp.where(x.hears, x.mine, 0) for x in links]
+            theirs = map_leaves(leaf, tree, key if self.is_int8 else None)
+            return theirs, jnp.array(weights + [0.0] * spare, jnp.result_type(float))
+
+        return self._select_round(round_, phase, tree, key)
+
+    def surplus(self, phase: int | jax.Array) -> jax.Array:
+        """Returns the sum of this node's row of the mixing matrix, minus one.
+
+        It is zero unless the topology is only column-stochastic.
+        """
+        topology = self.topology
+        sums = np.stack([topology.matrix(t).sum(axis=1) for t in range(topology.period)], 1)
+        return permute.select_for_node(sums - 1, self.axis_name)[phase % topology.period]
+
     def bytes_sent(self, tree: PyTree, phase: int, compressor: wire.Format | None = None) -> float:
         """Counts the bytes that a node sends in one round.
 
@@ -318,9 +388,21 @@ class Gossip:
         The result has one `Link` for each `ppermute` call of that step. It is None if the step
         averages over all nodes with an all-reduce.
         """
-        if self.between.is_mean(phase):
-            return None
+        return None if self.between.is_mean(phase) else self._exchanges(phase)
+
+    def _exchanges(self, phase: int) -> list[Link]:
+        """Like `links`, but also a global average has one `Link` per peer."""
         return links_of(self.between.rounds[phase % self.between.period], self.axis_name)
+
+    def _mean(self, x: jax.Array) -> jax.Array:
+        return lax.pmean(x, self.axis_name)
+
+    def _combine(
+        self, x: jax.Array, form: wire.Format, links: list[Link], key: jax.Array | None, lossy: bool
+    ) -> tuple[jax.Array, jax.Array]:
+        return mixed_messages(
+            x, form, links, key, self.axis_name, is_lossy=lossy, waits=self.parts > 1
+        )
 
     def _leaf_delta(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:
         if x.size == 0:
@@ -343,10 +425,8 @@ class Gossip:
         if links is None:
             message, decode = form.encode(x, key)
             own = decode(message)
-            return lax.pmean(own, self.axis_name) - own
-        return mixed_messages(
-            x, form, links, key, self.axis_name, is_lossy=form.rounds(dtype), waits=self.parts > 1
-        )[1]
+            return self._mean(own) - own
+        return self._combine(x, form, links, key, form.rounds(dtype))[1]
 
     def _select_round(
         self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
@@ -404,14 +484,13 @@ class Gossip:
         """
 
         def leaves(tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
-            rounds = self.topology.rounds
-            links = links_of(rounds[phase % len(rounds)], self.axis_name)
+            links = self._exchanges(phase) if self.topology.is_mean(phase) else self.links(phase)
 
             def leaf(x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
                 if x.size == 0:
                     empty = x.astype(wire.sum_dtype(x.dtype))
                     return empty, empty
-                return mixed_messages(x, compressor, links, key, self.axis_name, is_lossy=False)
+                return self._combine(x, compressor, links or [], key, False)
 
             pairs = map_leaves(leaf, tree, key)
             return jax.tree.transpose(jax.tree.structure(tree), jax.tree.structure((0, 0)), pairs)

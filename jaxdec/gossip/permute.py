@@ -40,11 +40,16 @@ def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array
     return select_received(send_and_receive(x, source, axis_name), x, receives(source, axis_name))
 
 
-def send_and_receive(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
+def send_and_receive(
+    x: jax.Array, source: tuple[int, ...] | jax.Array, axis_name: str
+) -> jax.Array:
     """Returns, on node i, the value that `x` has on node `source[i]`.
 
-    If `source[i]` is i, node i receives nothing, and its result is arbitrary.
+    If `source[i]` is i, node i receives nothing, and its result is arbitrary. For simulated nodes,
+    `source` may instead be the traced index of this node's sender.
     """
+    if isinstance(source, jax.Array):  # Under `vmap`, gathering copies nothing.
+        return lax.all_gather(x, axis_name).at[source].get(mode="promise_in_bounds")
     n = len(source)
     sends = [(sender, i) for i, sender in enumerate(source) if sender != i]
     pairs = sends
@@ -97,14 +102,14 @@ class Link(NamedTuple):
     """The senders and mixing weights of one `ppermute` in a gossip round.
 
     Attributes:
-      source: For each node, the node from which it receives.
+      source: For each node, the node from which it receives. See `send_and_receive`.
       weight: The weight that a node gives to the message it receives. It is one number for all
         nodes, or a tuple with an entry per node.
       mine: The value of `weight` for this node.
       hears: Whether this node receives a message, or None if all nodes do.
     """
 
-    source: tuple[int, ...]
+    source: tuple[int, ...] | jax.Array
     weight: float | tuple[float, ...]
     mine: float | jax.Array
     hears: jax.Array | None
@@ -127,6 +132,11 @@ def links_of(exchanges: Round, axis_name: str) -> list[Link]:
         )
         found.append(Link(source, weight, mine, receives(source, axis_name)))
     return found
+
+
+def receive(x: jax.Array, link: Link, axis_name: str) -> jax.Array:
+    """Returns the value of `x` on this node's sender in `link`, or its own if it has none."""
+    return select_received(send_and_receive(x, link.source, axis_name), x, link.hears)
 
 
 def mixed_messages(

@@ -80,9 +80,9 @@ def _disagreement_basis(n: int) -> np.ndarray:
     return (np.eye(n) - np.outer(normal, normal) / normal[0])[:, 1:]
 
 
-def is_symmetric(topology: Topology) -> bool:
-    """Returns whether the mixing matrix of a static graph is symmetric."""
-    each = blocks.edges(topology, 0)
+def is_symmetric(topology: Topology, phase: int = 0) -> bool:
+    """Returns whether the mixing matrix number `phase` is symmetric."""
+    each = blocks.edges(topology, phase)
     back = np.argsort(each.source * topology.n + each.receiver)
     transposed = blocks.Edges(each.source[back], each.receiver[back], each.weight[back])
     return blocks.are_equal(each, transposed, TOLERANCE)

@@ -1,0 +1,132 @@
+"""Gossip whose graph, and the importance of whose nodes, are arguments of the compiled step."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.typing import ArrayLike
+
+from jaxdec._typing import PyTree
+from jaxdec.gossip import wire
+from jaxdec.gossip.gossip import Gossip
+from jaxdec.gossip.permute import Link, difference, select_for_node
+from jaxdec.topology.blocks import Edges
+
+# Up to this many neighbours, a node reads one after the other, in a single pass over its model.
+# Beyond it, the edges are summed by a scatter, whose cost does not depend on the largest degree.
+UNROLLED = 8
+
+
+class Graph(NamedTuple):
+    """The messages of one round, sorted by receiver and padded with edges of weight 0."""
+
+    first: ArrayLike  # [nodes + 1]: the index of each node's first edge, and the number of edges.
+    receiver: ArrayLike  # [capacity]
+    source: ArrayLike  # [capacity]
+    weight: ArrayLike  # [capacity]
+
+    @classmethod
+    def padded(cls, edges: Edges, n: int, capacity: int) -> "Graph":
+        """Returns the arrays for `edges` between `n` nodes, with room for `capacity` edges."""
+        padding = 0, capacity - len(edges.source)
+        ends = (np.pad(x, padding, constant_values=n - 1).astype(np.int32) for x in edges[:2])
+        first = np.searchsorted(edges.receiver, np.arange(n + 1)).astype(np.int32)
+        return cls(first, next(ends), next(ends), np.pad(edges.weight, padding))
+
+
+@dataclasses.dataclass(frozen=True)
+class Given(Gossip):
+    """The gossip of one step, on a graph and with masses of the nodes that are traced arrays.
+
+    With masses m, node i gives its neighbour j the weight W[i, j] min(1, m_j / m_i), and a global
+    average is weighted by m. If W is symmetric, both preserve the mean over nodes weighted by m.
+    A node of mass 0 is absent: nobody reads its value.
+
+    Attributes:
+      graph: The edges, which replace those of `topology` except in a global average. They are
+        only for simulated nodes. None uses the permutations of `topology`.
+      degree: An upper bound of the number of edges that a node receives on.
+      least: A lower bound of the weights, which sets the rounding of lossy messages.
+      mass: The mass of each node, or None if all are equal.
+      phase: The step number to use in place of a traced one.
+    """
+
+    graph: Graph | None = None
+    degree: int = 0
+    least: float = 1.0
+    mass: jax.Array | None = None
+    phase: int = 0
+
+    def surplus(self, phase: int | jax.Array) -> jax.Array:
+        if self.graph is None:
+            return super().surplus(phase)
+        _, receiver, source, weight = map(jnp.asarray, self.graph)
+        sums = jnp.zeros(self.topology.n).at[receiver].add(weight).at[source].add(-weight)
+        return sums[lax.axis_index(self.axis_name)]
+
+    def _select_round(
+        self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
+    ) -> PyTree:
+        static = phase if isinstance(phase, int | np.integer) else self.phase
+        return super()._select_round(round_, static, *operands)
+
+    def _exchanges(self, phase: int) -> list[Link]:
+        me, is_mean = lax.axis_index(self.axis_name), self.topology.is_mean(phase)
+        if self.graph is None or is_mean:
+            links = super()._exchanges(phase)
+        else:
+            first, _, source, weight = map(jnp.asarray, self.graph)
+            slots = first[me] + jnp.arange(self.degree)
+            is_used = slots < first[me + 1]
+            senders = jnp.where(is_used, source[slots], me)
+            weights = jnp.where(is_used, weight[slots], 0)
+            links = [Link(j, self.least, w, None) for j, w in zip(senders, weights, strict=True)]
+        if (mass := self.mass) is None:
+            return links
+
+        def weighed(link: Link) -> Link:
+            j = link.source
+            j = select_for_node(np.array(j), self.axis_name) if isinstance(j, tuple) else j
+            share = mass[j] / mass.mean() if is_mean else self._share(me, j)
+            return link._replace(mine=link.mine * share)
+
+        return list(map(weighed, links))
+
+    def _share(self, receiver: ArrayLike, source: ArrayLike) -> jax.Array:
+        """Returns the fraction of its weight that an edge keeps."""
+        if self.mass is None:
+            return jnp.ones(())
+        ours, theirs = self.mass[receiver], self.mass[source]
+        return jnp.minimum(ours, theirs) / jnp.where(ours > 0, ours, 1)
+
+    def _mean(self, x: jax.Array) -> jax.Array:
+        if self.mass is None:
+            return super()._mean(x)
+        share = (self.mass / self.mass.sum())[lax.axis_index(self.axis_name)].astype(x.dtype)
+        return lax.psum(share * x, self.axis_name)
+
+    def links(self, phase: int) -> list[Link] | None:
+        is_scattered = self.graph is not None and self.degree > UNROLLED
+        return [] if is_scattered and not self.topology.is_mean(phase) else super().links(phase)
+
+    def _combine(
+        self, x: jax.Array, form: wire.Format, links: list[Link], key: jax.Array | None, lossy: bool
+    ) -> tuple[jax.Array, jax.Array]:
+        if links or self.graph is None:
+            return super()._combine(x, form, links, key, lossy)
+        _, receiver, source, weight = map(jnp.asarray, self.graph)
+        message, decode = form.encode(x, key)
+        own = decode(message)
+        everyone = lax.all_gather(own, self.axis_name)
+
+        def term(i: jax.Array, j: jax.Array, weight: jax.Array) -> jax.Array:
+            weight = (weight * self._share(i, j)).astype(own.dtype)
+            return difference(everyone[i], [(everyone[j], weight, self.least)], is_lossy=lossy)
+
+        terms = jax.vmap(term)(receiver, source, weight)
+        sums = jax.ops.segment_sum(terms, receiver, len(everyone), indices_are_sorted=True)
+        return own, sums[lax.axis_index(self.axis_name)]

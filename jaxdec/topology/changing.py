@@ -1,0 +1,169 @@
+"""Graphs as lists of edges, and graphs that a function returns for each round of gossip."""
+
+import hashlib
+from collections.abc import Callable
+from typing import Any
+
+import networkx as nx
+import numpy as np
+import scipy.sparse
+
+from jaxdec.errors import ConfigError
+from jaxdec.topology import blocks, spectrum
+from jaxdec.topology.blocks import Edges
+from jaxdec.topology.core import (
+    GIVEN_TOLERANCE,
+    Exchange,
+    Round,
+    Topology,
+    exchanges_of,
+    offsets_round,
+)
+from jaxdec.topology.static import from_networkx
+
+NAME = "a function of the step"
+
+
+def messages(topology: Topology, phase: int) -> Edges:
+    """Returns one edge per message of a round, by receiver and then in the order of exchanges."""
+    exchanges, n = topology.rounds[phase % topology.period], topology.n
+    source = np.array([each.source for each in exchanges], int).reshape(-1, n).T
+    weight = np.array([np.broadcast_to(each.weight, n) for each in exchanges]).reshape(-1, n).T
+    receiver, slot = np.nonzero(source != np.arange(n)[:, None])
+    return Edges(receiver, source[receiver, slot], weight[receiver, slot])
+
+
+def undirected(topology: Topology) -> Topology:
+    """Returns the topology whose mixing matrices are (W + Wᵀ)/2.
+
+    >>> from jaxdec.topology import one_peer_exponential
+    >>> undirected(one_peer_exponential(4)).matrix(0)[0].tolist()
+    [0.5, 0.25, 0.0, 0.25]
+    """
+    nodes = np.arange(topology.n)
+
+    def both_ways(exchange: Exchange) -> Round:
+        source, weight = np.array(exchange.source), np.broadcast_to(exchange.weight, nodes.shape)
+        hears, back, returned = source != nodes, nodes.copy(), np.zeros(nodes.shape)
+        back[source[hears]], returned[source[hears]] = nodes[hears], weight[hears]
+        pairs = (source, weight), (back, returned)
+        return tuple(Exchange(tuple(s.tolist()), tuple((w / 2).tolist())) for s, w in pairs)
+
+    changed = {
+        phase: sum(map(both_ways, topology.rounds[phase]), ())
+        for phase in topology.distinct_phases
+        if not (topology.is_mean(phase) or spectrum.is_symmetric(topology, phase))
+    }
+    if not changed:
+        return topology
+    rounds = [changed.get(topology.phase(t), each) for t, each in enumerate(topology.rounds)]
+    name, means, every = f"undirected({topology.name})", topology.means, topology.mean_every
+    return Topology(name, topology.n, tuple(rounds), means=means, mean_every=every)
+
+
+def stand_in(n: int, *, column_stochastic: bool = False) -> Topology:
+    """Returns a time-varying topology on which to trace an optimizer that will get its graphs.
+
+    Each node sends one message per round, so the bytes of a round are the size of a message.
+    """
+    rounds = tuple(offsets_round(n, [1], weight) for weight in (0.5, 0.25))
+    return Topology(NAME, n, rounds, column_stochastic=column_stochastic)
+
+
+def as_matrix(graph: Any, step: int) -> scipy.sparse.csr_array:
+    """Converts what a topology function returned for `step` to a sparse mixing matrix."""
+    try:
+        if isinstance(graph, nx.Graph):
+            graph = from_networkx(graph)
+        if isinstance(graph, Topology):
+            receiver, source, weight = blocks.edges(graph, step % graph.period)
+            return scipy.sparse.csr_array((weight, (receiver, source)), shape=(graph.n, graph.n))
+        given = graph if scipy.sparse.issparse(graph) else np.asarray(graph, np.float64)
+        return scipy.sparse.csr_array(given, dtype=np.float64, copy=True)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(
+            f"topology({step}) returned a {type(graph).__name__} that is no graph ({error}); "
+            "return a dense or sparse mixing matrix, a NetworkX graph or a Topology"
+        ) from error
+
+
+class Changing:
+    """The graphs that a function returns for the rounds of a run. Each is checked when it is read.
+
+    Args:
+      function: Maps the number of a round to a graph. See `as_matrix`.
+      n: The number of nodes.
+      count: The number of rounds.
+      sums: Which of "row" and "column" must sum to one.
+      symmetric: Whether to replace each mixing matrix W by (W + Wᵀ)/2.
+    """
+
+    def __init__(
+        self,
+        function: Callable[[int], Any],
+        n: int,
+        count: int,
+        sums: tuple[str, ...],
+        symmetric: bool,
+    ):
+        self._function, self._sums, self._symmetric = function, sums, symmetric
+        self.n, self.count = n, count
+        self._digests: dict[int, bytes] = {}
+        self.edges(0)  # The next reading shows whether the function has state.
+
+    def matrix(self, step: int) -> scipy.sparse.csr_array:
+        """Returns the mixing matrix of a round."""
+        matrix, named = as_matrix(self._function(step), step), f"topology({step})"
+        if matrix.shape != (self.n, self.n):
+            raise ConfigError(
+                f"{named} has the shape {matrix.shape}, but config.nodes={self.n}; return a matrix "
+                "with one row and one column per node"
+            )
+        if len(invalid := matrix.data[~(matrix.data >= -GIVEN_TOLERANCE)]):
+            raise ConfigError(f"{named} has the weight {invalid[0]}; use weights from 0 to 1")
+        for line in self._sums:
+            sums = matrix.sum(axis=int(line == "row"))
+            if not abs(sums[worst := np.abs(sums - 1).argmax()] - 1) <= GIVEN_TOLERANCE:
+                raise ConfigError(
+                    f"{line} {worst} of {named} sums to {sums[worst]:.7g}; make every "
+                    f"{' and '.join(self._sums)} sum to one, or return a NetworkX graph"
+                )
+        return (matrix + matrix.T) / 2 if self._symmetric else matrix
+
+    def edges(self, step: int) -> Edges:
+        """Returns one edge per message of a round, sorted by receiver."""
+        matrix = self.matrix(step)
+        matrix.sum_duplicates()
+        entries = matrix.tocoo()
+        sent = (entries.row != entries.col) & (entries.data > 0)
+        edges = Edges(entries.row[sent], entries.col[sent], entries.data[sent])
+        digest = hashlib.sha256(np.array(edges, np.float32).tobytes()).digest()
+        if self._digests.setdefault(step, digest) != digest:
+            raise ConfigError(
+                f"topology({step}) returned two different graphs; make it depend only on the step, "
+                "for example with numpy.random.default_rng(step)"
+            )
+        return edges
+
+    def digest(self) -> str:
+        """Returns a hash of all graphs."""
+        for step in set(range(self.count)) - self._digests.keys():
+            self.edges(step)
+        return hashlib.sha256(
+            b"".join(map(self._digests.__getitem__, range(self.count)))
+        ).hexdigest()
+
+    def tabulated(self, count: int) -> Topology:
+        """Returns the first `count` graphs as a topology with the shortest possible period."""
+        rounds: dict[bytes, tuple[int, Round]] = {}
+        for step in range(count):
+            receiver, source, weight = self.edges(step)
+            if self._digests[step] not in rounds:
+                matrix = np.zeros((self.n, self.n))
+                matrix[receiver, source] = weight
+                matrix /= max(1, matrix.sum(axis=int("row" in self._sums)).max())  # Rounding.
+                rounds[self._digests[step]] = step, exchanges_of(matrix)
+        first = np.array([rounds[self._digests[step]][0] for step in range(count)])
+        period = next(p for p in range(1, count + 1) if (first[p:] == first[:-p]).all())
+        cycle = tuple(rounds[self._digests[step]][1] for step in range(period))
+        return Topology(NAME, self.n, cycle, column_stochastic="row" not in self._sums)
