@@ -2,7 +2,7 @@
 
 import dataclasses
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol, SupportsIndex
 
 import grain
@@ -155,16 +155,23 @@ class Reshuffled:
         self._order: tuple[int, np.ndarray] = (-1, pool)  # cached for one pass
 
     def take(self, first: int, count: int) -> np.ndarray:
+        number, offset = divmod(first, len(self.pool))
+        if offset + count <= len(self.pool):
+            return self._pass(number)[offset : offset + count]
+        if offset + count <= 2 * len(self.pool):
+            rest = offset + count - len(self.pool)
+            return np.concatenate([self._pass(number)[offset:], self._pass(number + 1)[:rest]])
         passes, offsets = np.divmod(np.arange(first, first + count), len(self.pool))
         return np.concatenate(
             [self._pass(int(number))[offsets[passes == number]] for number in np.unique(passes)]
         )
 
     def _pass(self, number: int) -> np.ndarray:
-        if self._order[0] != number:
-            rng = np.random.default_rng([*self._seed, number])
-            self._order = number, rng.permutation(self.pool)
-        return self._order[1]
+        cached, order = self._order  # Another prefetching thread may replace it.
+        if cached != number:
+            order = np.random.default_rng([*self._seed, number]).permutation(self.pool)
+            self._order = number, order
+        return order
 
 
 class Subset:
@@ -225,30 +232,37 @@ class NodeBatches:
     def __init__(
         self,
         examples: Examples,
-        parts: Sequence[np.ndarray],
+        parts: Sequence[np.ndarray] | Mapping[int, np.ndarray],
         batch_size: int,
         seed: int,
         steps: int,
         nodes: Sequence[int] | None = None,
     ):
         self._source = examples
-        self._streams = [Reshuffled(part, (seed, node)) for node, part in enumerate(parts)]
         self._batch_size = batch_size
         self._seed = seed
         self._steps = steps
         self._nodes = range(len(parts)) if nodes is None else nodes
+        self._streams = {node: Reshuffled(parts[node], (seed, node)) for node in self._nodes}
         self.distinct_shapes = 1
 
     def __len__(self) -> int:
         return self._steps
 
     def __getitem__(self, step: SupportsIndex) -> Batch:
+        if type(self._source) is ArrayExamples or getattr(self._source, "is_table", False):
+            return self._source.take(np.stack(self._chosen(int(step))))  # All nodes at once.
         batches = [self._batch(node, int(step)) for node in self._nodes]
         return jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
 
     def abstract(self, shape: int = 0) -> Batch:
         del shape  # all batches have the same shape
         return abstract_batch(self._source.take(np.zeros(1, int)), self._batch_size)
+
+    def _chosen(self, step: int) -> list[np.ndarray]:
+        """Returns the indices of each node's examples."""
+        size = self._batch_size
+        return [self._streams[node].take(step * size, size) for node in self._nodes]
 
     def _batch(self, node: int, step: int) -> Batch:
         stream, first = self._streams[node], step * self._batch_size

@@ -43,6 +43,8 @@ class Arrays:
     {'label': array([6]), 'x': array([2.])}
     """
 
+    is_table = True  # `take` accepts indices of any shape, and draws no random numbers.
+
     def __init__(self, tree: PyTree, name: str, normalizer: Normalizer | None = None):
         self._name, self._normalizer = name, normalizer or Normalizer()
         self.tree = self._normalizer.batch(tree, name)
@@ -72,7 +74,15 @@ class Arrays:
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         del rng
         batch = jax.tree.map(lambda x: x[indices], self.tree)
-        return self._normalizer.check_integers(batch, self._name)
+        if indices.ndim == 1:
+            return self._normalizer.check_integers(batch, self._name)
+        self._normalizer.check_integers(jax.tree.map(merged, batch), self._name)
+        return batch
+
+
+def merged(x: np.ndarray) -> np.ndarray:
+    """Merges the axes of nodes and examples."""
+    return x.reshape(x.shape[0] * x.shape[1], *x.shape[2:])
 
 
 def sampled(x: np.ndarray) -> np.ndarray:

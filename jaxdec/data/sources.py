@@ -2,9 +2,10 @@
 
 import copy
 import dataclasses
+import functools
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, SupportsIndex
 
 import jax
 import numpy as np
@@ -12,13 +13,15 @@ import numpy as np
 from jaxdec.data.dataset import (
     Batch,
     Batches,
+    Dataset,
     EvenlySpaced,
     Examples,
     NodeBatches,
     prefetched,
 )
-from jaxdec.data.indexed import Arrays, Indexed, InOrder, examples, known_length
+from jaxdec.data.indexed import Arrays, Indexed, InOrder, examples, known_length, merged
 from jaxdec.data.normalize import Normalizer, format_shapes, leading_sizes
+from jaxdec.data.shards import Shards
 from jaxdec.data.streams import Stream, StreamBatches
 from jaxdec.errors import ConfigError
 
@@ -28,21 +31,21 @@ MAX_TEST_BATCHES, MAX_TEST_BYTES = 100_000, 2**32
 
 @dataclasses.dataclass(frozen=True)
 class EachNode:
-    """Training data that is loaded separately for each node. See `each_node`."""
+    """Data that is loaded separately for each node. See `each_node`."""
 
     load: Callable[[int], Any]
 
 
 def each_node(load: Callable[[int], Any]) -> EachNode:
-    """Gives each node its own training data, instead of partitioning one dataset.
+    """Gives each node its own training or test data, instead of sharing one dataset.
 
     Args:
       load: a function from a node index to that node's data: a dict of arrays, an indexable source,
         or an iterator of batches. It is called only in processes that train that node, and in the
-        survivors if that node dies during an elastic run.
+        survivors if that node dies during an elastic run. A node without test data returns None.
 
     Returns:
-      An object to pass to `fit` as `train`.
+      An object to pass to `fit` as `train` or `test`.
 
     Examples:
       >>> import jaxdec, numpy as np
@@ -104,10 +107,32 @@ class OwnBatches:
             yield jax.tree.map(lambda *x: np.concatenate(x), *batches)
 
 
-def _signature(batch: Batch) -> Hashable:
-    """Returns the tree structure and array shapes of a batch."""
+class OwnArrays(NodeBatches):
+    """Like `OwnBatches`, but much faster, for nodes whose data are arrays with the same columns."""
+
+    def __init__(
+        self, own: Mapping[int, Arrays], normalizer: Normalizer, rows: int, seed: int, steps: int
+    ):
+        first, parts = next(iter(own.values())), {i: np.arange(len(x)) for i, x in own.items()}
+        super().__init__(first, parts, rows, seed, steps, list(own))
+        self._normalizer, self._structure = normalizer, jax.tree.structure(first.tree)
+        self._columns = list(zip(*(jax.tree.leaves(x.tree) for x in own.values()), strict=True))
+
+    def __getitem__(self, step: SupportsIndex) -> Batch:
+        chosen = self._chosen(int(step))
+        leaves = [
+            np.array([x.take(rows, axis=0) for x, rows in zip(column, chosen, strict=True)])
+            for column in self._columns
+        ]
+        batch = jax.tree.unflatten(self._structure, leaves)
+        self._normalizer.check_integers(jax.tree.map(merged, batch), "train")
+        return batch
+
+
+def _signature(batch: Batch, first_axis: int = 0) -> Hashable:
+    """Returns the tree structure of a batch, and its arrays' shapes from `first_axis` on."""
     leaves, structure = jax.tree.flatten(batch)
-    return structure, tuple(x.shape for x in leaves)
+    return structure, tuple(x.shape[first_axis:] for x in leaves)
 
 
 def drawn(
@@ -123,16 +148,19 @@ class UserData:
     """The training and test data passed to `fit`. Built-in datasets use `Dataset` instead.
 
     Args:
-      train: a pytree of arrays, an indexable source, an iterator of batches, or `each_node(load)`.
-      test: evaluation data in any format of `train` except `each_node`, or None.
+      train: a pytree of arrays, an indexable source, an iterator of batches, `each_node(load)`, or
+        the result of `split_by`.
+      test: evaluation data in any format of `train`, or None.
       batch_size: the global batch size, summed over all nodes.
       eval_examples: how many examples to read from a test iterator; None reads all.
       normalizer: converts examples and batches to NumPy arrays.
+      nodes: the number of nodes over which the result of `split_by` is divided.
 
     Attributes:
       train: the training examples, or None for an iterator or `each_node`.
       test_sets: the examples or list of batches of each test set. They are keyed by name, and a
         test set without a name has the key "".
+      own_test_sets: for each test set that differs between nodes, a function that loads a node's.
     """
 
     def __init__(
@@ -142,7 +170,12 @@ class UserData:
         batch_size: int,
         eval_examples: int | None = None,
         normalizer: Normalizer | None = None,
+        nodes: int = 1,
     ):
+        self._nodes, self._values = nodes, train.values if isinstance(train, Shards) else None
+        if isinstance(train, Shards):
+            train = EachNode(train.over(nodes, train.values))
+        self.own_test_sets: dict[str, Callable[[int], Any]] = {}
         self._source, self.normalizer = train, normalizer or Normalizer()
         self.train: Arrays | Indexed | None = None
         self.test_sets: dict[str, Examples | list[Batch]] = {}
@@ -171,6 +204,15 @@ class UserData:
         if train_batch is not None and _is_named_sets(test, train_batch):
             for key, each in test.items():
                 self.add_test(each, train_batch, f"{name}/{key}".strip("/"))
+        elif isinstance(test, Shards):
+            if self._values is None:
+                raise ConfigError(
+                    f"{_test_label(name)} is split by {test.name!r}, but train is not; split both "
+                    "with split_by, or pass test=jaxdec.each_node(load)"
+                )
+            self.own_test_sets[name] = test.over(self._nodes, self._values)
+        elif isinstance(test, EachNode):
+            self.own_test_sets[name] = test.load
         elif test is not None:
             label = _test_label(name)
             if name in self.test_sets:
@@ -179,6 +221,20 @@ class UserData:
             self.test_sets[name] = found or _read_test(
                 test, self._eval_examples, self.normalizer, label
             )
+
+    def test_of(self, name: str, node: int) -> Examples | None:
+        """Loads a node's part of one of the `own_test_sets`, or returns None if it has none."""
+        node = self._survivors[node] if self._dead else node
+        source, label = self.own_test_sets[name](node), f"{_test_label(name)}({node})"
+        if source is None:
+            return None
+        if (found := self._examples(source, label, self._batch_size)) is not None:
+            return found
+        batches = _read_test(source, self._eval_examples, self.normalizer, label)
+        if len({_signature(batch, 1) for batch in batches}) > 1:
+            raise ConfigError(f"{label} has examples of different shapes; pad them to one shape")
+        joined = jax.tree.map(lambda *x: np.concatenate(x), *batches) if batches else None
+        return None if joined is None else Arrays(joined, label, self.normalizer)
 
     def _examples(self, source: Any, name: str, batch_size: int) -> Arrays | Indexed | None:
         found = examples(source, name, self.normalizer)
@@ -255,15 +311,21 @@ class UserData:
         if self._stream is not None:
             return StreamBatches(self._stream, len(parts), nodes, steps, accumulate)
 
+        # Loading an iterator twice would open it twice.
+        source_of = functools.cache(lambda node: self.source_of(node, batch_size))
+
         def batches_of(node: int) -> Batches | StreamBatches:
-            own = self.source_of(node, batch_size)
+            own = source_of(node)
             if isinstance(own, Stream):  # a short batch must match the full ones of other nodes
                 return StreamBatches(own, 1, [0], steps, accumulate, full=True)
-            indices = [np.arange(len(own))] * (node + 1)  # only this node's entry is used
-            return NodeBatches(own, indices, batch_size, seed, steps, [node])
+            return NodeBatches(own, {node: np.arange(len(own))}, batch_size, seed, steps, [node])
 
         if self._dead:
             return OwnBatches([self._with_dead_nodes(i, batches_of) for i in nodes])
+        own = {node: source_of(node) for node in nodes}
+        kinds = {_signature(x.tree, 1) if isinstance(x, Arrays) else None for x in own.values()}
+        if len(kinds) == 1 and None not in kinds:
+            return OwnArrays(own, self.normalizer, batch_size, seed, steps)
         return OwnBatches([batches_of(i) for i in nodes])
 
     def _with_dead_nodes(
@@ -287,6 +349,21 @@ class UserData:
                 )
         turns = [0] * len(self._survivors) + list(range(1, len(sources)))
         return InTurn(sources, turns[index:] + turns[:index])
+
+
+def sizes(
+    dataset: Dataset | UserData, parts: Sequence[np.ndarray], nodes: Sequence[int], batch_size: int
+) -> list[int]:
+    """Returns the number of training examples of each of `nodes`, whose indices are `parts`."""
+    if not isinstance(dataset, UserData) or dataset.train is not None:
+        return [len(parts[node]) for node in nodes]
+    own = [dataset.source_of(node, batch_size) for node in nodes]
+    if any(isinstance(each, Stream) for each in own):
+        raise ConfigError(
+            "config.weight_nodes='examples' counts each node's examples, but train is an iterator; "
+            "pass arrays or an indexable dataset, or set config.weight_nodes='equal'"
+        )
+    return list(map(len, own))
 
 
 def _test_label(name: str) -> str:

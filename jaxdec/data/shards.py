@@ -1,0 +1,101 @@
+"""Splits a table over the nodes by the values of one column, such as a user's id."""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from jaxdec import errors
+from jaxdec.data.normalize import is_table
+from jaxdec.errors import ConfigError
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Shards:
+    """A table whose rows are grouped by the values of a column. See `split_by`.
+
+    Attributes:
+      columns: The other columns of the table.
+      name: The name of the column.
+      rows: The indices of the rows that have each value, in the sorted order of the values.
+    """
+
+    columns: dict[str, np.ndarray]
+    name: str
+    rows: dict[Any, np.ndarray]
+
+    @property
+    def values(self) -> list[Any]:
+        """The distinct values of the column, sorted."""
+        return list(self.rows)
+
+    def over(self, nodes: int, values: Sequence[Any]) -> Callable[[int], Any]:
+        """Returns a function from node i to the rows of `values[i::nodes]`, or None if none."""
+        if nodes > len(values):
+            raise ConfigError(
+                f"config.nodes={nodes} is more than the {len(values)} values of the column "
+                f"{self.name!r}; use at most {len(values)} nodes"
+            )
+        if unknown := self.rows.keys() - set(values):
+            raise ConfigError(
+                f"test has rows with {self.name}={min(unknown)!r}, but train has none, so no node "
+                "owns them; remove them, or pass them as a shared test set"
+            )
+
+        def load(node: int) -> dict[str, np.ndarray] | None:
+            own = [self.rows[value] for value in values[node::nodes] if value in self.rows]
+            if not own:
+                return None
+            rows = np.concatenate(own)
+            return {name: x[rows] for name, x in self.columns.items()}
+
+        return load
+
+
+def split_by(table: Any, column: str) -> Shards:
+    """Gives each node the rows of a table that have one value in a column, such as a user's id.
+
+    Node i gets the i-th smallest value, and `fit` has one node per value by default. With fewer
+    nodes, the values are dealt out in turn. If both `train` and `test` are split, a node is tested
+    on the rows with its own values.
+
+    Args:
+      table: A dict of arrays or lists, or a DataFrame.
+      column: The name of a column of numbers or strings. Batches do not contain it.
+
+    Returns:
+      An object to pass to `fit` as `train` or `test`. Its attribute `values` lists the values.
+
+    Raises:
+      ConfigError: The table has no such column, its columns differ in length, or values are
+        missing.
+
+    Examples:
+      >>> import jaxdec
+      >>> jaxdec.split_by({"user": ["bo", "al", "bo"], "x": [1.0, 2.0, 3.0]}, "user").values
+      ['al', 'bo']
+    """
+    if not is_table(table):
+        raise ConfigError(
+            f"split_by got a {type(table).__name__}; pass a dict of columns or a DataFrame"
+        )
+    names = list(table.keys())
+    if column not in names:
+        choices = errors.suggestion(str(column), list(map(str, names)))
+        raise ConfigError(f"split_by: the table has no column {column!r}; {choices}")
+    try:
+        columns = {name: np.asarray(table[name]) for name in names}
+        if len({x.shape[:1] for x in columns.values()}) > 1:
+            raise ValueError("its columns differ in length")
+        ids = columns.pop(column)
+        if ids.ndim != 1 or not ids.size or (ids != ids).any():
+            raise ValueError("that column is empty, has missing values, or has several per row")
+        values, groups, counts = np.unique(ids, return_inverse=True, return_counts=True)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(
+            f"the table cannot be split by {column!r}: {error}; give every column one row per "
+            "example, and every row one number or string in that column"
+        ) from error
+    rows = np.split(np.argsort(groups, kind="stable"), np.cumsum(counts)[:-1])
+    return Shards(columns, column, dict(zip(values.tolist(), rows, strict=True)))
