@@ -39,6 +39,7 @@ __all__ = [
     "models",
     "nodes",
     "plot_topology",
+    "split_by",
     "testing",
     "topology",
     "wire",
@@ -61,6 +62,7 @@ _MODULES = {
     "compare": "jaxdec.tools.compare.training",
     "default_config": "jaxdec.training.configuration.defaults",
     "each_node": "jaxdec.data.sources",
+    "split_by": "jaxdec.data.shards",
     "exchange": "jaxdec.gossip",
     "fit": "jaxdec.trainer",
     "initialize": "jaxdec.distributed.script",
@@ -74,6 +76,7 @@ _MODULES = {
 
 if TYPE_CHECKING:
     from jaxdec import algorithms, analysis, data, errors, models, nodes, testing, topology
+    from jaxdec.data.shards import split_by
     from jaxdec.data.sources import each_node
     from jaxdec.distributed.script import initialize, is_first_process
     from jaxdec.gossip import Gossip, exchange, wire

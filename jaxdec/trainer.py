@@ -34,6 +34,8 @@ def fit(
     workdir: storage.PathLike | None = None,
     nodes: int | None = None,
     topology: arguments.Graph = "one_peer_exponential",
+    participation: float = 1.0,
+    weight_nodes: str = "equal",
     algorithm: str | Mapping[str, object] | None = None,
     local_steps: int | None = None,
     outer: Optimizer | str | Mapping[str, object] | None = None,
@@ -65,10 +67,10 @@ def fit(
         the loss and a dict of metrics. The function may also declare the arguments `train` (the
         training flag), `key` (a PRNG key) and `step` (the step number). `step` is passed only if it
         has no default. See `jaxdec.Task`.
-      train: The training data: a dict of arrays, an indexable dataset, an iterable of batches, or
-        `jaxdec.each_node(load)`.
-      test: The evaluation data, in any format of `train` except `each_node`, or a dict of named
-        test sets. If None, the model is not evaluated.
+      train: The training data: a dict of arrays, an indexable dataset, an iterable of batches,
+        `jaxdec.each_node(load)` or `jaxdec.split_by(table, column)`.
+      test: The evaluation data, in any format of `train`, or a dict of named test sets. If None,
+        the model is not evaluated.
       optimizer: An optax transform, to which gossip is added; the name of an algorithm; or a
         function that takes a `Gossip` and returns a transform. Defaults to "accumulated_adamw".
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
@@ -78,9 +80,14 @@ def fit(
         nothing is written. Reusing a workdir with a different loss, optimizer or data is an error,
         unless `check_workdir=False`.
       nodes: The number of model replicas. Defaults to the number of nodes in `topology` if that is
-        a graph or a matrix, and to 8 otherwise.
+        not a name, to the number of values that `train` is split by, and to 8 otherwise.
       topology: The communication graph: a name, a dict with "name" and options, a `Topology`, a
-        NetworkX graph, or a mixing matrix.
+        NetworkX graph, or a mixing matrix. It may also be a function that takes the step, or with
+        `local_steps` the number of the exchange, and returns one of the last three.
+      participation: The fraction of the nodes that train and communicate in a round. They are drawn
+        at random, and the others keep their model and optimizer state.
+      weight_nodes: How much each node's loss counts: "equal", or "examples" for its number of
+        training examples, which minimizes the loss of the pooled data.
       algorithm: If `optimizer` names an algorithm, pass a dict of its hyperparameters here. If
         `optimizer` is an optax transform, pass "allreduce" to apply it to the mean gradient of all
         nodes, without gossip.
@@ -142,6 +149,8 @@ def fit(
             trainable=trainable,
             nodes=nodes,
             topology=topology,
+            participation=participation,
+            weight_nodes=weight_nodes,
             algorithm=algorithm,
             local_steps=local_steps,
             outer=outer,

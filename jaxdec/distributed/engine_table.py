@@ -18,6 +18,8 @@ class Feature(enum.Enum):
     NODE_COLLECTIVES = 'BatchNorm and other collectives with `axis_name="node"`'
     COLUMN_STOCHASTIC = "graphs that are only column-stochastic, for `sgp`"
     WIRE_COMPRESSION = "lossless `wire_compression`"
+    NODE_MASSES = "`participation` and `weight_nodes`"
+    OWN_TEST_SETS = "a test set for each node"
 
 
 class Engine(NamedTuple):
@@ -61,7 +63,9 @@ TABLE = {
         "host.trainer",
         True,
         True,
-        _ALL - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC},
+        _ALL
+        - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC}
+        - {Feature.NODE_MASSES},
     ),
     "async": Engine("asynchronous.trainer", True, False, frozenset()),
     "peers": Engine(

@@ -296,7 +296,7 @@ def _adapted(
     if not (is_noisy or objective.assigned or objective.has_infinite):
         return algorithm  # A copy would trace its update again.
     if (is_noisy or objective.assigned) and algorithm.sync is None:
-        all_reduces = _all_reduces(algorithm, gossip, objective.pure.params)
+        all_reduces = averages_gradients(algorithm, gossip, objective.pure.params)
     added = {NODE: is_noisy and not all_reduces, ASSIGNED: objective.assigned}
     return dataclasses.replace(
         algorithm,
@@ -307,7 +307,7 @@ def _adapted(
     )
 
 
-def _all_reduces(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
+def averages_gradients(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
     """Returns whether an algorithm averages over all nodes instead of gossiping.
 
     A user's own algorithm does so if it communicates even on a graph without edges.

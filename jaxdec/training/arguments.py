@@ -7,7 +7,7 @@ import numbers
 import os
 import re
 import reprlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import jax
@@ -20,10 +20,11 @@ from numpy.typing import ArrayLike
 from jaxdec import algorithms, errors, topology
 from jaxdec import topology as topologies
 from jaxdec.algorithms import table
+from jaxdec.data.shards import Shards
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import script
 from jaxdec.errors import ConfigError
-from jaxdec.topology import Topology, serialization
+from jaxdec.topology import Topology, changing, serialization
 from jaxdec.training import consistency
 from jaxdec.training.algorithm import Factory, Optimizer, own_algorithm
 from jaxdec.training.build import Run, build
@@ -34,7 +35,9 @@ from jaxdec.training.epochs import steps_for
 from jaxdec.training.processes import Processes
 from jaxdec.training.tasks.task import OBJECTS, Data, Loss, Model, Task, Trainable
 
-Graph: TypeAlias = str | Mapping[str, object] | Topology | nx.Graph | ArrayLike
+Graph: TypeAlias = (
+    str | Mapping[str, object] | Topology | nx.Graph | ArrayLike | Callable[[int], Any]
+)
 
 # Config fields that the arguments of `fit` replace.
 REPLACED = ("label_smoothing", "mode", "model", "task")
@@ -56,6 +59,7 @@ class Request:
     epochs: float | None
     callbacks: Sequence[Callback]
     outer: Factory | None = None
+    graphs: Callable[[int], Any] | None = None  # The topology, if it is a function of the step.
 
     def build(self, processes: Processes) -> Run:
         """Builds the training run that these `fit` arguments describe, on all processes."""
@@ -64,7 +68,13 @@ class Request:
         if self.epochs is not None:
             config.steps = steps_for(self.epochs, self.task.train, batch_size, config, processes)
         make = functools.partial(
-            build, config, self.task, self.own, outer=self.outer, processes=processes
+            build,
+            config,
+            self.task,
+            self.own,
+            outer=self.outer,
+            graphs=self.graphs,
+            processes=processes,
         )
         return consistency.built(config, make, processes)
 
@@ -109,18 +119,24 @@ def parse(
     given, others = fields.get("topology", ""), {}
     if _has_array_of_matrices(given):
         given, others = given["matrices"], {k: v for k, v in given.items() if k != "matrices"}
-    if not isinstance(given, str | Mapping | ConfigDict):
+    graphs = given if callable(given) else None
+    if graphs is not None:
+        fields["topology"] = {"name": factories.FUNCTION}
+        fields.setdefault("nodes", changing.as_matrix(graphs(0), 0).shape[0])
+    elif not isinstance(given, str | Mapping | ConfigDict):
         graph = _as_topology(given)
         saved = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
         fields["topology"] = others | saved
         fields.setdefault("nodes", graph.n)
+    if isinstance(train, Shards):
+        fields.setdefault("nodes", len(train.values))
     if isinstance(fields.get("disable_passes"), list | tuple | set):
         fields["disable_passes"] = ",".join(sorted(map(str, fields["disable_passes"])))
     options, own_outer = _parse_outer(outer)
     fields["outer"] = {"delay": delay, "fragments": fragments} | options
     config, own = make_config(optimizer, {"engine": script.default_engine()} | fields)
     task = Task(model, loss, train, test, trainable=trainable)
-    return Request(config, task, own, epochs, listed, own_outer)
+    return Request(config, task, own, epochs, listed, own_outer, graphs)
 
 
 @contextlib.contextmanager

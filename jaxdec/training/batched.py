@@ -88,6 +88,8 @@ class BatchedRuns:
         optimizer: AtRate,
     ):
         run = runs[0]
+        # Runs that get their graphs or masses as data take turns, each with its own step.
+        self._own_steps = [x.train_step() for x in runs if x.given_rounds is not None]
 
         def node_step(
             state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *, phase: int
@@ -124,8 +126,10 @@ class BatchedRuns:
         self._frozen = [jax.device_put(x.model.frozen) for x in (runs[:1] if is_shared else runs)]
         own = [(float(r), np.uint32(x.settings.seed)) for r, x in zip(rates, runs, strict=True)]
         batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), run.abstract_batch())
-        self._is_vmapped = is_shared and one.is_one_program(
-            states[0], batch, self._frozen[0], own[0], phase=run.phases[0]
+        self._is_vmapped = (
+            is_shared
+            and not self._own_steps
+            and one.is_one_program(states[0], batch, self._frozen[0], own[0], phase=run.phases[0])
         )
         self._states: Any = _stack(states) if self._is_vmapped else list(states)
         self._own: Any = _stack(own) if self._is_vmapped else jax.device_put(own)
@@ -143,7 +147,10 @@ class BatchedRuns:
         metrics = []
         for i, batch in enumerate(batches):
             arguments = self._states[i], batch, self._frozen[i % len(self._frozen)], self._own[i]
-            self._states[i], outputs = self._step_one(*arguments, phase=phase)
+            if self._own_steps:
+                self._states[i], outputs = self._own_steps[i](*arguments[:2], phase=phase)
+            else:
+                self._states[i], outputs = self._step_one(*arguments, phase=phase)
             metrics.append(outputs)
         return _stack(metrics)
 

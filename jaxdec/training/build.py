@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -24,15 +25,17 @@ from jaxdec.models.precision import with_master_weights
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology, isolated
 from jaxdec.training import communication, eval_batches
-from jaxdec.training.algorithm import Algorithm, Factory, make_algorithm
+from jaxdec.training.algorithm import Algorithm, Factory, averages_gradients, make_algorithm
 from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.given_rounds import GivenRounds
 from jaxdec.training.initialization import (
     frozen_initializer,
     initializes_infinite,
     params_initializer,
 )
+from jaxdec.training.own_tests import OwnTests
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.reporting.console import screen
@@ -105,6 +108,27 @@ class Run:
         """The optax transform, which uses this run's gossip."""
         return self.algorithm(self.gossip)
 
+    @functools.cached_property
+    def given_rounds(self) -> GivenRounds | None:
+        """The source of each step's graph and masses, if the compiled step takes them as data."""
+        settings = self.settings
+        if not (settings.graph_is_data or settings.has_masses):
+            return None
+        all_reduces = settings.has_masses and settings.sync is None
+        all_reduces = all_reduces and averages_gradients(
+            self.algorithm, self.gossip, self.model.params
+        )
+        if all_reduces and settings.participation < 1:
+            raise ConfigError(
+                f"config.participation={settings.participation} would leave absent nodes behind, "
+                "because an all-reduce of gradients never averages models; use "
+                "config.local_steps=1 with the outer optimizer 'fedavg' on the topology 'complete'"
+            )
+        own = []
+        if settings.weight_nodes == "examples":
+            own = sources.sizes(self.dataset, self.parts, self.own_nodes, settings.node_batch_size)
+        return GivenRounds(settings, lambda: self.placement.gather_own(np.array(own)), all_reduces)
+
     def initial_state(self) -> TrainState:
         """Returns the state at step 0 on the run's devices. All nodes start with the same model."""
         if self.model.initialize is None:
@@ -130,15 +154,19 @@ class Run:
             # XLA cannot start or finish an outside transfer in the middle of a loop.
             is_chained = self.settings.algorithm.gossips and hierarchical
             unrolled_ends = is_chained or self.settings.algorithm.waits_for_gradient
-        step = make_node_step(
+        make = functools.partial(
+            make_node_step,
             objective,
-            self.tx,
             accumulate=self.settings.accumulate,
             seed=self.settings.seed,
             axes=self.gossip.axes,
             unrolled_ends=unrolled_ends,
             overlapped=overlapped,
             extra_args=self.algorithm.extra_args,
+        )
+        given = self.given_rounds
+        step = (
+            make(self.tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
         )
         has_stages = hierarchical or self.gossip.parts > 1
         if has_stages and "overlap" not in self.settings.disable_passes:
@@ -147,10 +175,11 @@ class Run:
         state = dataclasses.replace(
             self.placement.shardings(self.state_specs), step=self.placement.replicated
         )
+        in_axes = (AXES, 0, None) if given is None else (AXES, 0, None, None)
         lifted = self.placement.lift(
-            step, in_axes=(AXES, 0, None), out_axes=(AXES, 0), out_shardings=(state, None)
+            step, in_axes=in_axes, out_axes=(AXES, 0), out_shardings=(state, None)
         )
-        return TrainStep(lifted, self.model.frozen, self.placement, self.frozen_specs)
+        return TrainStep(lifted, self.model.frozen, self.placement, self.frozen_specs, given)
 
     def abstract_state(self) -> TrainState:
         """Returns the shapes, dtypes and shardings of `initial_state` without allocating it."""
@@ -302,7 +331,10 @@ class Run:
         phases = range(self.topology.period) if self.settings.is_bucketed else self.phases
         # Each call may trace the optimizer, and local steps repeat a few phases many times.
         by_phase = {phase: self.bytes_sent(phase) for phase in set(phases)}
-        return [(phase, by_phase[phase]) for phase in phases]
+        if self.given_rounds is None:
+            return [(phase, by_phase[phase]) for phase in phases]
+        steps = zip(itertools.cycle(phases), self.given_rounds.traffic)
+        return [(phase, by_phase[phase] * share) for phase, share in steps]
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
         """Returns the batches of this process's nodes, beginning at step `start`."""
@@ -313,7 +345,13 @@ class Run:
         count = self.settings.recalibrate_batches if jax.tree.leaves(self.model.statistics) else 0
         drawn = sources.drawn(self.node_batches(None, count)) if count else ()
         pooled = (jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), batch) for batch in drawn)
-        batches = {name: self._test_batches(test) for name, test in self.test_sets.items()}
+        batches: dict[str, Any] = {k: self._test_batches(x) for k, x in self.test_sets.items()}
+        if isinstance(self.dataset, sources.UserData):
+            for name in self.dataset.own_test_sets:
+                own = [self.dataset.test_of(name, node) for node in self.own_nodes]
+                if most := self.settings.eval_examples:
+                    own = [each and data.EvenlySpaced(each, most) for each in own]
+                batches[name] = OwnTests(own, self.placement, self.eval_rows, self._microbatch)
         return self._evaluation(batches, pooled)
 
     @property
@@ -404,13 +442,19 @@ class Run:
 
 
 class TrainStep:
-    """The jitted training step, bound to the run's frozen parameters."""
+    """The jitted training step, bound to the run's frozen parameters and to its given rounds."""
 
     def __init__(
-        self, lifted: Lifted, frozen: PyTree, placement: Placement, specs: PyTree = REPLICATED
+        self,
+        lifted: Lifted,
+        frozen: PyTree,
+        placement: Placement,
+        specs: PyTree = REPLICATED,
+        given: GivenRounds | None = None,
     ):
         self.lifted, self._placement = lifted, placement
-        self._frozen, self._specs = frozen, specs
+        self._frozen, self._specs, self._given = frozen, specs, given
+        self._counter: tuple[jax.Array | None, int] = None, 0  # The last result's step, twice.
 
     @property
     def note(self) -> str | None:
@@ -426,7 +470,14 @@ class TrainStep:
 
         `phase` is the step's position in the repeating communication schedule.
         """
-        return self.lifted(state, batch, self._placed, phase=phase)
+        if self._given is None:
+            return self.lifted(state, batch, self._placed, phase=phase)
+        # Reading the step from the device would wait for the previous one to finish.
+        step = self._counter[1] if state.step is self._counter[0] else int(state.step)
+        given = self._placement.replicate(self._given.at(step))
+        state, metrics = self.lifted(state, batch, self._placed, given, phase=phase)
+        self._counter = state.step, step + 1
+        return state, metrics
 
     @functools.cached_property
     def _placed(self) -> Any:
@@ -435,7 +486,8 @@ class TrainStep:
     def trace(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Traced:
         """Traces the step for the shapes and shardings of the arguments."""
         frozen = self._placement.abstract_shared(self._frozen, self._specs)
-        return self.lifted.trace(state, batch, frozen, phase=phase)
+        given = [] if self._given is None else [self._placement.abstract_shared(self._given.at(0))]
+        return self.lifted.trace(state, batch, frozen, *given, phase=phase)
 
     def lower(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Lowered:
         """Lowers the step for the shapes and shardings of the arguments."""
@@ -451,6 +503,7 @@ def build(
     devices: Sequence[jax.Device] | None = None,
     lazy: bool = False,
     outer: Factory | None = None,
+    graphs: Callable[[int], Any] | None = None,
     processes: Processes = JAX_PROCESSES,
     user_data: sources.UserData | None = None,
 ) -> Run:
@@ -467,6 +520,7 @@ def build(
       lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
       outer: The factory of a custom outer optimizer. As in DiLoCo, that optimizer updates the model
         when nodes synchronize after several local steps.
+      graphs: The topology, if it is a function of the step.
       processes: The processes of the run. If each has one node, it builds only that node.
       user_data: The task's data, if an earlier run has opened it and may have read from it.
 
@@ -474,10 +528,10 @@ def build(
       ConfigError: The config or task is invalid.
     """
     serialization.complete(config)
-    settings, builtin = validate.validate(config, abstract=abstract, devices=devices)
+    settings, builtin = validate.validate(config, abstract=abstract, devices=devices, graphs=graphs)
     settings = dataclasses.replace(settings, is_one_node=processes.node is not None)
     rebuild = functools.partial(
-        build, task=task, optimizer=optimizer, outer=outer, processes=processes
+        build, task=task, optimizer=optimizer, outer=outer, graphs=graphs, processes=processes
     )
     sharded = _is_sharded(settings)
     task, dataset, parts = _task_and_data(
@@ -518,6 +572,8 @@ def build(
         processes=processes,
         rebuild=rebuild,
     )
+    if settings.graph_is_data or settings.has_masses:
+        run.mean_bytes_sent()  # This reads and checks all graphs, before a workdir is created.
     if abstract or not sharded or not jax.tree.leaves(pure.frozen):
         return run
     # The step and the evaluation share one sharded copy.
@@ -586,7 +642,12 @@ def _task_and_data(
     if own is None:
         note = functools.partial(screen(quiet=jax.process_index() > 0).print, soft_wrap=True)
         own = sources.UserData(
-            task.train, None, config.batch_size, config.eval_examples, Normalizer(note)
+            task.train,
+            None,
+            config.batch_size,
+            config.eval_examples,
+            Normalizer(note),
+            config.nodes,
         )
     validate.check_data(config, own)
     return task, own, factories.make_partition(config, own)
@@ -610,6 +671,8 @@ def _objective(
     batch = settings.batches(dataset, parts, nodes).abstract()
     if isinstance(dataset, sources.UserData) and not dataset.test_sets:
         dataset.add_test(task.test, batch)
+        if dataset.own_test_sets:
+            validate.check_own_tests(settings)
     made = objective(
         task.model, task.loss, batch, seed=settings.seed, trainable=task.trainable, lazy=lazy
     )

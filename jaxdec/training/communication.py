@@ -77,6 +77,7 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
         settings.lift == "mesh"
         and "overlap" not in settings.disable_passes
         and settings.sync is None
+        and not settings.has_masses
         and platform in compiler.PARTS
         and settings.algorithm.name in OVERLAPPING
         and not settings.algorithm.waits_for_gradient

@@ -192,6 +192,7 @@ def _describe_run(run: Run) -> dict[str, Any]:
         "revision of the pretrained model": run.origin and run.origin.revision,
         "parameters": _shapes((model.params, model.statistics, model.frozen)),
         "batch": _shapes(run.abstract_batch()),
+        "graphs": run.settings.graphs and run.settings.graphs.digest()[:8],
         "data": {"train": _describe_split(run.dataset.train), "test": "none"}
         | {f"test {name}".strip(): _describe_split(x) for name, x in run.test_sets.items()}
         | {"order of test sets": list(run.test_sets) or [""]},

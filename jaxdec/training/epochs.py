@@ -10,6 +10,7 @@ from ml_collections import ConfigDict
 from jaxdec import nodes
 from jaxdec.data.indexed import examples, known_length
 from jaxdec.data.normalize import Normalizer
+from jaxdec.data.shards import Shards
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
@@ -54,6 +55,8 @@ def steps_for(
         reports = processes.gather(json.dumps(own))
         sizes = {i: size for report in reports for i, size in json.loads(report).items()}
         total = processes.on_first(lambda: sum(sizes.values()), ConfigError)
+    elif isinstance(train, Shards):
+        total = sum(map(len, train.rows.values()))
     else:
         total = count(train, batch_size)
     return math.ceil(round(epochs * total / max(batch_size, 1), 9))

@@ -1,5 +1,6 @@
 """Evaluates the mean model and each node's model, and measures their consensus distance."""
 
+import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -13,6 +14,7 @@ from jaxdec import nodes
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.models.adapters.base import by_name
+from jaxdec.training import own_tests
 from jaxdec.training.eval_batches import row_count
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.metrics import weighted_mean
@@ -25,7 +27,8 @@ class Evaluation:
     """Computes test metrics for the mean model and for each node's model.
 
     Each node evaluates its own model on all batches. To evaluate the mean model, the batches are
-    divided among the nodes.
+    divided among the nodes. For a test set of type `OwnTests`, each node evaluates both models on
+    its own batches.
 
     Args:
       objective: The model and its loss.
@@ -81,6 +84,14 @@ class Evaluation:
         self._node_scores = lift(scores, in_axes=(0, 0, None, None, None))
         self._mean_scores = lift(
             isolated_scores if objective.spans_nodes else scores, in_axes=(None, None, None, 0, 0)
+        )
+
+        def own_and_mean_scores(own: PyTree, mean: PyTree, *arguments: PyTree) -> Any:
+            score = isolated_scores if objective.spans_nodes else scores
+            return score(*own, *arguments), score(*mean, *arguments)
+
+        self._own_scores = functools.cache(
+            lambda: lift(own_and_mean_scores, in_axes=(0, None, None, 0, None))
         )
         self._scores = jax.jit(scores)
         self._recalibrate = placement.jit(recalibrated)
@@ -144,7 +155,9 @@ class Evaluation:
         mean, found = functools.cache(lambda: self.mean_model(params, statistics, weights)), {}
         frozen = self._at_step(self._frozen, self._placement.replicate(np.int32(step)))
         for name, batches in self.test_sets.items():
-            for metric, value in self._evaluate(batches, mean, params, statistics, frozen).items():
+            is_own = isinstance(batches, own_tests.OwnTests)
+            evaluate = self._evaluate_own if is_own else self._evaluate
+            for metric, value in evaluate(batches, mean, params, statistics, frozen).items():
                 found[f"eval/{name}/{metric}" if name else f"eval/{metric}"] = value
         return found | {"consensus_distance": self._consensus_distance(params, statistics)}
 
@@ -177,6 +190,27 @@ class Evaluation:
             for name, value in self._weighted_means(scores, weights).items():
                 found[name + suffix] = value
         return found
+
+    def _evaluate_own(
+        self,
+        batches: Iterable[PyTree],
+        mean: Callable[[], PyTree],
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+    ) -> dict[str, np.ndarray]:
+        """Returns the mean model's metrics on the pooled test sets, and each node's on its own."""
+        placement, models = dataclasses.replace(self._placement, batch_axes=()), mean()
+        sums: own_tests.Sums = {}
+        for number, (batch, counts) in enumerate(batches):
+            placed = placement.put_batch(batch), placement.replicate(np.uint32(number))
+            pair = self._own_scores()((params, statistics), models, frozen, *placed)
+            own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
+        return own_tests.summary(self._of_all_nodes(sums))
+
+    def _of_all_nodes(self, sums: own_tests.Sums) -> own_tests.Sums:
+        """Returns the sums of all nodes of the run, given those of the placement's nodes."""
+        return sums
 
     def _score_mean(
         self, mean: PyTree, frozen: PyTree, group: list[_Numbered], specs: PyTree

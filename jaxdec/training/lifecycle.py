@@ -186,7 +186,10 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         from jaxdec.training.reporting import plots
 
         best.finish(folder)
-        plots.save_run(folder / "plots", run.topology, log.history)
+        graph, graphs = run.topology, settings.graphs
+        if graphs is not None and settings.nodes <= plots.MOST_NODES:
+            graph = graphs.tabulated(min(graphs.count, plots.MOST_PANELS))
+        plots.save_run(folder / "plots", graph, log.history)
         workdir.write_json(folder / "summary.json", with_null(store.summary))
 
 

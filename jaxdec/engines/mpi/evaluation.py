@@ -86,6 +86,13 @@ class MpiEvaluation(Evaluation):
 
         return world.reduce((means(of_own), of_mean), combine)
 
+    def _of_all_nodes(self, sums: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+        def join(every: list[dict[str, np.ndarray]]) -> dict[str, np.ndarray]:
+            names, untested = max(every, key=len), np.zeros((2, 1))
+            return {k: np.hstack([each.get(k, untested) for each in every]) for k in names}
+
+        return self._world.reduce(sums, join)
+
     def _score(
         self, model: PyTree, frozen: PyTree, batches: Iterable[PyTree], share: slice
     ) -> list[tuple[int, dict[str, Any]]]:

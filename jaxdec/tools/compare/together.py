@@ -33,10 +33,11 @@ def train(
     """
     runs = [context.run for context in contexts]
     first, start = runs[0], int(contexts[0].state.step)
-    sent = first.mean_bytes_sent()
+    # Runs with other seeds have other nodes absent, and so send other messages.
+    sent = [(run if run.given_rounds else first).mean_bytes_sent() for run in runs]
     reporters = list(map(Reporter, contexts, batched.evaluations(runs)))
-    for reporter in reporters:
-        reporter.catch_up(sent * start)
+    for reporter, each in zip(reporters, sent, strict=True):
+        reporter.catch_up(each * start)
     together = batched.BatchedRuns(runs, [each.state for each in contexts], rates, optimizer)
     drawn = zip(*(run.batches(start) for run in runs), strict=True)
     diverged: dict[int, TrainingDivergedError] = {}
@@ -72,7 +73,7 @@ def train(
                 record()
             if due.evaluates or due.saves:
                 for i, reporter in active().items():
-                    reporter.keep(together.state(i), sent, stops=False)
+                    reporter.keep(together.state(i), sent[i], stops=False)
             if after_step(len(runs)):
                 raise TrainingInterruptedError(step + 1)
     except Exception:  # A signal, bad data or one run's callback must not cost any run its steps.
@@ -82,5 +83,5 @@ def train(
                 reporter.save(reporter.step, together.state(i), reporter.window.entries())
         raise
     speed = len(runs) * max(reporters, key=lambda x: x.step).clock.steps_per_second
-    measured = {"steps_per_second": speed, "bytes_sent_per_node_per_step": sent}
-    return [diverged.get(i, measured) for i in range(len(runs))]
+    measured = ({"steps_per_second": speed, "bytes_sent_per_node_per_step": x} for x in sent)
+    return [diverged.get(i, each) for i, each in enumerate(measured)]

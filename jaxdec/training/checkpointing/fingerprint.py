@@ -69,6 +69,10 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
             now["data"] |= described
             changes += changed
         now.update(_describe_model(run), keeps_assignments=True)
+        if run.settings.graphs is not None:
+            now["graphs"] = run.settings.graphs.digest()
+            if before and before["nodes"] == now["nodes"] and before["graphs"] != now["graphs"]:
+                changes.append("topology (the graphs that it returns)")
         now["linen"] = isinstance(run.model.adapter, LinenAdapter)  # For `jaxdec export`.
         if before is None:  # The quantiles of a node's own data must not reach other disks.
             is_private = has_many_disks and "train" not in local
@@ -104,7 +108,9 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
             return None
         if before is not None and before["nodes"] == now["nodes"]:
             return json.dumps(before)
-        return json.dumps((before or now) | {"nodes": now["nodes"], "data": now["data"]})
+        return json.dumps(
+            (before or now) | {k: now[k] for k in ("nodes", "data", "graphs") if k in now}
+        )
 
     def write(content: str) -> None:
         if workdir.read_if_exists(folder / FILE) != content.encode():

@@ -51,7 +51,16 @@ FIELDS: dict[str, tuple[object, str]] = {
         "with bfloat16).",
     ),
     "allow_unstable": (False, "Allow an algorithm on a topology where it is unstable."),
-    "max_executables": (16, "Limit on compiled steps. Each distinct gossip round needs one."),
+    "max_executables": (16, "Limit on compiled steps. On a mesh, each gossip round needs one."),
+    "participation": (
+        1.0,
+        "Fraction of the nodes that train and communicate in a round. They are drawn at random.",
+    ),
+    "weight_nodes": (
+        "equal",
+        "How much each node's loss counts: 'equal', or 'examples' for its number of training "
+        "examples, which minimizes the loss of the pooled data.",
+    ),
     "mesh": (
         ConfigDict,
         "Sizes of the device mesh axes. Their product is the number of devices, and node × local "

@@ -22,7 +22,7 @@ from jaxdec.data import conversations
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
-from jaxdec.topology import Topology, serialization
+from jaxdec.topology import Topology, changing, serialization
 
 MODES = ("train", "evaluate")
 ENGINES = launchers.ENGINES
@@ -40,6 +40,8 @@ ALLREDUCED = "optax_allreduce"  # A user's optax transform, applied to the mean 
 ALL_REDUCING = ("allreduce", ALLREDUCED)  # They average gradients instead of gossiping.
 CUSTOM_ALGORITHMS = (DECENTRALIZED, OWN, ALLREDUCED)
 CUSTOM = "custom"  # The value of `config.topology.name` for the graph in `config.topology.graph`.
+FUNCTION = "function"  # Its value for a function of the step, which a config cannot hold.
+NODE_WEIGHTS = ("equal", "examples")
 # Up to this many microbatches are unrolled, so that gossip can overlap with all of them.
 MAX_UNROLLED_MICROBATCHES = 2
 # Algorithms that send exactly one uncompressed model per round.
@@ -59,11 +61,12 @@ def as_config_error() -> Iterator[None]:
         raise ConfigError(f"config: {error}") from error
 
 
-def make_topology(config: ConfigDict) -> Topology:
-    """Returns the config's topology, including any periodic global averages."""
+def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology:
+    """Returns the config's topology, or `graph`, including any periodic global averages."""
     fields = config.topology.to_dict()
     name = fields.pop("name")
-    graph = _saved_topology(config) if name == CUSTOM else None
+    if graph is None and name in (CUSTOM, FUNCTION):
+        graph = _saved_topology(config) if name == CUSTOM else changing.stand_in(config.nodes)
     row = algorithms.TABLE.get(config.algorithm.name)  # None for a custom optimizer.
     if fields["mean_every"] is None and row is not None and row.has_exact_means:
         fields["mean_every"] = None if graph and graph.mean_every else SLOWMO_MEAN_EVERY

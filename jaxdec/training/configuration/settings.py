@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -16,7 +16,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.topology import Topology
+from jaxdec.topology import Topology, changing
 from jaxdec.training.configuration import factories
 from jaxdec.xla import passes
 
@@ -175,6 +175,11 @@ class Settings:
     elastic: bool
     profile_steps: int
     wandb: str | None
+    max_executables: int
+    participation: float
+    weight_nodes: str
+    # The graphs of a topology function. If `graph_is_data`, `topology` only stands in for them.
+    graphs: changing.Changing | None = None
     is_one_node: bool = False  # Whether this process holds only its own node.
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
@@ -204,13 +209,50 @@ class Settings:
         return self.traits.is_synchronous_mpi and is_plain and (overlaps or name == "allreduce")
 
     @property
+    def has_masses(self) -> bool:
+        """Whether nodes can be absent, or count unequally. See `gossip.given.Given`."""
+        return self.participation != 1 or self.weight_nodes != "equal"
+
+    @property
+    def graph_is_data(self) -> bool:
+        """Whether the step takes its graph as an argument, instead of being compiled for it."""
+        is_simulated = self.lift == "simulate" and self.traits.is_one_program
+        if not (is_simulated and self.algorithm.gossips and self.nodes > 1):
+            return False
+        rounds = len(self.topology.distinct_phases)
+        if self.graphs is not None or self.has_masses or rounds > self.max_executables:
+            return True
+        # Other algorithms may choose their rounds themselves, or read the graph.
+        known = (*algorithms.table.BUILTIN, *algorithms.outer.NAMES, factories.DECENTRALIZED)
+        return (
+            rounds > 1
+            and any(name in self.topology.name for name in ("drop_links(", "random_matching("))
+            and (self.outer if self.sync else self.algorithm).name in known
+            and "shared_executables" not in self.disable_passes
+        )
+
+    @property
+    def rounds(self) -> tuple[int, ...]:
+        """For each round of the topology's period, the first one with the same compiled code."""
+        graph = self.topology
+        if not self.graph_is_data:
+            return tuple(map(graph.phase, range(graph.period)))
+        first: dict[tuple[bool, ...], int] = {}
+        every = graph.mean_every or 1
+        rounds = tuple(
+            first.setdefault((graph.is_mean(t), (t + 1) % every == 0, not exchanges), t)
+            for t, exchanges in enumerate(graph.rounds)
+        )
+        return rounds if len(first) > 1 else (0,)
+
+    @property
     def phases(self) -> tuple[int, ...]:
         """The values that the training step's static argument `phase` cycles through.
 
         `phase` selects how a step communicates, such as which mixing matrix it uses. The step is
         compiled once for each distinct value.
         """
-        rounds = tuple(map(self.topology.phase, range(self.topology.period)))
+        rounds = self.rounds
         if self.sync is not None:
             return self.sync.phases(rounds)
         if not self.algorithm.gossips or not self.traits.is_synchronous or self.is_bucketed:
@@ -243,12 +285,18 @@ class BuiltinData(NamedTuple):
     batch_shapes: int  # The number of distinct shapes among the training batches.
 
 
-def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
-    """Converts a config to typed `Settings`. A given `topology` replaces the config's own.
+def resolve(
+    config: ConfigDict, topology: Topology | Callable[[int], Any] | None = None
+) -> Settings:
+    """Converts a config to typed `Settings`.
+
+    A given `topology`, which may be a function of the step, replaces the config's own.
 
     Raises:
       ConfigError: The topology or the mesh sizes are invalid.
     """
+    if callable(topology):
+        return _with_function(resolve(config), topology)
     topology = factories.make_topology(config) if topology is None else topology
     mesh, algorithm, workers = resolve_mesh(config), config.algorithm, config.asynchronous
     with factories.as_config_error():
@@ -273,7 +321,35 @@ def resolve(config: ConfigDict, topology: Topology | None = None) -> Settings:
         outer=resolve_outer(config),
         disable_passes=disable_passes,
     )
-    return Settings(**fields)
+    return _balanced(Settings(**fields))
+
+
+def _balanced(settings: Settings) -> Settings:
+    """Makes the graph undirected if nodes can be absent or count unequally.
+
+    Changing the weight of a link in only one direction would unbalance the mixing matrix.
+    """
+    if not (settings.has_masses and settings.algorithm.gossips):
+        return settings
+    if settings.topology.column_stochastic or settings.topology_name == factories.FUNCTION:
+        return settings  # The first is refused, and `Changing` does this to the second.
+    return dataclasses.replace(settings, topology=changing.undirected(settings.topology))
+
+
+def _with_function(settings: Settings, function: Callable[[int], Any]) -> Settings:
+    """Returns the settings for the graphs that `function` returns."""
+    count, sync = settings.steps, settings.sync
+    if sync is not None:
+        count = max(1, (count - 1 - sync.delay - sync.offsets[0]) // sync.every + 1)
+    pushes = settings.algorithm.name in algorithms.having(push_sum=True) and not settings.has_masses
+    sums = ("column",) if pushes else ("row",) + ("column",) * (not settings.config.allow_unstable)
+    graphs = changing.Changing(function, settings.nodes, count, sums, settings.has_masses)
+    settings = dataclasses.replace(settings, graphs=graphs)
+    if settings.graph_is_data or not settings.algorithm.gossips:
+        graph = changing.stand_in(settings.nodes, column_stochastic=pushes)
+    else:
+        graph = graphs.tabulated(count)
+    return dataclasses.replace(settings, topology=factories.make_topology(settings.config, graph))
 
 
 def resolve_outer(config: ConfigDict) -> OuterSettings:

@@ -8,7 +8,7 @@ import functools
 import importlib.util
 import itertools
 import warnings
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -83,6 +83,12 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
         )
 
 
+def check_own_tests(settings: Settings) -> None:
+    """Raises a `ConfigError` unless the engine can evaluate each node on its own test set."""
+    remedy = "pass one test set for all nodes"
+    engine_table.require(settings.engine, Feature.OWN_TEST_SETS, "a test set per node", remedy)
+
+
 def check_axis_spans_nodes(settings: Settings) -> None:
     """Raises a `ConfigError` if collectives over the axis "node" would not reach all nodes.
 
@@ -108,7 +114,11 @@ def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str
 
 @_reporting_missing_fields()
 def validate(
-    config: ConfigDict, *, abstract: bool = False, devices: Sequence[jax.Device] | None = None
+    config: ConfigDict,
+    *,
+    abstract: bool = False,
+    devices: Sequence[jax.Device] | None = None,
+    graphs: Callable[[int], Any] | None = None,
 ) -> tuple[Settings, BuiltinData | None]:
     """Validates a config, and converts it to typed `Settings`.
 
@@ -116,6 +126,7 @@ def validate(
       config: A complete config.
       abstract: Whether to use only the shapes of the dataset, whose files then need not exist.
       devices: The devices available for a mesh. Defaults to `jax.devices()`.
+      graphs: The topology, if it is a function of the step.
 
     Returns:
       The resolved settings, and the built-in dataset, which is None for a custom task.
@@ -125,7 +136,13 @@ def validate(
     """
     repeat_registrations(config)
     _check_fields(config)
-    settings = resolve(config)
+    if config.topology.name == factories.FUNCTION and graphs is None:
+        raise ConfigError(
+            f"config.topology.name={factories.FUNCTION!r} marks a run whose graphs came from a "
+            "function; pass that function to fit as topology, or choose a built-in topology"
+        )
+    settings = resolve(config, graphs)
+    _check_masses(settings)
     _check_mesh(config, settings, devices, abstract)
     _check_size(settings)
     if settings.traits.uses_hub:
@@ -181,6 +198,7 @@ def _check_fields(config: ConfigDict) -> None:
         ("asynchronous.mode", config.asynchronous.mode, factories.UPDATES),
         ("asynchronous.schedule", config.asynchronous.schedule, factories.SCHEDULED_BY),
         ("lift", config.lift, factories.LIFTS),
+        ("weight_nodes", config.weight_nodes, factories.NODE_WEIGHTS),
         ("algorithm.name", config.algorithm.name, names),
         ("schedule.name", config.schedule.name, factories.SCHEDULES),
         ("restore_rule", config.restore_rule, factories.RESTORE_RULES),
@@ -227,6 +245,10 @@ def _check_fields(config: ConfigDict) -> None:
             f"config.wire_dtype={config.wire_dtype!r} only applies to gossip, which algorithm "
             "'allreduce' does not use; set it to None"
         )
+    if not 0 < (config.participation or 0) <= 1:
+        raise ConfigError(
+            f"config.participation={config.participation} must be a fraction of the nodes in (0, 1]"
+        )
     if not config.watchdog_seconds > 0:
         raise ConfigError(f"config.watchdog_seconds={config.watchdog_seconds} must be above 0")
     if config.wire_compression:
@@ -270,6 +292,32 @@ def _check_mesh(
             f"config.nodes={config.nodes}{each}, but found {count}; set config.lift='simulate', "
             f"or on CPU set JAX_NUM_CPU_DEVICES={needed}"
         )
+
+
+def _check_masses(settings: Settings) -> None:
+    """Checks that the run can have absent nodes, or nodes that count unequally."""
+    if not settings.has_masses:
+        return
+    has_absent, sync = settings.participation < 1, settings.sync
+    field, default = ("participation", 1.0) if has_absent else ("weight_nodes", "equal")
+    named, remedy = f"config.{field}={getattr(settings, field)!r}", f"set it to {default!r}"
+    engine_table.require(settings.engine, Feature.NODE_MASSES, named, remedy)
+    name = (settings.outer if sync else settings.algorithm).name
+    row = algorithms.TABLE.get(name)
+    is_late = sync is not None and (sync.delay > 0 or sync.fragments > 1)
+    for conflicts, what, other in (
+        (settings.mesh.local > 1, "hierarchical gossip", "config.mesh.local=1"),
+        (settings.topology.column_stochastic, settings.topology.name, "a doubly stochastic graph"),
+        (row and (row.compresses or row.needs_tree), repr(name), "another algorithm"),
+        (
+            has_absent and row and (row.needs_static_symmetric or row.has_exact_means),
+            f"{name!r}, which needs all nodes in every round",
+            "another algorithm",
+        ),
+        (has_absent and is_late and name == "fedavg", "a late fedavg", "delay=0 and fragments=1"),
+    ):
+        if conflicts:
+            raise ConfigError(f"{named} cannot be combined with {what}; {remedy}, or use {other}")
 
 
 def _check_size(settings: Settings) -> None:
@@ -337,13 +385,14 @@ def _check_unbalanced_graph(settings: Settings) -> None:
 
 
 def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
-    rounds = len(settings.topology.distinct_phases if settings.sync else set(settings.phases))
+    rounds = len(set(settings.rounds if settings.sync else settings.phases))
     if rounds * shapes > limit:
         batches = f", times {shapes} batch shapes" if shapes > 1 else ""
+        simulate = "set config.lift='simulate', " if settings.lift == "mesh" else ""
         raise ConfigError(
             f"{settings.topology.name} has {rounds} distinct mixing matrices{batches}, which needs "
             f"more compiled steps than config.max_executables={limit} (the training step is "
-            "compiled once per matrix and batch shape); use a topology with a "
+            f"compiled once per matrix and batch shape); {simulate}use a topology with a "
             f"shorter period, or set config.max_executables={rounds * shapes}"
         )
     if settings.sync and (count := len(set(settings.phases)) * shapes) > limit:
@@ -488,6 +537,13 @@ def _check_processes(settings: Settings) -> None:
 def _check_stability(config: ConfigDict, settings: Settings) -> None:
     fields = config.algorithm if settings.sync is None else config.outer
     if config.allow_unstable or fields.name in factories.CUSTOM_ALGORITHMS:
+        return
+    if settings.graphs is not None:  # Its graphs need not repeat, and are checked one by one.
+        if fields.name in algorithms.having(needs_static_symmetric=True):
+            raise ConfigError(
+                f"{fields.name} needs a static graph, but topology is a function of the step; pass "
+                "one symmetric matrix, or use gradient_tracking"
+            )
         return
     explain = instability if settings.sync is None else outer_instability
     if problem := explain(fields, settings.topology):

@@ -22,6 +22,7 @@ from jaxdec.training.reporting.progress_bar import ProgressBar
 from jaxdec.training.tasks.objective import WEIGHT
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
+OF_NODES = ("_nodes", "_node_mean", "_worst_tenth")  # Suffixes of the metrics of nodes' models.
 SHOWN = {
     "train/loss": "loss",
     "eval/accuracy": "test acc",
@@ -373,7 +374,7 @@ def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
 
     They are shown on the progress bar.
     """
-    names = [name for name in record if name.startswith("eval/") and not name.endswith("_nodes")]
+    names = [name for name in record if name.startswith("eval/") and not name.endswith(OF_NODES)]
     names = [name for name in names if not name.endswith("/loss")] or names
     return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
 

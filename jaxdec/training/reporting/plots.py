@@ -15,9 +15,11 @@ from matplotlib.figure import Figure
 from jaxdec import storage
 from jaxdec.topology import Topology
 from jaxdec.training.checkpointing.retries import as_checkpoint_error
+from jaxdec.training.reporting.metrics import OF_NODES
 
 MOST_PANELS = 8
 MOST_NODES = 256  # A larger graph would be illegible, and take minutes to draw.
+MOST_LINES = 32  # With more nodes, their curves are summarized by quantiles.
 NODE, EDGE, MEAN = "#1f4e79", "#7f8c9a", "#c0392b"
 
 
@@ -104,7 +106,7 @@ def task_metrics(history: Sequence[Mapping[str, Any]]) -> list[str]:
         name.partition("/")[2]: None
         for record in history
         for name in record
-        if name.startswith(("train/", "eval/")) and not name.endswith("_nodes")
+        if name.startswith(("train/", "eval/")) and not name.endswith(OF_NODES)
     }
     return sorted(names.keys() - {"gradient_norm"}, key=lambda name: (name != "loss", name))
 
@@ -125,13 +127,11 @@ def _draw_metric(axes: Axes, history: Sequence[Mapping[str, Any]], name: str) ->
     tests = [record for record in history if f"eval/{name}" in record]
     if train:
         steps = [record["step"] for record in train]
-        # The number of nodes changes within an elastic run.
-        curves = itertools.zip_longest(*(record[f"train/{name}_nodes"] for record in train))
-        by_node = np.array(list(curves), float).T
-        axes.plot(steps, by_node, color=EDGE, linewidth=0.6, alpha=0.6)
-        axes.plot([], [], color=EDGE, linewidth=0.6, label="train, each node")
+        _draw_nodes(axes, train, f"train/{name}_nodes", EDGE, "train")
         mean = [record[f"train/{name}"] for record in train]
         axes.plot(steps, mean, color=NODE, label="train, mean over nodes")
+    if own := [record for record in tests if f"eval/{name}_node_mean" in record]:
+        _draw_nodes(axes, own, f"eval/{name}_nodes", MEAN, "own test set")
     if tests:
         axes.plot(
             [record["step"] for record in tests],
@@ -142,6 +142,25 @@ def _draw_metric(axes: Axes, history: Sequence[Mapping[str, Any]], name: str) ->
             label="test, mean model",
         )
     label_axes(axes, "step", name, log=name.endswith("loss"))
+
+
+def _draw_nodes(
+    axes: Axes, records: Sequence[Mapping[str, Any]], name: str, color: str, label: str
+) -> None:
+    """Draws a line per node, or for many nodes the bands that hold 80 % and 50 % of them."""
+    steps = [record["step"] for record in records]
+    # The number of nodes changes within an elastic run.
+    by_node = np.array(list(itertools.zip_longest(*(each[name] for each in records))), float).T
+    if by_node.shape[1] <= MOST_LINES:
+        axes.plot(steps, by_node, color=color, linewidth=0.6, alpha=0.6)
+        axes.plot([], [], color=color, linewidth=0.6, label=f"{label}, each node")
+        return
+    for low, alpha in ((10, 0.15), (25, 0.35)):
+        known = (row[np.isfinite(row)] for row in by_node)  # An absent node has no value.
+        band = [np.percentile(x, [low, 100 - low]) if len(x) else [np.nan] * 2 for x in known]
+        axes.fill_between(steps, *np.transpose(band), color=color, alpha=alpha, linewidth=0)
+        text = f"{label}, {low}–{100 - low} % of nodes"
+        axes.plot([], [], color=color, alpha=alpha, linewidth=7, label=text)
 
 
 def plot_consensus(history: Sequence[Mapping[str, Any]]) -> Figure:
