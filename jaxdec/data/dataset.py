@@ -9,11 +9,15 @@ import grain
 import jax
 import numpy as np
 
+from jaxdec.data import seeding
+
 Batch = dict[str, Any]  # "inputs" and "labels": pytrees of arrays [examples, ...]
 
 # Distinguishes augmentation seeds from the shuffle seeds [seed, node, epoch]. It must not be zero,
 # because NumPy pads seeds with zeros.
 _AUGMENTATION = 1
+# With at least this many nodes, the seeds of this many epochs are hashed together.
+_MANY = 64
 
 
 class Examples(Protocol):
@@ -144,13 +148,16 @@ class Reshuffled:
     """An infinite sequence that repeats `pool`, reshuffled on each pass.
 
     `take(first, count)` returns `count` consecutive elements, starting at position `first`.
+    `in_blocks` makes frequent reshuffling faster, and does not change the order.
 
     >>> Reshuffled(np.arange(3), seed=(0,)).take(first=2, count=5).tolist()
     [1, 2, 0, 1, 2]
     """
 
-    def __init__(self, pool: np.ndarray, seed: Sequence[int]):
+    def __init__(self, pool: np.ndarray, seed: Sequence[int], *, in_blocks: bool = False):
         self.pool = pool
+        self._in_blocks = in_blocks and max(seed) < 2**32
+        self._states: dict[int, np.ndarray] = {}  # cached for two blocks of passes
         self._seed = seed
         self._order: tuple[int, np.ndarray] = (-1, pool)  # cached for one pass
 
@@ -169,9 +176,20 @@ class Reshuffled:
     def _pass(self, number: int) -> np.ndarray:
         cached, order = self._order  # Another prefetching thread may replace it.
         if cached != number:
-            order = np.random.default_rng([*self._seed, number]).permutation(self.pool)
+            order = np.random.default_rng(self._seed_of(number)).permutation(self.pool)
             self._order = number, order
         return order
+
+    def _seed_of(self, number: int) -> Any:
+        if not self._in_blocks or not 0 < number < 2**32:
+            return [*self._seed, number]
+        (block, i), states = divmod(number, _MANY), self._states
+        if block not in states:
+            new = seeding.states(self._seed, block * _MANY + np.arange(_MANY))
+            self._states = states = {k: x for k, x in states.items() if k == block - 1} | {
+                block: new
+            }
+        return seeding.Seeded(states[block][i])
 
 
 class Subset:
@@ -243,7 +261,10 @@ class NodeBatches:
         self._seed = seed
         self._steps = steps
         self._nodes = range(len(parts)) if nodes is None else nodes
-        self._streams = {node: Reshuffled(parts[node], (seed, node)) for node in self._nodes}
+        self._streams = {
+            node: Reshuffled(parts[node], (seed, node), in_blocks=len(self._nodes) >= _MANY)
+            for node in self._nodes
+        }
         self.distinct_shapes = 1
 
     def __len__(self) -> int:

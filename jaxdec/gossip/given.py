@@ -35,7 +35,12 @@ class Graph(NamedTuple):
         padding = 0, capacity - len(edges.source)
         ends = (np.pad(x, padding, constant_values=n - 1).astype(np.int32) for x in edges[:2])
         first = np.searchsorted(edges.receiver, np.arange(n + 1)).astype(np.int32)
-        return cls(first, next(ends), next(ends), np.pad(edges.weight, padding))
+        return cls(
+            first,
+            next(ends),
+            next(ends),
+            np.pad(edges.weight, padding).astype(jnp.result_type(float)),
+        )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -106,8 +111,11 @@ class Given(Gossip):
     def _mean(self, x: jax.Array) -> jax.Array:
         if self.mass is None:
             return super()._mean(x)
-        share = (self.mass / self.mass.sum())[lax.axis_index(self.axis_name)].astype(x.dtype)
-        return lax.psum(share * x, self.axis_name)
+        shares = (self.mass / self.mass.sum()).astype(x.dtype)
+        if self.graph is None:
+            return lax.psum(shares[lax.axis_index(self.axis_name)] * x, self.axis_name)
+        # For simulated nodes, a matrix product is faster than a sum of products.
+        return jnp.tensordot(shares, lax.all_gather(x, self.axis_name), 1, precision="highest")
 
     def links(self, phase: int) -> list[Link] | None:
         is_scattered = self.graph is not None and self.degree > UNROLLED

@@ -79,7 +79,7 @@ class GivenRounds:
             graph = self._latest[1]
         if settings.has_masses:
             sizes = self._sizes() if settings.weight_nodes == "examples" else 1.0
-            mass = self.present(step) * sizes / np.mean(sizes)
+            mass = np.asarray(self.present(step) * sizes / np.mean(sizes), jnp.result_type(float))
         return Round(graph, mass)
 
     @property

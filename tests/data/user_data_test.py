@@ -224,3 +224,20 @@ def test_random_map_redraws_without_moving_examples_between_nodes_or_slices():
     assert len(set(found[..., 1].flat)) == 24
     for node in range(2):
         assert set(found[:, node, :, 0].flat) == {pipeline[4 * node + i][0] for i in range(4)}
+
+
+@pytest.mark.parametrize("seed", [0, 2**32 - 1, 2**32])
+def test_many_nodes_draw_the_same_examples_from_any_form_of_their_data(seed):
+    """Each node goes through `default_rng([seed, node, epoch]).permutation` of its examples."""
+    parts = np.split(np.arange(245), np.cumsum(1 + np.arange(69) % 6))
+    own = jaxdec.each_node(lambda node: {"x": parts[node]})
+    for train in ({"x": np.arange(245)}, own):
+        batches = sources.UserData(train, None, 280).batches(parts, 4, seed, steps=100)
+        for step in (0, 1, 16, 15, 99):
+            for node, found in enumerate(batches[step]["x"]):
+                epochs, places = np.divmod(4 * step + np.arange(4), len(parts[node]))
+                orders = (np.random.default_rng([seed, node, epoch]) for epoch in epochs)
+                expected = [
+                    x.permutation(parts[node])[i] for x, i in zip(orders, places, strict=True)
+                ]
+                assert found.tolist() == expected
