@@ -10,10 +10,11 @@ import dataclasses
 import numpy as np
 
 from tests import reference
-from tests.local_steps_reference import _outer_step
+from tests.local_steps_reference import _outer_step, sparse_bytes
 
 MOMENTUM, OUTER_RATE, OUTER_MOMENTUM, DECAY, CONSENSUS_RATE = 0.5, 0.7, 0.25, 0.1, 0.5
 TEST_TARGET, PATIENCE, MIN_DELTA = 0.5, 3, 1e-3
+KEEP = 0.2  # With more, equally spaced entries would tie, and rounding would decide.
 
 
 def _relay_sgd(s, t, X, G, W, lr, *, momentum):
@@ -130,6 +131,8 @@ class State:
             state._start_outer(anchor.mean(axis=0))
         else:
             state.outer = {name: resized(x) for name, x in self.outer.items()}
+            if new.outer == "sparseloco" and n != old.nodes:
+                state.outer["buffer"] = mean(self.outer["buffer"])
             if not old.delay:
                 state.outer["snapshot"] = state.outer["anchor"].copy()
         return state
@@ -156,13 +159,13 @@ class State:
             offset = (i + 1) * setting.local_steps // setting.fragments - 1
             round_, position = divmod(t - setting.delay, setting.local_steps)
             if position == offset and round_ < 0:  # The step is periodic, and sends in vain.
-                self._send(matrix(round_), part.sum())
+                self._send_fragment(matrix(round_), part)
             elif position == offset:
                 sent = (outer["snapshot"] if setting.delay else self.x)[:, part]
                 anchor, outer["buffer"][:, part] = self._outer_step(matrix(round_), sent, part)
                 self.x[:, part] += anchor - sent
                 outer["anchor"][:, part] = outer["snapshot"][:, part] = anchor
-                self._send(matrix(round_), part.sum())
+                self._send_fragment(matrix(round_), part)
             if t % setting.local_steps == offset:
                 outer["snapshot"][:, part] = self.x[:, part]
 
@@ -170,9 +173,8 @@ class State:
         name, z, buffer = self.setting.outer, self.outer["anchor"], self.outer["buffer"]
         if name == "masked":
             return W @ (sent - DECAY * (self.problem.decayed * z)[:, part]), 0
-        z, buffer = _outer_step(
-            name, W, sent, z[:, part], buffer[:, part], OUTER_RATE, OUTER_MOMENTUM
-        )
+        options = OUTER_RATE, OUTER_MOMENTUM, KEEP, self.problem.arrays[part]
+        z, buffer = _outer_step(name, W, sent, z[:, part], buffer[:, part], *options)
         return z, 0 if buffer is None else buffer
 
     def _fragments(self):
@@ -181,6 +183,13 @@ class State:
         for size in sorted(set(self.problem.arrays), reverse=True):
             parts[parts.sum(axis=1).argmin()] |= self.problem.arrays == size
         return parts
+
+    def _send_fragment(self, W, part):
+        if self.setting.outer == "sparseloco":
+            sizes = set(self.problem.arrays[part])
+            self.sent += (len(W) - 1) * sum(sparse_bytes(size, KEEP) for size in sizes)
+        else:
+            self._send(W, part.sum())
 
     def _send(self, W, numbers):
         n = len(W)

@@ -142,12 +142,17 @@ def compressor(
             "its own compressor; set wire_dtype=None, and use compressor='int8' to quantize "
             "them"
         )
+    need_flat(algorithm, gossip)
+    return wire.compressor(name, keep)
+
+
+def need_flat(algorithm: str, gossip: Gossip) -> None:
+    """Raises ValueError if `gossip` is hierarchical. `algorithm` names the caller."""
     if gossip.local_axis is not None:
         raise ValueError(
             f"local_axis={gossip.local_axis!r} is set, but {algorithm} does not support "
             "hierarchical gossip; set local_axis=None (config.mesh.local=1)"
         )
-    return wire.compressor(name, keep)
 
 
 def gradient_barrier(gradients: PyTree) -> PyTree:

@@ -1,12 +1,13 @@
 """Outer optimizers, which combine the nodes' models after a series of local steps.
 
-Pass one to `local_steps`. In each outer step, a node sends one model to each neighbour.
+Pass one to `local_steps`. In each outer step, a node sends one model to each neighbour, or with
+`sparseloco` a small part of its update to every node.
 
 In the formulas, z is a node's parameters after the previous outer step, x its parameters after the
 local steps, d = z − x the outer gradient, and W the mixing matrix of the outer step.
 """
 
-from collections.abc import Callable
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,9 +15,12 @@ import optax
 
 from jaxdec.algorithms import blocks
 from jaxdec.algorithms.decentralize import decentralize
-from jaxdec.gossip import Gossip
+from jaxdec.algorithms.table import Row
+from jaxdec.gossip import Gossip, sparse, wire
 
-__all__ = ["diloco", "gasloc", "local_sgd", "nesterov", "noloco"]
+__all__ = ["diloco", "gasloc", "local_sgd", "nesterov", "noloco", "sparseloco"]
+
+KEEP = 1 / 32  # The default of `sparseloco`.
 
 
 def nesterov(
@@ -72,13 +76,99 @@ def diloco(
       >>> outer = jaxdec.algorithms.outer.diloco(gossip)
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
+    _need_complete("diloco", gossip)
+    return nesterov(gossip, learning_rate, momentum)
+
+
+def _need_complete(name: str, gossip: Gossip) -> None:
     topology = gossip.topology
     if topology.n > 1 and len(topology.means) < topology.period:
         raise ValueError(
-            f"diloco averages over all nodes, but the topology is {topology.name}; use the "
+            f"{name} averages over all nodes, but the topology is {topology.name}; use the "
             "topology 'complete', or the outer optimizer 'nesterov' on this graph"
         )
-    return nesterov(gossip, learning_rate, momentum)
+
+
+class SparseLocoState(NamedTuple):
+    """State of `sparseloco`."""
+
+    unsent: optax.Updates  # The error buffer e. Like the parameters, in float32 or wider.
+
+
+def sparseloco(
+    gossip: Gossip,
+    learning_rate: optax.ScalarOrSchedule = 1.0,
+    momentum: float = 0.9,
+    keep: float = KEEP,
+) -> optax.GradientTransformationExtraArgs:
+    """Creates SparseLoCo's outer optimizer: sparse 2-bit updates with error feedback.
+
+    The update is e ← μ e + d; q = Q(e); e ← e − q; z ← z − η q̄.
+
+    Here z is the model after the previous outer step, d is z minus a node's model after the local
+    steps, and e is that node's error buffer. Q keeps the largest entries of each chunk of up to
+    4096, as a sign and one of two magnitudes (see `jaxdec.gossip.sparse.Codec`). Every node
+    receives the q of all nodes, and q̄ averages each entry over the nodes that sent it.
+
+    All nodes compute the same q̄ from the same bytes, so their z stay bitwise equal. They must
+    start from the same model, because only updates are sent.
+
+    The recursion is that of Templar's implementation of SparseLoCo (arXiv 2508.15706). It differs
+    in three ways: chunks are runs of the flattened array rather than 64 × 64 blocks, the four
+    values are symmetric and chosen per chunk, and messages are not clipped to their median norm.
+
+    Args:
+      gossip: The gossip operator, on the complete graph.
+      learning_rate: The outer learning rate η, a number or an optax schedule over outer steps.
+      momentum: The factor μ by which the error buffer decays in each outer step, in [0, 1).
+      keep: The fraction of entries to send, in (0, 1]. Each takes 14 bits.
+
+    Returns:
+      A transform to pass to `local_steps` as `outer`.
+
+    Raises:
+      ValueError: If `momentum` or `keep` is out of range, the graph is not complete, or `gossip`
+        has a `wire_dtype` or `local_axis`.
+
+    Examples:
+      >>> import jax, jax.numpy as jnp, jaxdec
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
+      >>> outer = jaxdec.algorithms.outer.sparseloco(gossip, learning_rate=0.5, keep=0.25)
+      >>> def step(d):
+      ...     return outer.update(d, outer.init(d), d)[0]
+      >>> d = jnp.array([[-8.0, 1.0, 2.0, 3.0], [1.0, 2.0, -6.0, 3.0]])
+      >>> print(jax.vmap(step, axis_name="node")(d))
+      [[4. 0. 3. 0.]
+       [4. 0. 3. 0.]]
+    """
+    blocks.check_momentum(momentum=momentum)
+    _need_complete("sparseloco", gossip)
+    if gossip.wire_dtype is not None:
+        raise ValueError(
+            f"wire_dtype={gossip.wire_dtype!r} is set, but sparseloco sends 2-bit values; set "
+            "wire_dtype=None"
+        )
+    blocks.need_flat("sparseloco", gossip)
+    codec = sparse.Codec(keep)
+
+    def init_fn(params: optax.Params) -> SparseLocoState:
+        return SparseLocoState(
+            jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(jnp.result_type(x))), params)
+        )
+
+    def step_fn(
+        gradient: optax.Updates,
+        state: SparseLocoState,
+        anchor: optax.Params,
+        rate: float | jax.Array,
+        phase: int | jax.Array,
+        key: jax.Array | None,
+    ) -> tuple[optax.Updates, SparseLocoState]:
+        message, unsent = codec.encode(blocks.add(blocks.scale(momentum, state.unsent), gradient))
+        step = codec.add(blocks.zeros_like(gradient), gossip.gathered(message), -rate)
+        return step, SparseLocoState(unsent)
+
+    return blocks.stepped("sparseloco", init_fn, step_fn, learning_rate, gossip.explicit_phase)
 
 
 def local_sgd(
@@ -203,10 +293,12 @@ def gasloc(
     return blocks.stepped("gasloc", init_fn, step_fn, learning_rate, gossip.explicit_phase)
 
 
-NAMES: dict[str, Callable[..., optax.GradientTransformationExtraArgs]] = {
-    "diloco": diloco,
-    "gasloc": gasloc,
-    "local_sgd": local_sgd,
-    "nesterov": nesterov,
-    "noloco": noloco,
+TABLE = {
+    "diloco": Row(diloco, None),
+    "gasloc": Row(gasloc, None),
+    "local_sgd": Row(local_sgd, None),
+    "nesterov": Row(nesterov, None),
+    "noloco": Row(noloco, None),
+    "sparseloco": Row(sparseloco, None, compresses=True, averaged_state=("unsent",)),
 }
+NAMES = {name: row.factory for name, row in TABLE.items()}

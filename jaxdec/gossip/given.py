@@ -11,6 +11,7 @@ from jax import lax
 from jax.typing import ArrayLike
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import ConfigError
 from jaxdec.gossip import wire
 from jaxdec.gossip.gossip import Gossip
 from jaxdec.gossip.permute import Link, difference, select_for_node
@@ -72,6 +73,14 @@ class Given(Gossip):
         _, receiver, source, weight = map(jnp.asarray, self.graph)
         sums = jnp.zeros(self.topology.n).at[receiver].add(weight).at[source].add(-weight)
         return sums[lax.axis_index(self.axis_name)]
+
+    def gathered(self, message: jax.Array) -> jax.Array:
+        if self.mass is not None:
+            raise ConfigError(
+                "participation and weight_nodes cannot be combined with an optimizer that gathers "
+                "the messages of all nodes, such as sparseloco; leave them out"
+            )
+        return super().gathered(message)
 
     def _select_round(
         self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree

@@ -20,6 +20,7 @@ from jaxdec.gossip.packing import (
     by_shard,
     leaf_keys,
     map_leaves,
+    on_own_rows,
     pack,
     partition_leaves,
     update_chunk,
@@ -310,6 +311,35 @@ class Gossip:
         topology = self.topology
         sums = np.stack([topology.matrix(t).sum(axis=1) for t in range(topology.period)], 1)
         return permute.select_for_node(sums - 1, self.axis_name)[phase % topology.period]
+
+    def gathered(self, message: jax.Array) -> jax.Array:
+        """Sends a vector to all nodes, whatever the graph. `local_axis` is not supported.
+
+        If a node has several devices, each sends a part of the vector.
+
+        Args:
+          message: This node's vector, which is sent unchanged.
+
+        Returns:
+          A matrix whose row i is the vector of node i.
+
+        Raises:
+          ValueError: If the axis size does not match the topology.
+
+        Examples:
+          >>> import jax, jax.numpy as jnp, jaxdec
+          >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
+          >>> jax.vmap(gossip.gathered, axis_name="node")(jnp.array([[1], [2]]))[0].tolist()
+          [[1], [2]]
+        """
+        self._check_tree(())
+        if self.topology.n == 1 or not message.size:
+            return jnp.broadcast_to(message, (self.topology.n, message.size))
+        gather = functools.partial(lax.all_gather, axis_name=self.axis_name)
+        mesh = jax.sharding.get_abstract_mesh()
+        if self.axis_name in mesh.manual_axes and mesh.auto_axes:
+            return on_own_rows(functools.partial(gather, axis=1), message).T
+        return gather(message)
 
     def bytes_sent(self, tree: PyTree, phase: int, compressor: wire.Format | None = None) -> float:
         """Counts the bytes that a node sends in one round.

@@ -1,5 +1,6 @@
 """Splits pytrees into chunks, or packs them into flat buckets, for sending."""
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -117,6 +118,23 @@ def by_shard(f: Callable[..., PyTree], specs: PyTree, out_specs: PyTree) -> Call
     axes = {axis for spec in jax.tree.leaves(specs) for axis in _axes_of(spec)}
     in_specs = (specs, jax.sharding.PartitionSpec())
     return jax.shard_map(f, in_specs=in_specs, out_specs=out_specs, axis_names=axes)
+
+
+def on_own_rows(f: Callable[..., PyTree], *arrays: jax.Array) -> PyTree:
+    """Computes `f(*arrays)`, and divides the rows among the devices of a node if it has several.
+
+    Row i of each result must depend only on row i of each array.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.auto_axes:
+        return f(*arrays)
+    devices, spec = math.prod(mesh.shape[axis] for axis in mesh.auto_axes), jax.P(mesh.auto_axes)
+    rows = len(arrays[0])
+    padded = [jnp.pad(x, [(0, -rows % devices)] + [(0, 0)] * (x.ndim - 1)) for x in arrays]
+    results = jax.shard_map(
+        f, in_specs=spec, out_specs=spec, axis_names=set(mesh.auto_axes), check_vma=False
+    )(*padded)
+    return jax.tree.map(lambda x: x[:rows], results)
 
 
 def _axes_of(spec: jax.sharding.PartitionSpec) -> list[str]:

@@ -148,10 +148,10 @@ class Int8:
 
         def decode(message: jax.Array) -> jax.Array:
             integers, scales = jnp.split(message, [x.size])
-            q = _from_bytes(integers, jnp.int8).astype(flat.dtype)
-            return (q * by_entry(_from_bytes(scales, jnp.float32))).reshape(x.shape)
+            q = from_bytes(integers, jnp.int8).astype(flat.dtype)
+            return (q * by_entry(from_bytes(scales, jnp.float32))).reshape(x.shape)
 
-        return jnp.concatenate([_to_bytes(integers), _to_bytes(scales)]), decode
+        return jnp.concatenate([to_bytes(integers), to_bytes(scales)]), decode
 
     def rounds(self, dtype: DTypeLike) -> bool:
         """Returns True, because values of every dtype lose precision in this format."""
@@ -187,9 +187,9 @@ class TopK:
 
         def decode(message: jax.Array) -> jax.Array:
             values, indices = jnp.split(message, [k * x.dtype.itemsize])
-            return _scattered(_from_bytes(values, x.dtype), _from_bytes(indices, jnp.int32), x)
+            return _scattered(from_bytes(values, x.dtype), from_bytes(indices, jnp.int32), x)
 
-        return jnp.concatenate([_to_bytes(values), _to_bytes(indices.astype(jnp.int32))]), decode
+        return jnp.concatenate([to_bytes(values), to_bytes(indices.astype(jnp.int32))]), decode
 
 
 @dataclasses.dataclass(frozen=True)
@@ -339,11 +339,11 @@ def _scattered(values: jax.Array, indices: jax.Array, x: jax.Array) -> jax.Array
     return jnp.zeros(x.size, wide).at[indices].set(values.astype(wide)).reshape(x.shape)
 
 
-def _to_bytes(x: jax.Array) -> jax.Array:
+def to_bytes(x: jax.Array) -> jax.Array:
     return lax.bitcast_convert_type(x, jnp.uint8).reshape(-1)
 
 
-def _from_bytes(message: jax.Array, dtype: DTypeLike) -> jax.Array:
+def from_bytes(message: jax.Array, dtype: DTypeLike) -> jax.Array:
     width = jnp.dtype(dtype).itemsize
     shaped = message if width == 1 else message.reshape(-1, width)
     return lax.bitcast_convert_type(shaped, dtype)

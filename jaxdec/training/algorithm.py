@@ -31,7 +31,7 @@ from jaxdec.training.optimizer_noise import NODE
 from jaxdec.training.tasks import assignments
 from jaxdec.training.tasks.assignments import ASSIGNED
 from jaxdec.training.tasks.objective import WEIGHT, Objective
-from jaxdec.xla.jaxprs import SUMS, axis_names, bytes_of, is_collective, walk
+from jaxdec.xla.jaxprs import GATHERS, SUMS, axis_names, bytes_of, is_collective, walk
 
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
 Optimizer: TypeAlias = (
@@ -458,4 +458,6 @@ def _bytes(equation: core.JaxprEqn, n: int) -> float:
     size = bytes_of([v for v in equation.invars if isinstance(v.aval, jax.core.ShapedArray)])
     if equation.primitive.name in SUMS | {"pmax", "pmin"}:
         return 2 * (n - 1) / n * size
+    if equation.primitive.name in GATHERS:
+        return (n - 1) * size
     return size * len(equation.params.get("perm", range(n))) / n

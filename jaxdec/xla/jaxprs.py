@@ -10,8 +10,9 @@ from jax.extend import core
 from jaxdec.xla import internals
 
 SUMS = frozenset(("psum", "psum_invariant"))
+GATHERS = frozenset(("all_gather", "all_gather_invariant"))
 # The collectives whose results are the same on all nodes, and all that the passes know.
-REPLICATING = SUMS | {"all_gather", "all_gather_invariant", "pbroadcast", "pmax", "pmin"}
+REPLICATING = SUMS | GATHERS | {"pbroadcast", "pmax", "pmin"}
 COLLECTIVES = REPLICATING | {"all_to_all", "ppermute", "ragged_all_to_all", "reduce_scatter"}
 # Primitives that name an axis without sending anything.
 _LOCAL = ("axis_index", "pvary", "preduced", "reduced_vary_cast", "vary_unreduced_cast")

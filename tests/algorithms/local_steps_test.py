@@ -74,6 +74,38 @@ def test_matches_the_reference(name, every, delay, fragments, phases, mode):
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)
 
 
+@pytest.mark.parametrize(
+    ("mode", "delay", "fragments"), [("simulate", 0, 1), ("mesh", 3, 2), ("apart", 1, 1)]
+)
+def test_sparseloco_matches_the_reference_with_bitwise_equal_anchors(mode, delay, fragments):
+    sparse = outer.sparseloco(jaxdec.Gossip(jaxdec.topology.complete(N)), 0.8, 0.6, keep=0.2)
+    tx = local_steps(optax.sgd(0.1), sparse, 3, delay=delay, fragments=fragments)
+    targets = np.random.default_rng(0).normal(size=(N, 50))
+
+    def node_step(carry, target, *, phase):
+        params, state = carry
+        grads = jnp.split(jnp.concatenate(params) - target, fragments)
+        with jax.numpy_dtype_promotion("strict"):
+            updates, state = tx.update(grads, state, params, phase=phase)
+        return optax.apply_updates(params, updates), state
+
+    def inner(x, t):
+        return x - 0.1 * (x - targets)
+
+    options = dict(every=3, rate=0.8, momentum=0.6, keep=0.2, delay=delay)
+    options["columns"], x0 = np.split(np.arange(50), fragments), np.zeros((N, 50))
+    expected = local_steps_reference.trajectory("sparseloco", [None], x0, inner, 25, **options)
+    with jax.enable_x64(True):
+        step, params = execution_modes.lift(node_step, mode, N), np.split(x0, fragments, axis=1)
+        carry = execution_modes.placed((params, jax.vmap(tx.init)(params)), mode, N)
+        for t, models in enumerate(expected):
+            carry = step(carry, targets, phase=t)
+            np.testing.assert_allclose(np.hstack(carry[0]), models, rtol=0, atol=1e-10)
+            anchors = np.hstack(jax.tree.leaves([each.anchor for each in carry[1].fragments]))
+            assert len({row.tobytes() for row in anchors}) == 1
+    assert step._cache_size() <= 3
+
+
 @pytest.mark.parametrize("mode", [*execution_modes.LIFTS, "apart"])
 def test_diloco_matches_torchft(mode):
     saved = json.loads((pathlib.Path(__file__).parent / "torchft_diloco.json").read_text())

@@ -56,8 +56,9 @@ def assert_local_steps_match_numpy(outcomes):
             inner,
             steps=21,
             every=4,
-            rate=0.7,
-            momentum=0.75 if name == "nesterov" else 0.5,
+            rate=1.0 if name == "sparseloco" else 0.7,
+            momentum={"nesterov": 0.75, "sparseloco": 0.9}.get(name, 0.5),
+            keep=1 / 32,
             delay=REFERENCED[name].get("delay", 0),
             columns=np.split(np.arange(128), REFERENCED[name].get("fragments", 1)),
         )

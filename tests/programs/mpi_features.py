@@ -60,6 +60,7 @@ def sgd_with_local_steps(**fields):
 
 
 REFERENCED = {"nesterov": LOCAL, "noloco": dict(local_steps=4), "gasloc": LOCAL | {"delay": 4}}
+REFERENCED["sparseloco"] = LOCAL | {"topology": "complete", "mesh": {"model": 2}}
 
 
 def fit(loss=loss, **fields):

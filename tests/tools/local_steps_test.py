@@ -15,6 +15,8 @@ from jaxdec.tools.runtime import local_steps, report
 from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.model import Work
 from jaxdec.tools.runtime.network import Link, Network
+from jaxdec.training.build import build
+from tests.local_steps_reference import sparse_bytes
 from tests.tools.runtime_test import planned
 
 PAIRS = topology.one_peer_exponential(4)
@@ -63,6 +65,19 @@ def test_the_plan_finds_the_shortest_interval_for_each_format(tmp_path):
     assert "H=10, delay=10, int8, 52.00 times as fast" in report.reasons(profile, 4, found)
 
 
+def test_the_plan_sends_sparse_updates_to_every_other_node(tmp_path):
+    link = {"compute": {"mean": 0.001}, "between": {"bandwidth": "1MB/s"}}
+    fields = {"local_steps": 4, "outer.name": "sparseloco", "topology.name": "complete"}
+    _, found = planned(tmp_path, 4, fields, **link)
+    assert {x.name.split(", ")[0] for x in found} == {"all-reduce", "complete"}
+    [own] = [x for x in found if x.is_own]
+    config = quickstart.get_config()
+    config.update_from_flattened_dict(fields | {"nodes": 4})
+    sent = build(config, abstract=True).mean_bytes_sent()
+    assert own.name == "complete, H=4, delay=0, sparse"
+    assert (own.seconds, own.nic_bytes) == pytest.approx((0.001 + sent / 1e6, sent))
+
+
 def test_a_comparison_waits_for_each_exchange():
     config = quickstart.get_config()
     config.local_steps = 10
@@ -82,3 +97,14 @@ def test_the_audit_averages_over_local_steps_and_exchanges(graph, models):
     assert found.per_step["host_bytes"] == models * 4 * 650 / 10
     assert found.allreduce.schedule.host_bytes == pytest.approx(1.5 * 4 * 650, rel=0.01)
     assert "2 of every 10 steps communicate" in tables(found)[1].caption
+
+
+@pytest.mark.slow
+def test_the_audit_finds_only_packed_bytes_between_sharded_nodes():
+    config = quickstart.get_config()
+    config.nodes, config.topology.name, config.model.hidden = 4, "complete", ()
+    config.local_steps, config.outer.name, config.mesh.model = 10, "sparseloco", 2
+    found = audit(config, targets.find("cpu:8"), [9], compares=False)
+    [transfer] = found.phases[9].schedule.gossip
+    message = sparse_bytes(640, 1 / 32) + sparse_bytes(10, 1 / 32)
+    assert (transfer.kind, transfer.bytes) == ("all-gather", -(-message // 2))

@@ -26,6 +26,7 @@ FIELDS = dict(
     lift="simulate",
 )
 NESTEROV = optax.sgd(0.7, 0.75, nesterov=True)
+SPARSE = dict(outer={"name": "sparseloco", "keep": 0.5}, topology="complete")
 
 
 def _loss(model, batch):
@@ -65,9 +66,32 @@ def test_fit_matches_the_reference(fields):
     assert result.summary["bytes_sent_per_node_per_step"] == 8 * 4 / 4
 
 
+def test_sparse_updates_of_a_sharded_model_match_the_reference():
+    fields = SPARSE | dict(delay=3, fragments=2, lift="mesh", mesh={"model": 2})
+    result = jaxdec.fit(MODEL, _loss, **FIELDS | fields)
+    options = dict(every=4, rate=1.0, momentum=0.9, keep=0.5, delay=3)
+    expected = local_steps_reference.trajectory(
+        "sparseloco",
+        [None],
+        np.zeros((4, 8)),
+        lambda x, t: x - 0.1 * (x - TARGETS),
+        14,
+        columns=np.split(np.arange(8), 2),
+        **options,
+    )
+    np.testing.assert_allclose(_models(result), expected[-1], atol=1e-6)
+    message = 2 * local_steps_reference.sparse_bytes(4, keep=0.5)
+    assert result.summary["bytes_sent_per_node_per_step"] == 3 * message / 4
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "fields", [dict(fragments=2, lift="mesh", mesh={"model": 2}), dict(optimizer="muon")]
+    "fields",
+    [
+        dict(fragments=2, lift="mesh", mesh={"model": 2}),
+        dict(optimizer="muon"),
+        dict(outer="sparseloco", topology="complete", wire_dtype=None),
+    ],
 )
 def test_resuming_during_an_exchange_is_bitwise_exact(fields, tmp_path):
     def crash(progress):
@@ -75,11 +99,11 @@ def test_resuming_during_an_exchange_is_bitwise_exact(fields, tmp_path):
 
     model = nnx.Linear(3, 2, rngs=nnx.Rngs(0))
     fields = FIELDS | dict(optimizer=optax.adam(0.1), outer=NESTEROV, delay=3) | fields
-    fields |= dict(wire_dtype="int8", checkpoint_every=9, eval_every=9)
+    fields = dict(wire_dtype="int8", checkpoint_every=9, eval_every=9) | fields
     with pytest.raises(ZeroDivisionError):
         jaxdec.fit(model, _loss, workdir=tmp_path, callbacks=[crash], **fields)
     assert (tmp_path / "checkpoints" / "9").exists()
-    with pytest.raises(ConfigError, match="outer optimizer"):
+    with pytest.raises(ConfigError, match=r"outer optimizer|outer\.name"):
         jaxdec.fit(model, _loss, workdir=tmp_path, **fields | dict(outer=optax.sgd(0.5, 0.75)))
     resumed = jaxdec.fit(model, _loss, workdir=tmp_path, **fields)
     np.testing.assert_array_equal(_models(resumed), _models(jaxdec.fit(model, _loss, **fields)))
@@ -105,6 +129,12 @@ def _nested(gossip):
         (dict(fragments=3), "fragments=3 exceeds .* at most 2"),
         (dict(local_steps=None, delay=1), "delay=1 only applies to local steps"),
         (dict(outer="diloco"), "use the topology 'complete'"),
+        (dict(outer="sparseloco"), "sparseloco averages .* use the topology 'complete'"),
+        (SPARSE | dict(outer={"name": "sparseloco", "keep": 32}), r"keep=32.* must be in \(0, 1]"),
+        (SPARSE | dict(wire_dtype="int8"), "set wire_dtype=None"),
+        (SPARSE | dict(participation=0.5), "cannot be combined with 'sparseloco'"),
+        (SPARSE | dict(participation=0.5, outer=jaxdec.algorithms.outer.sparseloco), "gathers"),
+        (SPARSE | dict(engine="peers"), "'sparseloco' is not supported by engine='peers'"),
         (dict(outer="dilocco"), "did you mean diloco"),
         (dict(outer="decentlam"), "outer.learning_rate is not set"),
         (dict(outer=3), "outer must be an optax transform"),

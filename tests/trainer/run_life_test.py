@@ -57,7 +57,7 @@ CHOICES = {
     "rate": (0.1, 0.03),
     "rate_decays": (False, True),
     "local_steps": (2, 3, None),
-    "outer": ("masked", "gasloc", "noloco", "masked", "nesterov", "local_sgd"),
+    "outer": ("masked", "gasloc", "noloco", "masked", "nesterov", "local_sgd", "sparseloco"),
     "delay": (0, 1, 2),
     "fragments": (2, 1),
     "restore_rule": ("nearest", "mean"),
@@ -125,6 +125,8 @@ def lives(draw):
             name = draw(st.sampled_from(fields))
             value = draw(st.sampled_from([x for x in choices[name] if x != getattr(setting, name)]))
             setting = dataclasses.replace(setting, **{name: value})
+        if setting.local_steps and setting.outer == "sparseloco":
+            setting = dataclasses.replace(setting, graph="complete")
         interruption = draw(st.sampled_from([None, None, "kill", "kill", "sigterm", "error"]))
         options = draw(
             st.fixed_dictionaries(
@@ -230,6 +232,8 @@ def _local_steps(setting):
         outer = optax.chain(optax.add_decayed_weights(reference.DECAY, mask), optax.sgd(1.0))
     elif setting.outer != "local_sgd":
         outer["momentum"] = reference.OUTER_MOMENTUM
+    if setting.outer == "sparseloco":
+        outer["keep"] = reference.KEEP
     names = ("local_steps", "delay", "fragments")
     return {name: getattr(setting, name) for name in names} | {"outer": outer}
 
@@ -359,7 +363,21 @@ def check_life(life, root):
             _check_export(life.model, lambda out: export(fields["workdir"], out), path, expected)  # noqa: B023
 
 
+def _sparse_life():
+    """Is killed, resumes with fewer nodes, and is restored with other fragments."""
+    first = Setting(4, "complete", 0.1, False, 2, "sparseloco", 1, 1, "nearest", "simulate", 2, 3)
+    fewer = dataclasses.replace(first, nodes=3)
+    calls = [
+        Call(False, first, 9, "kill", 7, 0.0, {}),
+        Call(False, fewer, 9, None, 1, 0.0, {}),
+        Call(True, dataclasses.replace(fewer, fragments=2), 5, None, 1, 0.0, {}),
+    ]
+    model = Model((KERNEL, ("value",), ("adapter",), ("mask",)), True, True, False, False)
+    return Life(model, "optax", False, False, False, False, calls)
+
+
 @pytest.mark.slow
+@hypothesis.example(_sparse_life())
 @hypothesis.settings(
     max_examples=int(os.environ.get("JAXDEC_SEQUENCES", "6")),
     derandomize="JAXDEC_SEQUENCES" not in os.environ,

@@ -142,6 +142,8 @@ class Program:
             return functools.partial(
                 _start, lambda x: exchange.all_reduce(x, _REDUCTIONS[name], self._lane)
             )
+        if name == "all_gather":
+            return functools.partial(_all_gather, exchange, self._lane, params)
         if name == "jit":
             inner = self._nested(params["jaxpr"])
             return lambda *args: _copies(inner(*args))
@@ -150,8 +152,8 @@ class Program:
             return lambda index, *args: _copies(branches[int(index)](*args))
         raise ConfigError(
             f"config.engine='host' cannot communicate through {name}, a JAX primitive that the "
-            "training step uses across nodes; use only gossip, ppermute, psum, pmean, pmax or "
-            "pmin, outside of loops, or set config.engine='spmd'"
+            "training step uses across nodes; use only gossip, ppermute, all_gather, psum, pmean, "
+            "pmax or pmin, outside of loops, or set config.engine='spmd'"
         )
 
 
@@ -197,6 +199,23 @@ def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: An
     return results
 
 
+def _all_gather(exchange: Exchange, lane: int, params: dict[str, Any], x: Any) -> list[_InFlight]:
+    """Starts sending `x` straight to each other node. `params` are those of `lax.all_gather`."""
+    n, rank, x = exchange.world.size, exchange.world.rank, jnp.asarray(x)
+    received = {rank: _InFlight(lambda: [x], 0)}
+    for shift in range(1, n):
+        pairs = [(i, (i + shift) % n) for i in range(n)]
+        send = functools.partial(exchange.permute, pairs=pairs, lane=lane)
+        [received[(rank - shift) % n]] = _start(send, x)
+
+    def gathered() -> list[jax.Array]:
+        join: Any = jnp.concatenate if params["tiled"] else jnp.stack
+        arrays = [received[i].bucket()[0] for i in range(n)]
+        return [_launch(join, arrays, params["all_gather_dimension"])]
+
+    return [_InFlight(functools.cache(gathered), 0)]
+
+
 def _communicates(equation: core.JaxprEqn) -> bool:
     """Returns whether a jaxpr equation uses the axis "node", and so must run outside `jax.jit`."""
     return AXIS in axes_within(equation)
@@ -221,7 +240,8 @@ def _schedule(equations: Sequence[core.JaxprEqn]) -> list[list[core.JaxprEqn]]:
     for _, level in sorted(levels.items()):
         sends = collections.defaultdict(list)
         for each in filter(_sends, level):
-            kind = id(each) if inner_of(each) else (each.primitive, each.params.get("perm"))
+            is_alone = inner_of(each) or each.primitive.name == "all_gather"
+            kind = id(each) if is_alone else (each.primitive, each.params.get("perm"))
             sends[kind].append(each)
         local = [each for each in level if not _communicates(each)]
         before = ancestors(list(filter(_sends, level)), local)

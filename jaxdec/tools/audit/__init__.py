@@ -239,6 +239,8 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
         round_, name = exchange.round % topology.period, run.config.outer.name
         owners, leaves = sync.assign(params), jax.tree.leaves(params)
         params = [x for i, x in enumerate(leaves) if owners[i] == exchange.fragment]
+    if name == "sparseloco":  # On a ring, a host passes on all messages but those of the next.
+        return run.bytes_sent(phase) / max(topology.n - 1, 1) * topology.n * (hosts - 1) / hosts
     if name == "allreduce" or topology.is_mean(round_):
         return all_reduce_bytes(params, hosts)
     flat = dataclasses.replace(run.gossip, local_axis=None, specs=None)

@@ -13,7 +13,7 @@ from jaxdec import topology as topologies
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip
+from jaxdec.gossip import Gossip, sparse
 from jaxdec.tools.runtime import local_steps, pairs
 from jaxdec.tools.runtime.model import Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
@@ -35,6 +35,7 @@ GRAPHS = (
     "alternating_exponential_ring",
     "base_k",
 )
+GLOBAL = ("allreduce", "diloco", "sparseloco")  # The outer optimizers that have no choice of graph.
 LOCAL_STEPS = 8
 # The candidates for a config with local steps. Formats are in order of decreasing precision.
 INTERVALS = (1, 2, 5, 10, 20, 30, 50, 100, 200, 500, 1000)
@@ -79,6 +80,11 @@ class Load(NamedTuple):
     formats: tuple[tuple[str | None, float], ...] = ()  # `wire` for each of `WIRE_FORMATS`
     sync: SyncSchedule | None = None  # the schedule of exchanges, with local steps
     uses_hub: bool = False  # whether the nodes are peers, which have no choice of graph
+
+    @property
+    def plain(self) -> str:
+        """The name of the message format if there is no `wire_dtype`."""
+        return "sparse" if self.name == "sparseloco" else "float32"
 
     def pause(self, network: Network, sync: SyncSchedule | None) -> float:
         """Returns the seconds per step that peers spend on opening rounds at their hub."""
@@ -127,6 +133,9 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     fields = {"compressor": algorithm.compressor, "keep": algorithm.keep}
 
     def relative_size(dtype: str | None) -> float:
+        if algorithm.name == "sparseloco":
+            codec = sparse.Codec(algorithm.keep or algorithms.outer.KEEP)
+            return codec.message_bytes(model.params) / model.bytes
         gossip = Gossip(topologies.ring(3), wire_dtype=dtype)
         return algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2 / model.bytes
 
@@ -221,14 +230,16 @@ def options(
         name, is_own = _name(graph, network.devices), number == 0
         if load.sync is None:
             found.append(option(name, graph, overlap, instability(config.algorithm, graph), is_own))
-        elif is_own or not (load.uses_hub or load.name in ("diloco", "allreduce")):
+        elif is_own or not (load.uses_hub or load.name in GLOBAL):
             graph = complete if load.name == "allreduce" else graph
             problem = outer_instability(config.outer, graph)
+            if load.name == "sparseloco":  # Packed messages cannot be summed on their way.
+                graph = dataclasses.replace(complete, means=frozenset())
             own = [(config.wire_dtype, load.wire, load.sync)] if is_own else []
             shortest = _shortest_intervals(profile.work, network, graph, overlap, load)
             for choice in dict.fromkeys([*own, *shortest]):
                 dtype, wire, sync = choice
-                label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or 'float32'}"
+                label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or load.plain}"
                 found.append(option(label, graph, overlap, problem, choice in own, wire, sync))
     if load.sync is None and load.name in algorithms.LOCAL:
         work = dataclasses.replace(profile.work, wire=load.wire)

@@ -9,6 +9,7 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
+from jaxdec.algorithms import outer as outers
 from jaxdec.algorithms import table
 from jaxdec.training import infinite_entries
 from jaxdec.training.build import Run
@@ -203,7 +204,7 @@ class _Planner:
             return set(), set()
         reset: set[str] = set()
         averaged: set[str] = set()
-        for name, row in table.TABLE.items():
+        for name, row in (table.TABLE | outers.TABLE).items():
             declared = {*row.member_state, *row.graph_state, *row.averaged_state}
             # The user's function may build any algorithm, which its state then identifies.
             if algorithm in (name, factories.OWN) and declared <= set(fields):

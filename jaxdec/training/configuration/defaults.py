@@ -236,15 +236,15 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "outer.name": (
         "nesterov",
-        "'nesterov', 'diloco', 'local_sgd', 'noloco', 'gasloc', or the name of any algorithm.",
+        "'nesterov', 'diloco', 'sparseloco', 'local_sgd', 'noloco', 'gasloc', or any algorithm.",
     ),
     "outer.delay": (0, "Steps until an exchange takes effect, at most local_steps."),
     "outer.fragments": (1, "Number of groups of parameters that are exchanged in turn."),
     "outer.learning_rate": (float, "Outer learning rate η. It does not follow the schedule."),
-    "outer.momentum": (float, "Outer momentum μ."),
+    "outer.momentum": (float, "Outer momentum μ. For sparseloco, the decay of its error buffer."),
     "outer.consensus_rate": (float, "Gossip step size α in (0, 1] (choco, deep_squeeze)."),
     "outer.compressor": (str, "'top_k', 'random_k' or 'int8' (choco, deep_squeeze)."),
-    "outer.keep": (float, "Fraction of the entries that top_k and random_k send."),
+    "outer.keep": (float, "Fraction of the entries that sparseloco, top_k and random_k send."),
     "schedule": (ConfigDict, "The learning rate schedule."),
     "schedule.name": (
         "constant",

@@ -303,7 +303,7 @@ def _check_masses(settings: Settings) -> None:
     named, remedy = f"config.{field}={getattr(settings, field)!r}", f"set it to {default!r}"
     engine_table.require(settings.engine, Feature.NODE_MASSES, named, remedy)
     name = (settings.outer if sync else settings.algorithm).name
-    row = algorithms.TABLE.get(name)
+    row = (algorithms.TABLE | algorithms.outer.TABLE).get(name)
     is_late = sync is not None and (sync.delay > 0 or sync.fragments > 1)
     for conflicts, what, other in (
         (settings.mesh.local > 1, "hierarchical gossip", "config.mesh.local=1"),
