@@ -63,6 +63,7 @@ class Setting:
     lift: str
     eval_every: int
     checkpoint_every: int
+    participation: float = 1.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -139,19 +140,40 @@ class State:
 
     def advance(self, matrix, shift):
         """Takes a step. `matrix(t)` is the mixing matrix of round t."""
-        setting, t = self.setting, self.step
+        setting, t, absent = self.setting, self.step, ~self._present()[:, None]
+        x, inner, outer = copy.deepcopy((self.x, self.inner, self.outer))
         gradient = self.problem.uses * (self.x - targets(setting.nodes, shift)[:, None])
         rate = setting.rate / (1 + 0.1 * t * setting.rate_decays)
         step, models, options = ALGORITHMS[self.problem.algorithm]
         if self.problem.algorithm == "choco":
             options = options | {"compress": lambda x, t: x}
         W = matrix(t) if setting.local_steps is None else np.eye(setting.nodes)
-        self.x = step(self.inner, t - self.restarted, self.x, gradient, W, rate, **options)
+        self.x = step(
+            self.inner, t - self.restarted, self.x, gradient, self._mixing(W), rate, **options
+        )
         if setting.local_steps is None:
             self._send(W, models * self.x.shape[1] + (setting.graph == "directed"))
         else:
             self._exchange(matrix)
+        if absent.any():
+            self.x = np.where(absent, x, self.x)
+            for new, old in ((self.inner, inner), (self.outer, outer)):
+                new.update({name: np.where(absent, old[name], new[name]) for name in new})
         self.step += 1
+
+    def _present(self):
+        setting = self.setting
+        rng = np.random.default_rng([0, 2**31, self.step // (setting.local_steps or 1)])
+        return rng.permutation(setting.nodes) < round(setting.participation * setting.nodes)
+
+    def _mixing(self, W):
+        """Returns the doubly stochastic matrix that is left of W among the nodes present."""
+        if self.setting.participation == 1:
+            return W
+        present = self._present()
+        W = W / present.mean() if self.setting.graph == "complete" else (W + W.T) / 2
+        W = W * np.outer(present, present) * (1 - np.eye(len(W)))
+        return W + np.diag(1 - W.sum(axis=1))
 
     def _exchange(self, matrix):
         setting, t, outer = self.setting, self.step, self.outer
@@ -162,7 +184,9 @@ class State:
                 self._send_fragment(matrix(round_), part)
             elif position == offset:
                 sent = (outer["snapshot"] if setting.delay else self.x)[:, part]
-                anchor, outer["buffer"][:, part] = self._outer_step(matrix(round_), sent, part)
+                anchor, outer["buffer"][:, part] = self._outer_step(
+                    self._mixing(matrix(round_)), sent, part
+                )
                 self.x[:, part] += anchor - sent
                 outer["anchor"][:, part] = outer["snapshot"][:, part] = anchor
                 self._send_fragment(matrix(round_), part)
@@ -192,8 +216,11 @@ class State:
             self._send(W, part.sum())
 
     def _send(self, W, numbers):
-        n = len(W)
-        messages = 2 * (n - 1) if self.setting.graph == "complete" else np.count_nonzero(W) - n
+        n, setting = len(W), self.setting
+        senders = self._present() | (setting.lift == "mesh")  # A mesh sends to absent nodes too.
+        links = (W if setting.participation == 1 else W + W.T) * (1 - np.eye(n))
+        messages = np.count_nonzero(links[np.ix_(senders, senders)])
+        messages = 2 * (senders.sum() - 1) if setting.graph == "complete" else messages
         self.sent += 4 * numbers * messages / n
 
 

@@ -18,7 +18,7 @@ from jaxdec.algorithms.decentralize import decentralize
 from jaxdec.algorithms.table import Row
 from jaxdec.gossip import Gossip, sparse, wire
 
-__all__ = ["diloco", "gasloc", "local_sgd", "nesterov", "noloco", "sparseloco"]
+__all__ = ["diloco", "fedavg", "gasloc", "local_sgd", "nesterov", "noloco", "sparseloco"]
 
 KEEP = 1 / 32  # The default of `sparseloco`.
 
@@ -195,6 +195,33 @@ def local_sgd(
     return decentralize(optax.sgd(learning_rate), gossip, "atc")
 
 
+def fedavg(
+    gossip: Gossip, learning_rate: optax.ScalarOrSchedule = 1.0
+) -> optax.GradientTransformationExtraArgs:
+    """Creates the server step of FedAvg (arXiv 1602.05629): `local_sgd` on the complete graph.
+
+    The two differ in `fit` with `participation`. With `fedavg`, absent nodes take the average too,
+    so that they start from the server's model when they return.
+
+    Args:
+      gossip: The gossip operator, on the complete graph.
+      learning_rate: The server's learning rate, a number or an optax schedule over outer steps.
+
+    Returns:
+      A transform to pass to `local_steps` as `outer`.
+
+    Raises:
+      ValueError: If the graph is not complete.
+
+    Examples:
+      >>> import optax, jaxdec
+      >>> outer = jaxdec.algorithms.outer.fedavg(jaxdec.Gossip(jaxdec.topology.complete(8)))
+      >>> tx = jaxdec.algorithms.local_steps(optax.sgd(0.1), outer, every=5)
+    """
+    _need_complete("fedavg", gossip)
+    return local_sgd(gossip, learning_rate)
+
+
 def noloco(
     gossip: Gossip, learning_rate: optax.ScalarOrSchedule = 0.7, momentum: float = 0.5
 ) -> optax.GradientTransformationExtraArgs:
@@ -295,6 +322,7 @@ def gasloc(
 
 TABLE = {
     "diloco": Row(diloco, None),
+    "fedavg": Row(fedavg, None),
     "gasloc": Row(gasloc, None),
     "local_sgd": Row(local_sgd, None),
     "nesterov": Row(nesterov, None),

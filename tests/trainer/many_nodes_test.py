@@ -179,6 +179,25 @@ def test_absent_nodes_keep_their_state_but_schedules_go_on(graph, fields):
         assert_sent(result, 12 * 2 * N)
 
 
+def test_fedavg_matches_a_server_and_its_clients():
+    result = fit(
+        optimizer=optax.sgd(RATE),
+        topology="complete",
+        local_steps=3,
+        outer="fedavg",
+        participation=0.4,
+        weight_nodes="examples",
+    )
+    server = np.zeros(3)
+    for sampled in presence(result)[::3]:
+        clients = np.tile(server, (3, 1))
+        for _ in range(3):
+            clients -= RATE * CURVATURE[sampled] * (clients - TARGET[sampled])
+        server = np.average(clients, axis=0, weights=SIZES[sampled])
+    assert_close(models(result), np.tile(server, (N, 1)))
+    assert_sent(result, 4 * 3 * 2)
+
+
 @pytest.mark.parametrize(
     "fields",
     [
@@ -208,6 +227,7 @@ def test_compared_runs_get_their_own_absent_nodes():
 
 
 _STATEFUL = functools.partial(next, map(random_graph, range(9)))
+_FEDAVG = {"topology": "complete", "local_steps": 2, "outer": "fedavg", "participation": 0.5}
 
 
 @pytest.mark.parametrize(
@@ -226,6 +246,9 @@ _STATEFUL = functools.partial(next, map(random_graph, range(9)))
         ({"participation": 0.5, "engine": "async"}, "or use engine='spmd'"),
         ({"participation": 0.5, "algorithm": "allreduce"}, "outer optimizer 'fedavg'"),
         ({"participation": 0.5, "optimizer": "slowmo"}, "'slowmo', which needs all nodes"),
+        (_FEDAVG | {"delay": 1}, "delay=0 and fragments=1"),
+        (_FEDAVG | {"outer": "sparseloco"}, "cannot be combined with 'sparseloco'"),
+        (_FEDAVG | {"topology": "ring"}, "fedavg averages over all nodes"),
         (
             {
                 "weight_nodes": "examples",

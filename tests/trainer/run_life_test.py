@@ -45,7 +45,7 @@ SHAPES = {
     ("mask",): (8,),  # Its first entry is infinite.
 }
 DECAYED, BATCH = ("dense", "attn"), 12
-ANY_GRAPH = ("ring", "complete", "one_peer_exponential", "chain")
+ANY_GRAPH = ("ring", "complete", "one_peer_exponential", "chain", "changing")
 GRAPHS = {
     "exact_diffusion": ("ring", "chain"),
     "choco": ("ring", "chain"),
@@ -64,6 +64,7 @@ CHOICES = {
     "lift": ("simulate", "simulate", "mesh"),
     "eval_every": (1, 2, 3),
     "checkpoint_every": (2, 3, 5),
+    "participation": (0.7, 1.0),
 }
 
 
@@ -110,6 +111,8 @@ def lives(draw):
     choices = CHOICES | {"graph": GRAPHS.get(algorithm, ANY_GRAPH)}
     if not is_optax:
         choices |= {"local_steps": (None,), "rate_decays": (False,)}
+    if not is_optax or model.counts:  # The reference has no rule for their absent nodes.
+        choices |= {"participation": (1.0,)}
     setting = Setting(**{name: draw(st.sampled_from(x)) for name, x in choices.items()})
     calls = []
     for index in range(draw(st.integers(2, 4))):
@@ -117,6 +120,7 @@ def lives(draw):
         if restores:
             fields = ["nodes", "graph", "rate", "lift"]
             fields += ["rate_decays", "local_steps"] if is_optax else []
+            fields += ["participation"] if len(choices["participation"]) > 1 else []
             fields += ["outer", "outer", "delay", "fragments"] if setting.local_steps else []
         else:  # A mesh takes its size from the devices, and a matrix has a fixed one.
             is_elastic = setting.lift == "simulate" and setting.graph != "directed"
@@ -126,7 +130,7 @@ def lives(draw):
             value = draw(st.sampled_from([x for x in choices[name] if x != getattr(setting, name)]))
             setting = dataclasses.replace(setting, **{name: value})
         if setting.local_steps and setting.outer == "sparseloco":
-            setting = dataclasses.replace(setting, graph="complete")
+            setting = dataclasses.replace(setting, graph="complete", participation=1.0)
         interruption = draw(st.sampled_from([None, None, "kill", "kill", "sigterm", "error"]))
         options = draw(
             st.fixed_dictionaries(
@@ -195,9 +199,23 @@ def _problem(life):
     )
 
 
+def _matrices(setting):
+    """Returns a function from the number of a round to its mixing matrix."""
+
+    def shuffled_ring(step):
+        order = np.random.default_rng(max(step, 0) % 4).permutation(setting.nodes)
+        return jaxdec.topology.ring(setting.nodes).matrix(0)[np.ix_(order, order)]
+
+    if setting.graph == "changing":
+        return shuffled_ring
+    if setting.graph == "directed":
+        return _topology(setting).matrix
+    return jaxdec.topology.by_name(setting.graph, setting.nodes).matrix
+
+
 def _topology(setting):
     if setting.graph != "directed":
-        return jaxdec.topology.by_name(setting.graph, setting.nodes)
+        return _matrices(setting) if setting.graph == "changing" else setting.graph
     edges = np.eye(setting.nodes) + np.roll(np.eye(setting.nodes), 1, axis=0)
     edges[:, 0] = 1
     edges[0, 0] = 2
@@ -270,7 +288,7 @@ def _fit(life, call, at, **fields):
     if life.has_iterator:
         train = itertools.repeat(np.repeat(values, BATCH // setting.nodes))
     stopping = jaxdec.EarlyStopping(patience=reference.PATIENCE, min_delta=reference.MIN_DELTA)
-    names = ("nodes", "lift", "restore_rule", "eval_every", "checkpoint_every")
+    names = ("nodes", "lift", "restore_rule", "eval_every", "checkpoint_every", "participation")
     with (
         mock.patch.object(Reporter, "advance", interrupt),
         contextlib.suppress(KilledError, TrainingInterruptedError, ZeroDivisionError),
@@ -281,7 +299,7 @@ def _fit(life, call, at, **fields):
             train=train,
             test=np.full(4, reference.TEST_TARGET, np.float32),
             trainable=lambda path, _: path[0] != FROZEN[0],
-            topology=_topology(setting) if setting.graph == "directed" else setting.graph,
+            topology=_topology(setting),
             batch_size=BATCH,
             elastic=setting.lift == "simulate",
             callbacks=[
@@ -350,7 +368,7 @@ def check_life(life, root):
         saved = expected.checkpoint or (expected.source and expected.source.checkpoint)
         at = call.after + (saved.step if saved else 0)
         at += call.interruption == "sigterm" and at == expected.steps
-        shift, matrix = call.shift * life.has_iterator, _topology(call.setting).matrix
+        shift, matrix = call.shift * life.has_iterator, _matrices(call.setting)
         expected.train(call.setting, matrix, shift, call.interruption, at, life.keeps_best)
         result = _fit(life, call, at, **fields)
         assert (result is not None) == expected.is_finished, "whether the run has finished"
@@ -376,10 +394,24 @@ def _sparse_life():
     return Life(model, "optax", False, False, False, False, calls)
 
 
+def _absent_life():
+    """Is killed, resumes with fewer nodes, and is restored without local steps."""
+    first = Setting(6, "changing", 0.1, True, 2, "gasloc", 1, 2, "nearest", "simulate", 2, 3, 0.7)
+    fewer = dataclasses.replace(first, nodes=4)
+    calls = [
+        Call(False, first, 9, "kill", 7, 0.0, {}),
+        Call(False, fewer, 9, None, 1, 0.0, {}),
+        Call(True, dataclasses.replace(fewer, local_steps=None), 5, None, 1, 0.0, {}),
+    ]
+    model = Model((KERNEL, ("mask",)), True, False, False, False)
+    return Life(model, "injected", True, False, False, False, calls)
+
+
 @pytest.mark.slow
+@hypothesis.example(_absent_life())
 @hypothesis.example(_sparse_life())
 @hypothesis.settings(
-    max_examples=int(os.environ.get("JAXDEC_SEQUENCES", "6")),
+    max_examples=int(os.environ.get("JAXDEC_SEQUENCES", "5")),
     derandomize="JAXDEC_SEQUENCES" not in os.environ,
     deadline=None,
     suppress_health_check=list(hypothesis.HealthCheck),

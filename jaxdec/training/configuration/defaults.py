@@ -236,7 +236,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "outer.name": (
         "nesterov",
-        "'nesterov', 'diloco', 'sparseloco', 'local_sgd', 'noloco', 'gasloc', or any algorithm.",
+        "'nesterov', 'diloco', 'sparseloco', 'local_sgd', 'fedavg', 'noloco', 'gasloc', or any "
+        "algorithm.",
     ),
     "outer.delay": (0, "Steps until an exchange takes effect, at most local_steps."),
     "outer.fragments": (1, "Number of groups of parameters that are exchanged in turn."),
