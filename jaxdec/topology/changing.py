@@ -19,7 +19,6 @@ from jaxdec.topology.core import (
     exchanges_of,
     offsets_round,
 )
-from jaxdec.topology.static import from_networkx
 
 NAME = "a function of the step"
 
@@ -74,17 +73,31 @@ def as_matrix(graph: Any, step: int) -> scipy.sparse.csr_array:
     """Converts what a topology function returned for `step` to a sparse mixing matrix."""
     try:
         if isinstance(graph, nx.Graph):
-            graph = from_networkx(graph)
+            return _metropolis(graph)
         if isinstance(graph, Topology):
             receiver, source, weight = blocks.edges(graph, step % graph.period)
             return scipy.sparse.csr_array((weight, (receiver, source)), shape=(graph.n, graph.n))
         given = graph if scipy.sparse.issparse(graph) else np.asarray(graph, np.float64)
         return scipy.sparse.csr_array(given, dtype=np.float64, copy=True)
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, nx.NetworkXError) as error:
         raise ConfigError(
-            f"topology({step}) returned a {type(graph).__name__} that is no graph ({error}); "
+            f"topology({step}) returned a {type(graph).__name__} that cannot be used ({error}); "
             "return a dense or sparse mixing matrix, a NetworkX graph or a Topology"
         ) from error
+
+
+def _metropolis(graph: nx.Graph) -> scipy.sparse.csr_array:
+    """Returns a graph's Metropolis weights. Unlike in `from_networkx`, it need not be connected.
+
+    Nodes are ordered by label, because their order of insertion may differ between steps.
+    """
+    if graph.is_directed():
+        raise ValueError("Metropolis weights need an undirected graph")
+    i, j = nx.to_scipy_sparse_array(graph, sorted(graph), weight=None).nonzero()
+    i, j, n = i[i != j], j[i != j], len(graph)
+    degree = np.bincount(i, minlength=n)
+    weights = scipy.sparse.csr_array((1 / (1 + np.maximum(degree[i], degree[j])), (i, j)), (n, n))
+    return weights + scipy.sparse.diags_array(1 - weights.sum(axis=1))
 
 
 class Changing:

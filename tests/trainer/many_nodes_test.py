@@ -14,6 +14,7 @@ import scipy.sparse
 import jaxdec
 from jaxdec import topology
 from jaxdec.errors import ConfigError
+from jaxdec.topology import changing
 from jaxdec.training import arguments, build
 from jaxdec.training.processes import JAX_PROCESSES
 
@@ -140,6 +141,12 @@ def test_random_topologies_compile_once_and_keep_their_results(graph, optimizer)
     assert (once.summary["executables"], each.summary["executables"]) == (1, 3)
     np.testing.assert_allclose(models(once), models(each), rtol=1e-13)
     assert once.summary["bytes_sent_per_node"] == pytest.approx(each.summary["bytes_sent_per_node"])
+
+
+def test_a_networkx_graph_is_ordered_by_label_and_may_be_disconnected():
+    graph = nx.Graph([(3, 1), (1, 0), (2, 2)])
+    expected = np.array([[2, 1, 0, 0], [1, 1, 0, 1], [0, 0, 3, 0], [0, 1, 0, 2]]) / 3
+    assert_close(changing.as_matrix(graph, 0).toarray(), expected)
 
 
 def test_only_a_mesh_limits_the_number_of_graphs():
