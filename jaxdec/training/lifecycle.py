@@ -186,10 +186,7 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         from jaxdec.training.reporting import plots
 
         best.finish(folder)
-        graph, graphs = run.topology, settings.graphs
-        if graphs is not None and settings.nodes <= plots.MOST_NODES:
-            graph = graphs.tabulated(min(graphs.count, plots.MOST_PANELS))
-        plots.save_run(folder / "plots", graph, log.history)
+        plots.save_run(folder / "plots", settings.graphs or run.topology, log.history)
         workdir.write_json(folder / "summary.json", with_null(store.summary))
 
 

@@ -35,6 +35,11 @@ def _stop_at_8(progress):
 
 LOCAL = dict(local_steps=4, delay=3, fragments=2)
 CASES = {
+    "own test sets": dict(
+        optimizer=optax.sgd(0.1),
+        topology=lambda step: np.array([[3, 1], [1, 3]]) / 4 if step % 2 else np.full((2, 2), 0.5),
+        test=jaxdec.each_node(lambda node: X[: 4 + 4 * node]),
+    ),
     "FSDP": dict(optimizer=_adam(), mesh={"model": 2}),
     "data parallel": dict(mesh={"data": 2}),
     "FSDP with local steps": dict(optimizer=_adam(), mesh={"model": 2}, local_steps=3, delay=3),

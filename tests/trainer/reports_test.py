@@ -10,6 +10,7 @@ from rich.console import Console
 
 import jaxdec
 from jaxdec.errors import ConfigError
+from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.metrics import RunLog
 
 
@@ -86,3 +87,13 @@ def test_from_matrices_takes_an_array():
 def test_an_invalid_argument_gets_one_short_line(fields, message):
     with pytest.raises(ConfigError, match=f"^{message}.{{0,150}}$"):
         fit(**fields)
+
+
+@pytest.mark.parametrize(("nodes", "bands"), [(32, 0), (101, 2)])
+def test_many_nodes_are_drawn_as_quantile_bands(nodes, bands):
+    values = [*range(nodes), *[None] * bands]  # Absent nodes have no value.
+    history = [{"step": t, "train/loss": 1.0, "train/loss_nodes": values} for t in (1, 2)]
+    (axes,) = plots.plot_metric(history).axes
+    assert sum(len(line.get_xdata()) > 0 for line in axes.lines) == (1 if bands else nodes + 1)
+    edges = [set(band.get_paths()[0].vertices[:, 1]) for band in axes.collections]
+    assert edges == [{10, 90}, {25, 75}][:bands]

@@ -13,7 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from jaxdec import storage
-from jaxdec.topology import Topology
+from jaxdec.topology import Topology, changing
 from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.reporting.metrics import OF_NODES
 
@@ -269,7 +269,9 @@ def add_legend(figure: Figure, location: Any = "outside upper center") -> None:
         text.set_parse_math(False)
 
 
-def save_run(folder: storage.Path, topology: Topology, history: Sequence[dict[str, Any]]) -> None:
+def save_run(
+    folder: storage.Path, topology: Topology | changing.Changing, history: Sequence[dict[str, Any]]
+) -> None:
     """Saves one PNG per metric in `folder`, one of the consensus distance, and one of the graph.
 
     A run with peers has no fixed graph, and gets members.png instead.
@@ -278,6 +280,11 @@ def save_run(folder: storage.Path, topology: Topology, history: Sequence[dict[st
     figures["consensus_distance"] = plot_consensus(history)
     if any("peers" in record for record in history):
         figures["members"] = plot_members(history)
+    elif isinstance(topology, changing.Changing):
+        if topology.n <= MOST_NODES:
+            figures["topology"] = plot_topology(
+                topology.tabulated(min(topology.count, MOST_PANELS))
+            )
     else:
         figures["topology"] = plot_topology(topology)
     with as_checkpoint_error(f"writing {folder}"), storage.Mirror(folder) as mirror:
