@@ -63,6 +63,7 @@ nav:
       - Fine-tuning a published model: fine-tuning.md
       - Algorithms: algorithms.md
       - Topologies: topologies.md
+      - Many simulated nodes: many-nodes.md
       - Your own algorithm: your-algorithm.md
       - Configs and recipes: configs.md
       - Data and models: data.md
