@@ -183,8 +183,9 @@ def _add_to_array(x: jax.Array, layout: _Layout, messages: jax.Array, scale: Any
 
 def _encode_chunk(x: jax.Array, kept: int) -> tuple[jax.Array, jax.Array]:
     """Returns one chunk minus what its message decodes to, and that message."""
-    # Without the barrier, XLA on CPU no longer recognizes the top-k, and sorts the whole chunk.
-    sizes, positions = lax.optimization_barrier(lax.top_k(jnp.abs(x), kept))
+    # Without barriers, XLA on CPU no longer recognizes the top-k, and sorts the whole chunk. One
+    # barrier around both results aborts the compiler of JAX 0.10 for a sharded model.
+    sizes, positions = map(lax.optimization_barrier, lax.top_k(jnp.abs(x), kept))
     is_sent = sizes != 0
 
     def mean(members: jax.Array) -> jax.Array:

@@ -56,3 +56,10 @@ def test_divergence_is_not_hidden(bad):
 def test_messages_of_another_size_are_refused(messages, error):
     with pytest.raises(ValueError, match=error):
         CODEC.add(np.zeros(100, np.float32), messages)
+
+
+def test_encoding_does_not_sort_whole_chunks():
+    """XLA's sort takes several times as long as its top-k."""
+    compiled = jax.jit(CODEC.encode).lower(np.zeros((2, 4096), np.float32)).compile().as_text()
+    assert " sort(" not in compiled
+    assert "TopK" in compiled
