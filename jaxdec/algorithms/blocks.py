@@ -172,7 +172,11 @@ def scale(factor: float | jax.Array, tree: PyTree) -> PyTree:
 
 def add(*trees: PyTree) -> PyTree:
     """Adds pytrees leaf by leaf, in the dtypes of the first."""
-    return jax.tree.map(lambda x, *rest: x + sum(y.astype(x.dtype) for y in rest), *trees)
+
+    def add_leaves(x: jax.Array, y: jax.Array, *rest: jax.Array) -> jax.Array:
+        return x + sum((z.astype(x.dtype) for z in rest), y.astype(x.dtype))
+
+    return jax.tree.map(add_leaves, *trees)
 
 
 def subtract(a: PyTree, b: PyTree) -> PyTree:

@@ -195,13 +195,13 @@ def difference(
       is_lossy: Whether encoding a message loses precision. If so, each term is rounded in a way
         that preserves the mean over nodes. See `Gossip`.
     """
-    delta = jnp.zeros_like(own)
-    for theirs, mine, weight in received:
-        if is_lossy:
-            delta += _round_product(mine * theirs, weight) - _round_product(mine * own, weight)
-        else:
-            delta += mine * (theirs - own)
-    return delta
+    terms = (
+        _round_product(mine * theirs, weight) - _round_product(mine * own, weight)
+        if is_lossy
+        else mine * (theirs - own)
+        for theirs, mine, weight in received
+    )
+    return sum(terms, next(terms)) if received else jnp.zeros_like(own)
 
 
 def _round_product(weighted: jax.Array, weight: float | tuple[float, ...]) -> jax.Array:

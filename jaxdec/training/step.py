@@ -341,11 +341,16 @@ def make_node_step(
             update = with_sequential_products(update)
         updates, opt_state = update(grads, state.opt_state, params, **extra)
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
-        outputs["train/gradient_norm_nodes"] = optax.tree.norm(grads)
+        outputs["train/gradient_norm_nodes"] = _norm(grads)
         params = optax.apply_updates(params, updates)
         return TrainState(state.step + 1, params, statistics, opt_state), outputs
 
     return node_step
+
+
+def _norm(tree: PyTree) -> jax.Array:
+    """Computes `optax.tree.norm`, which also traces and compiles a zero imaginary part per array."""
+    return jnp.sqrt(sum((x * x.conj()).real.sum() for x in jax.tree.leaves(tree)))
 
 
 def _keys(seed: int | jax.Array, step: jax.Array, axes: Any) -> tuple[jax.Array, jax.Array]:
