@@ -80,7 +80,7 @@ def undrawn():
 @pytest.fixture
 def quick_retries(monkeypatch):
     """Retries failed reads without pausing."""
-    monkeypatch.setattr("jaxdec.training.checkpointing.retries.RETRY_SECONDS", (0, 0, 0))
+    monkeypatch.setattr("jaxdec.storage.RETRY_SECONDS", (0, 0, 0))
 
 
 @pytest.fixture

@@ -1,19 +1,24 @@
-"""Paths and writes for folders that are either local or in a Google Cloud Storage bucket."""
+"""Paths, reads and writes in folders that are local or in a Google Cloud Storage bucket.
+
+Failed reads are retried, and I/O failures become one-line `CheckpointError`s.
+"""
 
 import contextlib
 import hashlib
 import importlib.metadata
+import json
 import os
 import pathlib
 import re
 import tempfile
 import threading
-from collections.abc import Iterator
-from typing import TypeAlias
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeAlias, TypeVar
 
 from etils import epath
 
-from jaxdec.errors import ConfigError
+from jaxdec.errors import CheckpointError, ConfigError
 
 Path: TypeAlias = pathlib.Path | epath.Path
 PathLike: TypeAlias = str | os.PathLike[str]
@@ -24,6 +29,11 @@ _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(.*)", re.DOTALL)
 _WHOLE = 2**26  # Files up to this many bytes are hashed completely.
 _PARTS, _PART = 64, 2**20  # The number and size of the chunks sampled from larger files.
 _CLIENT_MODULES = ("aiohttp", "gcsfs", "google", "tensorflow")
+T = TypeVar("T")
+
+RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
+# TensorStore's status codes for content that is missing, truncated or undecodable.
+_CORRUPTION = ("DATA_LOSS", "NOT_FOUND", "OUT_OF_RANGE")
 
 
 def path(value: PathLike, field: str = "--workdir") -> Path:
@@ -180,3 +190,50 @@ class Mirror:
             # A lasting failure is raised by the next explicit upload.
             with contextlib.suppress(OSError):
                 self.upload()
+
+
+def retried(action: str, read: Callable[[], T]) -> T:
+    """Returns `read()`, and retries after a pause if it fails.
+
+    Reads from network file systems sometimes fail temporarily.
+
+    Raises:
+      CheckpointError: The last attempt failed too. The message starts with `action`.
+    """
+    for seconds in RETRY_SECONDS:
+        with contextlib.suppress(CheckpointError), as_checkpoint_error(action):
+            return read()
+        time.sleep(seconds)
+    with as_checkpoint_error(action):
+        return read()
+
+
+@contextlib.contextmanager
+def as_checkpoint_error(action: str) -> Iterator[None]:
+    """Converts I/O errors inside the context to a `CheckpointError` that starts with `action`."""
+    try:
+        with as_os_error():
+            yield
+    except Exception as raised:
+        # Orbax wraps a failed read of an array in a plain Exception.
+        error = raised.__cause__ if type(raised) is Exception else raised
+        if not isinstance(error, OSError | ValueError | KeyError):
+            raise
+        reason = short_message(error)
+        raise CheckpointError(
+            f"{action} failed: {reason}; earlier checkpoints are intact, so fix the cause and "
+            "rerun the command to resume"
+        ) from error
+
+
+def is_corruption(error: BaseException | None) -> bool:
+    """Returns whether a read failed because content is missing or undecodable."""
+    undecodable = FileNotFoundError | json.JSONDecodeError | UnicodeDecodeError
+    return isinstance(error, undecodable) or str(error).startswith(_CORRUPTION)
+
+
+def short_message(error: BaseException) -> str:
+    """Returns an error's message as one line of limited length."""
+    # TensorStore appends long details, as [name='...'], which would crowd out the cause.
+    reason = re.split(r" \[[\w ]+='", " ".join(str(error).split()))[0]
+    return reason if len(reason) <= 300 else f"{reason[:120]} … {reason[-160:]}"

@@ -17,7 +17,7 @@ from jaxdec.tools import data as command
 from jaxdec.tools.runtime import plan, profile
 from jaxdec.tools.simulator import clock
 from jaxdec.topology import array_files, text_files
-from jaxdec.training.configuration import file_digests
+from jaxdec.training.configuration import serialization
 
 GERMAN = "Größe\nFlüsse\n"
 ENCODINGS = {
@@ -230,21 +230,21 @@ def test_digests_tell_whether_what_a_config_names_has_changed(tmp_path, monkeypa
         "clock": {"measured": None},
         "data": {"name": "tokens", "data_dir": str(tmp_path), "folder": "."},
     }
-    before = file_digests.digests(config)
+    before = serialization.digests(config)
     assert list(before) == ["topology.matrices", "data.folder"]
-    assert file_digests.digests(config) == before
+    assert serialization.digests(config) == before
     (tmp_path / "w.npy").write_bytes(b"Matrices")
     for place in (0, 500, 998):
         changed = bytearray(1000)
         changed[place : place + 30] = b"?" * 30
         (tmp_path / "test.bin").write_bytes(changed[:1000])
-        after = file_digests.digests(config)
+        after = serialization.digests(config)
         assert all(before[field] != after[field] for field in before)
     (tmp_path / "jaxdec_stdlib").mkdir()
     (tmp_path / "jaxdec_stdlib" / "metadata.json").write_text("{}")
     prepared = {"data": {"name": "stdlib", "data_dir": str(tmp_path)}}
-    assert [path.name for path in file_digests.files(prepared)["data.name"]] == ["metadata.json"]
-    assert file_digests.files({}) == {}
+    assert [path.name for path in serialization.files(prepared)["data.name"]] == ["metadata.json"]
+    assert serialization.files({}) == {}
 
 
 def test_a_corpus_is_prepared_file_by_file(tmp_path):

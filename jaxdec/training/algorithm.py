@@ -167,7 +167,7 @@ class Algorithm:
             "value_fn": value_fn,
             WEIGHT: jnp.ones(()),
             NODE: 0,
-            ASSIGNED: assignments.no_changes(params, self.assigned),
+            ASSIGNED: assignments.no_changes(params, self.assigned) if self.assigned else None,
         }
         return {name: offered[name] for name in self.extra_args}
 

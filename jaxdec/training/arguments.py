@@ -64,7 +64,7 @@ class Request:
     def build(self, processes: Processes) -> Run:
         """Builds the training run that these `fit` arguments describe, on all processes."""
         batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
-        config = elastic.fit_to_job(self.config, processes)
+        config = elastic.fit_to_job(self.config, processes) if self.config.elastic else self.config
         if self.epochs is not None:
             config.steps = steps_for(self.epochs, self.task.train, batch_size, config, processes)
         make = functools.partial(

@@ -18,11 +18,10 @@ from jaxdec.data.normalize import Normalizer
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models import builders, sharding
-from jaxdec.models.annotations import Annotation
 from jaxdec.models.gpt import Gpt, Origin
 from jaxdec.models.node_mesh import has_stacked
-from jaxdec.models.precision import with_master_weights
-from jaxdec.models.pure import Pure
+from jaxdec.models.pure import Pure, with_master_weights
+from jaxdec.models.sharding import Annotation
 from jaxdec.topology import Topology, isolated
 from jaxdec.training import communication, eval_batches
 from jaxdec.training.algorithm import Algorithm, Factory, averages_gradients, make_algorithm

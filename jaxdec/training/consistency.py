@@ -24,7 +24,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run, build
 from jaxdec.training.checkpointing import probes, stored
 from jaxdec.training.checkpointing.base_model import pinned
-from jaxdec.training.configuration import elastic, file_digests, serialization
+from jaxdec.training.configuration import elastic, serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.tasks import task
@@ -184,7 +184,7 @@ def _describe_run(run: Run) -> dict[str, Any]:
     """Describes a built run by its model and batch shapes, and digests of its files and data."""
     config, model = run.config, run.model
     digests = {
-        field: digest[:8] for field, digest in file_digests.digests(config.to_dict()).items()
+        field: digest[:8] for field, digest in serialization.digests(config.to_dict()).items()
     }
     return {
         "config": digests

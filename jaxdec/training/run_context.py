@@ -16,9 +16,9 @@ from jaxdec import storage
 from jaxdec.data import sources
 from jaxdec.distributed import signals
 from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
+from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
-from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import write_whole
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog

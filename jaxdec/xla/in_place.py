@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 import jax
 from flax import nnx
+from jax.api_util import flatten_axes
 
 from jaxdec._typing import PyTree
-from jaxdec.xla.replicated import leaf_axes
 
 
 class Updated(NamedTuple):
@@ -36,7 +36,8 @@ def reporting(
     @functools.wraps(f)
     def reported(*args: Any, **keywords: Any) -> tuple[Any, PyTree]:
         leaves, structure = jax.tree.flatten_with_path(args)
-        axes = dict(zip((path for path, _ in leaves), leaf_axes(in_axes, args), strict=True))
+        paths = [path for path, _ in leaves]
+        axes = dict(zip(paths, flatten_axes("in_axes", structure, in_axes), strict=True))
         before = dict(_arrays((*args, keywords)))
         result = f(*args, **keywords)
         returned = {id(x) for _, x in _arrays(result)}
@@ -59,7 +60,7 @@ def reporting(
         if not kept:
             return result, jax.tree.map(lambda _: None, in_axes)
         return result, jax.tree.unflatten(
-            structure, [after[path] if path in kept else None for path, _ in leaves]
+            structure, [after[path] if path in kept else None for path in paths]
         )
 
     return reported

@@ -18,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.api_util import flatten_axes
 from jax.extend import core
 
 from jaxdec.xla import compiler, cpu_rewrites, in_place, internals, memory, passes
@@ -25,7 +26,6 @@ from jaxdec.xla.dispatch import Lifted, bind_keywords, recording
 from jaxdec.xla.jaxpr_edit import evaluate
 from jaxdec.xla.jaxpr_split import Halves, split
 from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution
-from jaxdec.xla.replicated import leaf_axes
 
 AXIS = "node"
 # Splitting is faster than `vmap` if the activations of all nodes would overflow the cache. The
@@ -125,7 +125,7 @@ class Simulated(Lifted):
         Returns None if one `vmap` over the whole function is faster, or if no part can run node by
         node. `static` holds the keyword arguments of the call.
         """
-        axes = leaf_axes(self._in_axes, args)
+        axes = flatten_axes("in_axes", jax.tree.structure(args), self._in_axes)
         pairs = zip(jax.tree.leaves(args), axes, strict=True)
         sizes = [np.shape(x)[axis:][:1] for x, axis in pairs if axis is not None]
         if len(set(sizes)) != 1 or not sizes[0]:  # Let `vmap` report the inconsistent sizes.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+from jax.api_util import flatten_axes
 from jax.extend import core
 
 from jaxdec._typing import PyTree
@@ -161,11 +162,5 @@ def _scan(equation: core.JaxprEqn, inputs: list[Axes], control: Axes) -> list[Ax
 
 def leaf_axes(axes: Any, tree: PyTree) -> list[int | None]:
     """Expands a `vmap`-style prefix tree of axes into one axis per leaf of `tree`."""
-    found: list[int | None] = []
-    jax.tree.map(
-        lambda axis, below: found.extend([axis] * len(jax.tree.leaves(below))),
-        tuple(axes) if isinstance(axes, list) else axes,
-        tree,
-        is_leaf=lambda axis: axis is None,
-    )
-    return found
+    axes = tuple(axes) if isinstance(axes, list) else axes
+    return flatten_axes("axes", jax.tree.structure(tree), axes)

@@ -21,7 +21,7 @@ from jaxdec import storage
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.node import Model
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.checkpointing.retries import as_checkpoint_error
+from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.configuration import serialization
 
 

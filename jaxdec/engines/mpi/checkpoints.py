@@ -19,10 +19,10 @@ from jaxdec._typing import PyTree
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.disks import Disks
 from jaxdec.errors import CheckpointError
+from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.training.checkpointing import checksums, migration, per_node, stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, Window
 from jaxdec.training.checkpointing.per_node import Manifest, Part
-from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
 from jaxdec.training.checkpointing.stored_arrays import place
 from jaxdec.training.state import TrainState
 

@@ -10,7 +10,7 @@ from jaxdec import storage
 from jaxdec.engines.peers.replica import Replica
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Entry
-from jaxdec.training.checkpointing.retries import as_checkpoint_error
+from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.reporting.reporter import Reporter, due
 from jaxdec.training.run_context import RunContext
 

@@ -24,8 +24,7 @@ from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.workdir import write_json
 from jaxdec.training.processes import JAX_PROCESSES
-from jaxdec.training.reporting.console import screen, silenced
-from jaxdec.training.reporting.progress_bar import ProgressBar
+from jaxdec.training.reporting.console import ProgressBar, screen, silenced
 from jaxdec.training.results.result import Result
 from jaxdec.training.store import Store
 from jaxdec.training.tasks.task import Data, Loss, Model

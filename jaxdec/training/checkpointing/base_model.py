@@ -16,7 +16,6 @@ from jaxdec.models import pretrained
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Origin
 from jaxdec.training.checkpointing import workdir
-from jaxdec.training.checkpointing.retries import as_checkpoint_error
 
 FILE = "pretrained.json"
 
@@ -33,14 +32,10 @@ class Reference(NamedTuple):
         return unflatten_dict({(*map(str, path), "value"): x.get_value() for path, x in state})
 
 
-def write(folder: storage.Path, reference: Reference | None) -> None:
-    """Writes a workdir's reference. None removes one that a run without a checkpoint has left."""
-    if reference is not None:
-        content = dataclasses.asdict(reference.origin) | {"has_frozen": reference.has_frozen}
-        workdir.write_json(folder / FILE, content)
-    elif workdir.read_if_exists(folder / FILE) is not None:
-        with as_checkpoint_error(f"removing {folder / FILE}"):
-            (folder / FILE).unlink()
+def write(folder: storage.Path, reference: Reference) -> None:
+    """Writes a workdir's reference."""
+    content = dataclasses.asdict(reference.origin) | {"has_frozen": reference.has_frozen}
+    workdir.write_json(folder / FILE, content)
 
 
 def read(folder: storage.Path) -> Reference | None:

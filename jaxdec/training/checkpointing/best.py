@@ -13,7 +13,7 @@ from flax import serialization
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError
-from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
+from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.training.checkpointing.workdir import read_if_exists
 
 FILE = "best.msgpack"

@@ -19,12 +19,12 @@ from absl import logging
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing import checksums, empty_arrays, migration, per_node, stored
-from jaxdec.training.checkpointing.retries import (
+from jaxdec.storage import (
     as_checkpoint_error,
     retried,
     short_message,
 )
+from jaxdec.training.checkpointing import checksums, empty_arrays, migration, per_node, stored
 from jaxdec.training.state import TrainState
 
 Window = list[dict[str, list[float]]]

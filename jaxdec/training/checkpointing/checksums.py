@@ -21,7 +21,7 @@ import tensorstore as ts
 
 from jaxdec import storage
 from jaxdec.errors import DamagedCheckpointError
-from jaxdec.training.checkpointing.retries import retried
+from jaxdec.storage import retried
 from jaxdec.training.checkpointing.stored_arrays import kvstore_spec
 
 FOLDER = "checksums"

@@ -15,11 +15,11 @@ from jaxdec import storage
 from jaxdec.data import digests, sources
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.adapters.flax_linen import LinenAdapter
+from jaxdec.storage import retried
 from jaxdec.training import consistency
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import per_node, probes, workdir
 from jaxdec.training.checkpointing.checkpoint import is_saved
-from jaxdec.training.checkpointing.retries import retried
 
 FILE = "fingerprint.json"
 Fingerprint = dict[str, Any]

@@ -12,11 +12,11 @@ from jaxdec.errors import CheckpointError
 from jaxdec.models import pretrained
 from jaxdec.models.adapters.base import is_key
 from jaxdec.models.gpt import Origin
+from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import base_model, empty_arrays, migration
+from jaxdec.training.checkpointing import base_model, empty_arrays, migration, workdir
 from jaxdec.training.checkpointing.checkpoint import is_saved
 from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, open_frozen
-from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.checkpointing.stored_arrays import place
 
 FOLDER = FROZEN
@@ -40,8 +40,15 @@ def save(run: Run, folder: storage.Path) -> None:
     if hosts.on_process_0(is_done, CheckpointError):
         return
     refers = origin is not None and not hosts.any_process(not _is_published(run, origin))
-    reference = None if origin is None else base_model.Reference(origin, refers)
-    hosts.on_process_0(lambda: base_model.write(folder, reference), CheckpointError)
+
+    def refer() -> None:
+        if origin is not None:
+            base_model.write(folder, base_model.Reference(origin, refers))
+        elif workdir.read_if_exists(stale := folder / base_model.FILE) is not None:
+            with as_checkpoint_error(f"removing {stale}"):  # Left by a run without a checkpoint.
+                stale.unlink()
+
+    hosts.on_process_0(refer, CheckpointError)
     if has_any and not refers:
         with as_checkpoint_error(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
             arrays = run.placement.replicate(run.model.frozen, run.frozen_specs)
@@ -90,7 +97,7 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
 def restored(run: Run, folder: storage.Path) -> Run:
     """Returns a copy of `run` that uses the frozen parameters saved in `folder`."""
     frozen = run.model.frozen
-    reference = base_model.read(folder)
+    reference = run.origin and base_model.read(folder)
     if reference and reference.has_frozen and _is_published(run, reference.origin):
         return run  # A second copy would double the memory.
     return run.with_frozen(read(frozen, folder)) if jax.tree.leaves(frozen) else run

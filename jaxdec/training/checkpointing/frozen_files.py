@@ -7,8 +7,8 @@ import numpy as np
 import orbax.checkpoint as ocp
 
 from jaxdec import storage
+from jaxdec.storage import retried
 from jaxdec.training.checkpointing import base_model, migration
-from jaxdec.training.checkpointing.retries import retried
 from jaxdec.training.checkpointing.stored_arrays import open_tree
 
 FROZEN = "frozen"  # The subfolder with the parameters that are not trained.

@@ -263,11 +263,10 @@ def _on_small_graph(algorithm: Algorithm) -> optax.GradientTransformationExtraAr
 
     The run's own graph is not used, because it changes when an elastic run is resized.
     """
-    ring = topology.ring(_NODES)
-    for graph in (ring, topology.complete(_NODES), topology.chain(_NODES)):
+    for graph in (topology.ring, topology.complete, topology.chain):
         with contextlib.suppress(ValueError):
-            return algorithm(Gossip(graph))
-    return algorithm(Gossip(topology.with_mean(ring, 2)))
+            return algorithm(Gossip(graph(_NODES)))
+    return algorithm(Gossip(topology.with_mean(topology.ring(_NODES), 2)))
 
 
 def _with_count(state: PyTree, count: jax.Array | int) -> PyTree:

@@ -19,9 +19,9 @@ import orbax.checkpoint as ocp
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
+from jaxdec.storage import as_checkpoint_error, is_corruption, retried
 from jaxdec.training.checkpointing import checksums, migration, per_node
 from jaxdec.training.checkpointing.frozen_files import stacked_frozen
-from jaxdec.training.checkpointing.retries import as_checkpoint_error, is_corruption, retried
 from jaxdec.training.checkpointing.stored_arrays import (
     Index,
     StoredArray,

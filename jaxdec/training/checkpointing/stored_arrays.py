@@ -15,8 +15,8 @@ from etils import epath
 from jaxdec import nodes, storage
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
+from jaxdec.storage import retried
 from jaxdec.training.checkpointing import empty_arrays
-from jaxdec.training.checkpointing.retries import retried
 
 Index = tuple[slice, ...]
 

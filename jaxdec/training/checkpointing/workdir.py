@@ -13,7 +13,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
+from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task

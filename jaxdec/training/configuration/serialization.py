@@ -11,15 +11,30 @@ lacks a field, the value comes from `BEFORE`, the table of values that preserve 
 If `BEFORE` has no entry for the field, the field's default is used.
 """
 
+import hashlib
 import json
+import os
+import pathlib
 import warnings
+from collections.abc import Mapping
 from typing import Any
 
 from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
+from jaxdec.data import (
+    conversations,
+    fashion_mnist,
+    imagenet,
+    prepared,
+    record_files,
+    stdlib,
+    token_files,
+    trans_de_en,
+    wmt14,
+)
 from jaxdec.errors import ConfigError
-from jaxdec.training.configuration import file_digests
+from jaxdec.storage import digest
 from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH, default_config
 from jaxdec.training.tasks import task
 from jaxdec.training.tasks.task import SHADOWED
@@ -55,6 +70,15 @@ _FORMAT_1 = {
 FORMAT_1 = frozenset(
     f"{group}.{name}".lstrip(".") for group, names in _FORMAT_1.items() for name in names.split()
 )
+# The subfolder of each dataset in the data directory.
+_FOLDERS = {
+    "cifar10": "cifar10",
+    "fashion_mnist": fashion_mnist.TFDS_NAME,
+    "imagenet2012": imagenet.NAME,
+    "stdlib": stdlib.FOLDER,
+    "trans_de_en": trans_de_en.NAME,
+    "wmt14_en_de": wmt14.NAME,
+}
 
 
 def to_json(config: ConfigDict) -> Fields:
@@ -65,8 +89,7 @@ def to_json(config: ConfigDict) -> Fields:
     """
     fields = json.loads(config.to_json())
     own = sorted(_flat(fields).keys() - _before().keys())
-    files = file_digests.digests(fields)
-    return fields | {RECORD: {"format": FORMAT, "own_fields": own, "files": files}}
+    return fields | {RECORD: {"format": FORMAT, "own_fields": own, "files": digests(fields)}}
 
 
 def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
@@ -76,7 +99,7 @@ def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
       OSError: A file cannot be read.
     """
     before = saved.get(RECORD, {}).get("files", {})
-    now = file_digests.digests(json.loads(config.to_json())) if before else {}
+    now = digests(json.loads(config.to_json())) if before else {}
     return [field for field, digest in before.items() if now.get(field, digest) != digest]
 
 
@@ -204,3 +227,46 @@ def _before() -> Fields:
 
 def _flat(fields: Fields) -> Fields:
     return flatten_dict(fields, keep_empty_nodes=True, sep=".")
+
+
+def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
+    """Returns the files that a config refers to, keyed by field name.
+
+    A prepared dataset may have thousands of files, so only its JSON metadata is listed.
+
+    Args:
+      config: A nested dict, as in config.json. Fields may be missing.
+
+    Examples:
+      >>> files({"topology": {"matrices": "w.npy"}, "data": {"name": "digits"}})
+      {'topology.matrices': [PosixPath('w.npy')]}
+    """
+    found = {}
+    for group, field in (("topology", "matrices"), ("clock", "measured")):
+        path = config.get(group, {}).get(field)
+        if isinstance(path, str | os.PathLike):
+            found[f"{group}.{field}"] = [pathlib.Path(path).expanduser()]
+    data = config.get("data", {})
+    for field in ("files", "test_files"):
+        if data.get("name") == conversations.NAME and data.get(field):
+            found[f"data.{field}"] = record_files.find(data[field])
+    name, given = data.get("name"), data.get("data_dir")
+    if name == token_files.NAME and data.get("folder"):
+        found["data.folder"] = list(token_files.files(prepared.root(given), data["folder"]))
+    elif name in _FOLDERS:
+        found["data.name"] = sorted((prepared.root(given) / _FOLDERS[name]).rglob("*.json"))
+    return found
+
+
+def digests(config: Mapping[str, Any]) -> dict[str, str]:
+    """Returns a hash of the file contents for each config field that refers to files.
+
+    The hashes do not depend on where the files are.
+
+    Raises:
+      OSError: A file cannot be read.
+    """
+    return {
+        field: hashlib.sha256("".join(map(digest, paths)).encode()).hexdigest()
+        for field, paths in files(config).items()
+    }

@@ -13,8 +13,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from jaxdec import storage
+from jaxdec.storage import as_checkpoint_error
 from jaxdec.topology import Topology, changing
-from jaxdec.training.checkpointing.retries import as_checkpoint_error
 from jaxdec.training.reporting.metrics import OF_NODES
 
 MOST_PANELS = 8

@@ -13,8 +13,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders, pretrained
 from jaxdec.models.adapters import flax_linen
-from jaxdec.models.precision import with_master_weights
-from jaxdec.models.pure import Pure, take_apart
+from jaxdec.models.pure import Pure, take_apart, with_master_weights
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing import base_model, best, frozen, migration, stored

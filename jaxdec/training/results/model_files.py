@@ -17,7 +17,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models import publish, pure
 from jaxdec.models.adapters.base import by_name, is_array, is_key
-from jaxdec.training.checkpointing.retries import as_checkpoint_error, retried
+from jaxdec.storage import as_checkpoint_error, retried
 
 
 def check_destination(out: storage.Path, format: str | None = None) -> None:

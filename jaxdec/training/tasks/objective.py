@@ -20,6 +20,7 @@ from jaxdec.models import builders, node_mesh
 from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.models.pretrained import read_stored
 from jaxdec.models.pure import Pure, take_apart
+from jaxdec.models.tensors import StoredWeight
 from jaxdec.training.placement import to_host
 from jaxdec.training.tasks import assignments
 from jaxdec.training.tasks.assignments import ASSIGNED, Assigning
@@ -288,7 +289,8 @@ def _traced(
     def with_state(names: frozenset[str]) -> Objective:
         pure = split(names)
         arrays = jax.tree.map(unplaced, (pure.params, pure.statistics, pure.frozen))
-        arrays = arrays if lazy else read_stored(arrays)
+        if not lazy and any(isinstance(x, StoredWeight) for x in jax.tree.leaves(arrays)):
+            arrays = read_stored(arrays)
         pure = pure._replace(params=arrays[0], statistics=arrays[1], frozen=arrays[2])
         return _inspected(Objective(pure, loss, {}, spans_nodes, assigned_state=names), batch)
 
