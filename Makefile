@@ -11,7 +11,7 @@ export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install install-interop quickstart test test-slow test-jobs test-internals test-interop lint clean
+.PHONY: install install-interop quickstart test test-fast test-slow test-jobs test-internals test-interop lint clean
 
 install: $(BIN)/.dev
 
@@ -22,18 +22,29 @@ quickstart: $(BIN)/.core
 # Worksteal gives each process consecutive tests, which share their module's fixtures.
 PYTEST = $(BIN)/python -m pytest -q -n auto --dist worksteal
 
-test: lint
+# The linters use one core, so they run beside the tests.
+test: $(BIN)/.dev
+	$(MAKE) --no-print-directory -j2 lint test-fast
+
+# XLA allocates many small objects, and compiles a fifth faster if glibc caches more of them.
+test-fast: export GLIBC_TUNABLES ?= glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0
+test-fast: $(BIN)/.dev
 	$(PYTEST) -m "not slow"
 
 # Multi-process tests, long compilations and the notebooks.
 test-slow: $(BIN)/.dev
 	$(PYTEST) -m slow
 
-# The slow tests that fit into CI: jobs on several hosts, faults, resuming, the manual and the notebooks.
+# The slow tests that fit into CI: jobs on several hosts, faults, resuming, agreement of the
+# execution modes, the manual and the notebooks.
 JOBS = tests/compat/engines_test.py tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
 	tests/peers tests/trainer/finetune_test.py \
 	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
 	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py tests/compat/per_node_test.py \
+	tests/algorithms/algorithms_test.py::test_execution_modes_agree_in_float32 \
+	tests/trainer/train_test.py::test_any_algorithm_topology_and_partition_runs \
+	tests/trainer/train_test.py::test_a_mesh_of_any_shape_is_the_same_run \
+	tests/trainer/train_test.py::test_a_model_mixed_in_place_makes_the_same_run \
 	tests/documentation_test.py tests/wheel_test.py
 
 test-jobs: $(BIN)/.dev

@@ -349,7 +349,7 @@ def make_node_step(
 
 
 def _norm(tree: PyTree) -> jax.Array:
-    """Computes `optax.tree.norm`, which also traces and compiles a zero imaginary part per array."""
+    """Computes `optax.tree.norm`, without compiling a zero imaginary part for each array."""
     return jnp.sqrt(sum((x * x.conj()).real.sum() for x in jax.tree.leaves(tree)))
 
 

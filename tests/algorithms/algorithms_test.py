@@ -100,6 +100,7 @@ def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):
     np.testing.assert_allclose(models, expected, rtol=0, atol=1e-10 * np.abs(expected).max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
 def test_execution_modes_agree_in_float32(key):
     tx, topology, x0, expected = _case(key, "ring")

@@ -21,6 +21,8 @@ from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.tasks import task
 from tests import ROOT, runs
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 FORMATS = sorted((ROOT / "tests" / "workdirs").glob("format_*"))
 # Rounding differs between processors and XLA versions.
 ROUNDED = {"rtol": 1e-3, "atol": 1e-5}

@@ -29,6 +29,8 @@ from jaxdec.data import (
 )
 from jaxdec.tools import data as command
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 PREPARED = sorted(set(data.NAMES) - {"conversations", "digits", "tokens"})
 
 

@@ -18,6 +18,8 @@ from jaxdec.data.translation import BEGIN, END, PAD, SentencePairs, Texts
 from jaxdec.models import transformer
 from jaxdec.tools import data as command
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 NOUNS = ["Hund", "Vogel", "Baum", "Nachbar", "Lehrer", "Apfel", "Brief", "Garten", "Schlüssel"]
 VERBS = ["sieht", "hört", "findet", "sucht", "malt", "kennt"]
 

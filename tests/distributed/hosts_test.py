@@ -261,6 +261,7 @@ with command.failures(), hosts.connect(hosts.Job(sys.argv[1], 2, process), 60, 2
 """
 
 
+@pytest.mark.slow
 def test_a_process_prefers_its_own_error(tmp_path):
     """A peer has reported the same error one second earlier."""
     (tmp_path / "fails.py").write_text(FAILS_LATER)

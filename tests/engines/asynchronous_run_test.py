@@ -67,7 +67,7 @@ def _replay(folder, capsys):
 
 @pytest.mark.parametrize(
     ("overrides", "entry"),
-    [({}, 4), (SGD | {"wire_dtype": "bfloat16"}, 2)],
+    [({}, 4), pytest.param(SGD | {"wire_dtype": "bfloat16"}, 2, marks=pytest.mark.slow)],
     ids=["accumulated_adamw", "dmsgd-bfloat16"],
 )
 def test_a_run_writes_the_usual_outputs_and_replays(overrides, entry, tmp_path, capsys, undrawn):

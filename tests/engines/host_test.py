@@ -232,7 +232,7 @@ ALGORITHMS = {
 }
 
 
-LONG = ("Adam on a star, int8", "SGD in matchings of five, means, int8")  # many programs
+LONG = ("Adam on a star, int8", "SGD in matchings of five, means, int8", "DecentLaM")
 
 
 @pytest.mark.parametrize(

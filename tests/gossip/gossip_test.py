@@ -107,28 +107,23 @@ def test_a_thousand_rounds(graph, lift):
 
     def rounds(xs):
         def body(t, xs):
-            return {name: jax.tree.map(jnp.add, x, gossips[name](x, t)) for name, x in xs.items()}
+            return {name: x + gossips[name](x, t) for name, x in xs.items()}
 
         return jax.lax.fori_loop(0, 1000, body, xs)
 
     values = np.random.default_rng(2).standard_normal((n, 64))
-    start = {
-        name: {
-            "same": np.broadcast_to(values[0], values.shape).astype(jnp.dtype(dtype)),
-            "differing": values.astype(jnp.dtype(dtype)),
-        }
-        for name, (dtype, _) in FORMATS.items()
-    }
+    both = np.stack([np.broadcast_to(values[0], values.shape), values], axis=1)
+    start = {name: both.astype(jnp.dtype(dtype)) for name, (dtype, _) in FORMATS.items()}
     end = execution_modes.lift(rounds, lift, n)(execution_modes.placed(start, lift, n))
     start, end = jax.tree.map(lambda x: np.asarray(x, np.float64), (start, end))
     for name, after in end.items():
-        before, same = start[name], after["same"]
+        before, same = start[name], after[:, 0]
         np.testing.assert_array_equal(same, np.broadcast_to(same[0], same.shape), name)
         if graph not in ("complete", "with_mean"):  # A psum of equal numbers can round.
-            np.testing.assert_array_equal(same, before["same"], name)
+            np.testing.assert_array_equal(same, before[:, 0], name)
         if FORMATS[name][0] == "float32":
-            drift = after["differing"].mean(axis=0) - before["differing"].mean(axis=0)
-            assert np.abs(drift).max() <= 1e-6 * np.abs(before["differing"]).max(), name
+            drift = after[:, 1].mean(axis=0) - before[:, 1].mean(axis=0)
+            assert np.abs(drift).max() <= 1e-6 * np.abs(before[:, 1]).max(), name
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)

@@ -455,18 +455,19 @@ def test_compression_reduces_the_bytes_per_host(fields):
     """Stochastic rounding adds loops, which XLA on CPU wraps in calls."""
     config = quickstart.get_config()
     config.topology.name = "ring"
-    config.model.hidden = (16,)
+    config.model.hidden = ()
     config.update(fields)
     (entry,) = report.to_json(audit(config, targets.find("cpu:8")))["phases"]
     assert entry["host_bytes"] == pytest.approx(entry["least_host_bytes"])
-    assert entry["host_bytes"] < 0.3 * 2 * 4 * (64 * 16 + 16 + 16 * 10 + 10)
+    assert entry["host_bytes"] < 0.3 * 2 * 4 * (64 * 10 + 10)
 
 
 def test_data_parallel_collectives_do_not_count_as_gossip():
     config = quickstart.get_config()
     config.nodes = 4
     config.mesh.data = 2
-    config.model.hidden = (32,)
+    config.topology.name = "ring"
+    config.model.hidden = ()
     entry = report.to_json(audit(config, targets.find("cpu:8")))["phases"][0]
     assert set(entry["counts"]["other"]) == {"all-reduce"}
     axes = {each["axis"] for each in entry["collectives"]}

@@ -7,7 +7,7 @@ import jax
 from jaxdec.xla import late_gather
 from tests import runs
 
-CHECK = ("check", "--config=quickstart", "--config.model.hidden=(16,)")
+CHECK = ("check", "--config=quickstart", "--config.model.hidden=()")
 QUICK = ("--sizes=1", "--repeats=1", "--steps=2", "--slow=1e-6", "--config.topology.name=complete")
 
 
@@ -15,7 +15,7 @@ def test_the_report_has_what_a_bug_report_needs():
     done = runs.call(*CHECK, *QUICK, "--config.nodes=2")
     assert done.returncode == 0, done
     assert f"jax {jax.__version__}, jaxlib" in done.stdout
-    assert "model.hidden=[16]" in done.stdout
+    assert "model.hidden=[]" in done.stdout
     assert re.search(r"with and without optimization passes differ by \S+", done.stdout)
     assert re.search(
         r"gossip alone (takes .* % of it is hidden|is too short|cannot be compared)", done.stdout

@@ -23,6 +23,7 @@ def run(tmp_path_factory):
     config = quickstart.get_config()
     short = {"steps": 12, "eval_every": 12, "batch_size": 32, "algorithm.learning_rate": 0.01}
     config.update_from_flattened_dict(short | {"model.name": "small_norm", "model.hidden": None})
+    config.topology.name = "ring"
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(models.NAMES, "small_norm", runs.SmallNorm)
         yield folder, train_and_evaluate(config, folder)

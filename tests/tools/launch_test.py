@@ -26,7 +26,7 @@ LAUNCH = ROOT / "experiments" / "launch"
 
 def _config(**fields):
     config = quickstart.get_config()
-    short = {"model.hidden": (16,), "batch_size": 32, "topology.name": "ring"}
+    short = {"model.hidden": (), "batch_size": 32, "topology.name": "ring"}
     config.update_from_flattened_dict(short | fields)
     return config
 

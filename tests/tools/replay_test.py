@@ -12,6 +12,8 @@ from jaxdec.tools import replay
 from jaxdec.trainer import train_and_evaluate
 from tests.engines.asynchronous_run_test import SGD, _config
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 CPU, GPU = trace.Machine("cpu", "Xeon", "0.10.2"), trace.Machine("gpu", "H100", "0.10.2")
 
 

@@ -24,6 +24,8 @@ from jaxdec.trainer import train_and_evaluate
 from tests import reference, runs
 from tests.engines.asynchronous_run_test import SGD, _config
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 RATE = 0.05
 ALLREDUCE = SGD | {"algorithm.name": "allreduce", "clock.method": "allreduce"}
 DPSGD = SGD | {"algorithm.name": "awc_dmsgd", "clock.method": "dpsgd"}
@@ -303,8 +305,10 @@ def test_the_mean_mixing_matrix_and_its_gap():
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path):
+def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path, undrawn):
     config = _config(**METHODS[method], **SMALL)
+    again = simulate(config, tmp_path / "two")
+    undrawn.undo()
     summary = simulate(config, tmp_path / "one")
     assert summary["eval/accuracy"] > 0.8
     assert summary["method"] == method
@@ -315,7 +319,7 @@ def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path):
     assert [line["step"] for line in lines if "eval/loss" in line] == [20, 40]
     assert (tmp_path / "one/plots/loss.png").exists()
     assert (tmp_path / "one/mixing.npy").exists() == (method == "ad_psgd")
-    assert simulate(config, tmp_path / "two") == summary
+    assert again == summary
     first, second = (tmp_path / name / "metrics.jsonl" for name in ("one", "two"))
     assert first.read_text() == second.read_text()
     assert simulate(config, tmp_path / "one") == summary  # finished

@@ -10,6 +10,8 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools import sweep as sweeps
 from jaxdec.trainer import train_and_evaluate
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 CONFIG = """
 from configs import quickstart
 

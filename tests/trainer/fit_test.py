@@ -17,6 +17,8 @@ from jaxdec import data
 from jaxdec.algorithms import decentlam, decentralize
 from jaxdec.errors import ConfigError
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 DIGITS = data.load("digits")
 
 

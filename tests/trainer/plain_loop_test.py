@@ -18,6 +18,8 @@ from jaxdec.training.tasks.objective import objective
 from tests import runs
 from tests.engines.host_test import start
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 __all__ = ["start"]  # A fixture.
 
 X = np.random.default_rng(0).normal(size=(4, 2)).astype(np.float32)

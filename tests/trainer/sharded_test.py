@@ -27,6 +27,8 @@ from jaxdec.training.build import build
 from jaxdec.training.checkpointing.migration import named_leaves
 from tests import ROOT, runs
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 X = np.random.default_rng(0).normal(size=(43, 24)).astype("f")
 INIT = nn.initializers.lecun_normal()
 FIELDS = {"nodes": 2, "batch_size": 16, "steps": 2, "mesh": {"model": 4}}

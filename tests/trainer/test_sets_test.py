@@ -8,6 +8,8 @@ import pytest
 import jaxdec
 from jaxdec.errors import ConfigError
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 
 def fit(train, test, **fields):
     def loss(w, batch):

@@ -1,8 +1,8 @@
 """End-to-end tests of a run's outputs, its learning progress and its errors."""
 
-import functools
 import importlib.machinery
 import json
+import math
 import shutil
 import subprocess
 import sys
@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from jax.extend import core
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -66,6 +67,7 @@ def _config(**fields):
 
 
 PAIRS = {"topology.name": "one_peer_exponential"}
+LINEAR = {"model.hidden": ()}  # Half as many arrays compile almost twice as fast.
 
 
 @pytest.fixture(scope="module")
@@ -160,6 +162,7 @@ def test_gossip_teaches_more_than_isolation(tmp_path):
     assert together["consensus_distance"] < 0.01 * alone["consensus_distance"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [
@@ -192,7 +195,7 @@ def test_gossip_teaches_more_than_isolation(tmp_path):
 )
 def test_any_algorithm_topology_and_partition_runs(fields, tmp_path):
     rate = {"algorithm.learning_rate": 0.02, "algorithm.weight_decay": 1e-4}
-    summary = train_and_evaluate(_config(steps=14, **rate, **fields), tmp_path)
+    summary = train_and_evaluate(_config(steps=14, **LINEAR, **rate, **fields), tmp_path)
     assert np.isfinite(summary["eval/loss"])
 
 
@@ -208,7 +211,7 @@ def test_nothing_compiles_after_the_first_period(tmp_path):
     counts = []
     for steps in (4, 12):
         lowered.clear()
-        config = _config(steps=steps, nodes=4, lift="mesh", **PAIRS)
+        config = _config(steps=steps, nodes=4, lift="mesh", **LINEAR, **PAIRS)
         train_and_evaluate(config, tmp_path / str(steps))
         counts.append(len(lowered))
     jax.monitoring.unregister_event_duration_listener(listen)
@@ -238,6 +241,17 @@ def test_gradient_checkpointing_moves_no_matrices(corpus):
     assert gathered[0] == gathered[1]
 
 
+class Dropping(nnx.Module):
+    """A linear model with dropout on its inputs."""
+
+    def __init__(self, input_shape, classes, *, rngs):
+        self.dropout = nnx.Dropout(0.1)
+        self.linear = nnx.Linear(math.prod(input_shape), classes, rngs=rngs)
+
+    def __call__(self, batch, rngs=None):
+        return self.linear(self.dropout(batch.reshape(len(batch), -1), rngs=rngs))
+
+
 @pytest.mark.parametrize(
     ("fields", "mesh"),
     [
@@ -246,12 +260,17 @@ def test_gradient_checkpointing_moves_no_matrices(corpus):
                 "topology.name": "alternating_exponential_ring",
                 "topology.local": 2,
                 "algorithm.name": "awc_dmsgd",
-                **DROPOUT_GPT,
+                "model.name": "dropping",
+                "model.hidden": None,
             },
             {"node": 4, "local": 2},
         ),
         ({"nodes": 4, "accumulate": 2}, {"data": 2}),
-        ({"nodes": 4, "model_parallel": "tensor", **DROPOUT_GPT}, {"model": 2}),
+        pytest.param(
+            {"nodes": 4, "model_parallel": "tensor", **DROPOUT_GPT},
+            {"model": 2},
+            marks=pytest.mark.slow,
+        ),
         (
             {
                 "nodes": 4,
@@ -269,8 +288,9 @@ def test_gradient_checkpointing_moves_no_matrices(corpus):
         "hosts whose devices share parameters",
     ],
 )
-def test_a_mesh_of_any_shape_is_the_same_run(fields, mesh, corpus):
+def test_a_mesh_of_any_shape_is_the_same_run(fields, mesh, corpus, monkeypatch):
     """Dropout is on. Adam is avoided because it amplifies rounding errors in zero gradients."""
+    monkeypatch.setitem(models.NAMES, "dropping", Dropping)
     if "data.name" in fields:
         fields = fields | {"data.data_dir": corpus}
     _is_the_same_run({"algorithm.name": "dmsgd"} | fields, {"node": 4} | mesh)
@@ -289,7 +309,7 @@ def _is_the_same_run(fields, mesh):
     assert dict(run.placement.mesh.shape) == mesh
     for ours, theirs in zip(*found, strict=True):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=2e-6 * max(1.0, np.abs(ours).max()))
-    return run
+    return run, step
 
 
 ADAM = {
@@ -321,7 +341,12 @@ MIXED = {
 
 
 @pytest.mark.parametrize(
-    ("name", "accumulate"), [(name, parts) for name in MIXED for parts in MIXED[name][-1]]
+    ("name", "accumulate"),
+    [
+        pytest.param(name, parts, marks=() if len(counts) > 1 else pytest.mark.slow)
+        for name, (*_, counts) in MIXED.items()
+        for parts in counts
+    ],
 )
 def test_a_model_mixed_in_place_makes_the_same_run(name, accumulate, monkeypatch):
     """With five microbatches, most leaves do not split into equal chunks."""
@@ -330,9 +355,8 @@ def test_a_model_mixed_in_place_makes_the_same_run(name, accumulate, monkeypatch
     monkeypatch.setattr(compiler, "SMALLEST", 1)
     given = {"algorithm.name": "awc_dmsgd", "accumulate": accumulate, "batch_size": 80}
     order = {"algorithm.order": "awc"} if fields.get("algorithm.name") == "decentlam" else {}
-    run = _is_the_same_run(given | fields | order, mesh)
-    step = functools.partial(run.train_step(), phase=0)
-    jaxpr = jax.make_jaxpr(step)(run.abstract_state(), run.abstract_batch()).jaxpr
+    run, step = _is_the_same_run(given | fields | order, mesh)
+    jaxpr = step.trace(run.abstract_state(), run.abstract_batch(), phase=0).jaxpr
     sent = _permutes(jaxpr)
     in_loop = accumulate == 5 and "model" not in mesh
     assert _permutes(jaxpr, "scan") == (sent if in_loop else 0)
@@ -524,7 +548,7 @@ def test_the_config_reaches_the_algorithm():
 
 def test_a_bfloat16_wire_halves_the_bytes(tmp_path):
     full, half = (
-        train_and_evaluate(_config(steps=6, wire_dtype=wire), tmp_path / str(wire))
+        train_and_evaluate(_config(steps=6, wire_dtype=wire, **LINEAR), tmp_path / str(wire))
         for wire in (None, "bfloat16")
     )
     key = "bytes_sent_per_node_per_step"
@@ -695,7 +719,7 @@ def test_a_recipe_can_be_tuned_without_its_test_split():
 
 def test_a_small_b2_logs_a_hint(tmp_path, capsys):
     """With two labels per node, β₂ = 0.98 averages over 100 labels, and 0.9975 over 800."""
-    adam = {"algorithm.name": "decentralized_adamw", "batch_size": 16, "steps": 1}
+    adam = {"algorithm.name": "decentralized_adamw", "batch_size": 16, "steps": 1} | LINEAR
     for folder, b2 in (("default", None), ("small", 0.98)):
         train_and_evaluate(_config(**adam, **{"algorithm.b2": b2}), tmp_path / folder)
         said = capsys.readouterr().out
@@ -746,7 +770,7 @@ def test_records_go_to_wandb_when_asked(tmp_path, monkeypatch):
     spec = importlib.machinery.ModuleSpec("wandb", None)
     board = types.SimpleNamespace(init=init, run=None, __spec__=spec)
     monkeypatch.setitem(sys.modules, "wandb", board)
-    config = _config(steps=12, wandb="mine", lift="simulate")
+    config = _config(steps=12, wandb="mine", lift="simulate", **LINEAR)
     train_and_evaluate(config, tmp_path / "run")
     assert [step for step, _ in logged] == [6, 12, 12]
     assert "train/loss" in logged[0][1]
@@ -855,6 +879,7 @@ def test_the_command_trains(tmp_path):
     # A sweep over graphs must be able to reset a field to None.
     unset = ("--config.schedule.warmup_steps=2", "--config.model.hidden=None")
     flags = (CONFIG, f"--workdir={tmp_path / 'run'}", "--config.steps=12", *unset)
+    flags += ("--config.topology.name=ring",)
     done = subprocess.run(
         [sys.executable, "-m", "jaxdec", *flags],
         capture_output=True,

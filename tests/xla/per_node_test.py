@@ -15,7 +15,7 @@ from jaxdec.xla.jaxpr_split import split
 from jaxdec.xla.jaxprs import has_convolution, work_of
 
 N = 5  # Not divisible by the number of threads.
-GOSSIP = jaxdec.Gossip(jaxdec.topology.random_matching(6, period=4))
+GOSSIP = jaxdec.Gossip(jaxdec.topology.random_matching(6, period=2))
 ROUND = [(i, (i + 1) % N) for i in range(N)]
 AXES = ({"step": None, "params": 0, "rest": 0, "opt_state": 0}, 0)
 

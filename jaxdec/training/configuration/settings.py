@@ -303,7 +303,7 @@ def resolve(
         schedule = factories.make_schedule(config)
         every, outer = config.local_steps, config.outer
         sync = None if every is None else SyncSchedule(every, outer.delay, outer.fragments)
-        disable_passes = passes.parse(listed) if (listed := config.disable_passes) else frozenset()
+        disable_passes = passes.parse(config.disable_passes)
     fields = {x.name: config[x.name] for x in dataclasses.fields(Settings) if x.name in config}
     fields.update(
         lift=_execution_mode(config, mesh),

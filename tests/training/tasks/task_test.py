@@ -14,6 +14,8 @@ from jaxdec.tools.runtime import calibrate, options
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.tasks import task as tasks
 
+pytestmark = pytest.mark.usefixtures("undrawn")
+
 MINE = """
 import jax.numpy as jnp
 import numpy as np
@@ -64,7 +66,8 @@ def _config(**fields):
     return config
 
 
-def test_it_trains_is_swept_exported_and_loaded(mine):
+def test_it_trains_is_swept_exported_and_loaded(mine, undrawn):
+    undrawn.undo()
     summary = train_and_evaluate(_config(), "run")
     assert summary["eval/loss"] < 2
     assert {"eval/absolute", "eval/absolute_nodes", "eval/bias"} <= summary.keys()
