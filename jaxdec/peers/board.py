@@ -20,7 +20,9 @@ T = TypeVar("T")
 
 SETTLE_SECONDS = 3.0  # After an outage, peers have this long to renew their leases.
 RUNS, LEASES = "jaxdec_runs", "jaxdec_leases"  # Key-value buckets that all runs share.
-_AT_ONCE = 32  # The number of keys that are read concurrently.
+TURNS = "jaxdec_turns"  # A stream that only serves to detect duplicates.
+TURN_SECONDS = 2.0
+_AT_ONCE = 64  # The number of keys that are read concurrently.
 
 
 def subjects_of(member: str) -> list[str]:
@@ -58,12 +60,17 @@ class Board:
                 self._buckets[bucket] = await streams.create_key_value(bucket=bucket, **options)
         if self._run is None:
             return
-        try:
-            await streams.stream_info(self._counter)
-        except errors.NotFoundError:
-            subjects = [f"jaxdec.blocks.{self._run}"]
-            await streams.add_stream(name=self._counter, subjects=subjects, max_msgs=1)
+        turns: dict[str, Any] = {"duplicate_window": TURN_SECONDS, "storage": leases["storage"]}
+        for name, subject, options in (
+            (self._counter, f"jaxdec.blocks.{self._run}", {}),
+            (TURNS, "jaxdec.turns", turns),
+        ):
+            try:
+                await streams.stream_info(name)
+            except errors.NotFoundError:
+                await streams.add_stream(name=name, subjects=[subject], max_msgs=1, **options)
         await client.subscribe(f"jaxdec.changed.{self._run}", cb=on_change)
+        self.changed.set()  # Announcements during an outage are lost.
 
     @property
     def is_settled(self) -> bool:
@@ -113,6 +120,14 @@ class Board:
     async def announce(self) -> None:
         """Makes the other peers read the record now, instead of at their next poll."""
         await self.connection.run(lambda client: client.publish(f"jaxdec.changed.{self._run}"))
+
+    async def take_turn(self, purpose: str) -> bool:
+        """Returns whether no other peer has taken a turn for `purpose` within `TURN_SECONDS`."""
+        headers = {api.Header.MSG_ID.value: f"{self._run}.{purpose}"}
+        answer = await self.connection.run(
+            lambda client: client.jetstream().publish("jaxdec.turns", headers=headers)
+        )
+        return not answer.duplicate
 
     async def claim(self) -> int:
         """Increments the data counter, and returns its value, which no other call gets."""

@@ -80,14 +80,29 @@ class Connection:
         self.since: float | None = None
         self.opened = 0
 
-    async def open(self) -> None:
+    async def open(self, patience: float = 0.0) -> None:
         """Connects through the first of the invitation's addresses that works.
+
+        It tries again for `patience` seconds, in which a hub may restart.
 
         Raises:
           ConfigError: The hub refuses the invitation.
           PeerTimeoutError: The hub cannot be reached.
         """
-        reason: object = None
+        deadline = time.monotonic() + patience
+        while (reason := await self._try_addresses()) is not None:
+            is_other_hub = isinstance(reason, ssl.SSLCertVerificationError) and not self.opened
+            if is_other_hub or time.monotonic() > deadline:
+                raise PeerTimeoutError(
+                    f"cannot connect to the hub at {' or '.join(self._urls)} "
+                    f"({str(reason) or 'no answer'}); check that it runs with JetStream, that its "
+                    "port is open, and that the invitation is from this hub"
+                )
+            await asyncio.sleep(0.5)
+
+    async def _try_addresses(self) -> Exception | None:
+        """Connects, or returns the error of the first address."""
+        reason: Exception | None = None
         for url in list(self._urls):
             client, errors = Client(), list[Exception]()
             try:
@@ -105,12 +120,8 @@ class Connection:
                 continue
             self._urls.sort(key=url.__ne__)
             self._client, self.since, self.opened = client, time.monotonic(), self.opened + 1
-            return
-        raise PeerTimeoutError(
-            f"cannot connect to the hub at {' or '.join(self._urls)} "
-            f"({str(reason) or 'no answer'}); check that it runs with JetStream, that its port is "
-            "open, and that the invitation is from this hub"
-        )
+            return None
+        return reason
 
     async def _connect(self, client: Client, url: str, errors: list[Exception]) -> None:
         async def on_error(error: Exception) -> None:
@@ -134,15 +145,9 @@ class Connection:
         """Reconnects whenever the connection is lost. It ends only by an error of `open`."""
         while True:
             await self._lost(self._client)
-            self.since, deadline = None, time.monotonic() + OUTAGE_SECONDS
+            self.since = None
             note("lost the connection to the hub; training pauses at the end of this round")
-            while self.since is None:
-                try:
-                    await self.open()
-                except PeerTimeoutError:
-                    if time.monotonic() > deadline:
-                        raise
-                    await asyncio.sleep(0.5)
+            await self.open(OUTAGE_SECONDS)
             note("connected to the hub again")
 
     async def _lost(self, client: Client) -> None:

@@ -1,11 +1,14 @@
 """A peer's part in the protocol: its lease, its changes to the run's record, and its transfers."""
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import itertools
 import os
 import secrets
+import statistics
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -19,7 +22,8 @@ from jaxdec.peers.shelf import Shelf
 from jaxdec.peers.transfers import FetchError, Transfers
 
 RENEW_SECONDS = 1.0
-POLL_SECONDS = 2.0  # An announcement can be lost, so the record is polled too.
+POLL_SECONDS = 10.0  # An announcement can be lost, so the record is polled too.
+START_SECONDS = 30.0  # A peer that starts tries this long to reach the hub.
 KEPT_CHECKPOINTS = 2
 
 Change = Callable[[Record | None], Record | None]
@@ -41,23 +45,32 @@ class Member:
         self._board = Board(found, options.run)
         self._shelf = Shelf(lambda number: emit(wanted=number))
         self._transfers = Transfers(found, self._board, self._shelf, self._id, self._note)
-        self._objects = Objects(self._transfers.sending, options.run)
+        sending, fetching = self._transfers.sending, self._transfers.fetching
+        self._connections = self._board.connection, sending, fetching
+        self._objects = Objects(sending, fetching, options.run)
         self._lease = Lease(self._id, options.name, self._transfers.identity.certificate)
         self._record: Record | None = None
         self._revision, self._seen_since = 0, self._board.connection.since
         self._is_urgent, self._is_sending = asyncio.Event(), False
         self._uploaded = self._downloaded = 0
+        self._round_trips, self._turn = collections.deque[float](maxlen=5), ""
 
     def _note(self, text: str) -> None:
         self._emit(note=text)
 
     async def start(self) -> Lease:
         """Connects, takes a lease and a node index, and returns the lease."""
-        options, board = self._options, self._board
-        await board.connection.open()
-        await board.check_protocol(options.run)
-        await self._transfers.sending.open()
-        await self._transfers.fetching.open()
+        for connection in self._connections:
+            await connection.open(START_SECONDS)
+        return await first_of(self._introduce(), self._reconnect())
+
+    async def _reconnect(self) -> Any:
+        board, *others = self._connections
+        await first_of(board.keep(self._note), *(each.keep() for each in others))
+
+    async def _introduce(self) -> Lease:
+        options = self._options
+        await self._board.check_protocol(options.run)
         if options.listen is not None:
             host, port = invitation.split_address("JAXDEC_LISTEN", options.listen)
             port = await self._transfers.listen(host, port, self._folder)
@@ -95,9 +108,7 @@ class Member:
                         await early.wait()
 
         await first_of(
-            self._board.connection.keep(self._note),
-            self._transfers.sending.keep(),
-            self._transfers.fetching.keep(),
+            self._reconnect(),
             repeat(self._renew, self._is_urgent, RENEW_SECONDS),
             repeat(self._refresh, self._board.changed, POLL_SECONDS),
         )
@@ -107,9 +118,8 @@ class Member:
         if self._board.connection.since is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._board.release(self._id), 2)
-        await self._board.connection.close()
-        await self._transfers.sending.close()
-        await self._transfers.fetching.close()
+        for connection in self._connections:
+            await connection.close()
 
     async def _renew(self) -> None:
         self._shelf.tidy()
@@ -117,7 +127,10 @@ class Member:
         traffic = {"sent": sent + self._uploaded, "received": received + self._downloaded}
         await self.report(**traffic, route=self._transfers.route)
         self._is_sending = self._shelf.transfers() > 0
+        started = time.monotonic()
         await self._board.renew(self._lease)
+        self._round_trips.append(time.monotonic() - started)
+        self._emit(round_trip=statistics.median_low(self._round_trips))
 
     async def report(self, **fields: Any) -> None:
         """Updates fields of the lease. Those that decide on membership are written at once."""
@@ -164,6 +177,11 @@ class Member:
         """Returns the leases of the other peers."""
         return [lease for lease in await self._board.leases() if lease.peer != self._id]
 
+    async def is_current(self, peer: str) -> bool:
+        """Returns whether a peer is alive, and has a current model of this peer's generation."""
+        lease = await self._board.lease(peer)
+        return lease is not None and lease.is_current and lease.generation == self._lease.generation
+
     async def claim(self) -> int:
         """Returns a new value of the data counter."""
         return await self._board.claim()
@@ -202,8 +220,13 @@ class Member:
         old, own = self._record, self._lease
         if old is None or (old.generation, old.round) != (own.generation, own.round):
             return
-        if not self._board.is_settled:
+        is_settled, turn = self._board.is_settled, f"{old.generation}.{old.round}.{is_last}"
+        if not is_settled and (is_last or old.round == 0):
             return
+        # Equal peers all ask at once, and only one of them should read every lease.
+        if turn != self._turn and not await self._board.take_turn(turn):
+            return
+        self._turn = turn
         if logs and old.entry is not None:
             await self._board.write(f"{self._options.run}.history.{old.entries - 1}", old.entry)
         members = [own] + [
@@ -219,7 +242,8 @@ class Member:
         if waits and any(lease.phase == "training" for lease in members):
             return
         fields: dict[str, Any] = {"step": step, "is_last": is_last, "opener": self._id}
-        fields |= {"round": old.round + 1, "members": tuple(lease.peer for lease in members)}
+        peers = {lease.peer for lease in members}.union(() if is_settled else old.members)
+        fields |= {"round": old.round + 1, "members": tuple(sorted(peers))}
         if logs:
             speed = sum(lease.examples_per_second for lease in members)
             nodes, metrics = zip(*((lease.node, lease.metrics) for lease in members), strict=True)
@@ -279,7 +303,8 @@ class Member:
             self._uploaded += os.path.getsize(path)
         finally:
             os.remove(path)
-        await self._swap(change)
+        if await self._swap(change) and is_result:
+            await self._objects.delete_chunks_except(stored.name)
         for each in unused:
             await self._objects.delete(each.name)
 

@@ -46,8 +46,8 @@ class _Download(io.BufferedWriter):
 class Objects:
     """Uploads and downloads files. A transfer that an outage interrupts starts again."""
 
-    def __init__(self, connection: Connection, run: str):
-        self._connection, self._bucket = connection, f"jaxdec_models_{run}"
+    def __init__(self, sending: Connection, fetching: Connection, run: str):
+        self._sending, self._fetching, self._bucket = sending, fetching, f"jaxdec_models_{run}"
 
     async def _store(self, client: Client) -> ObjectStore:
         streams = client.jetstream(timeout=STALL_SECONDS)
@@ -65,7 +65,7 @@ class Objects:
                 file.gives_way = gives_way
                 await (await self._store(client)).put(name, file, meta)  # type: ignore[arg-type]
 
-        await self._connection.run(put)
+        await self._sending.run(put)
 
     async def download(self, name: str, size: int, path: str) -> None:
         """Writes an object of `size` bytes to a file.
@@ -92,7 +92,7 @@ class Objects:
             except (errors.NotFoundError, errors.DigestMismatchError):
                 raise MessageError("it is missing or damaged") from None
 
-        await self._connection.run(get)
+        await self._fetching.run(get)
 
     async def delete(self, name: str) -> None:
         """Deletes an object, if it exists."""
@@ -101,4 +101,16 @@ class Objects:
             with contextlib.suppress(errors.NotFoundError):
                 await (await self._store(client)).delete(name)
 
-        await self._connection.run(delete)
+        await self._sending.run(delete)
+
+    async def delete_chunks_except(self, name: str) -> None:
+        """Frees the space of all other objects, and of uploads that were cut off."""
+
+        async def purge(client: Client) -> None:
+            streams, stream = client.jetstream(), f"OBJ_{self._bucket}"
+            prefix, kept = f"$O.{self._bucket}.C.", await (await self._store(client)).get_info(name)
+            for subject in (await streams.stream_info(stream, prefix + ">")).state.subjects or ():
+                if subject != prefix + kept.nuid:
+                    await streams.purge_stream(stream, subject=subject)
+
+        await self._sending.run(purge)

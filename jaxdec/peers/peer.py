@@ -32,6 +32,7 @@ class Peer:
       node: The peer's index, which no other live peer has unless the options say so.
       own_hub: The invitation file of the hub that this peer has started, if it had none to join.
       record: The run's latest record, or None before the run has started.
+      round_trip: The seconds that the hub has lately taken to answer.
       notes: Messages for the user.
       wanted: The numbers under which joining peers wait for a copy of the state.
 
@@ -44,6 +45,7 @@ class Peer:
         peers.check_installed()
         self.options = options
         self.record: Record | None = None
+        self.round_trip = 0.0
         self.notes, self.wanted = queue.SimpleQueue[str](), queue.SimpleQueue[int]()
         self._calls: dict[int, Future[Any]] = {0: Future()}
         self._numbers, self._woken = itertools.count(1), threading.Event()
@@ -102,15 +104,19 @@ class Peer:
             self.wait()
         return future.result()
 
-    def wait(self, seconds: float = 0.1) -> None:
-        """Waits until the side process has news, but at most `seconds`.
+    def wait(self) -> None:
+        """Waits until the side process has news, but at most 0.1 s, and then calls `check`."""
+        if self._fatal is None and self._woken.wait(0.1):
+            self._woken.clear()
+        self.check()
+
+    def check(self) -> None:
+        """Raises the error with which the side process has ended, if it has.
 
         Raises:
           ConfigError: The invitation was revoked.
           HostsError: The side process has given up on the hub, or has died.
         """
-        if self._fatal is None and self._woken.wait(seconds):
-            self._woken.clear()
         if self._fatal is not None:
             raise _error(*self._fatal)
 
@@ -133,6 +139,8 @@ class Peer:
     def _receive(self, event: dict[str, Any]) -> None:
         if "record" in event:
             self.record = records.convert(Record, event["record"])
+        elif "round_trip" in event:
+            self.round_trip = event["round_trip"]
         elif "note" in event:
             self.notes.put(event["note"])
         elif "wanted" in event:

@@ -4,6 +4,7 @@ import dataclasses
 import math
 
 MAX_ENTRIES = 1000  # Of a run's history, which every joiner reads.
+ROUND_TRIPS = 8  # To the hub, from asking for the next round until all peers know of it.
 
 
 @dataclasses.dataclass(frozen=True)

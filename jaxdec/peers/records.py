@@ -46,6 +46,7 @@ class Lease:
     sent: Count = 0  # Bytes of models and checkpoints.
     received: Count = 0
     route: Literal["hub", "direct"] | None = None  # Of its latest fetch.
+    digest: str | None = None  # Of its state, until the run's first round.
 
     @property
     def is_current(self) -> bool:

@@ -1,17 +1,17 @@
 """The loop of one peer: it joins, trains in rounds, exchanges models, and gets the final one.
 
-There is no barrier. The first peer that has taken a round's steps opens the next round, and the
-others notice after their current step. docs/peers.md describes the protocol.
+There is no barrier. The first peer that nears the end of a round's steps opens the next round, and
+the others notice after their current step. docs/peers.md describes the protocol.
 """
 
-import dataclasses
+import collections
 import hashlib
 import math
 import os
 import random
 import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any
 
@@ -19,47 +19,18 @@ import numpy as np
 
 from jaxdec.errors import CheckpointError
 from jaxdec.peers import messages, records
+from jaxdec.peers.exchanges import Exchanges
 from jaxdec.peers.learner import Arrays, Learner, Observer
 from jaxdec.peers.messages import Spec
+from jaxdec.peers.messenger import POLL_SECONDS, Fetch, Messenger
 from jaxdec.peers.peer import Peer
-from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import LAG, LEASE_SECONDS, Entry, Lease, MessageError, Record, Stored
+from jaxdec.peers.plan import ROUND_TRIPS, Plan
+from jaxdec.peers.records import LAG, LEASE_SECONDS, Entry, Lease, MessageError, Record
 
-POLL_SECONDS = 0.25
 PATIENCE_SECONDS = 10.0  # The shortest wait for a peer that is alive but has not finished a round.
 STATE_SECONDS = 120.0  # The wait for a peer to write its state, which may follow an evaluation.
 LEAVE_SECONDS = 600.0  # The last peer to leave spends at most this long on the hub's checkpoint.
-MAX_LATE = 2  # The most fetches that go on after their round.
-
-
-class LeavingError(Exception):
-    """The peer was asked to leave the run."""
-
-
-def partner_of(peer: str, members: Sequence[str], round_: int) -> str | None:
-    """Returns the member from which a peer fetches: its predecessor in the round's random ring.
-
-    >>> [partner_of(peer, "abc", round_=2) for peer in "abc"], partner_of("a", "a", round_=2)
-    (['c', 'a', 'b'], None)
-    """
-    ring = sorted({*members, peer}, key=lambda x: hashlib.sha256(f"{round_} {x}".encode()).digest())
-    return ring[ring.index(peer) - 1] if len(ring) > 1 else None
-
-
-@dataclasses.dataclass
-class _Exchange:
-    """An outer step that is not yet settled, or whose fetch is not yet mixed in."""
-
-    round: int
-    fragment: int
-    due: int  # The number of own steps after which it is applied.
-    specs: list[Spec]
-    own: Arrays
-    weight: float  # The partner's. It is 1 to catch up, and 0 if the fetch is to be dropped.
-    path: str
-    partner: str | None = None
-    fetch: Future[str | None] | None = None
-    is_settled: bool = False
+FINAL_FETCHES = 8  # The most final models that are fetched at once.
 
 
 class Rounds:
@@ -86,14 +57,14 @@ class Rounds:
         self._claim: Future[int] | None = None
         self._opening: Future[None] | None = None
         self._upload: Future[None] | None = None
-        self._exchanges: list[_Exchange] = []
-        self._stale: set[int] = set()  # The fragments that have missed rounds.
+        self._messenger = Messenger(peer, observer, plan.fragments, self._serve)
+        self._exchanges = Exchanges(self._messenger, plan, learner, observer)
+        self._digest: str | None = None  # Of the state, as long as it is the peer's initial one.
+        self._begun: Record | None = None  # The record with which this peer's round began.
         self._idle_since: float | None = None
         self._stops, self._lonely_polls = False, 0
         self._started = self._entered = self._reported = self._asked = time.monotonic()
-        self._trained, self._waited, self._round_seconds = self._started, 0.0, 0.0
-        self._names: dict[str, str] = {}
-        self._said: set[str] = set()
+        self._trained, self._round_seconds = self._started, 0.0
 
     def run(self) -> tuple[int, Arrays]:
         """Takes part in the run until it ends, and returns its last step and its final model.
@@ -103,7 +74,7 @@ class Rounds:
           CheckpointError: The final model cannot be read.
         """
         while (record := self._peer.record) is None or record.result is None:
-            self._tend()
+            self._messenger.tend()
             if (
                 record is None
                 or record.generation != self._generation
@@ -111,15 +82,16 @@ class Rounds:
             ):
                 self._join()
             elif record.round > self._round:
-                self._enter(record)
+                if not self._completes_round(record):
+                    self._enter(record)
             elif record.is_last:
                 self._finish(record)
             elif not self._advance(record):
-                self._wait()
+                self._messenger.wait()
         self._follow_history(record)
         specs = [messages.spec_of(np.asarray(x)) for x in self._learner.model()]
         try:
-            return record.result.step, self._download(record.result, specs)
+            return record.result.step, self._messenger.download(record.result, specs)
         except MessageError as error:
             raise CheckpointError(
                 f"the final model on the hub cannot be used, because {error}; jaxdec.load reads "
@@ -135,7 +107,7 @@ class Rounds:
                 self._peer.wait()
             return future.result() if future.done() else None
 
-        if self.has_joined and not self._stale and briefly(self._peer.call("leave"), 10):
+        if self.has_joined and not self._exchanges.stale and briefly(self._peer.call("leave"), 10):
             self._observer.note("no other peer is left, so the hub gets a checkpoint")
             briefly(self._save(), LEAVE_SECONDS)
             briefly(self._peer.call("vacate"), 10)
@@ -143,97 +115,33 @@ class Rounds:
     @property
     def seconds(self) -> tuple[float, float]:
         """The time since this peer has joined, and how much of it the peer has waited."""
-        return time.monotonic() - self._started, self._waited
+        return time.monotonic() - self._started, self._messenger.waited
 
-    def _tend(self) -> None:
-        """Does what must not wait, between steps and during waits."""
-        if self._observer.should_leave():
-            raise LeavingError
-        self._peer.wait(0)
-        while not self._peer.notes.empty():
-            self._observer.note(self._peer.notes.get())
+    def _serve(self) -> None:
         while self.has_joined and not self._peer.wanted.empty():
             number = self._peer.wanted.get()
-            self._offer(True, number, self._write(self._learner.state())[0])
+            self._messenger.offer(number, self._write_state()[0], is_state=True)
             self._observer.journal("copied", number=number)
         if self._upload is not None and self._upload.done():
             if error := self._upload.exception():
                 self._observer.note(f"a checkpoint was not saved: {error}")
             self._upload = None
 
-    def _wait(self) -> None:
-        before = time.monotonic()
-        self._peer.wait()
-        self._waited += time.monotonic() - before
-
-    def _result(self, future: Future[Any]) -> Any:
-        while not future.done():
-            self._tend()
-            self._wait()
-        return future.result()
-
-    def _pause(self) -> None:
-        until = time.monotonic() + POLL_SECONDS
-        while time.monotonic() < until:
-            self._tend()
-            self._wait()
-
-    def _write(self, arrays: Iterable[Any]) -> tuple[str, list[Spec]]:
-        path = self._peer.new_file()
-        try:
-            return path, messages.write(path, self._round, arrays)
-        except OSError as error:
-            raise CheckpointError(
-                f"cannot write {path}: {error.strerror}; set TMPDIR to a folder with more space"
-            ) from error
-
-    def _read(self, path: str, problem: str | None, specs: list[Spec]) -> tuple[int, Arrays]:
-        """Reads and deletes a fetched file. `problem` is the result of the fetch."""
-        if problem is not None:
-            raise MessageError(problem)
-        try:
-            return messages.read(path, specs)
-        finally:
-            os.remove(path)
-
-    def _offer(self, is_state: bool, number: int, path: str) -> None:
-        fragments = self._plan.fragments
-        self._peer.call("offer", is_state=is_state, number=number, path=path, fragments=fragments)
-
-    def _fetch(self, peer: str, number: int, specs: list[Spec], path: str, is_state: bool) -> Any:
-        patience = STATE_SECONDS if is_state else self._patience
-        what = {"is_state": is_state, "number": number, "size": messages.size(specs)}
-        return self._peer.call("fetch", peer=peer, path=path, patience=patience, **what)
+    def _write_state(self) -> tuple[str, list[Spec]]:
+        return self._messenger.write(self._round, self._learner.state())
 
     @property
     def _patience(self) -> float:
         return max(PATIENCE_SECONDS, 2 * self._round_seconds)
 
-    def _download(self, stored: Stored, specs: list[Spec]) -> Arrays:
-        path = self._peer.new_file()
-        call = self._peer.call("download", name=stored.name, size=messages.size(specs), path=path)
-        return self._read(path, self._result(call), specs)[1]
-
     def _save(self) -> Future[None]:
-        path, _ = self._write(self._learner.state())
+        path, _ = self._write_state()
         self._observer.journal("saved", step=self.step)
         return self._peer.call("upload", path=path, step=self.step, is_result=False)
 
-    def _say_once(self, text: str) -> None:
-        if text not in self._said:
-            self._said.add(text)
-            self._observer.note(text)
-
-    def _complain(self, peer: str, what: str, error: MessageError) -> None:
-        if peer not in self._names:
-            self._current_peers()
-        self._say_once(f"did not use the {what} of {self._names.get(peer, peer)}, because {error}")
-
     def _current_peers(self) -> list[Lease]:
         """Returns the other peers whose models are current, and counts the calls that find none."""
-        leases = records.convert(tuple[Lease, ...], self._result(self._peer.call("others")))
-        self._names |= {x.peer: f"{x.name} ({x.peer})" for x in leases}
-        record = self._peer.record
+        leases, record = self._messenger.others(), self._peer.record
         found = [x for x in leases if record and x.is_current and x.generation == record.generation]
         self._lonely_polls = 0 if found else self._lonely_polls + 1
         return found
@@ -245,8 +153,12 @@ class Rounds:
     def _join(self) -> None:
         """Gets the state of a live peer, or resumes the run if there is none."""
         self._peer.call("report", phase="joining")
-        path, specs = self._write(self._learner.state())
-        own = self._read(path, None, specs)[1]
+        path, specs = self._write_state()
+        own = messages.read(path, specs)[1]
+        if self._peer.record is None or self._peer.record.round == 0:
+            with open(path, "rb") as file:
+                self._digest = hashlib.file_digest(file, "sha256").hexdigest()
+        os.remove(path)
         if not self.has_joined:
             self._learner.warm_up()
         self.has_joined, generation = False, None
@@ -255,34 +167,38 @@ class Rounds:
                 self._lonely_polls = 0
             generation = record.generation if record else 0
             donors = self._current_peers()
-            if record and donors and not record.is_last and self._copy(record, donors, specs):
+            if record and donors and not record.is_last and self._copy(record, donors, own, specs):
                 break
             if not donors and self._is_deserted(record) and self._revive(record, own, specs):
                 break
-            self._pause()
+            self._messenger.pause()
         else:
             self._learner.load_state(own)
             return
-        for exchange in self._exchanges:
-            exchange.weight, exchange.is_settled = 0, True
+        self._exchanges.forget()
         self._claim, self._idle_since, self._offset = None, None, math.inf
-        self._stale, self._lonely_polls, self._round_start = set(), 0, self.taken
+        self._begun, self._lonely_polls, self._round_start = None, 0, self.taken
         self.has_joined, self._position, self._opened_at = True, self.step, self.step
         if not self.taken:
-            self._started, self._waited = time.monotonic(), 0.0
+            self._started, self._messenger.waited = time.monotonic(), 0.0
         self._report()
 
-    def _copy(self, record: Record, donors: list[Lease], specs: list[Spec]) -> bool:
+    def _copy(self, record: Record, donors: list[Lease], own: Arrays, specs: list[Spec]) -> bool:
+        if self._digest is not None and self._digest in [x.digest for x in donors]:
+            self._learner.load_state(own)  # Peers that start together have nothing to copy.
+            self._generation, self._round, self.step = record.generation, 0, record.step
+            return True
         donor = random.SystemRandom().choice([x for x in donors if x.address] or donors)
-        number, path = secrets.randbits(52), self._peer.new_file()
+        number = secrets.randbits(52)
+        fetch = self._messenger.fetch(donor.peer, number, specs, STATE_SECONDS, is_state=True)
         try:
-            problem = self._result(self._fetch(donor.peer, number, specs, path, is_state=True))
-            round_, arrays = self._read(path, problem, specs)
+            round_, arrays = fetch.read()
         except MessageError as error:
-            self._complain(donor.peer, "state", error)
+            self._messenger.complain(donor.peer, "state", error)
             return False
         self._learner.load_state(arrays)
         self._generation, self._round, self.step = record.generation, round_, record.step
+        self._digest = None
         self._observer.journal("joined", donor=donor.peer, number=number)
         self._observer.note(f"joined at step {record.step}, with the state of {donor.name}")
         return True
@@ -292,11 +208,14 @@ class Rounds:
         for stored in reversed(record.checkpoints if record else ()):
             try:
                 if stored.step > step:
-                    step, arrays, source = stored.step, self._download(stored, specs), stored.step
+                    arrays = self._messenger.download(stored, specs)
+                    step, source, self._digest = stored.step, stored.step, None
             except MessageError as error:
-                self._say_once(f"the hub's checkpoint of step {stored.step} is unusable: {error}")
+                self._messenger.say_once(
+                    f"the hub's checkpoint of step {stored.step} is unusable: {error}"
+                )
         start = {"steps": self._plan.steps, "step": step, "block": self._plan.first_block(step)}
-        if not self._result(self._peer.call("revive", generation=generation, **start)):
+        if not self._messenger.result(self._peer.call("revive", generation=generation, **start)):
             return False
         self._learner.load_state(arrays)
         assert self._peer.record is not None
@@ -313,9 +232,10 @@ class Rounds:
         self._reported = time.monotonic()
         self._peer.call(
             "report",
-            phase="behind" if self._stale else "idle" if is_idle else "training",
+            phase="behind" if self._exchanges.stale else "idle" if is_idle else "training",
             generation=self._generation,
             round=self._round,
+            digest=self._digest,
             metrics={name: x for name, x in metrics.items() if math.isfinite(x)},
             examples_per_second=self.taken * self._plan.node_batch_size / seconds,
             waiting=waited / seconds,
@@ -325,7 +245,7 @@ class Rounds:
         if record.entry is not None and record.entries > self._entries:
             first, self._entries, older = self._entries, record.entries, []
             if first < record.entries - 1:
-                older = self._result(
+                older = self._messenger.result(
                     self._peer.call("history", first=first, end=record.entries - 1)
                 )
             for entry in (*records.convert(tuple[Entry, ...], older), record.entry):
@@ -335,95 +255,46 @@ class Rounds:
         """Begins the round of `record` with an outer step, and starts the round's fetch."""
         plan = self._plan
         if (missed := record.round - self._round - 1) >= LAG and not record.is_last:
-            self._stale = set(range(plan.fragments))
-            for exchange in self._exchanges:
-                exchange.weight = 0
-            self._say_once(
+            self._exchanges.fall_behind()
+            self._messenger.say_once(
                 "this peer has missed rounds, and replaces its model to catch up; if that happens "
                 "often, little of its work is used, and the run needs more local_steps"
             )
-        self._apply_exchanges(record)
+        self._exchanges.apply(record, self.taken)
         self._learner.metrics()  # A model that has diverged must not be offered.
         every = plan.checkpoint_every
         is_due = record.step // every > self._opened_at // every and not record.is_last
         if is_due and record.opener == self._peer.id and self._upload is None:
             self._upload = self._save()
-        if self.taken - self._round_start == plan.length(self._round):
+        if not self._left_in_round:
             self._round_seconds = self._trained - self._entered
         self._round, self._round_start, self._entered = record.round, self.taken, time.monotonic()
         self._opened_at, self._position = record.step, max(self._position, record.step)
-        self._opening = None
+        self._begun, self._opening, self._digest = record, None, None
         self._observer.journal("round", round=record.round, members=record.members, missed=missed)
         if record.is_last:
-            self._offer(False, record.round, self._write(self._learner.model())[0])
+            path, _ = self._messenger.write(record.round, self._learner.model())
+            self._messenger.offer(record.round, path)
         elif record.round > 1:
-            self._start_exchange(record)
+            self._exchanges.start(record, self.taken, self._patience)
         self._report()
         self._follow_history(record)
         if not record.is_last:
             self._reach()
 
-    def _start_exchange(self, record: Record) -> None:
-        fragment = self._plan.fragment(record.round)
-        path, specs = self._write(self._learner.start_exchange(record.round, fragment))
-        own = messages.read(path, [spec._replace(is_finite=False) for spec in specs])[1]
-        self._offer(False, record.round, path)
-        self._observer.journal("outer_step", fragment=fragment)
-        due, weight = self.taken + self._plan.delay, 1.0 if fragment in self._stale else 0.5
-        new = _Exchange(record.round, fragment, due, specs, own, weight, self._peer.new_file())
-        late = [x for x in self._exchanges if x.is_settled and x.weight]
-        if len(late) < MAX_LATE and not any(x.fragment == fragment and x.weight == 1 for x in late):
-            new.partner = partner_of(self._peer.id, record.members, record.round)
-        if new.partner is not None:
-            new.fetch = self._fetch(new.partner, record.round, specs, new.path, is_state=False)
-        self._exchanges.append(new)
-
-    def _apply_exchanges(self, record: Record) -> bool:
-        """Applies what is due and has arrived. Returns whether the peer must wait for a fetch."""
-        waits = False
-        for exchange in list(self._exchanges):
-            is_late = record.round >= exchange.round + self._plan.delay_rounds or record.is_last
-            if not exchange.is_settled:
-                if not (is_late or self.taken >= exchange.due or self._idle_since is not None):
-                    continue
-                self._learner.settle(exchange.fragment)
-                self._observer.journal("settled", fragment=exchange.fragment)
-                exchange.is_settled = True
-            if exchange.fetch is None or exchange.fetch.done():
-                self._exchanges = [x for x in self._exchanges if x is not exchange]
-                self._mix(exchange)
-            elif exchange.weight and not is_late:
-                waits = True
-        return waits
-
-    def _mix(self, exchange: _Exchange) -> None:
-        if exchange.fetch is None or exchange.partner is None:
-            return
-        fields = {"round": exchange.round, "partner": exchange.partner}
-        try:
-            _, theirs = self._read(exchange.path, exchange.fetch.result(), exchange.specs)
-            if not exchange.weight:
-                return
-            self._learner.mix(exchange.fragment, exchange.own, theirs, exchange.weight)
-        except MessageError as error:
-            self._observer.journal("failed", reason=str(error), **fields)
-            self._complain(exchange.partner, "model", error)
-            return
-        self._observer.journal(
-            "mixed", fragment=exchange.fragment, weight=exchange.weight, **fields
-        )
-        if exchange.weight == 1:
-            self._stale.discard(exchange.fragment)
-            self._report()
-
     def _advance(self, record: Record) -> bool:
         """Takes a step or tries to open the next round. Returns False if there is nothing to do."""
-        if self._apply_exchanges(record) and not self._stops:
+        taken = self.taken if self._idle_since is None else math.inf
+        was_stale = bool(self._exchanges.stale)
+        self._exchanges.apply(record, taken)
+        if was_stale and not self._exchanges.stale:
+            self._report()
+        if self._exchanges.holds_up(taken) and not self._stops:
             return False
-        is_complete = self.taken - self._round_start >= self._plan.length(self._round)
-        if not (is_complete or self._stops or self._idle_since is not None):
+        if self._left_in_round > 0 and not self._stops and self._idle_since is None:
+            self._open_early(record)
             return self._train(record)
-        if self._stale:
+        if self._exchanges.stale:
             self._check_company(record)
         elif self._stops:
             self._open(min(self._position + 1, self._plan.steps), is_last=True)
@@ -434,11 +305,45 @@ class Rounds:
             self._open(self._position)
         return False
 
+    @property
+    def _left_in_round(self) -> int:
+        return self._plan.length(self._round) - (self.taken - self._round_start)
+
+    @property
+    def _left_in_block(self) -> float:
+        return len(self._plan.batches(self._block)) - self._offset
+
+    @property
+    def _lead(self) -> int:
+        """The steps that pass until the hub has opened a round, and at most half of a round."""
+        if not (steps := self.taken - self._round_start):
+            return 0
+        seconds = max(self._trained - self._entered, 1e-9) / steps
+        lead = math.ceil(ROUND_TRIPS * self._peer.round_trip / seconds)
+        return min(lead, self._plan.length(self._round) // 2)
+
+    def _open_early(self, record: Record) -> None:
+        """Asks for the next round while this one's last steps run, unless they may have to wait."""
+        left = self._left_in_round
+        if left > min(self._lead, self._left_in_block) or self._exchanges.stale:
+            return
+        if not self._exchanges.holds_up(self.taken + left):
+            end = int(self._offset) + left
+            step = self._plan.step(self._block, end, max(1, len(record.members)))
+            self._open(max(step, self._position))
+
+    def _completes_round(self, newer: Record) -> bool:
+        """Takes one of the round's last steps if the next was opened early. Says whether it did."""
+        if self._begun is None or newer.round > self._round + 1 or newer.is_last or self._stops:
+            return False
+        is_near = 0 < self._left_in_round <= min(self._lead, self._left_in_block)
+        return is_near and self._advance(self._begun)
+
     def _train(self, record: Record) -> bool:
         """Takes a step on the current block, or claims the next one."""
         plan, members = self._plan, max(1, len(record.members))
-        left = len(plan.batches(self._block)) - self._offset
-        if self._claim is None and left <= 2:  # Early, so that the answer is there in time.
+        left = self._left_in_block
+        if self._claim is None and left <= max(2, self._lead):  # So that the answer is in time.
             self._claim = self._peer.call("claim")
         if left <= 0:
             assert self._claim is not None
@@ -463,7 +368,7 @@ class Rounds:
         return True
 
     def _reach(self) -> None:
-        if not self._stale and self._position > self.step:
+        if not self._exchanges.stale and self._position > self.step:
             self.step = self._position
             self._stops |= self._observer.reached(self.step)
 
@@ -473,7 +378,7 @@ class Rounds:
                 return
             self._opening.result()
         if self._round == 0 and (least := self._peer.options.min_peers) > 1:
-            self._say_once(f"training starts when {least} peers are ready")
+            self._messenger.say_once(f"training starts when {least} peers are ready")
         logs = step > self._opened_at and (is_last or self._plan.logs(self._opened_at, step))
         self._report()
         self._asked = time.monotonic()
@@ -491,22 +396,20 @@ class Rounds:
         if record.opener == self._peer.id:
             self._average(record)
             return
-        self._pause()
-        if self._stale:
+        self._messenger.pause()
+        if self._exchanges.stale:
             self._check_company(record)
-        elif record.opener not in [x.peer for x in self._current_peers()]:
+        elif not self._messenger.result(self._peer.call("is_current", peer=record.opener)):
             self._open(record.step, is_last=True)
 
     def _average(self, record: Record) -> None:
         mean = [np.array(x) for x in self._learner.model()]
-        specs, used = [messages.spec_of(x) for x in mean], [self._peer.id]
-        paths = {x: self._peer.new_file() for x in record.members if x != self._peer.id}
-        for peer, path in paths.items():
+        used = [self._peer.id]
+        for peer, fetch in self._final_fetches(record, [messages.spec_of(x) for x in mean]):
             try:
-                problem = self._result(self._fetch(peer, record.round, specs, path, is_state=False))
-                _, theirs = self._read(path, problem, specs)
+                _, theirs = fetch.read()
             except MessageError as error:
-                self._complain(peer, "final model", error)
+                self._messenger.complain(peer, "final model", error)
                 continue
             used.append(peer)
             for ours, other in zip(mean, theirs, strict=True):
@@ -516,5 +419,18 @@ class Rounds:
                             ours.dtype
                         )
         self._observer.journal("averaged", round=record.round, members=used)
-        path, _ = self._write(mean)
-        self._result(self._peer.call("upload", path=path, step=record.step, is_result=True))
+        path, _ = self._messenger.write(record.round, mean)
+        self._messenger.result(
+            self._peer.call("upload", path=path, step=record.step, is_result=True)
+        )
+
+    def _final_fetches(self, record: Record, specs: list[Spec]) -> Iterator[tuple[str, Fetch]]:
+        """Yields the other members' fetches. Several run at once, each on its sender's uplink."""
+        running = collections.deque[tuple[str, Fetch]]()
+        for peer in record.members:
+            if peer != self._peer.id:
+                fetch = self._messenger.fetch(peer, record.round, specs, self._patience)
+                running.append((peer, fetch))
+            if len(running) == FINAL_FETCHES:
+                yield running.popleft()
+        yield from running

@@ -5,7 +5,7 @@ import contextlib
 import dataclasses
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from jaxdec.peers.messages import Reply, Request
 
@@ -24,6 +24,7 @@ class _Offer:
     size: int
     touched: float
     is_open: bool = False  # Whether a transfer has begun and not yet reached the end.
+    streams: int = 0  # The direct connections on which it is being sent.
 
 
 class Shelf:
@@ -57,17 +58,19 @@ class Shelf:
         """Deletes old messages, unless they are being fetched."""
         for (is_state, number), offer in list(self._offers.items()):
             is_recent = time.monotonic() < offer.touched + STALL_SECONDS
-            is_needed = is_recent and (offer.is_open or is_state)
-            if not (
-                is_needed or (not is_state and 0 <= self._newest - number <= self.fragments + 1)
-            ):
+            age, is_read = self._newest - number, offer.streams or (is_recent and offer.is_open)
+            if is_state:
+                is_needed = is_recent or is_read
+            else:  # Earlier models would only delay the final one.
+                is_needed = age == 0 if self.is_final else is_read or 0 <= age <= self.fragments + 1
+            if not is_needed:
                 os.remove(self._offers.pop((is_state, number)).path)
 
     def transfers(self, is_state: bool = False) -> int:
         """Returns the number of models, or of states, that are being fetched."""
         since = time.monotonic() - ACTIVE_SECONDS
-        running = (key for key, x in self._offers.items() if x.is_open and x.touched > since)
-        return sum(key[0] == is_state for key in running)
+        offers = (x for key, x in self._offers.items() if key[0] == is_state)
+        return sum(bool(x.streams or (x.is_open and x.touched > since)) for x in offers)
 
     async def answer(self, request: Request) -> Reply:
         """Decides on a request. After `Reply.DATA`, the requested range can be read."""
@@ -91,19 +94,29 @@ class Shelf:
         is_new = request.offset == 0 and not (is_state or offer.is_open or self.is_final)
         return Reply.BUSY if is_new and is_slow else Reply.DATA
 
+    @contextlib.contextmanager
+    def streaming(self, request: Request) -> Iterator[None]:
+        """Counts a transfer as running during the block, since buffers hide when its reads end."""
+        offer = self._offers[request.is_state, request.number]
+        offer.streams += 1
+        try:
+            yield
+        finally:
+            offer.streams -= 1
+            self._note_end(request, offer)
+
+    def _note_end(self, request: Request, offer: _Offer) -> None:
+        has_ended = not (offer.is_open or offer.streams or request.is_state)
+        if has_ended and self._newest - request.number < self.fragments:
+            self._prompt = request.number
+
     def read(self, request: Request) -> bytes:
         """Returns the requested bytes, or none if the message was deleted meanwhile."""
         if (offer := self._offers.get((request.is_state, request.number))) is None:
             return b""
-        offer.touched, offer.is_open = (
-            time.monotonic(),
-            request.offset + request.length < offer.size,
-        )
-        if (
-            not (offer.is_open or request.is_state)
-            and self._newest - request.number < self.fragments
-        ):
-            self._prompt = request.number
+        offer.touched = time.monotonic()
+        offer.is_open = request.offset + request.length < offer.size
+        self._note_end(request, offer)
         self.sent += request.length
         with open(offer.path, "rb", buffering=0) as file:
             return os.pread(file.fileno(), request.length, request.offset)

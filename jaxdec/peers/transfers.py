@@ -18,7 +18,8 @@ from jaxdec.peers.messages import Reply, Request
 from jaxdec.peers.records import Lease, MessageError
 from jaxdec.peers.shelf import STALL_SECONDS, Key, Shelf
 
-PIECE = 2**18  # The bytes in one message through the hub. NATS allows 1 MiB by default.
+PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 MiB by default.
+MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
 MAX_IN_FLIGHT = 64  # Pieces.
 QUEUE_SECONDS = 1.5  # If a piece takes longer than this, fewer are kept in flight.
 CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
@@ -142,9 +143,11 @@ class Transfers:
         self.route = "hub"
 
     async def _through_hub(self, peer: str, download: _Download) -> None:
+        piece = min(max(download.size // MIN_PIECES, MIN_PIECE), PIECE)
+
         async def get(offset: int) -> float:
             """Fetches one piece, and returns how long that took."""
-            request = Request(*download.key, offset, min(PIECE, download.size - offset))
+            request = Request(*download.key, offset, min(piece, download.size - offset))
 
             async def ask(client: Client) -> Msg:
                 try:
@@ -163,7 +166,7 @@ class Transfers:
             download.write(offset, memoryview(reply)[1:])
             return time.monotonic() - started
 
-        offsets = list(range(download.received, download.size, PIECE))[::-1]
+        offsets = list(range(download.received, download.size, piece))[::-1]
         window, flying = 1, set[asyncio.Task[float]]()
         try:
             while offsets or flying:
@@ -206,7 +209,9 @@ class Transfers:
             while not download.is_ready(await reader.readexactly(1)):
                 writer.write(request)
             while left := download.size - download.received:
-                download.write(download.received, await reader.readexactly(min(PIECE, left)))
+                if not (content := await reader.read(left)):
+                    raise EOFError("it has closed the connection")
+                download.write(download.received, content)
         finally:
             writer.transport.abort()
 
@@ -215,14 +220,19 @@ class Transfers:
             return await asyncio.wait_for(reader.readexactly(count), STALL_SECONDS)
 
         async def send() -> None:
-            while True:
+            reply = None
+            while reply != Reply.DATA:
                 request = Request.parse(await read(messages.REQUEST_BYTES))
                 writer.write((reply := await self._shelf.answer(request)).value)
-                end = request.offset + request.length * (reply == Reply.DATA)
+            end = request.offset + request.length
+            with self._shelf.streaming(request):
                 for offset in range(request.offset, end, PIECE):
                     piece = request._replace(offset=offset, length=min(PIECE, end - offset))
-                    writer.write(self._shelf.read(piece))
+                    if not (content := self._shelf.read(piece)):
+                        return
+                    writer.write(content)
                     await asyncio.wait_for(writer.drain(), STALL_SECONDS)
+                await reader.read(1)  # The reader hangs up when the buffers have drained.
 
         async def while_leased(peer: str) -> None:
             while await self._board.lease(peer) is not None:

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import invitation, messages, options, records, transfers
+from jaxdec.peers.exchanges import partner_of
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
-from jaxdec.peers.rounds import partner_of
 from jaxdec.peers.shelf import Shelf
 from tests import runs
 

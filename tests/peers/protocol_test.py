@@ -6,6 +6,8 @@ import json
 import os
 import pathlib
 import shutil
+import socket
+import subprocess
 import threading
 import time
 
@@ -15,12 +17,14 @@ import pytest
 from jaxdec.errors import ConfigError, PeerTimeoutError
 from jaxdec.peers import certificates, invitation, messages, transfers
 from jaxdec.peers.board import Board
+from jaxdec.peers.hub import _find_server
+from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.options import Options
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.rounds import LeavingError, Rounds
+from jaxdec.peers.rounds import Rounds
 from tests import runs
-from tests.cluster import until
+from tests.cluster import Process, until
 
 pytestmark = pytest.mark.slow
 
@@ -30,10 +34,10 @@ PLAN = Plan(steps=100, nodes=3, node_batch_size=1, lengths=(5,), delay=2, checkp
 class Toy(threading.Thread):
     """A peer whose x moves towards its own target, and is averaged with its partners'."""
 
-    def __init__(self, options, target=0.0, plan=PLAN, poisons=False):
+    def __init__(self, options, target=0.0, plan=PLAN, poisons=False, initial=0.0):
         super().__init__(daemon=True)
         self.options, self.target, self.plan = options, target, plan
-        self.x, self.poisons, self.leaves = np.zeros(3), poisons, False
+        self.x, self.poisons, self.leaves = np.full(3, initial), poisons, False
         self.events, self.notes, self.entries, self.outcome = [], [], [], None
         self.start()
 
@@ -119,6 +123,7 @@ def test_peers_share_the_data_and_end_with_one_model(hub):
         steps = [x["step"] for x in toy.of("step")]
         assert steps == sorted(steps)
         assert toy.of("mixed")
+        assert not toy.of("joined")  # They have started with equal states.
 
     late = Toy(hub.options())
     assert np.array_equal(late.finish()[1][0], first)
@@ -127,6 +132,12 @@ def test_peers_share_the_data_and_end_with_one_model(hub):
     shown = runs.call("status", options.hub).stdout
     assert "run default: step 100 of 100" in shown
     assert "finished" in shown
+
+
+def test_peers_that_start_with_other_models_copy_the_first_ones(hub):
+    toys = [Toy(hub.options(min_peers=2), initial=x) for x in (1.0, 2.0)]
+    assert np.array_equal(*(toy.finish()[1] for toy in toys))
+    assert sorted(len(toy.of("joined")) for toy in toys) == [0, 1]
 
 
 def test_a_run_outlives_its_hub_and_all_its_peers(hub):
@@ -160,6 +171,14 @@ def test_a_run_outlives_its_hub_and_all_its_peers(hub):
     saved = max(x["step"] for toy in (first, second) for x in toy.of("saved"))
     assert third.of("revived") == [{"checkpoint": saved}]
     assert third.of("step")[0] == {"node": 0, "index": saved // 5 * 5, "step": saved}
+
+
+def test_a_peer_that_starts_during_a_restart_waits_for_the_hub(hub):
+    hub.kill()
+    toy = Toy(hub.options())
+    toy.join(3)
+    hub.start()
+    assert toy.finish()[0] == PLAN.steps
 
 
 def test_a_peer_that_sends_nan_is_ignored_and_named(hub):
@@ -282,3 +301,72 @@ def test_a_store_of_format_1_opens(hub):
     step, (model,) = toy.finish()
     assert (step, [entry.step for entry in toy.entries]) == (20, [10, 20])
     np.testing.assert_allclose(model, 1 - 0.99**20)
+
+
+def test_a_nats_cluster_serves_as_the_hub(hub, tmp_path, monkeypatch):
+    """Three servers with a certificate that the system trusts. Each peer connects to another."""
+    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(6)]
+    addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in listeners]
+    for each in listeners:
+        each.close()
+    key, certificate = str(tmp_path / "key.pem"), str(tmp_path / "certificate.pem")
+    words = "req -x509 -newkey rsa:2048 -nodes -subj /CN=a -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run(["openssl", *words.split(), "-keyout", key, "-out", certificate], check=True)
+    monkeypatch.setenv("SSL_CERT_FILE", certificate)
+    servers, routes = [], [f"nats://{each}" for each in addresses[3:]]
+    for i in range(3):
+        config = {
+            "server_name": f"server{i}",
+            "listen": addresses[i],
+            "tls": {"cert_file": certificate, "key_file": key},
+            "authorization": {"user": "ada", "password": "secret"},
+            "jetstream": {"store_dir": str(tmp_path / str(i))},
+            "cluster": {"name": "hubs", "listen": addresses[3 + i], "routes": routes},
+        }
+        (path := tmp_path / f"{i}.conf").write_text(json.dumps(config, indent=1))
+        servers.append(server := hub.stack.enter_context(Process([_find_server(), "-c", path])))
+        hub.stack.enter_context(server.log)
+        hub.stack.callback(server.kill)
+    until(lambda: all("metadata leader" in each.output() for each in servers), *servers)
+    toys = [Toy(Options(hub=f"tls://ada:secret@{x}", min_peers=3)) for x in addresses[:3]]
+    (step, (first,)), *others = [toy.finish() for toy in toys]
+    assert step == PLAN.steps
+    assert all(np.array_equal(first, model) for _, (model,) in others)
+    assert len(set(batches(*toys))) == len(batches(*toys))
+    assert all(toy.of("mixed") for toy in toys)
+
+
+def test_the_end_of_a_run_frees_the_chunks_of_an_upload_that_was_cut_off(hub):
+    async def chunks(adds):
+        board = Board(invitation.read(hub.options().hub, ""))
+        await board.connection.open()
+
+        async def count(client):
+            streams, bucket = client.jetstream(), "jaxdec_models_default"
+            if adds:
+                await streams.create_object_store(bucket)
+                await streams.publish(f"$O.{bucket}.C.orphan", b"0")
+            info = await streams.stream_info(f"OBJ_{bucket}", f"$O.{bucket}.C.>")
+            return len(info.state.subjects)
+
+        found = await board.connection.run(count)
+        await board.connection.close()
+        return found
+
+    assert asyncio.run(chunks(adds=True)) == 1
+    Toy(hub.options(), plan=dataclasses.replace(PLAN, checkpoint_every=1000)).finish()
+    assert asyncio.run(chunks(adds=False)) == 1
+
+
+def test_a_round_is_opened_by_one_peer_at_a_time(hub):
+    async def turns():
+        board = Board(invitation.read(hub.options().hub, ""), "default")
+        await board.connection.open()
+        found = await asyncio.gather(*map(board.take_turn, "aab"))
+        async with asyncio.timeout(runs.HANGS):  # The peer with the turn may have died.
+            while not await board.take_turn("a"):
+                await asyncio.sleep(0.2)
+        await board.connection.close()
+        return found
+
+    assert asyncio.run(turns()) == [True, False, True]

@@ -20,9 +20,10 @@ from jaxdec.engines.peers.replica import ALONE, Replica
 from jaxdec.engines.peers.store import PeerStore
 from jaxdec.errors import ConfigError, DataError, HostsError, TrainingInterruptedError
 from jaxdec.peers import options
+from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.rounds import LeavingError, Rounds
+from jaxdec.peers.rounds import Rounds
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import workdir

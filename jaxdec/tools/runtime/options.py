@@ -14,6 +14,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, sparse
+from jaxdec.peers.plan import ROUND_TRIPS
 from jaxdec.tools.runtime import local_steps, pairs
 from jaxdec.tools.runtime.model import Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
@@ -40,7 +41,6 @@ LOCAL_STEPS = 8
 # The candidates for a config with local steps. Formats are in order of decreasing precision.
 INTERVALS = (1, 2, 5, 10, 20, 30, 50, 100, 200, 500, 1000)
 WIRE_FORMATS = (None, "bfloat16", "int8")
-HUB_TRIPS = 3  # The round trips to the hub with which a peer opens a round.
 TIE = 0.03  # step times within this fraction tie, and the faster-mixing option wins
 
 
@@ -86,11 +86,15 @@ class Load(NamedTuple):
         """The name of the message format if there is no `wire_dtype`."""
         return "sparse" if self.name == "sparseloco" else "float32"
 
-    def pause(self, network: Network, sync: SyncSchedule | None) -> float:
-        """Returns the seconds per step that peers spend on opening rounds at their hub."""
+    def pause(self, work: Work, network: Network, sync: SyncSchedule | None) -> float:
+        """Returns the seconds per step that peers wait for their hub to open a round.
+
+        They ask early, which hides up to half of a round.
+        """
         if sync is None or not self.uses_hub:
             return 0.0
-        return HUB_TRIPS * 2 * network.between.latency * sync.fragments / sync.every
+        opening = ROUND_TRIPS * 2 * network.between.latency * sync.fragments / sync.every
+        return max(0.0, opening - (work.compute.mean + work.update) / 2)
 
 
 def load_of(config: ConfigDict, profile: Profile) -> Load:
@@ -188,7 +192,7 @@ def options(
                 step_seconds(work, each, graph, overlap, steps=steps, draws=draws)
                 if sync is None
                 else local_steps.step_seconds(work, each, graph, overlap, sync, draws=draws)
-                + load.pause(each, sync)
+                + load.pause(work, each, sync)
                 for each in _errors(profile, network)
             ]
         )
@@ -272,7 +276,7 @@ def _shortest_intervals(
         for every in intervals:
             sync = SyncSchedule(every, -(-own.delay * every // own.every), own.fragments)
             seconds = np.median(local_steps.step_seconds(sized, network, graph, overlap, sync))
-            seconds += load.pause(network, sync)
+            seconds += load.pause(work, network, sync)
             if is_busy := seconds <= (1 + TIE) * (work.compute.mean + work.update):
                 break
         if every < shortest and wire < smallest:
