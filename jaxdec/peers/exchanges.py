@@ -77,6 +77,10 @@ class Exchanges:
             # Waiting keeps rounds from outrunning the links. One slow partner is no reason for it.
             others = (x for peer, x in reversed(self._in_time.items()) if peer != new.partner)
             new.is_awaited = not next(others, False)
+        for earlier in self._running:
+            if earlier.fragment == fragment and 0 < earlier.weight < 1:
+                # This exchange corrects the same difference again, so 1/2 falls to 1/4, 1/6, ….
+                earlier.weight = 1 / (1 / earlier.weight + 2)
         self._running.append(new)
 
     def apply(self, record: Record, taken: float) -> None:

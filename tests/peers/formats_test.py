@@ -6,6 +6,8 @@ import dataclasses
 import json
 import os
 import tempfile
+import types
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,7 +16,7 @@ from hypothesis import strategies as st
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import invitation, messages, options, records, transfers
-from jaxdec.peers.exchanges import partner_of
+from jaxdec.peers.exchanges import Exchanges, partner_of
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
 from jaxdec.peers.shelf import Shelf
@@ -144,3 +146,49 @@ def test_only_a_slow_uplink_refuses_a_third_reader(was_prompt, is_final, tmp_pat
     reply = asyncio.run(shelf.answer(messages.Request(False, 4, 0, 1)))
     assert reply == (messages.Reply.DATA if was_prompt or is_final else messages.Reply.BUSY)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["2", "3", "4"]
+
+
+class _Partners:
+    """Stands in for the messenger, the learner and the observer of `Exchanges`."""
+
+    def __init__(self, folder):
+        self.peer, self._folder = types.SimpleNamespace(id="a"), folder
+        self.fetches, self.weights = [], []
+
+    def write(self, round_, arrays):
+        path = str(self._folder / str(round_))
+        return path, messages.write(path, round_, [np.zeros(1)])
+
+    def fetch(self, *_):
+        self.fetches.append(mock.Mock(has_ended=False, has_arrived=False, read=lambda: (0, [])))
+        return self.fetches[-1]
+
+    def deliver(self, index):
+        self.fetches[index].has_ended = self.fetches[index].has_arrived = True
+
+    def mix(self, fragment, own, theirs, weight):
+        self.weights.append(weight)
+
+    def __getattr__(self, name):
+        return mock.Mock()
+
+
+def test_only_repeatedly_late_models_are_awaited_and_late_ones_weigh_less(tmp_path):
+    fake = _Partners(tmp_path)
+    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+
+    def waits(round_, partner, is_in_time):
+        record = records.Record(100, 0, 1, 0, round_, "a", ("a", partner))
+        exchanges.apply(record, 10 * round_)
+        exchanges.start(record, 10 * round_, patience=1)
+        assert not exchanges.holds_up(10 * round_ + 4)
+        if is_in_time:
+            fake.deliver(-1)
+        exchanges.apply(record, 10 * round_ + 5)
+        return exchanges.holds_up(10 * round_ + 5)
+
+    assert [waits(2, "b", True), waits(3, "c", False), waits(4, "d", False)] == [False, False, True]
+    fake.deliver(1)
+    fake.deliver(2)
+    waits(5, "b", True)
+    assert fake.weights == [0.5, 0.25, 0.5, 0.5]

@@ -276,7 +276,7 @@ def _distance(form: encoding.Format, like: jax.Array, own: Any, theirs: Any) -> 
     return jnp.sum(jnp.abs(difference) ** 2)
 
 
-@functools.partial(jax.jit, static_argnums=(0, 1), donate_argnums=(2, 3))
+@functools.partial(jax.jit, static_argnums=0, donate_argnums=(2, 3))
 def _mix(form: encoding.Format, weight: float, x: jax.Array, z: jax.Array, *messages: Any) -> Any:
-    delta = encoding.mixing_delta(form, [(weight, weight)], z, *messages)
+    delta = weight * encoding.mixing_delta(form, [(1.0, 1.0)], z, *messages)
     return x + delta, z + delta
