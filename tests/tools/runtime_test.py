@@ -305,6 +305,17 @@ def test_gossip_wins_on_slow_links_and_all_reduce_where_nothing_is_to_gain(tmp_p
     assert "8 nodes: all-reduce wins" in report.reasons(profile, 8, fast)
 
 
+def test_peers_wait_for_their_hub_only_in_short_rounds(tmp_path):
+    def seconds(local_steps):
+        fields = {"engine": "peers", "local_steps": local_steps, "outer.delay": local_steps}
+        link = {"bandwidth": "100Gbit/s", "latency": 0.05}
+        _, found = planned(tmp_path, 4, fields, compute={"mean": 0.1}, between=link)
+        return next(x.seconds for x in found if x.is_own)
+
+    # Eight round trips take 0.8 s, of which half of a round's 1 s is hidden.
+    assert seconds(10) - seconds(20) == pytest.approx(0.3 / 10, abs=1e-3)
+
+
 def test_unstable_topologies_are_marked(tmp_path):
     fields = {"algorithm.name": "decentlam", "algorithm.order": "awc"}
     fields |= {"algorithm.weight_decay": None, "algorithm.momentum": 0.9}

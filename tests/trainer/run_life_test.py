@@ -10,6 +10,7 @@ import os
 import pathlib
 import signal
 import tempfile
+import types
 import warnings
 from typing import NamedTuple
 from unittest import mock
@@ -426,3 +427,45 @@ def test_a_run_keeps_its_meaning(life):
         warnings.filterwarnings("ignore", "the run ends at step")
         check_life(life, pathlib.Path(root))
     jax.clear_caches()  # A long search would run out of memory maps for compiled code.
+
+
+@pytest.mark.slow
+@hypothesis.settings(
+    max_examples=int(os.environ.get("JAXDEC_SEQUENCES", "2")),
+    derandomize="JAXDEC_SEQUENCES" not in os.environ,
+    deadline=None,
+    suppress_health_check=list(hypothesis.HealthCheck),
+    phases=[hypothesis.Phase.generate],
+)
+@hypothesis.given(lives(), st.sampled_from(["optax", "injected"]))
+def test_a_lone_peer_keeps_its_meaning(life, algorithm):
+    """Fails, resumes and is restored between blocks, since a peer repeats a block that it began."""
+    life = life._replace(algorithm=algorithm, stops_early=False)
+    fixed = dict(nodes=1, graph="one_peer_exponential", lift="simulate", participation=1.0)
+    fixed |= dict(local_steps=3, outer="local_sgd", eval_every=3, checkpoint_every=3)
+    first = dataclasses.replace(life.calls[0].setting, **fixed)
+    changed = dataclasses.replace(first, rate=0.05)
+    state = reference.State(_problem(life), first)
+    with (
+        tempfile.TemporaryDirectory() as name,
+        mock.patch("jaxdec.training.reporting.plots.save_run"),
+        mock.patch.dict(os.environ, JAXDEC_HUB=""),  # Each call starts a hub on loopback.
+        mock.patch.object(reference, "OUTER_RATE", 1.0),  # A peer saves before its outer step.
+    ):
+        root = pathlib.Path(name)
+        for setting, interruption, end, fields in [
+            (first, "error", 6, dict(steps=9, workdir=root / "a")),
+            (first, None, 9, dict(steps=9, workdir=root / "a")),
+            (changed, None, 13, dict(steps=13, workdir=root / "b", restore=root / "a")),
+        ]:
+            state = state.continued(setting)
+            while state.step < end:
+                state.advance(lambda _: np.eye(1), 0.0)
+            call = Call(False, setting, 0, interruption, 0, 0.0, {})
+            result = _fit(life, call, end, engine="peers", **fields)
+            assert (result is None) == bool(interruption)
+            for found in filter(None, [result, jaxdec.load(fields["workdir"], _build(life.model))]):
+                _assert_model(_columns(life.model, found.model), state, state.mean(), "the model")
+                assert not life.model.counts or found.model["calls"][...] == end, "calls"
+        expected = types.SimpleNamespace(checkpoint=state)
+        _check_export(life.model, result.export, root / "model.safetensors", expected)
