@@ -1,6 +1,7 @@
 """A run's checkpoints and final model, in the hub's object store."""
 
 import asyncio
+import collections
 import contextlib
 import io
 import os
@@ -9,12 +10,13 @@ from collections.abc import Callable
 from typing import Any
 
 from nats.aio.client import Client
-from nats.js import api, errors
+from nats.js import JetStreamContext, api, errors
 from nats.js.object_store import ObjectStore
 
 from jaxdec.peers.connection import Connection, first_of
 from jaxdec.peers.records import MessageError
 from jaxdec.peers.shelf import STALL_SECONDS
+from jaxdec.peers.transfers import MAX_IN_FLIGHT, QUEUE_SECONDS
 
 CHUNK = 2**18
 YIELD_SECONDS = 0.5  # The longest pause before each chunk of an upload that gives way.
@@ -30,6 +32,30 @@ class _Upload(io.FileIO):
         while self.gives_way() and time.monotonic() < deadline:
             time.sleep(0.02)
         return super().readinto(buffer)
+
+
+class _Pipelined(JetStreamContext):
+    """Sends several chunks per round trip. The client library waits for the hub after each one."""
+
+    def __init__(self, client: Client):
+        super().__init__(client, timeout=STALL_SECONDS)
+        self.flying, self._window = collections.deque[asyncio.Task[None]](), 1
+
+    async def publish(self, subject: str, payload: bytes = b"", *_: Any, **options: Any) -> Any:
+        if options:  # The object's description has headers, and must follow all of its chunks.
+            while self.flying:
+                await self.flying.popleft()
+            return await super().publish(subject, payload, **options)
+        self.flying.append(asyncio.create_task(self._send(subject, bytes(payload))))
+        while len(self.flying) >= self._window:
+            await self.flying.popleft()
+        return None
+
+    async def _send(self, subject: str, chunk: bytes) -> None:
+        started = time.monotonic()
+        await super().publish(subject, chunk)
+        change = 1 if time.monotonic() < started + QUEUE_SECONDS / 2 else -1
+        self._window = min(max(self._window + change, 1), MAX_IN_FLIGHT)
 
 
 class _Download(io.BufferedWriter):
@@ -49,8 +75,8 @@ class Objects:
     def __init__(self, sending: Connection, fetching: Connection, run: str):
         self._sending, self._fetching, self._bucket = sending, fetching, f"jaxdec_models_{run}"
 
-    async def _store(self, client: Client) -> ObjectStore:
-        streams = client.jetstream(timeout=STALL_SECONDS)
+    async def _store(self, client: Client, streams: JetStreamContext | None = None) -> ObjectStore:
+        streams = streams or client.jetstream(timeout=STALL_SECONDS)
         try:
             return await streams.object_store(self._bucket)
         except errors.NotFoundError:
@@ -61,9 +87,15 @@ class Objects:
 
         async def put(client: Client) -> None:
             meta = api.ObjectMeta(name, options=api.ObjectMetaOptions(max_chunk_size=CHUNK))
-            with _Upload(path) as file:
-                file.gives_way = gives_way
-                await (await self._store(client)).put(name, file, meta)  # type: ignore[arg-type]
+            store = await self._store(client, streams := _Pipelined(client))
+            try:
+                with _Upload(path) as file:
+                    file.gives_way = gives_way
+                    await store.put(name, file, meta)  # type: ignore[arg-type]
+            finally:
+                for task in streams.flying:
+                    task.cancel()
+                await asyncio.gather(*streams.flying, return_exceptions=True)
 
         await self._sending.run(put)
 

@@ -34,10 +34,10 @@ PLAN = Plan(steps=100, nodes=3, node_batch_size=1, lengths=(5,), delay=2, checkp
 class Toy(threading.Thread):
     """A peer whose x moves towards its own target, and is averaged with its partners'."""
 
-    def __init__(self, options, target=0.0, plan=PLAN, poisons=False, initial=0.0):
+    def __init__(self, options, target=0.0, plan=PLAN, poisons=False, initial=(0.0, 0.0, 0.0)):
         super().__init__(daemon=True)
         self.options, self.target, self.plan = options, target, plan
-        self.x, self.poisons, self.leaves = np.full(3, initial), poisons, False
+        self.x, self.poisons, self.leaves = np.array(initial), poisons, False
         self.events, self.notes, self.entries, self.outcome = [], [], [], None
         self.start()
 
@@ -135,7 +135,7 @@ def test_peers_share_the_data_and_end_with_one_model(hub):
 
 
 def test_peers_that_start_with_other_models_copy_the_first_ones(hub):
-    toys = [Toy(hub.options(min_peers=2), initial=x) for x in (1.0, 2.0)]
+    toys = [Toy(hub.options(min_peers=2), initial=[x]) for x in (1.0, 2.0)]
     assert np.array_equal(*(toy.finish()[1] for toy in toys))
     assert sorted(len(toy.of("joined")) for toy in toys) == [0, 1]
 
@@ -210,6 +210,12 @@ def test_a_large_message_arrives_intact(hub, listen, route):
         assert client.result(fetch(6, 64)) == "it no longer has it"
         assert client.result(fetch(7, messages.size(specs) + 1)) == "it no longer has it"
         assert not os.path.exists(client_path)
+
+
+def test_a_final_model_of_many_chunks_arrives_intact(hub):
+    initial = np.random.default_rng(0).standard_normal(3 * 10**6)
+    toy = Toy(hub.options(), plan=dataclasses.replace(PLAN, steps=1), initial=initial)
+    assert np.array_equal(toy.finish()[1][0], toy.x)
 
 
 def test_revoking_closes_the_hub_and_the_direct_path(hub):
