@@ -29,7 +29,7 @@ def require(condition, reason):
 
 
 @functools.cache
-def _has_namespaces():
+def has_namespaces():
     probe = ["unshare", "--net", "--mount", "true"]
     tools = all(map(shutil.which, ("ip", "unshare", "nsenter")))
     return tools and subprocess.run(probe, capture_output=True).returncode == 0
@@ -63,6 +63,20 @@ class Process(subprocess.Popen):
             pytest.fail(f"{self.args} hangs:\n{self.output()}")
         assert self.returncode == code, self.output()
         return self.output()
+
+
+def environment():
+    """Returns the variables of a program on an emulated host."""
+    return {k: v for k, v in os.environ.items() if "_proxy" not in k.lower()} | {
+        "HOME": HOME,
+        "TMPDIR": "/tmp",
+        "PATH": f"{pathlib.Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONUNBUFFERED": "1",
+        "JAX_NUM_CPU_DEVICES": "1",
+        "OMPI_ALLOW_RUN_AS_ROOT": "1",
+        "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+        "PRTE_MCA_plm_ssh_agent": "/run/remote-shell",
+    }
 
 
 class Host:
@@ -101,20 +115,11 @@ class Cluster:
     """Compute hosts host0, host1, ..., and a host "head" for schedulers and servers."""
 
     def __init__(self, size=2, shared=()):
-        require(_has_namespaces(), "emulated hosts need root, Linux namespaces and iproute2")
+        require(has_namespaces(), "emulated hosts need root, Linux namespaces and iproute2")
         names = ["head", *(f"host{i}" for i in range(size))]
         addresses = [f"{NETWORK}.{i + 1}" for i in range(len(names))]
         table = "\n".join(["127.0.0.1 localhost", *map("{} {}".format, addresses, names)])
-        self.environment = {k: v for k, v in os.environ.items() if "_proxy" not in k.lower()} | {
-            "HOME": HOME,
-            "TMPDIR": "/tmp",
-            "PATH": f"{pathlib.Path(sys.executable).parent}:{os.environ['PATH']}",
-            "PYTHONUNBUFFERED": "1",
-            "JAX_NUM_CPU_DEVICES": "1",
-            "OMPI_ALLOW_RUN_AS_ROOT": "1",
-            "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-            "PRTE_MCA_plm_ssh_agent": "/run/remote-shell",
-        }
+        self.environment = environment()
         shared = [ROOT, sys.prefix, sys.base_prefix, *shared]
         self._all = [Host(name, table, shared, self.environment) for name in names]
         self.head, *self.hosts = self._all

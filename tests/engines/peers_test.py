@@ -1,4 +1,4 @@
-"""engine="peers", with a real server on loopback."""
+"""engine="peers", with a real server on loopback and on emulated hosts."""
 
 import json
 import os
@@ -13,19 +13,24 @@ import pytest
 from flax import nnx
 
 import jaxdec
+from experiments.peers import run as study
+from experiments.peers import trial
 from jaxdec.data import split
 from jaxdec.data.dataset import NodeBatches
 from jaxdec.data.indexed import Arrays
 from jaxdec.engines.peers import schedules
 from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.peers import invitation
 from jaxdec.training.configuration.validate import validate
-from tests import ROOT, runs
-from tests.cluster import Process, until
+from tests import runs
+from tests.cluster import HOME, Process, until
+from tests.internet import Internet
 from tests.peers.conftest import hub  # noqa: F401
 from tests.programs import peer as program
 from tests.programs.peer import B1, B2
+from tests.wheel_test import install, python, wheel  # noqa: F401
 
-# ruff: noqa: F811 (the fixture `hub`)
+# ruff: noqa: F811 (the imported fixtures)
 
 
 def journal(folder):
@@ -110,45 +115,48 @@ def flat(model):
     return np.r_[model["b"], model["w"]]
 
 
-@pytest.mark.slow
-def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(hub, tmp_path):
-    options = dict(steps=30_000, eval_every=30, checkpoint_every=90, log_every=30)
-    folders, started = [tmp_path / name for name in "abc"], []
+@pytest.fixture
+def internet(wheel, python, tmp_path):
+    """Hosts behind NAT, with 100 ms round trips. They run jaxdec from its wheel."""
+    install(wheel, python)
+    with Internet(python=python, shared=[tmp_path]) as made:
+        yield made
 
-    def start(folder, **variables):
-        command = [sys.executable, "-m", "tests.programs.peer", folder, json.dumps(options)]
-        variables |= {"JAXDEC_HUB": hub.options().hub, "JAX_NUM_CPU_DEVICES": "1"}
-        started.append(Process(command, cwd=ROOT, env=os.environ | variables))
-        return started[-1]
+
+@pytest.mark.slow
+def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
+    options = dict(steps=30_000, eval_every=6, checkpoint_every=18, log_every=6)
+    homes = [internet.home(2, 20, is_reachable=i == 0) for i in range(3)]
+    folders, line = [home.host.path(f"{HOME}/run") for home in homes], internet.start_hub()
+
+    def start(home):
+        command = internet.python, program.__file__, "run", json.dumps(options)
+        return home.host.start(*command, env={"JAXDEC_HUB": line} | home.variables)
 
     def mixes(folder, *running):
         before = count(folder, "mixed")
-        until(lambda: count(folder, "mixed") > before + 5, *running)
+        until(lambda: count(folder, "mixed") > before + 3, *running)
 
-    try:
-        a = start(folders[0], JAXDEC_LISTEN="127.0.0.1:0")
-        until(lambda: count(folders[0], "step") > 20, a)
-        a.send_signal(signal.SIGSTOP)  # So that the run stays short, however slowly b starts.
-        b = start(folders[1])
-        until(lambda: count(folders[1], "connected"), a, b)
-        a.send_signal(signal.SIGCONT)
-        mixes(folders[1], a, b)
-        hub.kill()
-        hub.start()
-        until(lambda: "connected to the hub again" in b.output(), a, b)
-        mixes(folders[1], a, b)
-        a.send_signal(signal.SIGSTOP)
-        until(lambda: "did not reach this round in time" in b.output(), b)
-        a.kill()
-        until(lambda: len(members(folders[1])) == 1, b)
-        b.terminate()
-        assert "SIGTERM at step" in b.finish(1)
-        (tmp_path / "stop").touch()
-        assert "from the hub's checkpoint" in start(folders[2]).finish()
-    finally:
-        for process in started:
-            with process, process.log:
-                process.kill()
+    a = start(homes[0])
+    until(lambda: count(folders[0], "step") > 8, a)
+    a.send_signal(signal.SIGSTOP)  # So that the run stays short, however slowly b starts.
+    b = start(homes[1])
+    until(lambda: count(folders[1], "connected"), a, b)
+    a.send_signal(signal.SIGCONT)
+    mixes(folders[1], a, b)
+    until(lambda: all(count(each, "evaluated") > 1 for each in folders[:2]), a, b)
+    internet.kill_hub()
+    internet.start_hub()
+    until(lambda: "connected to the hub again" in b.output(), a, b)
+    mixes(folders[1], a, b)
+    a.send_signal(signal.SIGSTOP)
+    until(lambda: "did not reach this round in time" in b.output(), b)
+    a.kill()
+    until(lambda: len(members(folders[1])) == 1, b)
+    b.terminate()
+    assert "SIGTERM at step" in b.finish(1)
+    (folders[2].parent / "stop").touch()
+    assert "from the hub's checkpoint" in start(homes[2]).finish()
 
     expected = replay(folders)
     final = flat(np.load(folders[2] / "final.npz"))
@@ -166,11 +174,23 @@ def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(hub, tmp_path):
     assert min(loaded.history["train/loss"]) < 60
     assert (folders[2] / "plots" / "members.png").exists()
     assert np.isfinite(flat(jaxdec.load(folders[1], program.MODEL).model)).all()
-    secret = json.loads((hub.folder / "hub.json").read_text())["members"]["default"]
-    line = hub.invitation_file().read_text().strip()
+    secret = invitation.read(line, "").password
     written = b"".join(x.read_bytes() for each in folders for x in each.rglob("*") if x.is_file())
     assert secret.encode() not in written
     assert line.encode() not in written
+
+
+@pytest.mark.slow
+def test_a_run_survives_a_schedule_of_faults(internet):
+    """A short version of the trials in experiments/peers, whose loss varies more."""
+    machines = [trial.Machine(0.1, uplink=4, is_reachable=i == 2) for i in range(5)]
+    events = [(0, "join", 4), (2, "cut off", 0), (3, "kill", 1), (5, "freeze", 2), (9, "thaw", 2)]
+    events += [(12, "kill hub", 0), (13, "start hub", 0), (18, "reconnect", 0)]
+    found = trial.trial(internet, machines, events, nodes=4, steps=240)
+    del found[1]
+    assert len({peer["model"] for peer in found}) == 1
+    simulated = study.simulate(nodes=4, steps=240)
+    assert found[0]["loss"] < (simulated["loss"] + simulated["isolated"]) / 2
 
 
 @pytest.mark.slow

@@ -1,0 +1,128 @@
+"""Runs peers of node.py on emulated hosts behind NAT, through a schedule of faults."""
+
+import collections
+import dataclasses
+import json
+import random
+import signal
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from experiments.peers import node
+from tests.cluster import HOME, Process, until
+from tests.internet import Home, Internet
+
+DOWNLINK = 20  # Mbit/s.
+LIMIT_SECONDS = 900
+
+Event = tuple[float, str, int]  # The seconds after the first step, an action, and a peer's index.
+
+
+@dataclasses.dataclass(frozen=True)
+class Machine:
+    """A peer's machine. With the defaults, a round lasts 4 s, and sending the model over 2 s."""
+
+    step_seconds: float = 0.2
+    uplink: float = 2.0  # Mbit/s.
+    is_reachable: bool = False
+
+
+def faults(seed: int, span: float = 70.0, absence: float = 30.0) -> list[Event]:
+    """Of six peers, kills two, freezes one and cuts one off. Three join, and the hub restarts."""
+    rng = random.Random(seed)
+    *killed, frozen, cut = rng.sample(range(6), 4)
+    events = [(rng.uniform(0, span), "kill", peer) for peer in killed]
+    events += [(rng.uniform(0, span), "join", peer) for peer in (6, 7, 8)]
+    for begin, end, peer, seconds in (
+        ("freeze", "thaw", frozen, absence),
+        ("cut off", "reconnect", cut, absence),
+        ("kill hub", "start hub", 0, 5.0),
+    ):
+        events += [(at := rng.uniform(0, span), begin, peer), (at + seconds, end, peer)]
+    return sorted(events)
+
+
+def _steps(home: Home) -> list[float]:
+    path = home.host.path(f"{HOME}/steps.txt")
+    return [float(x) for x in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+def trial(
+    internet: Internet, machines: Sequence[Machine], events: Sequence[Event], **options: Any
+) -> list[dict[str, Any]]:
+    """Starts all machines but those that join later, and returns what each has done.
+
+    `options` are those of `node.fit`.
+    """
+    homes = [internet.home(x.uplink, DOWNLINK, x.is_reachable) for x in machines]
+    late = {peer for _, action, peer in events if action == "join"}
+    run = {"JAXDEC_HUB": internet.start_hub(), "JAXDEC_MIN_PEERS": str(len(homes) - len(late))}
+    running: dict[int, Process] = {}
+
+    def join(peer: int) -> None:
+        home, words = homes[peer], [machines[peer].step_seconds, json.dumps(options)]
+        niceness = node.STARTING // 5 if peer in late else node.STARTING  # Joiners are urgent.
+        command = ["nice", f"-{niceness}", internet.python, node.__file__, *words]
+        running[peer] = home.host.start(*command, env=run | home.variables)
+
+    def kill(peer: int) -> None:
+        homes[peer].signal_all(signal.SIGKILL)
+        del running[peer]
+
+    actions = {
+        "join": join,
+        "kill": kill,
+        "freeze": lambda peer: homes[peer].signal_all(signal.SIGSTOP),
+        "thaw": lambda peer: homes[peer].signal_all(signal.SIGCONT),
+        "cut off": lambda peer: homes[peer].cut_off(),
+        "reconnect": lambda peer: homes[peer].reconnect(),
+        "kill hub": lambda _: internet.kill_hub(),
+        "start hub": lambda _: internet.start_hub(),
+    }
+    for peer in sorted({*range(len(homes))} - late):
+        join(peer)
+    until(lambda: any(map(_steps, homes)), *running.values())
+    start, done = min(x for home in homes for x in _steps(home)), {}
+    for at, action, peer in events:
+        time.sleep(max(0, start + at - time.monotonic()))
+        actions[action](peer)
+        done[action] = time.monotonic()
+    for process in running.values():
+        process.wait(LIMIT_SECONDS)
+        process.finish()
+
+    outage = done.get("kill hub", 0.0), done.get("start hub", 0.0)
+    hit = {peer for _, action, peer in events if action in ("kill", "freeze", "cut off")}
+    return [
+        {"is_hit": peer in hit, "is_late": peer in late}
+        | _outcome(home, machines[peer].step_seconds, None if peer in late else start, outage)
+        for peer, home in enumerate(homes)
+    ]
+
+
+def _outcome(
+    home: Home, seconds: float, start: float | None, outage: tuple[float, float]
+) -> dict[str, Any]:
+    """Returns a peer's result, and how much of the time outside the hub's outage it has computed.
+
+    That time begins with the run's first step, or with the peer's own if `start` is None.
+    """
+
+    def while_up(begin: float, end: float) -> float:
+        return end - begin - max(0.0, min(end, outage[1]) - max(begin, outage[0]))
+
+    steps, journal = _steps(home), home.host.path(f"{HOME}/run/rounds.jsonl")
+    events = map(json.loads, journal.read_text().split("\n")[:-1]) if journal.exists() else ()
+    partners = collections.Counter(x["partner"] for x in events if x["event"] == "mixed")
+    found: dict[str, Any] = {"steps": len(steps)}
+    if journal.exists():
+        found |= {"id": json.loads(journal.read_text().split("\n")[0])["peer"], "mixed": partners}
+    if (result := home.host.path(f"{HOME}/result.json")).exists():
+        found |= json.loads(result.read_text())
+        ended, computed = found.pop("ended"), sum(while_up(x, x + seconds) for x in steps)
+        if steps:
+            start = start or steps[0]
+            found["seconds"], found["computing"] = ended - start, computed / while_up(start, ended)
+            found["computing_until_last_step"] = computed / while_up(start, steps[-1] + seconds)
+    return found
