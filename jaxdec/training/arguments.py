@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import functools
+import inspect
 import numbers
 import os
 import re
@@ -119,7 +120,9 @@ def parse(
     given, others = fields.get("topology", ""), {}
     if _has_array_of_matrices(given):
         given, others = given["matrices"], {k: v for k, v in given.items() if k != "matrices"}
-    graphs = given if callable(given) else None
+    # A function such as `topology.ring` takes a number of nodes, and is refused below.
+    is_factory = inspect.isfunction(given) and given.__module__.startswith(topology.__name__)
+    graphs = given if callable(given) and not is_factory else None
     if graphs is not None:
         fields["topology"] = {"name": factories.FUNCTION}
         fields.setdefault("nodes", changing.as_matrix(graphs(0), 0).shape[0])
@@ -181,7 +184,7 @@ def _as_topology(graph: Any) -> Topology:
     except (TypeError, ValueError) as error:
         raise ConfigError(
             f"topology={_short(graph)}: {error}; pass a name, a Topology, a NetworkX graph or a "
-            "mixing matrix"
+            "mixing matrix, or a function of the step that returns one"
         ) from error
 
 
