@@ -116,7 +116,7 @@ import jaxdec
 
 NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"
 chats = jaxdec.data.load("conversations", files="chats.jsonl", pretrained=NAME)
-print(chats.report)
+print(chats.train.report)
 
 # %% [markdown]
 # ## Training
