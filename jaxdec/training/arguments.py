@@ -121,7 +121,7 @@ def parse(
     if _has_array_of_matrices(given):
         given, others = given["matrices"], {k: v for k, v in given.items() if k != "matrices"}
     # A function such as `topology.ring` takes a number of nodes, and is refused below.
-    is_factory = inspect.isfunction(given) and given.__module__.startswith(topology.__name__)
+    is_factory = inspect.isfunction(given) and str(given.__module__).startswith(topology.__name__)
     graphs = given if callable(given) and not is_factory else None
     if graphs is not None:
         fields["topology"] = {"name": factories.FUNCTION}
