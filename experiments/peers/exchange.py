@@ -77,7 +77,7 @@ class Hivemind:
             prefix="speed",
             target_group_size=2,
             allow_state_sharing=index < 2,
-            declare_state_period=5,
+            declare_state_period=600,  # A shorter one can expire between two joins.
             start=True,
         )
 
