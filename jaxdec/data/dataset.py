@@ -162,15 +162,10 @@ class Reshuffled:
         self._order: tuple[int, np.ndarray] = (-1, pool)  # cached for one pass
 
     def take(self, first: int, count: int) -> np.ndarray:
-        number, offset = divmod(first, len(self.pool))
-        if offset + count <= len(self.pool):
-            return self._pass(number)[offset : offset + count]
-        if offset + count <= 2 * len(self.pool):
-            rest = offset + count - len(self.pool)
-            return np.concatenate([self._pass(number)[offset:], self._pass(number + 1)[:rest]])
-        passes, offsets = np.divmod(np.arange(first, first + count), len(self.pool))
+        size, end = len(self.pool), first + count
+        passes = range(first // size, (end - 1) // size + 1)
         return np.concatenate(
-            [self._pass(int(number))[offsets[passes == number]] for number in np.unique(passes)]
+            [self._pass(i)[max(first - i * size, 0) : end - i * size] for i in passes]
         )
 
     def _pass(self, number: int) -> np.ndarray:
