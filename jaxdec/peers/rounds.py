@@ -322,10 +322,15 @@ class Rounds:
         lead = math.ceil(ROUND_TRIPS * self._peer.round_trip / seconds)
         return min(lead, self._plan.length(self._round) // 2)
 
+    @property
+    def _is_near_end(self) -> bool:
+        """Whether the round's last steps are running, and their batches are claimed."""
+        return 0 < self._left_in_round <= min(self._lead, self._left_in_block)
+
     def _open_early(self, record: Record) -> None:
         """Asks for the next round while this one's last steps run, unless they may have to wait."""
         left = self._left_in_round
-        if left > min(self._lead, self._left_in_block) or self._exchanges.stale:
+        if not self._is_near_end or self._exchanges.stale:
             return
         if not self._exchanges.holds_up(self.taken + left):
             end = int(self._offset) + left
@@ -336,8 +341,7 @@ class Rounds:
         """Takes one of the round's last steps if the next was opened early. Says whether it did."""
         if self._begun is None or newer.round > self._round + 1 or newer.is_last or self._stops:
             return False
-        is_near = 0 < self._left_in_round <= min(self._lead, self._left_in_block)
-        return is_near and self._advance(self._begun)
+        return self._is_near_end and self._advance(self._begun)
 
     def _train(self, record: Record) -> bool:
         """Takes a step on the current block, or claims the next one."""
