@@ -6,7 +6,6 @@ It needs what experiments/finetune does, 14 GB of memory and 25 GB in TMPDIR. Wr
 """
 
 import contextlib
-import json
 import pathlib
 import re
 import signal
@@ -21,6 +20,7 @@ import huggingface_hub
 
 from experiments.finetune import pairs
 from experiments.finetune.run import REVISION
+from experiments.peers.trial import journal
 from experiments.study import markdown, read_lines, write_lines
 from tests.cluster import Process
 from tests.internet import Internet
@@ -45,11 +45,6 @@ for name in sys.argv[2:]:
 """
 
 
-def _journal(workdir: pathlib.Path) -> list[dict[str, Any]]:
-    path = workdir / "rounds.jsonl"
-    return [json.loads(x) for x in path.read_text().split("\n")[:-1]] if path.exists() else []
-
-
 def _memory(pid: int) -> tuple[int, int]:
     """Returns the MB of a peer and its side process: without and with the files they map."""
     found = [0, 0]
@@ -71,13 +66,13 @@ def _watch(running: Sequence[Process], workdirs: Sequence[pathlib.Path]) -> list
         peaks = [
             tuple(map(max, x, _memory(each.pid))) for x, each in zip(peaks, running, strict=True)
         ]
-        holds = len(running) > 1 and bool(_journal(workdirs[-1])) and len(_journal(workdirs[0])) < 5
+        holds = len(running) > 1 and bool(journal(workdirs[-1])) and len(journal(workdirs[0])) < 5
         if holds != is_held:
             running[-1].send_signal(signal.SIGSTOP if (is_held := holds) else signal.SIGCONT)
         for process in running:
             assert not process.poll(), process.output()
         time.sleep(0.03)
-    events = [[x["event"] for x in _journal(each)] for each in workdirs]
+    events = [[x["event"] for x in journal(each)] for each in workdirs]
     return [
         {"peak_mb": peak} | {name: x.count(name) for name in ("step", "mixed", "joined", "copied")}
         for peak, x in zip(peaks, events, strict=True)

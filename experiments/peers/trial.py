@@ -3,6 +3,7 @@
 import collections
 import dataclasses
 import json
+import pathlib
 import random
 import signal
 import time
@@ -41,6 +42,12 @@ def faults(seed: int, span: float = 70.0, absence: float = 30.0) -> list[Event]:
     ):
         events += [(at := rng.uniform(0, span), begin, peer), (at + seconds, end, peer)]
     return sorted(events)
+
+
+def journal(workdir: pathlib.Path) -> list[dict[str, Any]]:
+    """Returns the events that a peer has written completely, which may be none yet."""
+    path = workdir / "rounds.jsonl"
+    return [json.loads(x) for x in path.read_text().split("\n")[:-1]] if path.exists() else []
 
 
 def _steps(home: Home) -> list[float]:
@@ -112,12 +119,11 @@ def _outcome(
     def while_up(begin: float, end: float) -> float:
         return end - begin - max(0.0, min(end, outage[1]) - max(begin, outage[0]))
 
-    steps, journal = _steps(home), home.host.path(f"{HOME}/run/rounds.jsonl")
-    events = map(json.loads, journal.read_text().split("\n")[:-1]) if journal.exists() else ()
-    partners = collections.Counter(x["partner"] for x in events if x["event"] == "mixed")
+    steps = _steps(home)
     found: dict[str, Any] = {"steps": len(steps)}
-    if journal.exists():
-        found |= {"id": json.loads(journal.read_text().split("\n")[0])["peer"], "mixed": partners}
+    if events := journal(home.host.path(f"{HOME}/run")):
+        partners = collections.Counter(x["partner"] for x in events if x["event"] == "mixed")
+        found |= {"id": events[0]["peer"], "mixed": partners}
     if (result := home.host.path(f"{HOME}/result.json")).exists():
         found |= json.loads(result.read_text())
         ended, computed = found.pop("ended"), sum(while_up(x, x + seconds) for x in steps)

@@ -15,6 +15,7 @@ from flax import nnx
 import jaxdec
 from experiments.peers import run as study
 from experiments.peers import trial
+from experiments.peers.trial import journal
 from jaxdec.data import split
 from jaxdec.data.dataset import NodeBatches
 from jaxdec.data.indexed import Arrays
@@ -31,11 +32,6 @@ from tests.programs.peer import B1, B2
 from tests.wheel_test import install, python, wheel  # noqa: F401
 
 # ruff: noqa: F811 (the imported fixtures)
-
-
-def journal(folder):
-    path = folder / "rounds.jsonl"
-    return [json.loads(x) for x in path.read_text().split("\n")[:-1]] if path.exists() else []
 
 
 def count(folder, event):
