@@ -126,6 +126,16 @@ class Codec:
         add = functools.partial(_add_to_array, scale=scale)
         return jax.tree.unflatten(structure, map(add, leaves, layouts, pieces))
 
+    def is_finite(self, like: PyTree, message: np.ndarray) -> bool:
+        """Returns whether a message for these arrays decodes to finite values."""
+        layouts = self._layouts(like)
+        ends = itertools.accumulate(each.chunks * each.chunk_bytes for each in layouts)
+        for layout, piece in zip(layouts, np.split(message, list(ends)), strict=False):
+            magnitudes = piece.reshape(-1, layout.chunk_bytes)[:, : 2 * layout.dtype.itemsize]
+            if not np.isfinite(magnitudes.copy().view(layout.dtype)).all():
+                return False
+        return True
+
     def _layouts(self, like: PyTree) -> list[_Layout]:
         layouts = []
         for x in jax.tree.leaves(like):

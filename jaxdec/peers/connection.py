@@ -52,6 +52,17 @@ async def first_of(*works: Coroutine[Any, Any, T]) -> T:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def all_of(*works: Coroutine[Any, Any, T]) -> list[T]:
+    """Returns the results of `works`. If one fails, it cancels the others and raises that error."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
 class Connection:
     """Connects to a hub, and repeats operations that an outage interrupts.
 

@@ -8,7 +8,7 @@ from jaxdec.peers import messages
 from jaxdec.peers.learner import Arrays, Learner, Observer
 from jaxdec.peers.messenger import Fetch, Messenger
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import MessageError, Record
+from jaxdec.peers.records import LAG, MessageError, Record
 
 MAX_LATE = 2  # The most fetches that go on after their round.
 
@@ -47,7 +47,10 @@ class Exchanges:
 
     Attributes:
       stale: The fragments that have missed rounds. The partner's next value replaces each.
+      is_lost: Is always False, because a peer can catch up with any partner.
     """
+
+    is_lost = False
 
     def __init__(self, messenger: Messenger, plan: Plan, learner: Learner, observer: Observer):
         self._messenger, self._plan = messenger, plan
@@ -98,13 +101,23 @@ class Exchanges:
         """Returns whether a peer that has taken `taken` steps must wait for a running fetch."""
         return any(x.is_awaited and x.is_fetching and taken >= x.due for x in self._running)
 
-    def fall_behind(self) -> None:
-        """Marks the whole model as stale, and drops the running fetches."""
-        self.stale = set(range(self._plan.fragments))
-        for exchange in self._running:
-            exchange.weight, exchange.is_awaited = 0, False
+    def prepare(self, record: Record, missed: int, taken: int) -> None:
+        """Applies what precedes the record's round. Missed rounds can make the model stale."""
+        if missed >= LAG and not record.is_last:
+            self.stale = set(range(self._plan.fragments))
+            for exchange in self._running:
+                exchange.weight, exchange.is_awaited = 0, False
+            self._messenger.say_once(
+                "this peer has missed rounds, and replaces its model to catch up; if that happens "
+                "often, little of its work is used, and the run needs more local_steps"
+            )
+        self.apply(record, taken)
 
-    def forget(self) -> None:
+    def complete(self, round_: int) -> int:
+        """Returns the round after which a copy of the state has to continue."""
+        return round_
+
+    def forget(self, round_: int, taken: int) -> None:
         """Drops the running exchanges, after the learner's state was replaced."""
         self.stale = set()
         for exchange in self._running:

@@ -41,6 +41,26 @@ class Learner(Protocol):
         """Returns the arrays that are averaged to the final model."""
 
 
+class SparseLearner(Learner, Protocol):
+    """A learner for SparseLoCo, with the error buffer e. Its `mix` is not used.
+
+    `start_exchange` sets e ← μ e + z − x, moves the largest entries of e into one vector of bytes,
+    and leaves z unchanged.
+    """
+
+    def update_bytes(self, fragment: int) -> int:
+        """Returns the length of an update."""
+
+    def check_update(self, fragment: int, update: np.ndarray) -> None:
+        """Raises `MessageError` unless an update's values are finite."""
+
+    def apply_updates(self, fragment: int, counted: Arrays, returned: np.ndarray | None) -> None:
+        """Subtracts η times the mean of `counted` from x and z, and adds `returned` to e."""
+
+    def anchor_digest(self, fragment: int) -> str:
+        """Returns a hexadecimal hash of z."""
+
+
 class Observer(Protocol):
     """Shows and keeps what happens in a peer's loop."""
 

@@ -13,13 +13,24 @@ from collections.abc import Callable
 from typing import Any
 
 from jaxdec.peers import invitation
-from jaxdec.peers.board import Board
-from jaxdec.peers.connection import first_of
+from jaxdec.peers.board import TURN_SECONDS, Board
+from jaxdec.peers.connection import all_of, first_of
 from jaxdec.peers.objects import Objects
 from jaxdec.peers.options import Options
-from jaxdec.peers.records import LAG, Entry, Lease, MessageError, Record, Seat, Stored
+from jaxdec.peers.records import (
+    LAG,
+    Entry,
+    Lease,
+    MessageError,
+    Record,
+    Seat,
+    Sharing,
+    Stored,
+    Tally,
+)
 from jaxdec.peers.shelf import Shelf
 from jaxdec.peers.transfers import FetchError, Transfers
+from jaxdec.peers.update_log import UpdateLog
 
 RENEW_SECONDS = 1.0
 POLL_SECONDS = 10.0  # An announcement can be lost, so the record is polled too.
@@ -46,8 +57,9 @@ class Member:
         self._shelf = Shelf(lambda number: emit(wanted=number))
         self._transfers = Transfers(found, self._board, self._shelf, self._id, self._note)
         sending, fetching = self._transfers.sending, self._transfers.fetching
-        self._connections = self._board.connection, sending, fetching
-        self._objects = Objects(sending, fetching, options.run)
+        self._connections = self._board.connection, *sending, *fetching
+        self._objects = Objects(sending[0], fetching[0], options.run)
+        self._updates = UpdateLog(self._board.connection, sending, fetching, options.run)
         self._lease = Lease(self._id, options.name, self._transfers.identity.certificate)
         self._record: Record | None = None
         self._revision, self._seen_since = 0, self._board.connection.since
@@ -60,8 +72,7 @@ class Member:
 
     async def start(self) -> Lease:
         """Connects, takes a lease and a node index, and returns the lease."""
-        for connection in self._connections:
-            await connection.open(START_SECONDS)
+        await all_of(*(connection.open(START_SECONDS) for connection in self._connections))
         return await first_of(self._introduce(), self._reconnect())
 
     async def _reconnect(self) -> Any:
@@ -118,14 +129,13 @@ class Member:
         if self._board.connection.since is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._board.release(self._id), 2)
-        for connection in self._connections:
-            await connection.close()
+        await all_of(*(connection.close() for connection in self._connections))
 
     async def _renew(self) -> None:
         self._shelf.tidy()
-        sent, received = self._shelf.sent, self._transfers.received
-        traffic = {"sent": sent + self._uploaded, "received": received + self._downloaded}
-        await self.report(**traffic, route=self._transfers.route)
+        received = self._transfers.received + self._updates.received + self._downloaded
+        route = "hub" if self._updates.received else self._transfers.route
+        await self.report(sent=await self.traffic(), received=received, route=route)
         self._is_sending = self._shelf.transfers() > 0
         started = time.monotonic()
         await self._board.renew(self._lease)
@@ -142,7 +152,7 @@ class Member:
 
     async def traffic(self) -> int:
         """Returns the number of bytes that this peer has sent."""
-        return self._shelf.sent + self._uploaded
+        return self._shelf.sent + self._updates.sent + self._uploaded
 
     async def _refresh(self) -> None:
         self._learn(*await self._board.read(Record, self._key))
@@ -206,7 +216,9 @@ class Member:
             kept = {name: getattr(old, name) for name in ("entries", "entry", "checkpoints")}
             return dataclasses.replace(new, round=old.round and old.round + 1, **kept)
 
-        return await self._swap(change)
+        if has_revived := await self._swap(change):
+            await self._updates.delete()
+        return has_revived
 
     async def open(self, step: int, logs: bool, is_last: bool, waits: bool) -> None:
         """Opens the round after the one in the lease, unless another peer is first.
@@ -241,6 +253,8 @@ class Member:
             return
         if waits and any(lease.phase == "training" for lease in members):
             return
+        if is_last and len(members) > 1 and self._shelf.is_slow:
+            await asyncio.sleep(TURN_SECONDS + 1)  # The opener has to upload the final model.
         fields: dict[str, Any] = {"step": step, "is_last": is_last, "opener": self._id}
         peers = {lease.peer for lease in members}.union(() if is_settled else old.members)
         fields |= {"round": old.round + 1, "members": tuple(sorted(peers))}
@@ -272,6 +286,10 @@ class Member:
         except FetchError as error:
             return str(error)
         return None
+
+    async def share(self, **fields: Any) -> Tally | None:
+        """Takes part in a round of sparse updates, given as the fields of a `Sharing`."""
+        return await self._updates.share(Sharing(**fields), self._id, lambda: self._record)
 
     async def download(self, name: str, size: int, path: str) -> str | None:
         """Downloads a checkpoint or the final model. Returns None, or what is wrong with it."""
@@ -305,6 +323,7 @@ class Member:
             os.remove(path)
         if await self._swap(change) and is_result:
             await self._objects.delete_chunks_except(stored.name)
+            await self._updates.delete()
         for each in unused:
             await self._objects.delete(each.name)
 

@@ -22,6 +22,7 @@ class Plan:
       delay: The steps that a peer takes before it waits for a fetch.
       log_every: The run's steps between two entries of the history.
       checkpoint_every: The run's steps between two checkpoints on the hub.
+      is_sparse: Whether all peers apply all peers' sparse updates, instead of averaging models.
 
     >>> plan = Plan(steps=25, nodes=2, node_batch_size=8, lengths=(10,))
     >>> [(plan.node(block), plan.batches(block)) for block in (1, 2, 5, 6)]
@@ -37,6 +38,7 @@ class Plan:
     delay: int = 0
     log_every: int = 10
     checkpoint_every: int = 500
+    is_sparse: bool = False
 
     @property
     def local_steps(self) -> int:

@@ -114,6 +114,44 @@ class Seat:
     place: str | None
 
 
+@dataclasses.dataclass(frozen=True)
+class Tally:
+    """The record of which sparse updates count in a round. The first one that is written holds.
+
+    Attributes:
+      peers: The peers whose updates all peers apply, in this order.
+      digest: The hash of the anchor that most of them had before the round, if there are any.
+    """
+
+    peers: tuple[PeerId, ...]
+    digest: str | None
+
+
+@dataclasses.dataclass(frozen=True)
+class Sharing:
+    """What a peer's loop asks of its side process in a round of sparse updates.
+
+    Attributes:
+      generation: The run's generation.
+      round: The round.
+      kept: The number of rounds for which the hub keeps updates.
+      size: The bytes of an update.
+      folder: Holds a file for each peer's update, with that peer's name.
+      seconds: The peer closes the round after this long, if no other has.
+      digest: The hash of the peer's anchor, or None if it has no update of its own in `folder`.
+      members: The peer closes the round at once if all of their updates are on the hub.
+    """
+
+    generation: int
+    round: int
+    kept: int
+    size: int
+    folder: str
+    seconds: float
+    digest: str | None = None
+    members: tuple[str, ...] = ()
+
+
 def encode(document: Any) -> bytes:
     """Returns the JSON text of a document of this module, or of anything that JSON can hold."""
     return json.dumps(document, default=dataclasses.asdict, separators=(",", ":")).encode()

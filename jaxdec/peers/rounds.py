@@ -4,33 +4,31 @@ There is no barrier. The first peer that nears the end of a round's steps opens 
 the others notice after their current step. docs/peers.md describes the protocol.
 """
 
-import collections
 import hashlib
 import math
 import os
 import random
 import secrets
 import time
-from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any
 
 import numpy as np
 
 from jaxdec.errors import CheckpointError
-from jaxdec.peers import messages, records
+from jaxdec.peers import final_model, messages, records
 from jaxdec.peers.exchanges import Exchanges
 from jaxdec.peers.learner import Arrays, Learner, Observer
 from jaxdec.peers.messages import Spec
-from jaxdec.peers.messenger import POLL_SECONDS, Fetch, Messenger
+from jaxdec.peers.messenger import POLL_SECONDS, Messenger
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import ROUND_TRIPS, Plan
-from jaxdec.peers.records import LAG, LEASE_SECONDS, Entry, Lease, MessageError, Record
+from jaxdec.peers.records import LEASE_SECONDS, Entry, Lease, MessageError, Record
+from jaxdec.peers.updates import Updates
 
 PATIENCE_SECONDS = 10.0  # The shortest wait for a peer that is alive but has not finished a round.
 STATE_SECONDS = 120.0  # The wait for a peer to write its state, which may follow an evaluation.
 LEAVE_SECONDS = 600.0  # The last peer to leave spends at most this long on the hub's checkpoint.
-FINAL_FETCHES = 8  # The most final models that are fetched at once.
 
 
 class Rounds:
@@ -58,7 +56,8 @@ class Rounds:
         self._opening: Future[None] | None = None
         self._upload: Future[None] | None = None
         self._messenger = Messenger(peer, observer, plan.fragments, self._serve)
-        self._exchanges = Exchanges(self._messenger, plan, learner, observer)
+        kind: Any = Updates if plan.is_sparse else Exchanges
+        self._exchanges: Exchanges | Updates = kind(self._messenger, plan, learner, observer)
         self._digest: str | None = None  # Of the state, as long as it is the peer's initial one.
         self._begun: Record | None = None  # The record with which this peer's round began.
         self._idle_since: float | None = None
@@ -79,6 +78,7 @@ class Rounds:
                 record is None
                 or record.generation != self._generation
                 or record.round < self._round
+                or self._exchanges.is_lost
             ):
                 self._join()
             elif record.round > self._round:
@@ -128,7 +128,7 @@ class Rounds:
             self._upload = None
 
     def _write_state(self) -> tuple[str, list[Spec]]:
-        return self._messenger.write(self._round, self._learner.state())
+        return self._messenger.write(self._exchanges.complete(self._round), self._learner.state())
 
     @property
     def _patience(self) -> float:
@@ -175,7 +175,7 @@ class Rounds:
         else:
             self._learner.load_state(own)
             return
-        self._exchanges.forget()
+        self._exchanges.forget(self._round, self.taken)
         self._claim, self._idle_since, self._offset = None, None, math.inf
         self._begun, self._lonely_polls, self._round_start = None, 0, self.taken
         self.has_joined, self._position, self._opened_at = True, self.step, self.step
@@ -254,13 +254,10 @@ class Rounds:
     def _enter(self, record: Record) -> None:
         """Begins the round of `record` with an outer step, and starts the round's fetch."""
         plan = self._plan
-        if (missed := record.round - self._round - 1) >= LAG and not record.is_last:
-            self._exchanges.fall_behind()
-            self._messenger.say_once(
-                "this peer has missed rounds, and replaces its model to catch up; if that happens "
-                "often, little of its work is used, and the run needs more local_steps"
-            )
-        self._exchanges.apply(record, self.taken)
+        missed = record.round - self._round - 1
+        self._exchanges.prepare(record, missed, self.taken)
+        if self._exchanges.is_lost:
+            return
         self._learner.metrics()  # A model that has diverged must not be offered.
         every = plan.checkpoint_every
         is_due = record.step // every > self._opened_at // every and not record.is_last
@@ -398,43 +395,14 @@ class Rounds:
     def _finish(self, record: Record) -> None:
         """Averages the members' models if this peer opened the last round, or else waits."""
         if record.opener == self._peer.id:
-            self._average(record)
+            mean, used = final_model.mean(self._messenger, record, self._learner, self._patience)
+            self._observer.journal("averaged", round=record.round, members=used)
+            path, _ = self._messenger.write(record.round, mean)
+            upload = self._peer.call("upload", path=path, step=record.step, is_result=True)
+            self._messenger.result(upload)
             return
         self._messenger.pause()
         if self._exchanges.stale:
             self._check_company(record)
         elif not self._messenger.result(self._peer.call("is_current", peer=record.opener)):
             self._open(record.step, is_last=True)
-
-    def _average(self, record: Record) -> None:
-        mean = [np.array(x) for x in self._learner.model()]
-        used = [self._peer.id]
-        for peer, fetch in self._final_fetches(record, [messages.spec_of(x) for x in mean]):
-            try:
-                _, theirs = fetch.read()
-            except MessageError as error:
-                self._messenger.complain(peer, "final model", error)
-                continue
-            used.append(peer)
-            for ours, other in zip(mean, theirs, strict=True):
-                if ours.dtype.kind not in "iub":  # Counters and keys stay this peer's.
-                    with np.errstate(invalid="ignore"):  # ∞ − ∞ in a mask.
-                        ours += np.where(other == ours, 0, (other - ours) / len(used)).astype(
-                            ours.dtype
-                        )
-        self._observer.journal("averaged", round=record.round, members=used)
-        path, _ = self._messenger.write(record.round, mean)
-        self._messenger.result(
-            self._peer.call("upload", path=path, step=record.step, is_result=True)
-        )
-
-    def _final_fetches(self, record: Record, specs: list[Spec]) -> Iterator[tuple[str, Fetch]]:
-        """Yields the other members' fetches. Several run at once, each on its sender's uplink."""
-        running = collections.deque[tuple[str, Fetch]]()
-        for peer in record.members:
-            if peer != self._peer.id:
-                fetch = self._messenger.fetch(peer, record.round, specs, self._patience)
-                running.append((peer, fetch))
-            if len(running) == FINAL_FETCHES:
-                yield running.popleft()
-        yield from running

@@ -23,8 +23,13 @@ class _Offer:
     path: str
     size: int
     touched: float
-    is_open: bool = False  # Whether a transfer has begun and not yet reached the end.
+    progress: int = 0  # The bytes read since the last whole copy. Pieces are read in any order.
     streams: int = 0  # The direct connections on which it is being sent.
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a transfer has begun and not yet ended."""
+        return bool(self.progress or self.streams)
 
 
 class Shelf:
@@ -72,6 +77,11 @@ class Shelf:
         offers = (x for key, x in self._offers.items() if key[0] == is_state)
         return sum(bool(x.streams or (x.is_open and x.touched > since)) for x in offers)
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether no recent model was sent before the next one was ready."""
+        return self._newest >= self._prompt + PROMPT_ROUNDS
+
     async def answer(self, request: Request) -> Reply:
         """Decides on a request. After `Reply.DATA`, the requested range can be read."""
         is_state, number = key = request.is_state, request.number
@@ -90,9 +100,9 @@ class Shelf:
         if request.offset + request.length > offer.size:
             return Reply.GONE
         # On a slow uplink, each round would add a transfer, and none would ever end.
-        is_slow = number >= self._prompt + PROMPT_ROUNDS and self.transfers() > self.fragments
-        is_new = request.offset == 0 and not (is_state or offer.is_open or self.is_final)
-        return Reply.BUSY if is_new and is_slow else Reply.DATA
+        is_full = self.is_slow and self.transfers() > self.fragments
+        is_new = not (is_state or offer.is_open or self.is_final)
+        return Reply.BUSY if is_new and is_full else Reply.DATA
 
     @contextlib.contextmanager
     def streaming(self, request: Request) -> Iterator[None]:
@@ -106,7 +116,7 @@ class Shelf:
             self._note_end(request, offer)
 
     def _note_end(self, request: Request, offer: _Offer) -> None:
-        has_ended = not (offer.is_open or offer.streams or request.is_state)
+        has_ended = not (offer.is_open or request.is_state)
         if has_ended and self._newest - request.number < self.fragments:
             self._prompt = request.number
 
@@ -115,7 +125,7 @@ class Shelf:
         if (offer := self._offers.get((request.is_state, request.number))) is None:
             return b""
         offer.touched = time.monotonic()
-        offer.is_open = request.offset + request.length < offer.size
+        offer.progress = (offer.progress + request.length) % offer.size
         self._note_end(request, offer)
         self.sent += request.length
         with open(offer.path, "rb", buffering=0) as file:

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
 
 import nats.errors
 from nats.aio.client import Client
@@ -13,11 +15,16 @@ from nats.aio.msg import Msg
 from jaxdec.errors import ConfigError
 from jaxdec.peers import certificates, invitation, messages, records
 from jaxdec.peers.board import Board
-from jaxdec.peers.connection import RETRY_SECONDS, Connection, first_of, spawn
+from jaxdec.peers.connection import RETRY_SECONDS, Connection, all_of, first_of, spawn
 from jaxdec.peers.messages import Reply, Request
 from jaxdec.peers.records import Lease, MessageError
 from jaxdec.peers.shelf import STALL_SECONDS, Key, Shelf
 
+T = TypeVar("T")
+
+# The TCP connections that share a transfer. With long round trips, one connection fills neither a
+# fast link, because its buffers are limited, nor a link that loses packets.
+LANES = 4
 PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 MiB by default.
 MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
 MAX_IN_FLIGHT = 64  # Pieces.
@@ -33,13 +40,42 @@ class FetchError(Exception):
     """A fetch has failed. The message says what is wrong with the other peer."""
 
 
+def piece_size(size: int) -> int:
+    """Returns the bytes in each piece of a message that passes through the hub."""
+    return min(max(size // MIN_PIECES, MIN_PIECE), PIECE)
+
+
+async def pipelined(move: Callable[[T], Coroutine[Any, Any, float]], pieces: Sequence[T]) -> None:
+    """Moves as many pieces at once as the link bears. `move` returns the seconds that one took."""
+    waiting, window, flying = list(pieces)[::-1], 1, set[asyncio.Task[float]]()
+    try:
+        while waiting or flying:
+            while waiting and len(flying) < window:
+                flying.add(asyncio.create_task(move(waiting.pop())))
+            done, _ = await asyncio.wait(flying, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                window += 2 if task.result() < QUEUE_SECONDS else -1
+                window = min(max(window, 2), MAX_IN_FLIGHT)
+            flying -= done
+    finally:
+        for task in flying:
+            task.cancel()
+        await asyncio.gather(*flying, return_exceptions=True)
+
+
 class _Download:
-    """The progress of one fetch, which writes to the open file `descriptor`."""
+    """The progress of one fetch, which writes to the open file `descriptor`.
+
+    Attributes:
+      missing: For the end of each lane's part, the first byte that has not arrived directly.
+    """
 
     def __init__(self, key: Key, size: int, descriptor: int, patience: float):
         self.key, self.size, self._descriptor = key, size, descriptor
         self.received, self._start_by = 0, time.monotonic() + patience
         self.heard = time.monotonic()
+        part = max(-(-size // LANES), MIN_PIECE)
+        self.missing = {min(start + part, size): start for start in range(0, size, part)}
 
     def is_ready(self, reply: bytes) -> bool:
         """Returns whether data follows `reply`, or False if the request should be repeated."""
@@ -65,8 +101,8 @@ class Transfers:
     """Serves a peer's shelf, and fetches from the shelves of others.
 
     Attributes:
-      sending: The connection to the hub over which this peer sends models.
-      fetching: The one for its fetches, whose requests would otherwise queue on a slow uplink.
+      sending: The connections to the hub over which this peer sends models.
+      fetching: Those for its fetches, whose requests would otherwise queue on a slow uplink.
       received: The number of bytes fetched.
       route: How the latest fetch went: "direct" or "hub".
     """
@@ -81,8 +117,11 @@ class Transfers:
     ):
         self._board, self._shelf, self._peer, self._note = board, shelf, peer, note
         self.identity = certificates.Identity()
-        self.sending = Connection(found, self._subscribe, ping_seconds=8)
-        self.fetching = Connection(found, ping_seconds=8)
+        self.sending = [
+            Connection(found, functools.partial(self._subscribe, lane), ping_seconds=8)
+            for lane in range(LANES)
+        ]
+        self.fetching = [Connection(found, ping_seconds=8) for _ in range(LANES)]
         self._detours: dict[str, float] = {}
         self.received = 0
         self.route: str | None = None
@@ -143,46 +182,33 @@ class Transfers:
         self.route = "hub"
 
     async def _through_hub(self, peer: str, download: _Download) -> None:
-        piece = min(max(download.size // MIN_PIECES, MIN_PIECE), PIECE)
-
-        async def get(offset: int) -> float:
-            """Fetches one piece, and returns how long that took."""
-            request = Request(*download.key, offset, min(piece, download.size - offset))
+        async def get(job: tuple[int, Request]) -> float:
+            lane, request = job
 
             async def ask(client: Client) -> Msg:
-                try:
-                    subject = f"jaxdec.fetch.{peer}"
-                    return await client.request(subject, request.encode(), STALL_SECONDS)
-                except nats.errors.NoRespondersError:
-                    if download.received:  # It may be reconnecting.
-                        raise
-                    raise FetchError("it is not connected") from None
+                # A lane may be reconnecting, and peers of earlier versions have only the first.
+                for subject in (_subject(peer, lane), _subject(peer, 0)):
+                    with contextlib.suppress(nats.errors.NoRespondersError):
+                        return await client.request(subject, request.encode(), STALL_SECONDS)
+                raise ConnectionError if download.received else FetchError("it is not connected")
 
-            started = time.monotonic()
-            while not download.is_ready((reply := (await self.fetching.run(ask)).data)[:1]):
+            started, connection = time.monotonic(), self.fetching[lane]
+            while not download.is_ready((reply := (await connection.run(ask)).data)[:1]):
                 started = time.monotonic()
             if len(reply) != 1 + request.length:
                 raise FetchError("it sent a piece of the wrong size")
-            download.write(offset, memoryview(reply)[1:])
+            download.write(request.offset, memoryview(reply)[1:])
             return time.monotonic() - started
 
-        offsets = list(range(download.received, download.size, piece))[::-1]
-        window, flying = 1, set[asyncio.Task[float]]()
-        try:
-            while offsets or flying:
-                while offsets and len(flying) < window:
-                    flying.add(asyncio.create_task(get(offsets.pop())))
-                done, _ = await asyncio.wait(flying, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    window += 2 if task.result() < QUEUE_SECONDS else -1
-                    window = min(max(window, 2), MAX_IN_FLIGHT)
-                flying -= done
-        finally:
-            for task in flying:
-                task.cancel()
-            await asyncio.gather(*flying, return_exceptions=True)
+        piece = piece_size(download.size)
+        requests = [
+            Request(*download.key, offset, min(piece, end - offset))
+            for end, start in download.missing.items()
+            for offset in range(start, end, piece)
+        ]
+        await pipelined(get, [(i % LANES, request) for i, request in enumerate(requests)])
 
-    async def _subscribe(self, client: Client) -> None:
+    async def _subscribe(self, lane: int, client: Client) -> None:
         async def answer(message: Msg) -> None:
             with contextlib.suppress(MessageError, nats.errors.Error):
                 request = Request.parse(message.data)
@@ -193,27 +219,31 @@ class Transfers:
         async def on_request(message: Msg) -> None:
             spawn(answer(message))
 
-        await client.subscribe(f"jaxdec.fetch.{self._peer}", cb=on_request)
+        await client.subscribe(_subject(self._peer, lane), cb=on_request)
 
     async def _directly(self, lease: Lease, download: _Download) -> None:
         host, port = invitation.split_address("its address", str(lease.address))
         context = certificates.client_context(lease.certificate)
-        connecting = asyncio.open_connection(host, port, ssl=context, limit=4 * PIECE)
-        reader, writer = await asyncio.wait_for(connecting, CONNECT_SECONDS)
-        try:
-            # The signature names the receiver, which therefore cannot use it anywhere else.
-            greeting = f"{self._peer} {self.identity.sign(_challenge(lease.peer)).hex()}"
-            writer.write(greeting.encode().ljust(_GREETING_BYTES))
-            request = Request(*download.key, 0, download.size).encode()
-            writer.write(request)
-            while not download.is_ready(await reader.readexactly(1)):
-                writer.write(request)
-            while left := download.size - download.received:
-                if not (content := await reader.read(left)):
-                    raise EOFError("it has closed the connection")
-                download.write(download.received, content)
-        finally:
-            writer.transport.abort()
+        # The signature names the receiver, which therefore cannot use it anywhere else.
+        greeting = f"{self._peer} {self.identity.sign(_challenge(lease.peer)).hex()}"
+
+        async def get(end: int, start: int) -> None:
+            connecting = asyncio.open_connection(host, port, ssl=context, limit=4 * PIECE)
+            reader, writer = await asyncio.wait_for(connecting, CONNECT_SECONDS)
+            try:
+                request = Request(*download.key, start, end - start).encode()
+                writer.write(greeting.encode().ljust(_GREETING_BYTES) + request)
+                while not download.is_ready(await reader.readexactly(1)):
+                    writer.write(request)
+                while left := end - download.missing[end]:
+                    if not (content := await reader.read(left)):
+                        raise EOFError("it has closed the connection")
+                    download.write(download.missing[end], content)
+                    download.missing[end] += len(content)
+            finally:
+                writer.transport.abort()
+
+        await all_of(*(get(*part) for part in download.missing.items()))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def read(count: int) -> bytes:
@@ -245,6 +275,10 @@ class Transfers:
                 lease.certificate, _challenge(self._peer), signature
             ):
                 await first_of(send(), while_leased(peer))
+
+
+def _subject(peer: str, lane: int) -> str:
+    return f"jaxdec.fetch.{peer}" + (f".{lane}" if lane else "")
 
 
 def _challenge(server: str) -> bytes:

@@ -26,12 +26,16 @@ from jaxdec.training.configuration.validate import validate
 from tests import runs
 from tests.cluster import HOME, Process, until
 from tests.internet import Internet
+from tests.local_steps_reference import sparsified
 from tests.peers.conftest import hub  # noqa: F401
 from tests.programs import peer as program
 from tests.programs.peer import B1, B2
 from tests.wheel_test import install, python, wheel  # noqa: F401
 
 # ruff: noqa: F811 (the imported fixtures)
+
+RATE, DECAY, KEEP = 0.8, 0.5, 0.7
+SPARSE = {"name": "sparseloco", "learning_rate": RATE, "momentum": DECAY, "keep": KEEP}
 
 
 def count(folder, event):
@@ -81,6 +85,20 @@ def replayed(folder, shared):
                     groups[e["fragment"]] * e["weight"] * (theirs - shared["sent", me, e["round"]])
                 )
                 x, z = x + delta, z + delta
+            case "encoded":  # `outer` is the error buffer, and each fragment is one array.
+                own = groups[e["fragment"]] > 0
+                outer, sent = np.where(own, DECAY * outer + z - x, outer), np.zeros(4)
+                sent[own] = sparsified(outer[own], KEEP)
+                outer, shared["sent", me, now] = outer - sent, sent
+                pending[e["fragment"]] = own * (z - x)
+            case "applied":
+                x, updates = x + pending.pop(e["fragment"], 0), [np.zeros(4)]
+                for peer in e["peers"]:
+                    updates.append((yield from wait_for("sent", peer, e["round"])))
+                delta = -RATE * sum(updates) / np.maximum(np.count_nonzero(updates, axis=0), 1)
+                x, z = x + delta, z + delta
+                if me not in e["peers"]:
+                    outer = outer + shared.get(("sent", me, e["round"]), 0)
             case "copied" | "saved":
                 key = e["event"], e.get("number", e.get("step"))
                 shared[key] = x + sum(pending.values()), z, outer, mu, nu, t
@@ -109,6 +127,15 @@ def replay(folders):
 
 def flat(model):
     return np.r_[model["b"], model["w"]]
+
+
+def assert_evaluated_models(folders, expected, atol):
+    for folder in folders:
+        steps = [x["step"] for x in journal(folder) if x["event"] == "evaluated"][:-1]
+        found = [flat(np.load(folder / f"model_{step}.npz")) for step in steps]
+        assert found
+        wanted = [expected["evaluated", folder, x] for x in steps]
+        np.testing.assert_allclose(found, wanted, rtol=0, atol=atol)
 
 
 @pytest.fixture
@@ -157,13 +184,7 @@ def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
     expected = replay(folders)
     final = flat(np.load(folders[2] / "final.npz"))
     np.testing.assert_allclose(final, expected["final",], atol=1e-5)
-    for folder in folders[:2]:
-        steps = [x["step"] for x in journal(folder) if x["event"] == "evaluated"][:-1]
-        found = [flat(np.load(folder / f"model_{step}.npz")) for step in steps]
-        assert found
-        np.testing.assert_allclose(
-            found, [expected["evaluated", folder, x] for x in steps], atol=1e-5
-        )
+    assert_evaluated_models(folders[:2], expected, atol=1e-5)
     loaded = jaxdec.load(folders[2], program.MODEL)
     assert np.array_equal(flat(loaded.model), final)
     assert set(loaded.history["peers"].values()) == {1, 2}
@@ -174,6 +195,79 @@ def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
     written = b"".join(x.read_bytes() for each in folders for x in each.rglob("*") if x.is_file())
     assert secret.encode() not in written
     assert line.encode() not in written
+
+
+@pytest.mark.slow
+def test_sparse_peers_match_a_replay_and_keep_equal_anchors(internet):
+    """One peer joins, is late for a while, and outlives a restart of the hub and the other peer."""
+    options = dict(steps=30_000, eval_every=6, outer=SPARSE, topology="complete")
+    homes = [internet.home(2, 20) for _ in range(2)]
+    folders = [home.host.path(f"{HOME}/run") for home in homes]
+    variables = {"JAXDEC_HUB": internet.start_hub(), "JAX_ENABLE_X64": "1"}
+
+    def start(home):
+        command = internet.python, program.__file__, "run", json.dumps(options)
+        return home.host.start(*command, env=variables | home.variables)
+
+    def applied(folder):
+        return [x for x in journal(folder) if x["event"] == "applied"]
+
+    def until_counted(peers, *running):
+        before = len(applied(folders[1]))
+        until(
+            lambda: sum(len(x["peers"]) == peers for x in applied(folders[1])[before:]) > 2,
+            *running,
+        )
+
+    def was_returned():
+        own, events = journal(folders[1])[0]["peer"], journal(folders[1])
+        sent = {x["round"] for x in events if x["event"] == "encoded"}
+        return any(x["round"] in sent and own not in x["peers"] for x in applied(folders[1]))
+
+    a = start(homes[0])
+    until(lambda: len(applied(folders[0])) > 2, a)
+    b = start(homes[1])
+    until_counted(2, a, b)
+    (late := folders[1].parent / "late").touch()
+    until(was_returned, a, b)
+    late.unlink()
+    internet.kill_hub()
+    internet.start_hub()
+    until(lambda: "connected to the hub again" in b.output(), a, b)
+    until_counted(2, a, b)
+    until(lambda: all(count(each, "evaluated") > 1 for each in folders), a, b)
+    a.kill()
+    until_counted(1, b)
+    (folders[1].parent / "stop").touch()
+    b.finish()
+
+    expected = replay(folders)
+    assert_evaluated_models(folders, expected, atol=1e-10)
+    final = flat(np.load(folders[1] / "final.npz"))
+    np.testing.assert_allclose(final, expected["final",], rtol=0, atol=1e-10)
+    first, second = ({x["round"]: x for x in applied(folder)} for folder in folders)
+    assert len(common := first.keys() & second.keys()) >= 5
+    assert all(first[round_] == second[round_] for round_ in common)  # With the anchors' hashes.
+    assert count(folders[1], "joined") == 1
+
+
+@pytest.mark.slow
+def test_a_lone_sparse_peer_resumes_and_matches_the_simulation(tmp_path, monkeypatch, undrawn):
+    """It has two devices and a mask with ∞."""
+    monkeypatch.delenv("JAXDEC_HUB", raising=False)
+    model = program.MODEL | {"mask": np.float32([0, -np.inf]), "empty": np.zeros(0, "f")}
+    options = dict(model=model, outer=SPARSE, topology="complete", nodes=1, fragments=1, delay=0)
+    options |= dict(steps=22, eval_every=9, mesh={"data": 2})
+    simulated = program.fit(engine="spmd", **options)
+    result = program.fit(**options)
+    jax.tree.map(
+        lambda *x: np.testing.assert_allclose(*x, atol=1e-5), result.model, simulated.model
+    )
+    with pytest.raises(TrainingInterruptedError):
+        program.fit(
+            workdir=tmp_path, callbacks=[lambda _: signal.raise_signal(signal.SIGTERM)], **options
+        )
+    assert program.fit(workdir=tmp_path, **options).summary["local_steps_taken"] == 22 - 6
 
 
 @pytest.mark.slow
@@ -318,7 +412,7 @@ def test_launched_peers_with_private_classes_learn_them_all(hub, tmp_path):
     ("options", "message"),
     [
         (dict(local_steps=None), "set config.local_steps"),
-        (dict(outer="diloco"), "use 'nesterov' or 'local_sgd'"),
+        (dict(outer="diloco"), "use 'nesterov', 'local_sgd' or 'sparseloco'"),
         (dict(topology="ring"), "topology.name='ring' is not supported.*'one_peer_exponential'"),
     ],
 )

@@ -8,11 +8,13 @@ import pathlib
 import sys
 import time
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
 import jaxdec
+from jaxdec.engines.peers.sparse_replica import SparseReplica
 
 ROWS, NODES = 4, 2
 B1, B2 = 7 / 8, 31 / 32  # Exact in float32, where 1 − 0.999 is off by 1e-5.
@@ -28,7 +30,7 @@ def loss(model, batch):
 
 
 def rate(step):
-    return 0.05 / (1 + step / 50)
+    return 0.05 / (1 + step * 0.02)
 
 
 def fit(loss=loss, **options):
@@ -46,7 +48,13 @@ def main():
         time.sleep(0.05)
         return (folder.parent / "stop").exists()
 
-    result = fit(workdir=folder, callbacks=[keep], **json.loads(sys.argv[2]))
+    def encode_late(replica, round_, fragment, encode=SparseReplica.start_exchange):
+        time.sleep(1.5 * (folder.parent / "late").exists())
+        return encode(replica, round_, fragment)
+
+    SparseReplica.start_exchange = encode_late
+    model = jax.tree.map(lambda x: x.astype(jnp.result_type(float)), MODEL)
+    result = fit(model=model, workdir=folder, callbacks=[keep], **json.loads(sys.argv[2]))
     np.savez(folder / "final.npz", **result.model)
 
 

@@ -134,7 +134,6 @@ def _nested(gossip):
         (SPARSE | dict(wire_dtype="int8"), "set wire_dtype=None"),
         (SPARSE | dict(participation=0.5), "cannot be combined with 'sparseloco'"),
         (SPARSE | dict(participation=0.5, outer=jaxdec.algorithms.outer.sparseloco), "gathers"),
-        (SPARSE | dict(engine="peers"), "'sparseloco' is not supported by engine='peers'"),
         (dict(outer="dilocco"), "did you mean diloco"),
         (dict(outer="decentlam"), "outer.learning_rate is not set"),
         (dict(outer=3), "outer must be an optax transform"),

@@ -4,8 +4,9 @@ import collections
 import dataclasses
 import functools
 import math
+import tempfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -18,10 +19,12 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import FragmentState, LocalStepsState
 from jaxdec.engines import encoding
 from jaxdec.engines.peers import schedules
-from jaxdec.gossip import Gossip
+from jaxdec.gossip import Gossip, wire
 from jaxdec.models.adapters.base import is_key
+from jaxdec.peers import messages
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
+from jaxdec.storage import as_checkpoint_error
 from jaxdec.topology import isolated
 from jaxdec.training import infinite_entries
 from jaxdec.training.build import Run
@@ -63,7 +66,7 @@ class Replica:
             out_shardings=(shardings, None),
         )
         self._outer = placement.lift(self._outer_step, out_shardings=placement.stacked)
-        self._corrections: dict[int, PyTree] = {}
+        self._corrections: dict[int, Arrays] = {}
         self._distances: dict[int, float] = {}
         self._pending: dict[str, jax.Array] | None = None
         size = max(run.settings.log_every, self._local.schedule.every)
@@ -117,11 +120,14 @@ class Replica:
 
     def warm_up(self) -> None:
         for fragment in range(len(self._fragments)):
-            message = [np.asarray(x) for x in self.start_exchange(0, fragment)]
-            self.settle(fragment)
-            self.mix(fragment, message, message, 0.5)
+            self._try_exchange(fragment)
         zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._run.abstract_batch())
         jax.block_until_ready(self._dispatch(zeros, 0))
+
+    def _try_exchange(self, fragment: int) -> None:
+        message = _in_file(self.start_exchange(0, fragment))
+        self.settle(fragment)
+        self.mix(fragment, message, message, 0.5)
 
     def _dispatch(self, batch: data.Batch, step: int) -> dict[str, jax.Array]:
         placement, seed = self._run.placement, np.uint32((self._identity + self._taken) % 2**32)
@@ -159,42 +165,58 @@ class Replica:
         return math.sqrt(sum(self._distances.values())) / 2
 
     def _format(self, x: jax.Array) -> encoding.Format:
-        return self._run.gossip.format(x.dtype)
+        return self._run.gossip.format(x.dtype) if x.size else wire.Floating()
 
-    def start_exchange(self, round_: int, fragment: int) -> Iterator[jax.Array]:
+    def start_exchange(self, round_: int, fragment: int) -> Iterator[Any]:
         params = self._local.select(self.current.params, fragment)
-        self._corrections[fragment], new = self._outer(self._fragments[fragment], params)
+        correction, new = self._outer(self._fragments[fragment], params)
+        self._set_aside(fragment, jax.tree.leaves(correction))
         self._fragments[fragment], settings = new, self._run.settings
         return (
             x
-            if settings.wire_dtype is None
+            if settings.wire_dtype is None or not x.size
             else _encode(self._format(x), x, settings.seed, round_ % 2**31, i)
             for i, x in enumerate(jax.tree.leaves(new.anchor))
-            if x.size
         )
 
+    def _set_aside(self, fragment: int, correction: Iterable[jax.Array]) -> None:
+        """Keeps v − x₀ until `settle` in a file, since it would take the memory of one model."""
+        self._corrections[fragment] = _in_file(correction)
+
     def settle(self, fragment: int) -> None:
-        params = _added(self.current.params, self._corrections.pop(fragment), _add_in_place)
-        self.current = dataclasses.replace(self.current, params=params)
+        correction = self._corrections.pop(fragment)
+        self._change(fragment, lambda k, x, z: (add_in_place(x, correction[k]), z))
 
     def mix(self, fragment: int, own: Arrays, theirs: Arrays, weight: float) -> None:
-        # One array at a time, so that neither message is ever whole on the device.
-        params = jax.tree.leaves(self.current.params)
-        structure: Any = jax.tree.structure(self.current.params)
-        anchor: list[Any] = structure.flatten_up_to(self._fragments[fragment].anchor)
-        sent = [i for i, z in enumerate(anchor) if z is not None and z.size]
-        pairs = list(zip(sent, own, theirs, strict=True))
-        squares = sum(float(_distance(self._format(anchor[i]), anchor[i], *x)) for i, *x in pairs)
+        pairs = list(zip(own, theirs, strict=True))
+        squares = sum(
+            float(_distance(self._format(z), z, *pair))
+            for (_, z), pair in zip(self._arrays(fragment), pairs, strict=True)
+        )
         if not math.isfinite(squares):
             raise MessageError("it has values that are not finite")
         self._distances[fragment] = squares
-        for i, *messages in pairs:
-            mixed = _mix(self._format(anchor[i]), weight, params[i], anchor[i], *messages)
-            params[i], anchor[i] = (self._placed(x) for x in mixed)
-        self.current = dataclasses.replace(self.current, params=structure.unflatten(params))
-        self._fragments[fragment] = self._fragments[fragment]._replace(
-            anchor=structure.unflatten(anchor)
+        self._change(fragment, lambda k, x, z: _mix(self._format(z), weight, x, z, *pairs[k]))
+
+    def _arrays(self, fragment: int) -> list[tuple[jax.Array, jax.Array]]:
+        """Returns x and z for each array of a fragment."""
+        params, anchor = (
+            self._local.select(self.current.params, fragment),
+            self._fragments[fragment].anchor,
         )
+        return list(zip(jax.tree.leaves(params), jax.tree.leaves(anchor), strict=True))
+
+    def _change(self, fragment: int, f: Callable[[int, jax.Array, jax.Array], Any]) -> None:
+        """Replaces x and z of a fragment's k-th array by `f(k, x, z)`.
+
+        It takes one array at a time, so that no message is ever whole on the device.
+        """
+        new = [[*map(self._placed, f(k, *xz))] for k, xz in enumerate(self._arrays(fragment))]
+        structure = jax.tree.structure(self._fragments[fragment].anchor)
+        part, anchor = (jax.tree.unflatten(structure, [xz[j] for xz in new]) for j in (0, 1))
+        params = _merged(self.current.params, part, lambda _, x: x)
+        self.current = dataclasses.replace(self.current, params=params)
+        self._fragments[fragment] = self._fragments[fragment]._replace(anchor=anchor)
 
     def _placed(self, x: jax.Array) -> jax.Array:
         sharding = self._run.placement.stacked
@@ -202,8 +224,11 @@ class Replica:
 
     def _settled(self) -> TrainState:
         params = self.current.params
-        for correction in self._corrections.values():
-            params = _added(params, correction, jnp.add)
+        for fragment, arrays in self._corrections.items():
+            correction = jax.tree.unflatten(
+                jax.tree.structure(self._fragments[fragment].anchor), arrays
+            )
+            params = _merged(params, correction, jnp.add)
         opt_state = self.current.opt_state._replace(fragments=tuple(self._fragments))
         return dataclasses.replace(self.current, params=params, opt_state=opt_state)
 
@@ -254,15 +279,25 @@ class Replica:
         )
 
 
+def _in_file(arrays: Iterable[jax.Array]) -> Arrays:
+    """Returns copies that are mapped from a temporary file."""
+    with as_checkpoint_error("writing to TMPDIR"), tempfile.NamedTemporaryFile() as file:
+        specs = messages.write(file.name, 0, arrays)
+        return messages.read(file.name, [x._replace(is_finite=False) for x in specs])[1]
+
+
 def _raw(tree: PyTree) -> Iterator[jax.Array]:
     return (jax.random.key_data(x) if is_key(x) else x for x in jax.tree.leaves(tree))
 
 
-def _added(params: PyTree, fragment: PyTree, add: Callable[..., jax.Array]) -> PyTree:
-    return jax.tree.map(lambda x, y: x if y is None else add(x, y), params, fragment)
+def _merged(params: PyTree, fragment: PyTree, merge: Callable[..., jax.Array]) -> PyTree:
+    return jax.tree.map(lambda x, y: x if y is None else merge(x, y), params, fragment)
 
 
-_add_in_place = jax.jit(jnp.add, donate_argnums=0)
+@functools.partial(jax.jit, donate_argnums=0)
+def add_in_place(x: jax.Array, y: Any) -> jax.Array:
+    """Returns x + y in the memory and the dtype of x."""
+    return (x + y).astype(x.dtype)
 
 
 @functools.partial(jax.jit, static_argnums=(0, 2))
@@ -277,6 +312,6 @@ def _distance(form: encoding.Format, like: jax.Array, own: Any, theirs: Any) -> 
 
 
 @functools.partial(jax.jit, static_argnums=0, donate_argnums=(2, 3))
-def _mix(form: encoding.Format, weight: float, x: jax.Array, z: jax.Array, *messages: Any) -> Any:
-    delta = weight * encoding.mixing_delta(form, [(1.0, 1.0)], z, *messages)
+def _mix(form: encoding.Format, weight: float, x: jax.Array, z: jax.Array, *pair: Any) -> Any:
+    delta = weight * encoding.mixing_delta(form, [(1.0, 1.0)], z, *pair)
     return x + delta, z + delta

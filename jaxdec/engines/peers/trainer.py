@@ -17,6 +17,7 @@ from jaxdec.engines.peers import schedules
 from jaxdec.engines.peers.batches import batches_of
 from jaxdec.engines.peers.outputs import Outputs
 from jaxdec.engines.peers.replica import ALONE, Replica
+from jaxdec.engines.peers.sparse_replica import SparseReplica
 from jaxdec.engines.peers.store import PeerStore
 from jaxdec.errors import ConfigError, DataError, HostsError, TrainingInterruptedError
 from jaxdec.peers import options
@@ -83,9 +84,11 @@ def train(run: Run, callbacks: Sequence[Callback]) -> Store:
 def _take_part(context: RunContext, peer: Peer, stack: contextlib.ExitStack) -> dict[str, Any]:
     run, start = context.run, int(context.state.step)
     _introduce(context, peer)
-    replica = Replica(run, context.state, peer.id, batches_of(run, start))
+    plan = _plan(run)
+    kind = SparseReplica if plan.is_sparse else Replica
+    replica = kind(run, context.state, peer.id, batches_of(run, start))
     outputs = Outputs(context, replica, peer, stack)
-    rounds = Rounds(peer, _plan(run), replica, outputs, start)
+    rounds = Rounds(peer, plan, replica, outputs, start)
     try:
         step, model = rounds.run()
     except (LeavingError, ConfigError, DataError, HostsError, OSError) as error:
@@ -144,4 +147,5 @@ def _plan(run: Run) -> Plan:
         settings.sync.delay,
         settings.log_every,
         settings.checkpoint_every,
+        settings.outer.name == "sparseloco",
     )

@@ -434,11 +434,13 @@ def _check_peers(config: ConfigDict, settings: Settings) -> None:
             f"{named} exchanges models in rounds; set config.local_steps to the steps in a round, "
             "such as 30"
         )
-    if config.outer.name not in ("nesterov", "local_sgd"):
+    if config.outer.name not in ("nesterov", "local_sgd", "sparseloco"):
         raise ConfigError(
             f"config.outer.name={config.outer.name!r} is not supported by {named}, whose members "
-            "change; use 'nesterov' or 'local_sgd'"
+            "change; use 'nesterov', 'local_sgd' or 'sparseloco'"
         )
+    if config.outer.name == "sparseloco":  # It checks that the graph is complete.
+        return
     default = default_config().topology
     for field, value in config.topology.items():
         if value != default.get(field):
