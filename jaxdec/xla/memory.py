@@ -1,5 +1,6 @@
 """Tunes the C memory allocator for XLA on CPUs."""
 
+import contextlib
 import ctypes
 import functools
 import os
@@ -29,3 +30,12 @@ def keep_freed() -> None:
     mallopt(MMAP_MAX, 0)
     mallopt(ARENA_MAX, 1)  # Secondary arenas release memory regardless of these settings.
     mallopt(TRIM_THRESHOLD, -1)
+
+
+def release() -> None:
+    """Returns the free pages of the heap to the operating system, even after `keep_freed`.
+
+    Call it between phases that need blocks of different sizes. It does nothing without glibc.
+    """
+    with contextlib.suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).malloc_trim(0)

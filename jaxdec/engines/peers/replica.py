@@ -33,8 +33,10 @@ from jaxdec.training.reporting.metrics import check_finite, weighted_mean
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
 from jaxdec.training.tasks.objective import WEIGHT
+from jaxdec.xla import memory
 
 ALONE = Gossip(isolated(1))
+LARGE_BYTES = 10**8
 
 
 class Replica:
@@ -72,10 +74,18 @@ class Replica:
         size = max(run.settings.log_every, self._local.schedule.every)
         self._window = collections.deque[dict[str, float]](maxlen=size)
         self._taken = self._at = 0
+        self._work = ""
         self._adopt(state)
         # The corrections replace the snapshots, which would be one more copy of the model.
         for snapshot in jax.tree.leaves([each.snapshot for each in state.opt_state.fragments]):
             snapshot.delete()
+
+    def _begin(self, work: str) -> None:
+        """Frees what a large model's previous kind of work has left in the heap."""
+        if work != self._work and self._run.model.bytes > LARGE_BYTES:
+            jax.block_until_ready(self.current)
+            memory.release()
+        self._work = work
 
     def _adopt(self, state: TrainState) -> None:
         self._fragments = [each._replace(snapshot=None) for each in state.opt_state.fragments]
@@ -121,6 +131,7 @@ class Replica:
     def warm_up(self) -> None:
         for fragment in range(len(self._fragments)):
             self._try_exchange(fragment)
+        self._begin("steps")
         zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._run.abstract_batch())
         jax.block_until_ready(self._dispatch(zeros, 0))
 
@@ -136,6 +147,7 @@ class Replica:
         return metrics
 
     def train(self, node: int, index: int, step: int) -> None:
+        self._begin("steps")
         metrics = self._dispatch(self._batches(node, index), step)
         self._collect()  # Those of the step before, so that the device never waits for the host.
         self._pending, self._taken, self._at = metrics, self._taken + 1, step
@@ -168,6 +180,7 @@ class Replica:
         return self._run.gossip.format(x.dtype) if x.size else wire.Floating()
 
     def start_exchange(self, round_: int, fragment: int) -> Iterator[Any]:
+        self._begin("exchange")
         params = self._local.select(self.current.params, fragment)
         correction, new = self._outer(self._fragments[fragment], params)
         self._set_aside(fragment, jax.tree.leaves(correction))
@@ -223,6 +236,7 @@ class Replica:
         return x if sharding is None else jax.device_put(x, sharding)
 
     def _settled(self) -> TrainState:
+        self._begin("copy")
         params = self.current.params
         for fragment, arrays in self._corrections.items():
             correction = jax.tree.unflatten(

@@ -52,6 +52,7 @@ class SparseReplica(Replica):
         return digest.hexdigest()[:16]
 
     def start_exchange(self, round_: int, fragment: int) -> Iterator[Any]:
+        self._begin("exchange")
         pieces, distances = [np.zeros(0, np.uint8)], []
         unsent, structure = jax.tree.flatten(self._fragments[fragment].outer.inner.unsent)
 

@@ -4,12 +4,16 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+import jax
+
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.engines.peers import terms
+from jaxdec.models.adapters.base import is_key
 from jaxdec.peers.peer import Peer
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import restore, workdir
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.checkpointing.stored import Saved
 from jaxdec.training.lifecycle import console_for
 from jaxdec.training.store import Note, Start, Store
@@ -49,7 +53,7 @@ class PeerStore(Store):
         def resume(saved: Saved) -> Start:
             return Start(saved.restore(run.abstract_state(), [0]), [])
 
-        start = resumed = self.read_newest(resume, note)
+        start = self.read_newest(resume, note)
         if start is None and self.source is not None:
             saved = self._open_source(self.source.folder)
             saved.verify()
@@ -61,6 +65,7 @@ class PeerStore(Store):
             start = Start(restore.restored_state(self.source, run, read)[0], [])
         start = start or Start(run.initial_state(), [])
         if self.folder is not None:
-            step = int(start.state.step)
-            self.checkpoints = self._writer(self.folder, step, is_saved=resumed is not None)
+            # A peer's checkpoint has up to six models, which Orbax would all buffer at once.
+            largest = max(x.nbytes for x in jax.tree.leaves(start.state) if not is_key(x))
+            self.checkpoints = Checkpoints(self.folder, buffer_gb=0.1 + largest / 1e9)
         return start

@@ -114,13 +114,20 @@ class Checkpoints:
       keep: The number of most recent checkpoints to keep.
       read_only: If true, nothing is written or created.
       clean: Whether to delete incomplete checkpoints. Only one MPI process may do that.
+      buffer_gb: The most gigabytes that are being written at once. It must exceed every array.
 
     Attributes:
       describe: Returns further entries for the JSON metadata of the checkpoint of a given step.
     """
 
     def __init__(
-        self, folder: storage.Path, keep: int = 2, *, read_only: bool = False, clean: bool = True
+        self,
+        folder: storage.Path,
+        keep: int = 2,
+        *,
+        read_only: bool = False,
+        clean: bool = True,
+        buffer_gb: float = 96,
     ):
         self.workdir, self._folder = folder, folder / "checkpoints"
         self._summing: threading.Thread | None = None
@@ -138,7 +145,8 @@ class Checkpoints:
                 max_to_keep=keep, enable_async_checkpointing=True, cleanup_tmp_directories=clean
             )
         )
-        handlers = {"state": ocp.StandardCheckpointHandler(), "log": ocp.JsonCheckpointHandler()}
+        arrays = ocp.StandardCheckpointHandler(save_concurrent_gb=buffer_gb)
+        handlers = {"state": arrays, "log": ocp.JsonCheckpointHandler()}
         verbosity = logging.get_verbosity()
         logging.set_verbosity(logging.ERROR)  # Hide Orbax's warning about read-only mode.
         try:
