@@ -28,6 +28,7 @@ LANES = 4
 PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 MiB by default.
 MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
 MAX_IN_FLIGHT = 64  # Pieces.
+FIRST_BYTES = 2**17  # In flight when a transfer begins.
 QUEUE_SECONDS = 1.5  # If a piece takes longer than this, fewer are kept in flight.
 CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
 CONNECT_SECONDS = 5.0
@@ -45,9 +46,15 @@ def piece_size(size: int) -> int:
     return min(max(size // MIN_PIECES, MIN_PIECE), PIECE)
 
 
-async def pipelined(move: Callable[[T], Coroutine[Any, Any, float]], pieces: Sequence[T]) -> None:
-    """Moves as many pieces at once as the link bears. `move` returns the seconds that one took."""
-    waiting, window, flying = list(pieces)[::-1], 1, set[asyncio.Task[float]]()
+async def pipelined(
+    move: Callable[[T], Coroutine[Any, Any, float]], pieces: Sequence[T], size: int
+) -> None:
+    """Moves as many pieces of `size` bytes at once as the link bears.
+
+    `move` returns the seconds that one piece took.
+    """
+    waiting, flying = list(pieces)[::-1], set[asyncio.Task[float]]()
+    window = max(FIRST_BYTES // size, 1)
     try:
         while waiting or flying:
             while waiting and len(flying) < window:
@@ -122,6 +129,7 @@ class Transfers:
             for lane in range(LANES)
         ]
         self.fetching = [Connection(found, ping_seconds=8) for _ in range(LANES)]
+        self._known: dict[str, Lease] = {}
         self._detours: dict[str, float] = {}
         self.received = 0
         self.route: str | None = None
@@ -144,10 +152,12 @@ class Transfers:
         Raises:
           FetchError: The peer has left, does not offer the message, or has stopped sending.
         """
-        while (lease := await self._board.lease(peer)) is None:
+        # A peer's address and certificate never change, and `_watch` notices if it has left.
+        while (lease := self._known.get(peer) or await self._board.lease(peer)) is None:
             if self._board.is_settled:
                 raise FetchError("it has left")
             await asyncio.sleep(RETRY_SECONDS)
+        self._known[peer] = lease
         with open(path, "wb") as file:
             download = _Download(key, size, file.fileno(), patience)
             try:
@@ -206,7 +216,7 @@ class Transfers:
             for end, start in download.missing.items()
             for offset in range(start, end, piece)
         ]
-        await pipelined(get, [(i % LANES, request) for i, request in enumerate(requests)])
+        await pipelined(get, [(i % LANES, request) for i, request in enumerate(requests)], piece)
 
     async def _subscribe(self, lane: int, client: Client) -> None:
         async def answer(message: Msg) -> None:

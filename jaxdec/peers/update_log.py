@@ -139,7 +139,7 @@ class UpdateLog:
             return time.monotonic() - started
 
         with open(path, "rb") as file:
-            await pipelined(put, range(-(-size // piece)))
+            await pipelined(put, range(-(-size // piece)), piece)
         marker = f"{self._prefix}{name}.done.{peer}.{digest}"
         await self._run(self._control, lambda streams: streams.publish(marker))
 
@@ -158,7 +158,7 @@ class UpdateLog:
 
         try:
             with open(path, "wb") as file:
-                await pipelined(get, range(-(-size // piece)))
+                await pipelined(get, range(-(-size // piece)), piece)
         except MessageError:
             os.truncate(path, 0)
         except OSError as error:
