@@ -11,7 +11,7 @@ export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install install-interop quickstart test test-fast test-slow test-jobs test-internals test-interop lint clean
+.PHONY: install install-interop quickstart test test-fast test-thorough test-slow test-jobs test-internals test-interop lint clean
 
 install: $(BIN)/.dev
 
@@ -27,9 +27,15 @@ test: $(BIN)/.dev
 	$(MAKE) --no-print-directory -j2 lint test-fast
 
 # XLA allocates many small objects, and compiles a fifth faster if glibc caches more of them.
-test-fast: export GLIBC_TUNABLES ?= glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0
+TUNABLES = glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0
+test-fast: export GLIBC_TUNABLES ?= $(TUNABLES)
 test-fast: $(BIN)/.dev
-	$(PYTEST) -m "not slow"
+	$(PYTEST) -m "not slow and not thorough"
+
+# Sweeps over many algorithms, models and recipes. Like the fast tests, they need no root.
+test-thorough: export GLIBC_TUNABLES ?= $(TUNABLES)
+test-thorough: $(BIN)/.dev
+	$(PYTEST) -m "thorough and not slow"
 
 # Multi-process tests, long compilations and the notebooks.
 test-slow: $(BIN)/.dev

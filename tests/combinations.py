@@ -9,8 +9,8 @@ import pytest
 def covering(cases, *factors, each=1):
     """Returns every combination of a case and the factors, for `pytest.mark.parametrize`.
 
-    Each case is fast with `each` settings of the factors, and the settings take turns. The other
-    combinations are marked slow. A case that is a tuple gives several arguments.
+    Each case is fast with one setting of the factors, and thorough with `each` − 1 more. The
+    settings take turns, and the other combinations are slow. A tuple case gives several arguments.
     """
     settings = list(itertools.product(*factors))
     # Consecutive turns differ in every factor, and reach all settings.
@@ -18,8 +18,9 @@ def covering(cases, *factors, each=1):
     stride = next(x for x in strides if math.gcd(x, len(settings)) == 1)
     found = []
     for i, case in enumerate(cases):
-        fast = {turn * stride % len(settings) for turn in range(i * each, (i + 1) * each)}
+        fast, *others = (x * stride % len(settings) for x in range(i * each, (i + 1) * each))
+        marks = dict.fromkeys(others, pytest.mark.thorough) | {fast: ()}
         for j, setting in enumerate(settings):
             arguments = *(case if isinstance(case, tuple) else [case]), *setting
-            found.append(pytest.param(*arguments, marks=() if j in fast else pytest.mark.slow))
+            found.append(pytest.param(*arguments, marks=marks.get(j, pytest.mark.slow)))
     return found

@@ -102,6 +102,7 @@ def _write_files(page, folder):
             (folder / found[1]).write_text(block)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "page",
     [
@@ -118,6 +119,7 @@ def test_python_runs(page, tmp_path, monkeypatch):
         exec(compile(block, f"{page}.md", "exec"), names)
 
 
+@pytest.mark.thorough
 def test_commands_are_parsed(tmp_path):
     found = []
     for page in PAGES:

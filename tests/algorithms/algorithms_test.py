@@ -91,6 +91,7 @@ def test_equals_oracle(key, topology, lift):
         np.testing.assert_allclose(models[t], expected[t], rtol=0, atol=1e-10 * scale)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
 def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):
     with jax.enable_x64(True):
@@ -121,6 +122,7 @@ DECAYS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("key", "lift"), covering(DECAYS, execution_modes.LIFTS))
 def test_matrices_alone_decay_when_asked(key, lift):
     """The kernel matches the reference with weight decay, and the bias matches it without."""

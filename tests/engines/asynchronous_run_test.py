@@ -65,6 +65,7 @@ def _replay(folder, capsys):
     return code, capsys.readouterr()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("overrides", "entry"),
     [({}, 4), pytest.param(SGD | {"wire_dtype": "bfloat16"}, 2, marks=pytest.mark.slow)],

@@ -235,6 +235,7 @@ ALGORITHMS = {
 LONG = ("Adam on a star, int8", "SGD in matchings of five, means, int8", "DecentLaM")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=pytest.mark.slow if name in LONG else ()) for name in ALGORITHMS],

@@ -93,6 +93,7 @@ FORMATS = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("graph", "lift"),
     [(graph, "simulate") for graph in (*GRAPHS, *LARGE)] + [(graph, "mesh") for graph in MESHED],
@@ -245,6 +246,7 @@ def test_local_axis_equals_the_flat_topology(graph, local, by_permutes, lift):
             np.testing.assert_allclose(delta[name], expected, rtol=0, atol=2e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize(
     ("graph", "wire", "pieces"),
@@ -445,6 +447,7 @@ def _params(n=N):
 MODEL_BYTES = (16 * 8 + 8) * 4
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("key", "graph"),
     covering([k for k in execution_modes.ALGORITHMS if not k.startswith("allreduce")], STEP_GRAPHS),

@@ -67,6 +67,7 @@ def trained(implementation, placement, frozen):
     return changes, result.summary["eval/loss"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("placement", "frozen"), covering(PLACEMENTS, [True, False]))
 def test_own_cudnn_attention_trains_like_xla(placement, frozen):
     changes, test_loss = trained("cudnn", placement, frozen)

@@ -145,6 +145,7 @@ def flat(tree):
     return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("factory", "shape", "classes", "fields", "parameters", "millions"),
     PUBLISHED,
@@ -199,6 +200,7 @@ def test_bfloat16_is_near_float32(name):
     assert 1e-5 < error < 0.05
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", NAMES)
 def test_a_step_reaches_every_parameter_and_statistic(name):
     model = build(name)
@@ -291,6 +293,7 @@ def test_both_execution_modes_give_the_same_step(name, fields, tolerance):
         )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", NAMES)
 def test_parameters_may_be_cast_before_layers_do(name):
     apply, params, statistics, dtypes = models.functional(build(name, dtype="bfloat16"))
@@ -388,6 +391,7 @@ def test_rotary_products_see_only_the_distance():
     assert rotate(jnp.ones((1, 2, 1, 8), jnp.bfloat16)).dtype == jnp.bfloat16
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_remat_gives_the_same_gradients_and_keeps_less(name):
     batch, target = inputs(name, 2), labels(name, 2)

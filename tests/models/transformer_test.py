@@ -217,6 +217,7 @@ def test_both_execution_modes_give_the_same_logits():
     np.testing.assert_allclose(simulated, on_mesh, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.thorough
 def test_decoding_step_by_step_is_decoding_at_once():
     model, (inputs, _) = jax.jit(functools.partial(construct, layers=2))(), texts()
 
@@ -312,6 +313,7 @@ def test_a_wider_beam_is_seldom_worse_and_longer_texts_win_by_alpha():
     assert lengths[:, 2].mean() > lengths[:, 1].mean()
 
 
+@pytest.mark.thorough
 def test_one_beam_of_a_model_is_its_greedy_text():
     model, (inputs, _) = build(), texts(rows=4)
     # Makes END likely.

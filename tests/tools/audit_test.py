@@ -450,6 +450,7 @@ def test_models_are_sent_in_chunks_to_save_memory(fields, parts, is_beside):
 CHOCO = {"name": "choco", "compressor": "top_k", "keep": 0.1, "consensus_rate": 0.4}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fields", [{"wire_dtype": "int8"}, {"algorithm": CHOCO}], ids=str)
 def test_compression_reduces_the_bytes_per_host(fields):
     """Stochastic rounding adds loops, which XLA on CPU wraps in calls."""
@@ -462,6 +463,7 @@ def test_compression_reduces_the_bytes_per_host(fields):
     assert entry["host_bytes"] < 0.3 * 2 * 4 * (64 * 10 + 10)
 
 
+@pytest.mark.thorough
 def test_data_parallel_collectives_do_not_count_as_gossip():
     config = quickstart.get_config()
     config.nodes = 4

@@ -3,6 +3,7 @@
 import re
 
 import jax
+import pytest
 
 from jaxdec.xla import late_gather
 from tests import runs
@@ -11,6 +12,7 @@ CHECK = ("check", "--config=quickstart", "--config.model.hidden=()")
 QUICK = ("--sizes=1", "--repeats=1", "--steps=2", "--slow=1e-6", "--config.topology.name=complete")
 
 
+@pytest.mark.thorough
 def test_the_report_has_what_a_bug_report_needs():
     done = runs.call(*CHECK, *QUICK, "--config.nodes=2")
     assert done.returncode == 0, done
@@ -29,6 +31,7 @@ def test_a_machine_with_fewer_devices_than_nodes_is_checked_too():
     assert "optimization passes differ by" in done.stdout
 
 
+@pytest.mark.thorough
 def test_a_pass_that_changes_results_is_found(monkeypatch):
     insert = late_gather.insert
     monkeypatch.setattr(

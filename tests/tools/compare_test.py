@@ -75,6 +75,7 @@ FROZEN_BY_SEED = dict(
 )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options",
     [dict(lift="mesh"), dict(vmapped=False), FROZEN_BY_SEED, dict(steps=None, epochs=1)],
@@ -96,6 +97,7 @@ def scheduled(rate):  # This schedule cannot take a traced rate.
     return optax.sgd(optax.warmup_cosine_decay_schedule(0, rate, 1, 50))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("optimizer", "best"),
     [

@@ -138,6 +138,7 @@ def test_a_pod_is_checked():
     assert lines[-1] == "[0] healthy"
 
 
+@pytest.mark.thorough
 def test_exchanges_are_timed_in_groups_too(monkeypatch, capsys):
     monkeypatch.setattr(compiler, "IF_IN_GROUPS", {"cpu": compiler.IF_IN_GROUPS["gpu"]})
     assert pod_check.check(_config(), sizes=[1024], repeats=1, steps=1, slow=1e-6) == 0

@@ -51,6 +51,7 @@ def replayed(recorded, tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("there", "here", "error", "deterministic", "code", "message"),
     [

@@ -176,6 +176,7 @@ def test_staleness_counts_the_updates_of_all_and_the_averages_of_oneself():
     assert course.meetings.tolist() == [[0, 36], [36, 0]]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("factor", [2.0, 100.0])
 def test_a_slow_worker_does_not_slow_the_others(factor):
     n, steps, asks = 16, 2000, _pairs(jaxdec.topology.complete_bipartite(16))
@@ -304,6 +305,7 @@ def test_the_mean_mixing_matrix_and_its_gap():
     assert gap(W) == pytest.approx(0.25, abs=0.01)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", METHODS)
 def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path, undrawn):
     config = _config(**METHODS[method], **SMALL)

@@ -57,6 +57,7 @@ def test_runs_together_are_the_runs_alone(path, tmp_path):
         assert lines[index]["topology"] == alone["topology"]
 
 
+@pytest.mark.thorough
 def test_only_what_is_missing_is_done(path, tmp_path, monkeypatch):
     first = sweeps.sweep(sweeps.read(path), tmp_path)
     results = tmp_path / "results.jsonl"

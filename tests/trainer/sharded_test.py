@@ -81,6 +81,7 @@ def on_own_mesh():
         return Nnx(nnx.Rngs(0))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("framework", [lambda names: functools.partial(Nnx, names=names), Linen])
 @pytest.mark.parametrize(
     ("names", "style", "spec"),

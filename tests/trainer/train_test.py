@@ -662,6 +662,7 @@ def test_accumulation_is_the_same_step():
 SMALL_NORM = {"model.name": "small_norm", "model.hidden": None, "batch_size": 64}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 @pytest.mark.parametrize("batches", [0, 3])
 def test_batch_statistics_are_node_local_and_averaged_or_recalibrated_for_the_mean_model(
@@ -693,6 +694,7 @@ def test_batch_statistics_are_node_local_and_averaged_or_recalibrated_for_the_me
             np.testing.assert_allclose(left, right, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.thorough
 def test_dropout_differs_by_step_and_node_and_is_off_in_evaluation(corpus):
     fields = {"algorithm.learning_rate": 0.0, "data.data_dir": corpus}
     run = build(_config(lift="simulate", **fields, **DROPOUT_GPT))

@@ -48,6 +48,7 @@ CASES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", CASES)
 def test_separate_nodes_compute_the_values_of_plain_jax(name, monkeypatch):
     monkeypatch.setattr(cpu_rewrites, "MIN_FLOPS", 1)

@@ -91,6 +91,7 @@ def _shares_before(equations):
     return {name: sorted(found / len(total) for found in each) for name, each in shares.items()}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("phase", range(TOPOLOGY.period))
 @pytest.mark.parametrize(("order", "edge"), [("awc", None), ("awc", 0.03), ("atc", None)])
 def test_values_are_bitwise_equal(phase, order, edge):
@@ -184,6 +185,7 @@ def test_barrier_takes_per_example_losses_instead_of_logits():
     assert held <= {(nodes, examples), (nodes, examples, 1)}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "fields",
     [

@@ -64,6 +64,7 @@ def count_calls(monkeypatch, path):
     return calls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", RUNS)
 def test_a_pass_changes_results_only_by_rounding(name, monkeypatch):
     fields, applies = RUNS[name]

@@ -73,6 +73,7 @@ def _training(gossip, width=4, examples=4):
     return step, state | {"step": jnp.zeros((), jnp.int32)}, batch
 
 
+@pytest.mark.thorough
 def test_separate_nodes_match_vmap():
     found = []
     for vmapped in (True, False):

@@ -124,6 +124,7 @@ def test_a_config_builds_without_its_data_and_model(case):
     assert case not in PARAMETERS or sum(leaf.size for leaf in params) == PARAMETERS[case]
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize(
     "case",
@@ -143,6 +144,7 @@ def test_its_step_lowers_without_its_data_and_model(case):
         assert metrics["train/loss_nodes"].shape == (config.nodes,)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("name", sorted(name for name, *_ in ONE_PHASE))
 def test_every_phase_of_the_large_lowers_with_a_small_model(name):
@@ -156,6 +158,7 @@ def test_every_phase_of_the_large_lowers_with_a_small_model(name):
     assert len(texts) == len(set(run.phases)) > 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "model", [{}, {"model.name": "resnet20", "model.width": 4, "model.count": 1}]
 )
@@ -196,6 +199,7 @@ def test_each_shape_of_sentence_pairs_is_lowered_as_the_run_has_it(monkeypatch):
     assert run.lower(1, shape).as_text() == lowered.as_text()
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("name", SWEPT)
 def test_a_sweep_holds_distinct_runs_that_are_valid(name):
