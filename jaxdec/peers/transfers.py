@@ -29,7 +29,7 @@ PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 Mi
 MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
 MAX_IN_FLIGHT = 64  # Pieces.
 FIRST_BYTES = 2**17  # In flight when a transfer begins.
-QUEUE_SECONDS = 1.5  # If a piece takes longer than this, fewer are kept in flight.
+QUEUE_SECONDS = 1.5  # The pieces in flight are what the link moves in this time.
 CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
 CONNECT_SECONDS = 5.0
 DETOUR_SECONDS = 300.0  # A peer that could not be reached directly is tried again after this long.
@@ -47,27 +47,33 @@ def piece_size(size: int) -> int:
 
 
 async def pipelined(
-    move: Callable[[T], Coroutine[Any, Any, float]], pieces: Sequence[T], size: int
+    move: Callable[[int, T], Coroutine[Any, Any, float]], pieces: Sequence[T], size: int
 ) -> None:
-    """Moves as many pieces of `size` bytes at once as the link bears.
+    """Moves as many pieces of `size` bytes at once as the link bears, each on the idlest lane.
 
-    `move` returns the seconds that one piece took.
+    `move(lane, piece)` returns the seconds that it took.
     """
-    waiting, flying = list(pieces)[::-1], set[asyncio.Task[float]]()
-    window = max(FIRST_BYTES // size, 1)
+    waiting, lanes = list(pieces)[::-1], dict[asyncio.Task[None], int]()
+    window = max(FIRST_BYTES / size, 1)
+
+    async def measured(lane: int, piece: T, queued: int) -> None:
+        nonlocal window
+        per_second = queued / max(await move(lane, piece), 1e-6)
+        window = min(window + 2, max(per_second * QUEUE_SECONDS, 2), MAX_IN_FLIGHT)
+
     try:
-        while waiting or flying:
-            while waiting and len(flying) < window:
-                flying.add(asyncio.create_task(move(waiting.pop())))
-            done, _ = await asyncio.wait(flying, return_when=asyncio.FIRST_COMPLETED)
+        while waiting or lanes:
+            while waiting and len(lanes) < window:
+                lane = min(range(LANES), key=list(lanes.values()).count)
+                lanes[asyncio.create_task(measured(lane, waiting.pop(), len(lanes) + 1))] = lane
+            done, _ = await asyncio.wait(lanes, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                window += 2 if task.result() < QUEUE_SECONDS else -1
-                window = min(max(window, 2), MAX_IN_FLIGHT)
-            flying -= done
+                task.result()
+                del lanes[task]
     finally:
-        for task in flying:
+        for task in lanes:
             task.cancel()
-        await asyncio.gather(*flying, return_exceptions=True)
+        await asyncio.gather(*lanes, return_exceptions=True)
 
 
 class _Download:
@@ -192,9 +198,7 @@ class Transfers:
         self.route = "hub"
 
     async def _through_hub(self, peer: str, download: _Download) -> None:
-        async def get(job: tuple[int, Request]) -> float:
-            lane, request = job
-
+        async def get(lane: int, request: Request) -> float:
             async def ask(client: Client) -> Msg:
                 # A lane may be reconnecting, and peers of earlier versions have only the first.
                 for subject in (_subject(peer, lane), _subject(peer, 0)):
@@ -216,7 +220,7 @@ class Transfers:
             for end, start in download.missing.items()
             for offset in range(start, end, piece)
         ]
-        await pipelined(get, [(i % LANES, request) for i, request in enumerate(requests)], piece)
+        await pipelined(get, requests, piece)
 
     async def _subscribe(self, lane: int, client: Client) -> None:
         async def answer(message: Msg) -> None:

@@ -22,7 +22,7 @@ from jaxdec.peers import records
 from jaxdec.peers.connection import Connection
 from jaxdec.peers.records import MessageError, Record, Sharing, Tally
 from jaxdec.peers.shelf import STALL_SECONDS
-from jaxdec.peers.transfers import LANES, piece_size, pipelined
+from jaxdec.peers.transfers import piece_size, pipelined
 
 T = TypeVar("T")
 
@@ -131,10 +131,10 @@ class UpdateLog:
         """Stores a peer's update for the round `name`."""
         piece = piece_size(size := os.path.getsize(path))
 
-        async def put(i: int) -> float:
+        async def put(lane: int, i: int) -> float:
             started, content = time.monotonic(), os.pread(file.fileno(), piece, i * piece)
             subject = f"{self._prefix}{name}.{peer}.{i}"
-            await self._run(self._sending[i % LANES], lambda x: x.publish(subject, content))
+            await self._run(self._sending[lane], lambda x: x.publish(subject, content))
             self.sent += len(content)
             return time.monotonic() - started
 
@@ -147,9 +147,9 @@ class UpdateLog:
         """Writes a peer's update to a file. If a piece is missing, the file is left empty."""
         size, piece, path = job.size, piece_size(job.size), os.path.join(job.folder, peer)
 
-        async def get(i: int) -> float:
+        async def get(lane: int, i: int) -> float:
             started = time.monotonic()
-            content = await self._read(self._fetching[i % LANES], f"{name}.{peer}.{i}")
+            content = await self._read(self._fetching[lane], f"{name}.{peer}.{i}")
             if len(content) != min(piece, size - i * piece):
                 raise MessageError
             file.seek(i * piece)

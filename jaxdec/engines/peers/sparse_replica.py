@@ -68,7 +68,7 @@ class SparseReplica(Replica):
                 yield correction
 
         self._set_aside(fragment, corrections())
-        self._set_unsent(fragment, structure.unflatten(unsent))
+        self._set_unsent(fragment, jax.tree.unflatten(structure, unsent))
         self._distances[fragment] = 4 * sum(distances)  # A partner would be twice as far away.
         return iter([np.concatenate(pieces)])
 
@@ -88,7 +88,7 @@ class SparseReplica(Replica):
         if returned is not None:
             for k in range(len(unsent)):
                 unsent[k] = self._placed(*_add(decoded(k, [returned], 1.0), unsent[k]))
-            self._set_unsent(fragment, structure.unflatten(unsent))
+            self._set_unsent(fragment, jax.tree.unflatten(structure, unsent))
 
     def _set_unsent(self, fragment: int, unsent: PyTree) -> None:
         old = self._fragments[fragment]
