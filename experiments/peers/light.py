@@ -1,5 +1,7 @@
-"""A peer without JAX, whose steps only sleep: light.py. It prints each round, and never ends."""
+"""A peer without JAX, whose steps only sleep: light.py [sparse]. It prints rounds, and runs on."""
 
+import dataclasses
+import sys
 import time
 from typing import Any
 
@@ -32,9 +34,17 @@ class Light:
 
     start_exchange = state
 
+    def update_bytes(self, fragment: int) -> int:
+        return BYTES
+
+    def anchor_digest(self, fragment: int) -> str:
+        return "0"
+
     def journal(self, event: str, **fields: Any) -> None:
         if event in ("round", "mixed", "failed"):
             print(event, flush=True)
+        for _ in fields["peers"][1:] if event == "applied" else ():
+            print("mixed", flush=True)
 
     def __getattr__(self, name: str) -> Any:
         return lambda *_: False
@@ -42,4 +52,9 @@ class Light:
 
 if __name__ == "__main__":
     with Peer(options.from_environment(None)) as peer:
-        Rounds(peer, PLAN, learner := Light(), learner).run()
+        Rounds(
+            peer,
+            dataclasses.replace(PLAN, is_sparse="sparse" in sys.argv),
+            learner := Light(),
+            learner,
+        ).run()

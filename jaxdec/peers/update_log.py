@@ -174,9 +174,8 @@ class UpdateLog:
             peer, _, digest = subject.removeprefix(prefix).rpartition(".")
             with contextlib.suppress(ValueError):
                 digests[records.convert(records.PeerId, peer)] = digest
-        if prefix + "all" not in subjects:
-            return digests, None
-        return digests, records.parse(Tally, await self._read(self._control, f"{name}.done.all"))
+        tally = prefix + "all" in subjects and await self._read(self._control, f"{name}.done.all")
+        return digests, records.parse(Tally, tally) if tally else None
 
     async def _close(self, name: str, digests: dict[str, str]) -> Tally | None:
         """Records that these peers' updates count. Returns None if another peer was first."""

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import orbax.checkpoint as ocp
 import pytest
 from flax import nnx
 
@@ -252,22 +253,27 @@ def test_sparse_peers_match_a_replay_and_keep_equal_anchors(internet):
 
 
 @pytest.mark.slow
-def test_a_lone_sparse_peer_resumes_and_matches_the_simulation(tmp_path, monkeypatch, undrawn):
-    """It has two devices and a mask with ∞."""
+def test_a_lone_sparse_peer_matches_the_simulation_and_saves_an_update_in_flight(
+    tmp_path, monkeypatch, undrawn
+):
+    """It has two devices, an empty array and a mask with ∞."""
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
     model = program.MODEL | {"mask": np.float32([0, -np.inf]), "empty": np.zeros(0, "f")}
-    options = dict(model=model, outer=SPARSE, topology="complete", nodes=1, fragments=1, delay=0)
-    options |= dict(steps=22, eval_every=9, mesh={"data": 2})
-    simulated = program.fit(engine="spmd", **options)
-    result = program.fit(**options)
-    jax.tree.map(
-        lambda *x: np.testing.assert_allclose(*x, atol=1e-5), result.model, simulated.model
-    )
-    with pytest.raises(TrainingInterruptedError):
-        program.fit(
-            workdir=tmp_path, callbacks=[lambda _: signal.raise_signal(signal.SIGTERM)], **options
-        )
-    assert program.fit(workdir=tmp_path, **options).summary["local_steps_taken"] == 22 - 6
+    options = dict(model=model, outer=SPARSE, topology="complete", nodes=1, fragments=1, delay=4)
+    options |= dict(steps=23, eval_every=8, mesh={"data": 2})
+    found, simulated = (program.fit(engine=x, **options).model for x in ("peers", "spmd"))
+    jax.tree.map(lambda *x: np.testing.assert_allclose(*x, atol=1e-5), found, simulated)
+
+    def stop(_):
+        signal.raise_signal(signal.SIGTERM)
+
+    with pytest.raises(TrainingInterruptedError):  # At step 8, after the first update of step 6.
+        program.fit(workdir=tmp_path, callbacks=[stop], **options)
+    with ocp.StandardCheckpointer() as reader:
+        (fragment,) = reader.restore(tmp_path / "checkpoints/8/state")["opt_state"]["fragments"]
+    unsent = jax.tree.map(np.squeeze, fragment["outer"]["inner"]["unsent"])
+    alone = program.fit(engine="spmd", **options | dict(steps=6, outer="local_sgd", delay=0))
+    np.testing.assert_allclose(flat(unsent), -flat(alone.model), atol=1e-6)
 
 
 @pytest.mark.slow

@@ -41,7 +41,9 @@ def test_a_message_has_at_most_half_a_bit_per_parameter(shape):
 @pytest.mark.parametrize("bad", [np.nan, -np.inf])
 def test_divergence_is_not_hidden(bad):
     x = np.linspace(-1, 2, 100, dtype=np.float32)
+    assert CODEC.is_finite([x, x], np.asarray(CODEC.encode([x, x])[0]))
     x[40] = bad
+    assert not CODEC.is_finite([x[:7], x], np.asarray(CODEC.encode([x[:7], x])[0]))
     assert not np.isfinite(CODEC.add(np.zeros_like(x), [CODEC.encode(x)[0]])[40])
 
 

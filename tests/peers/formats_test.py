@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jaxdec.errors import ConfigError
-from jaxdec.peers import invitation, messages, options, records, transfers
+from jaxdec.peers import final_model, invitation, messages, options, records, transfers
 from jaxdec.peers.exchanges import Exchanges, partner_of
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
@@ -192,3 +192,17 @@ def test_only_repeatedly_late_models_are_awaited_and_late_ones_weigh_less(tmp_pa
     fake.deliver(2)
     waits(5, "b", True)
     assert fake.weights == [0.5, 0.25, 0.5, 0.5]
+
+
+def test_the_final_average_leaves_out_a_model_that_comes_much_later(monkeypatch):
+    monkeypatch.setattr(final_model, "GRACE_SECONDS", 0)
+    models = {"b": 3.0, "slow": None, "c": 8.0}
+
+    def fetch(peer, *_):
+        return mock.Mock(has_ended=bool(models[peer]), read=lambda: (0, [np.array([models[peer]])]))
+
+    messenger = mock.Mock(fetch=fetch, peer=mock.Mock(id="a"))
+    record = Record(9, 9, 1, 0, 4, "a", ("a", *models), is_last=True)
+    (mean,), used = final_model.mean(messenger, record, mock.Mock(model=lambda: [np.ones(1)]), 1)
+    assert (mean.tolist(), sorted(used)) == ([4.0], ["a", "b", "c"])
+    assert messenger.complain.call_args.args[:2] == ("slow", "final model")

@@ -437,12 +437,14 @@ def test_a_run_keeps_its_meaning(life):
     suppress_health_check=list(hypothesis.HealthCheck),
     phases=[hypothesis.Phase.generate],
 )
-@hypothesis.given(lives(), st.sampled_from(["optax", "injected"]))
-def test_a_lone_peer_keeps_its_meaning(life, algorithm):
+@hypothesis.given(life=lives(), algorithm=st.sampled_from(["optax", "injected"]))
+@pytest.mark.parametrize("outer", ["local_sgd", "sparseloco"])
+def test_a_lone_peer_keeps_its_meaning(life, algorithm, outer):
     """Fails, resumes and is restored between blocks, since a peer repeats a block that it began."""
     life = life._replace(algorithm=algorithm, stops_early=False)
     fixed = dict(nodes=1, graph="one_peer_exponential", lift="simulate", participation=1.0)
-    fixed |= dict(local_steps=3, outer="local_sgd", eval_every=3, checkpoint_every=3)
+    fixed |= dict(local_steps=3, outer=outer, eval_every=3, checkpoint_every=3)
+    fixed |= dict(graph="complete", delay=0, fragments=1) if outer == "sparseloco" else {}
     first = dataclasses.replace(life.calls[0].setting, **fixed)
     changed = dataclasses.replace(first, rate=0.05)
     state = reference.State(_problem(life), first)
@@ -450,7 +452,7 @@ def test_a_lone_peer_keeps_its_meaning(life, algorithm):
         tempfile.TemporaryDirectory() as name,
         mock.patch("jaxdec.training.reporting.plots.save_run"),
         mock.patch.dict(os.environ, JAXDEC_HUB=""),  # Each call starts a hub on loopback.
-        mock.patch.object(reference, "OUTER_RATE", 1.0),  # A peer saves before its outer step.
+        mock.patch.object(reference, "OUTER_RATE", 1.0),
     ):
         root = pathlib.Path(name)
         for setting, interruption, end, fields in [
@@ -459,8 +461,11 @@ def test_a_lone_peer_keeps_its_meaning(life, algorithm):
             (changed, None, 13, dict(steps=13, workdir=root / "b", restore=root / "a")),
         ]:
             state = state.continued(setting)
-            while state.step < end:
+            while state.step < end - bool(interruption and outer == "sparseloco"):
                 state.advance(lambda _: np.eye(1), 0.0)
+            if state.step < end:  # A peer saves before its outer step.
+                with mock.patch.object(state, "_exchange"):
+                    state.advance(lambda _: np.eye(1), 0.0)
             call = Call(False, setting, 0, interruption, 0, 0.0, {})
             result = _fit(life, call, end, engine="peers", **fields)
             assert (result is None) == bool(interruption)

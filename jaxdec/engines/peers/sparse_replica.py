@@ -1,23 +1,24 @@
 """A peer's model with SparseLoCo as its outer optimizer."""
 
+import dataclasses
 import functools
 import hashlib
 import inspect
-import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer
+from jaxdec.algorithms.local_updates import FragmentState
 from jaxdec.engines.peers.replica import Replica, add_in_place
 from jaxdec.gossip.sparse import Codec
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
 from jaxdec.training import infinite_entries
+from jaxdec.training.state import TrainState
 
 
 class SparseReplica(Replica):
@@ -31,7 +32,7 @@ class SparseReplica(Replica):
         given = inspect.signature(outer.sparseloco).bind(None, **self._run.settings.outer.options)
         given.apply_defaults()
         _, self._rate, self._decay, keep = given.args
-        self._codec = Codec(keep)
+        self._codec, self._sent = Codec(keep), dict[int, np.ndarray]()
 
     def _try_exchange(self, fragment: int) -> None:
         (update,) = map(np.asarray, self.start_exchange(0, fragment))
@@ -54,7 +55,7 @@ class SparseReplica(Replica):
     def start_exchange(self, round_: int, fragment: int) -> Iterator[Any]:
         self._begin("exchange")
         pieces, distances = [np.zeros(0, np.uint8)], []
-        unsent, structure = jax.tree.flatten(self._fragments[fragment].outer.inner.unsent)
+        unsent = self._unsent(fragment)
 
         def corrections() -> Iterator[jax.Array]:
             for k, (x, z) in enumerate(self._arrays(fragment)):
@@ -62,38 +63,58 @@ class SparseReplica(Replica):
                 piece, rest, correction, squares = _encode(
                     self._codec, self._decay, unsent[k], z, x
                 )
-                unsent[k] = self._placed(rest)
+                unsent[k] = rest
                 pieces.append(np.asarray(piece))
                 distances.append(float(squares))
                 yield correction
 
         self._set_aside(fragment, corrections())
-        self._set_unsent(fragment, jax.tree.unflatten(structure, unsent))
+        self._fragments[fragment] = self._with_unsent(fragment, unsent)
         self._distances[fragment] = 4 * sum(distances)  # A partner would be twice as far away.
-        return iter([np.concatenate(pieces)])
+        self._sent[fragment] = np.concatenate(pieces)
+        return iter([self._sent[fragment]])
 
     def apply_updates(self, fragment: int, counted: Arrays, returned: np.ndarray | None) -> None:
-        unsent, structure = jax.tree.flatten(self._fragments[fragment].outer.inner.unsent)
-        ends = [0, *itertools.accumulate(map(self._codec.message_bytes, unsent))]
-
-        def decoded(k: int, updates: Arrays, scale: float) -> jax.Array:
-            # Empty updates fill up the rows, so that a change of the members compiles nothing.
-            count = len(updates) + -len(updates) % self._run.settings.nodes
-            rows = np.zeros((count, ends[k + 1] - ends[k]), np.uint8)
-            rows[: len(updates)] = [each[ends[k] : ends[k + 1]] for each in updates]
-            return _decode(self._codec, unsent[k], rows, scale)
-
         if counted:
-            self._change(fragment, lambda k, *xz: _add(decoded(k, counted, -self._rate), *xz))
+            steps = self._decoded(fragment, counted, -self._rate)
+            self._change(fragment, lambda _, *xz: _add(next(steps), *xz))
         if returned is not None:
-            for k in range(len(unsent)):
-                unsent[k] = self._placed(*_add(decoded(k, [returned], 1.0), unsent[k]))
-            self._set_unsent(fragment, jax.tree.unflatten(structure, unsent))
+            self._fragments[fragment] = self._returned(fragment, returned, add_in_place)
 
-    def _set_unsent(self, fragment: int, unsent: PyTree) -> None:
+    def checkpoint(self, step: int) -> TrainState:
+        """Returns the state as if the updates that are on their way did not count."""
+        state = super().checkpoint(step)
+        fragments = list(state.opt_state.fragments)
+        for i in self._corrections:
+            outer_state = self._returned(i, self._sent[i], jnp.add).outer
+            fragments[i] = fragments[i]._replace(outer=outer_state)
+        opt_state = state.opt_state._replace(fragments=tuple(fragments))
+        return dataclasses.replace(state, opt_state=opt_state)
+
+    def _unsent(self, fragment: int) -> list[jax.Array]:
+        return jax.tree.leaves(self._fragments[fragment].outer.inner)
+
+    def _with_unsent(self, fragment: int, arrays: Iterable[jax.Array]) -> FragmentState:
         old = self._fragments[fragment]
-        new = old.outer._replace(inner=outer.SparseLocoState(unsent))
-        self._fragments[fragment] = old._replace(outer=new)
+        inner = jax.tree.unflatten(jax.tree.structure(old.outer.inner), map(self._placed, arrays))
+        return old._replace(outer=old.outer._replace(inner=inner))
+
+    def _returned(
+        self, fragment: int, update: np.ndarray, add: Callable[..., Any]
+    ) -> FragmentState:
+        """Returns a fragment's state with `update` back in the error buffer."""
+        sums = map(add, self._unsent(fragment), self._decoded(fragment, [update], 1.0))
+        return self._with_unsent(fragment, sums)
+
+    def _decoded(self, fragment: int, updates: Arrays, scale: float) -> Iterator[jax.Array]:
+        """Yields `scale` times the mean of `updates`, for each array of a fragment."""
+        # Empty updates fill up the rows, so that a change of the members compiles nothing.
+        count, start = len(updates) + -len(updates) % self._run.settings.nodes, 0
+        for like in self._unsent(fragment):
+            rows = np.zeros((count, size := self._codec.message_bytes(like)), np.uint8)
+            rows[: len(updates)] = [each[start : start + size] for each in updates]
+            start += size
+            yield _decode(self._codec, like, rows, scale)
 
 
 @functools.partial(jax.jit, static_argnums=0, donate_argnums=2)
