@@ -10,7 +10,7 @@ from jaxdec.peers.messenger import Fetch, Messenger
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import LAG, MessageError, Record
 
-MAX_LATE = 2  # The most fetches that go on after their round.
+MAX_LATE = 2  # The most fetches that go on after their round, each from another partner.
 
 
 def partner_of(peer: str, members: Sequence[str], round_: int) -> str | None:
@@ -73,8 +73,12 @@ class Exchanges:
         weight = 1.0 if fragment in self.stale else 0.5
         new = _Exchange(round_, fragment, taken + self._plan.delay, own, weight)
         late = [x for x in self._running if x.is_settled and x.weight]
-        if len(late) < MAX_LATE and not any(x.fragment == fragment and x.weight == 1 for x in late):
-            new.partner = partner_of(messenger.peer.id, record.members, round_)
+        partner = partner_of(messenger.peer.id, record.members, round_)
+        is_repeated = any(
+            x.partner == partner or (x.fragment, x.weight) == (fragment, 1) for x in late
+        )
+        if len(late) < MAX_LATE and not is_repeated:
+            new.partner = partner
         if new.partner is not None:
             new.fetch = messenger.fetch(new.partner, round_, specs, patience)
             # Waiting keeps rounds from outrunning the links. One slow partner is no reason for it.

@@ -28,6 +28,7 @@ LANES = 4
 PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 MiB by default.
 MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
 MAX_IN_FLIGHT = 64  # Pieces.
+LANE_BYTES = 2**15  # The least in flight per lane. Many connections would jam a very slow link.
 FIRST_BYTES = 2**17  # In flight when a transfer begins.
 QUEUE_SECONDS = 1.5  # The pieces in flight are what the link moves in this time.
 CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
@@ -64,7 +65,8 @@ async def pipelined(
     try:
         while waiting or lanes:
             while waiting and len(lanes) < window:
-                lane = min(range(LANES), key=list(lanes.values()).count)
+                used = range(min(max(int(window * size / LANE_BYTES), 1), LANES))
+                lane = min(used, key=list(lanes.values()).count)
                 lanes[asyncio.create_task(measured(lane, waiting.pop(), len(lanes) + 1))] = lane
             done, _ = await asyncio.wait(lanes, return_when=asyncio.FIRST_COMPLETED)
             for task in done:

@@ -153,13 +153,14 @@ class _Partners:
 
     def __init__(self, folder):
         self.peer, self._folder = types.SimpleNamespace(id="a"), folder
-        self.fetches, self.weights = [], []
+        self.fetches, self.weights, self.partners = [], [], []
 
     def write(self, round_, arrays):
         path = str(self._folder / str(round_))
         return path, messages.write(path, round_, [np.zeros(1)])
 
-    def fetch(self, *_):
+    def fetch(self, partner, *_):
+        self.partners.append(partner)
         self.fetches.append(mock.Mock(has_ended=False, has_arrived=False, read=lambda: (0, [])))
         return self.fetches[-1]
 
@@ -192,6 +193,16 @@ def test_only_repeatedly_late_models_are_awaited_and_late_ones_weigh_less(tmp_pa
     fake.deliver(2)
     waits(5, "b", True)
     assert fake.weights == [0.5, 0.25, 0.5, 0.5]
+
+
+def test_one_slow_partner_does_not_keep_a_peer_from_the_others(tmp_path):
+    fake = _Partners(tmp_path)
+    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+    for round_, partner in enumerate(["slow", "slow", "b"], 2):
+        record = records.Record(100, 0, 1, 0, round_, "a", ("a", partner))
+        exchanges.apply(record, 10 * round_)
+        exchanges.start(record, 10 * round_, patience=1)
+    assert fake.partners == ["slow", "b"]
 
 
 def test_the_final_average_leaves_out_a_model_that_comes_much_later(monkeypatch):
