@@ -27,13 +27,18 @@ def _cpu_seconds(pid: int) -> float:
     return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 
 
-def measure(count: int, is_reachable: bool) -> dict[str, Any]:
+def measure(count: int, is_reachable: bool, is_sparse: bool = False) -> dict[str, Any]:
     with Internet() as internet:
         run = {"JAXDEC_HUB": internet.start_hub(), "JAXDEC_MIN_PEERS": str(count)}
         homes, running = [internet.home(2, 20, is_reachable) for _ in range(count)], []
         for home in homes:
             running.append(
-                home.host.start(sys.executable, light.__file__, env=run | home.variables)
+                home.host.start(
+                    sys.executable,
+                    light.__file__,
+                    *["sparse"] * is_sparse,
+                    env=run | home.variables,
+                )
             )
             time.sleep(0.6)  # All hosts share the cores.
         until(lambda: all("mixed" in x.output() for x in running), *running)
@@ -49,7 +54,7 @@ def measure(count: int, is_reachable: bool) -> dict[str, Any]:
         before = counters()
         time.sleep(SECONDS)
         found = {name: (x - before[name]).tolist() for name, x in counters().items()}
-    return {"peers": count, "is_reachable": is_reachable} | found
+    return {"peers": count, "is_reachable": is_reachable, "is_sparse": is_sparse} | found
 
 
 def table() -> str:
@@ -58,7 +63,8 @@ def table() -> str:
 
     rows = [
         [
-            f"{x['peers']}, {'reachable' if x['is_reachable'] else 'not reachable'}",
+            f"{x['peers']}, {'reachable' if x['is_reachable'] else 'not reachable'}"
+            + ", sparse" * x["is_sparse"],
             f"{x['round']:.1f}, {x['mixed']:.1f}",
             per_round(x, "peer_bytes"),
             per_round(x, "hub_bytes"),
@@ -71,6 +77,6 @@ def table() -> str:
 
 
 if __name__ == "__main__":
-    cases = (4, True), (16, True), (64, True), (16, False)
+    cases = (4, True), (16, True), (64, True), (16, False), (4, False, True)
     write_lines(HERE, [measure(*case) for case in cases], "scale.jsonl")
     print(table())
