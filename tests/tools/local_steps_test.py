@@ -11,7 +11,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.tools.audit import audit, targets
 from jaxdec.tools.audit.report import tables
 from jaxdec.tools.compare import timing
-from jaxdec.tools.runtime import local_steps, report
+from jaxdec.tools.runtime import advice, local_steps, options, report
 from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.model import Work
 from jaxdec.tools.runtime.network import Link, Network
@@ -76,6 +76,27 @@ def test_the_plan_sends_sparse_updates_to_every_other_node(tmp_path):
     sent = build(config, abstract=True).mean_bytes_sent()
     assert own.name == "complete, H=4, delay=0, sparse"
     assert (own.seconds, own.nic_bytes) == pytest.approx((0.001 + sent / 1e6, sent))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "seconds", "engine", "best", "steps"),
+    [
+        (4, 0.1, "host", "DiLoCo", "6 with DiLoCo, 1 with sparse updates, 1 with gossip"),
+        (4, 0.1, "peers", "sparse updates", "1 with sparse updates, 1 with gossip"),
+        (4, 0.001, "host", "sparse updates", "511 with DiLoCo, 15 with sparse updates, 87 with"),
+        (32, 0.001, "host", "gossip", "659 with DiLoCo, 151 with sparse updates, 87 with"),
+    ],
+)
+def test_the_plan_advises_a_method(nodes, seconds, engine, best, steps, tmp_path):
+    """The model has 340,008 bytes, or 86,338 in int8, and a sparse update has about 4,870."""
+    link = {"compute": {"mean": seconds}, "between": {"bandwidth": "1MB/s"}}
+    profile, _ = planned(tmp_path, 2, {"local_steps": 4}, **link)
+    config = quickstart.get_config()
+    config.local_steps, config.engine = 4, engine
+    text = advice.method(profile, options.load_of(config, profile), nodes)
+    assert f"try {best} (" in text
+    assert f"takes are {steps}" in text
+    assert "from 19 nodes on" in text
 
 
 def test_a_comparison_waits_for_each_exchange():

@@ -5,6 +5,7 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import jax
 import numpy as np
 from ml_collections import ConfigDict
 
@@ -14,6 +15,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, sparse
+from jaxdec.gossip.wire import Int8, message_bytes
 from jaxdec.peers.plan import ROUND_TRIPS
 from jaxdec.tools.runtime import local_steps, pairs
 from jaxdec.tools.runtime.model import Work, step_seconds
@@ -80,6 +82,7 @@ class Load(NamedTuple):
     formats: tuple[tuple[str | None, float], ...] = ()  # `wire` for each of `WIRE_FORMATS`
     sync: SyncSchedule | None = None  # the schedule of exchanges, with local steps
     uses_hub: bool = False  # whether the nodes are peers, which have no choice of graph
+    packed: tuple[float, float] = (1.0, 1.0)  # `wire` for a model in int8, and for a sparse update
 
     @property
     def plain(self) -> str:
@@ -136,10 +139,14 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     sender = "dsgd" if algorithm.name in algorithms.outer.NAMES else algorithm.name
     fields = {"compressor": algorithm.compressor, "keep": algorithm.keep}
 
+    is_sparse = algorithm.name == "sparseloco"
+    codec = sparse.Codec((is_sparse and algorithm.keep) or algorithms.outer.KEEP)
+    int8 = sum(message_bytes(Int8(), x) for x in jax.tree.leaves(model.params))
+    packed = int8 / model.bytes, codec.message_bytes(model.params) / model.bytes
+
     def relative_size(dtype: str | None) -> float:
-        if algorithm.name == "sparseloco":
-            codec = sparse.Codec(algorithm.keep or algorithms.outer.KEEP)
-            return codec.message_bytes(model.params) / model.bytes
+        if is_sparse:
+            return packed[1]
         gossip = Gossip(topologies.ring(3), wire_dtype=dtype)
         return algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2 / model.bytes
 
@@ -147,7 +154,8 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     uses_hub = engine_table.row(config.engine).uses_hub
     if uses_hub and sync is None:
         raise ConfigError(f"config.engine={config.engine!r} needs config.local_steps; try 30")
-    return Load(algorithm.name, waits, relative_size(config.wire_dtype), formats, sync, uses_hub)
+    size = relative_size(config.wire_dtype)
+    return Load(algorithm.name, waits, size, formats, sync, uses_hub, packed)
 
 
 def options(

@@ -9,7 +9,8 @@ write it as jaxdec/tools/runtime/profile.py describes.
 overlaps with gossip. The default assumption is full overlap.
 
 If config.local_steps is set, nodes take several steps between synchronizations. The command then
-also compares different numbers of such steps, and different dtypes for the data sent.
+also compares different numbers of such steps, and different dtypes for the data sent. It
+says whether DiLoCo, gossip or sparse updates suit the link and the number of nodes.
 """
 
 import json
@@ -22,7 +23,7 @@ from absl import flags
 
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
-from jaxdec.tools.runtime import report
+from jaxdec.tools.runtime import advice, report
 from jaxdec.tools.runtime.options import load_of, options
 from jaxdec.tools.runtime.profile import ENGINES, load
 from jaxdec.topology import text_files
@@ -116,6 +117,8 @@ def main(_: Sequence[str]) -> None:
             console.print(report.table(n, profile.devices, plans[n]), "")
         for n, found in plans.items():
             console.print(report.reasons(profile, n, found), soft_wrap=True)
+            if sent.sync is not None:
+                console.print(advice.method(profile, sent, n), soft_wrap=True)
         for warning in report.warnings(profile, nodes):
             console.print(f"note: {warning}", soft_wrap=True)
         if json_file is not None:

@@ -1,0 +1,40 @@
+"""Chooses among DiLoCo, gossip and sparse updates for a link and a number of nodes.
+
+The rule follows from experiments/slow_links. With few local steps, DiLoCo had the lowest loss. If
+the link demands more, sparse updates were best while they needed clearly fewer steps than gossip.
+"""
+
+import math
+
+from jaxdec.tools.runtime.options import Load
+from jaxdec.tools.runtime.profile import Profile
+
+SHORT = 16  # Fewer local steps than this count as equal.
+SETTINGS = {
+    "DiLoCo": "outer.name=diloco, topology.name=complete",
+    "gossip": "outer.name=nesterov, topology.name=one_peer_exponential, wire_dtype=int8",
+    "sparse updates": "outer.name=sparseloco, topology.name=complete",
+}
+
+
+def transfer_steps(profile: Profile, load: Load, nodes: int) -> dict[str, int]:
+    """Returns the steps that one exchange of each method takes, in the order of preference."""
+    int8, sparse = load.packed
+    models = {"DiLoCo": 2 - 2 / nodes, "sparse updates": (nodes - 1) * sparse, "gossip": int8}
+    if load.uses_hub:
+        del models["DiLoCo"]
+    steps = profile.between.seconds(profile.model.bytes) / (profile.compute.mean + profile.update)
+    return {name: math.ceil(count * steps) for name, count in models.items()}
+
+
+def method(profile: Profile, load: Load, nodes: int) -> str:
+    """Returns a few sentences that recommend a method with local steps."""
+    steps = transfer_steps(profile, load, nodes)
+    best = min(steps, key=lambda name: max(steps[name], SHORT))
+    listed = ", ".join(f"{count} with {name}" for name, count in steps.items())
+    int8, sparse = load.packed
+    return (
+        f"{nodes} nodes: for the lowest loss, try {best} ({SETTINGS[best]}). The steps that an "
+        f"exchange takes are {listed}. Gossip needs fewer than sparse updates from "
+        f"{math.floor(int8 / sparse) + 2} nodes on."
+    )
