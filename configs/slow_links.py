@@ -5,6 +5,8 @@ Run: jaxdec train --config=slow_links --workdir=DIR
      data: jaxdec data prepare stdlib
      on separate machines: mpirun -n 4 jaxdec train ... --config.engine=host
      slow_links:streaming trains for longer, and sends a third of the model every 4 steps, as int8
+     slow_links:sparse has a ten times larger GPT, and the best settings for 4 nodes on a slow link
+     slow_links:gossip has that GPT, and the best settings of dense gossip on 16 nodes
 Expect: test loss 2.53 ± 0.02 (3 seeds) for the default, short. See experiments/slow_links for more.
 Hardware: any; one CPU core simulates the nodes. `jaxdec plan` chooses local_steps for your link.
 """
@@ -13,7 +15,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 
-VARIANTS = ("short", "streaming")
+VARIANTS = ("short", "streaming", "sparse", "gossip")
 
 
 def get_config(variant: str = "short") -> ConfigDict:
@@ -51,13 +53,30 @@ def get_config(variant: str = "short") -> ConfigDict:
         config.local_steps, config.outer.fragments, config.outer.delay = 12, 3, 4
         config.algorithm.learning_rate, config.outer.momentum = 5e-3, 0.6
         config.wire_dtype = "int8"
+    if variant in ("sparse", "gossip"):
+        config.model.style, config.model.layers, config.model.width = "llama", 2, 88
+        config.steps, config.eval_examples, config.outer.fragments = 960, 1024, 3
+        config.schedule.warmup_steps = config.get_oneway_ref("steps") // 4
+    if variant == "sparse":
+        config.topology.name, config.wire_dtype = "complete", None
+        config.outer.name, config.outer.learning_rate, config.outer.momentum = (
+            "sparseloco",
+            1.0,
+            0.9,
+        )
+        config.local_steps, config.outer.delay, config.algorithm.learning_rate = 8, 3, 3e-3
+    if variant == "gossip":
+        config.nodes, config.wire_dtype = 16, "int8"
+        config.outer.learning_rate, config.outer.momentum = 1.0, 0.6
+        config.local_steps, config.outer.delay, config.algorithm.learning_rate = 48, 16, 1.5e-3
     return config
 
 
 def sweep(add):
-    """Sweeps the number of local steps, with and without a delay, with three seeds each."""
+    """Runs each variant, and sweeps the short one's local steps and delay, with three seeds."""
     for seed in range(3):
-        add("streaming", seed=seed)
+        for variant in VARIANTS[1:]:
+            add(variant, seed=seed)
         for steps in (10, 30, 60):
             for delay in (0, steps * 4 // 5):
                 add("short", local_steps=steps, **{"outer.delay": delay}, seed=seed)

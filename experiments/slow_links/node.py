@@ -1,86 +1,70 @@
-"""Times a method with engine="host": node.py {steps,whole} METHOD. run.py starts this program."""
+"""Times each method's tuned settings with engine="host". run.py starts this program."""
 
-import sys
-import tempfile
-from collections.abc import Iterator
+import itertools
 from typing import Any
 
 import jax
 import optax
-from ml_collections import ConfigDict
 
 import jaxdec
-from experiments.slow_links import losses, pacing
-from experiments.study import read_lines
+from experiments.slow_links import baselines, losses, pacing, setting
+from experiments.slow_links.setting import MBITS, METHODS, Setting
 from jaxdec.training.build import build
 from jaxdec.training.run_context import keep_compiled
 
-OPTIONS = (
-    "nodes",
-    "steps",
-    "batch_size",
-    "seed",
-    "topology",
-    "algorithm",
-    "schedule",
-    "local_steps",
-    "outer",
-    "wire_dtype",
-    "log_every",
-    "eval_every",
-    "eval_examples",
-)
+NODES = 4
 
 
-def train(config: ConfigDict, pace: Iterator[None], **more: Any) -> float:
-    """Repeats a simulated run, with the same initial model and batches. Returns its test loss."""
-    run, fields = build(config), config.to_dict()
-    options = {name: fields[name] for name in OPTIONS} | more
-    if config.algorithm.name == "allreduce":
-        to_bfloat16 = optax.stateless(lambda gradients, _: optax.tree.cast(gradients, "bfloat16"))
-        options["optimizer"] = lambda gossip: optax.chain(to_bfloat16, run.algorithm(gossip))
-        del options["algorithm"], options["schedule"]
+def train(pacer: pacing.Pacer, batch: int = 1, **options: Any) -> None:
+    """Trains the study's model on its data, at the pace of `pacer`."""
+    config = setting.recipe(NODES)
+    config.batch_size = config.batch_size * batch
+    run = build(config)
     own = run.node_batches([pacing.rank()])
-    batches = (jax.tree.map(lambda x: x[0], own[i]) for i, _ in enumerate(pace))
-    result = jaxdec.fit(
+    batches = (jax.tree.map(lambda x: x[0], own[i]) for i, _ in enumerate(pacer))
+    never = dict.fromkeys(("steps", "log_every", "eval_every", "checkpoint_every"), pacer.steps)
+    jaxdec.fit(
         run.task.model,
         run.task.loss,
         train=jaxdec.each_node(lambda _: batches),
-        test=run.dataset.test,
+        nodes=NODES,
+        batch_size=config.batch_size,
         engine="host",
         verbose=False,
-        **options,
+        **never | options,
     )
-    return result.summary["eval/loss"]
 
 
-def main(what: str, method: str) -> None:
+def measure(own: Setting) -> None:
+    inner, sync = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(own.rate)), own.sync
+    if own.method == "all-reduce":
+        pacer = pacing.Pacer(MBITS[own.link], 1, batch=sync.every)
+        mean = baselines.mean_over_nodes(NODES, str(own.form))
+        train(pacer, sync.every, optimizer=lambda _: optax.chain(mean, inner), topology="complete")
+    else:
+        train(
+            pacer := pacing.Pacer(MBITS[own.link], sync.every),
+            optimizer=inner,
+            topology=own.topology,
+            wire_dtype=own.wire_dtype,
+            outer=lambda gossip: own.outer(gossip, own.outer_rate, own.momentum),
+            local_steps=sync.every,
+            delay=sync.delay,
+            fragments=sync.fragments,
+        )
+    pacer.record(method=own.method, link=own.link)
+
+
+def main() -> None:
     jaxdec.initialize("host")
     keep_compiled()
-    [best] = (line["best"] for line in read_lines(losses.HERE) if line["method"] == method)
-    config = losses.config_of(method, seed=losses.SEEDS[0], **best)
-    unit, batch = 30 if config.local_steps else 1, config.batch_size // losses.BATCH
-    pacer = pacing.Pacer(unit, batch)
-    if what == "whole":
-        config.eval_every = config.steps // 2
-        with tempfile.TemporaryDirectory() as folder:
-            saves = {"workdir": folder, "checkpoint_every": config.eval_every}
-            loss = train(config, pacer.end_to_end(config.steps), **saves)
-        [[step]] = pacer.seconds.values()
-        pacing.record(method, whole=step, loss=loss)
-    else:
-        steps, alone = pacing.UNITS * unit, pacing.Pacer(unit, batch)
-        config.steps = steps
-        train(config, pacer.alternating(), checkpoint_every=steps)
-        # This run measures the compute time, because its only exchange follows the last step.
-        config = losses.config_of(
-            "DiLoCo, H = 30", batch_size=config.batch_size, steps=steps, local_steps=steps
-        )
-        train(config, alone.alternating([pacing.UNLIMITED]), checkpoint_every=steps)
-        pacing.record(
-            method, steps=pacer.seconds, alone=alone.seconds, model_bytes=build(config).model.bytes
-        )
+    alone = pacing.Pacer(pacing.UNLIMITED, 1)  # Its only exchange follows the last step.
+    inner = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
+    train(alone, optimizer=inner, local_steps=alone.steps)
+    alone.record(method="jaxdec", link=None)
+    for link, method in itertools.product(MBITS, METHODS):
+        measure(losses.tuned(method, NODES, link))
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

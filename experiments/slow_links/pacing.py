@@ -1,24 +1,23 @@
-"""Emulates an accelerator's compute time, and times steps at several link rates.
+"""Emulates an accelerator's compute time, and times steps on a limited link.
 
 It changes the rate of eth0, so it only runs on a host of experiments/cluster/cluster.sh.
 """
 
-import collections
 import itertools
 import json
+import math
 import os
+import pathlib
 import socket
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
-SLEEP = 0.04  # seconds per step at the recipe's batch size, on top of the real computation
-UNLIMITED, RATES = 1000, (5, 0.5)  # Mbit/s
-# Lengths in units of several steps. A timed stretch must cover a whole number of exchanges.
-COMPILING, SETTLING, TIMED = 3, 1, 4
-REPEATS = 3
-UNITS = COMPILING + REPEATS * len(RATES) * (SETTLING + TIMED) + 1
+SLEEP = 0.038  # Seconds per step at the recipe's batch size, on top of the real computation.
+UNLIMITED = 1000  # Mbit/s.
+COMPILING, REPEATS = 3, 3  # In stretches. One more follows each of the two parts.
+MIN_STEPS = 48  # Of a stretch, at the recipe's batch size.
 
 
 def rank() -> int:
@@ -36,47 +35,48 @@ def _limit(mbit: float) -> None:
     subprocess.run(f"tc qdisc replace dev eth0 root tbf {shape}".split(), check=True)
 
 
+def _bytes_sent() -> int:
+    lines = pathlib.Path("/proc/self/net/dev").read_text().splitlines()
+    return next(int(x.partition(":")[2].split()[8]) for x in lines if x.strip().startswith("eth0:"))
+
+
 class Pacer:
-    """Generators that yield before each step, after sleeping for the emulated compute time.
+    """An iterable that yields before each step, after sleeping for the emulated compute time.
 
     Args:
-      unit: the number of steps in a unit.
-      batch: the batch size relative to the recipe's.
+      mbit: The link's rate.
+      every: The steps between two exchanges. A timed stretch holds a whole number of them.
+      batch: The batch size relative to the recipe's.
 
     Attributes:
-      seconds: the mean step time of each timed stretch, by link rate.
+      steps: The steps that the run must have.
     """
 
-    def __init__(self, unit: int, batch: int = 1):
-        self._unit, self._sleep = unit, SLEEP * batch
-        self.seconds: dict[float, list[float]] = collections.defaultdict(list)
+    def __init__(self, mbit: float, every: int, batch: int = 1):
+        self._mbit, self._batch = mbit, batch
+        self._stretch = every * math.ceil(MIN_STEPS / every) if batch == 1 else every
+        self.steps = (COMPILING + REPEATS + 2) * self._stretch
+        self._seconds, self._sent = list[float](), 0.0
 
-    def alternating(self, rates: Sequence[float] = RATES) -> Iterator[None]:
-        """Times a few units at each link rate in turn, for a run of `UNITS` units."""
-        return self._paced([(mbit, TIMED * self._unit) for mbit in [*rates] * REPEATS])
-
-    def end_to_end(self, steps: int) -> Iterator[None]:
-        """Times a whole run on the slowest link, apart from its first units and its last step."""
-        return self._paced([(RATES[-1], steps - (COMPILING + SETTLING) * self._unit - 1)])
-
-    def _paced(self, stretches: list[tuple[float, int]]) -> Iterator[None]:
-        yield from self._steps(COMPILING * self._unit)
-        for mbit, steps in stretches:
-            _limit(mbit)
-            yield from self._steps(SETTLING * self._unit)
+    def __iter__(self) -> Iterator[None]:
+        yield from itertools.repeat(None, COMPILING * self._stretch)
+        _limit(self._mbit)
+        yield from self._paced()
+        before, steps = _bytes_sent(), self._stretch * self._batch
+        for _ in range(REPEATS):
             start = time.perf_counter()
-            yield from self._steps(steps)
-            self.seconds[mbit].append((time.perf_counter() - start) / steps)
+            yield from self._paced()
+            self._seconds.append((time.perf_counter() - start) / steps)
+        self._sent = (_bytes_sent() - before) / (REPEATS * steps)
         _limit(UNLIMITED)
         yield from itertools.repeat(None)
 
-    def _steps(self, count: int) -> Iterator[None]:
-        for _ in range(count):
-            time.sleep(self._sleep)
+    def _paced(self) -> Iterator[None]:
+        for _ in range(self._stretch):
+            time.sleep(SLEEP * self._batch)
             yield
 
-
-def record(method: str, **fields: Any) -> None:
-    """Prints host 0's measurements as a line of JSON."""
-    if rank() == 0:
-        print(json.dumps({"method": method, **fields}), flush=True)
+    def record(self, **fields: Any) -> None:
+        """Prints host 0's seconds and sent bytes per step at the recipe's batch size, as JSON."""
+        if rank() == 0:
+            print(json.dumps(fields | {"seconds": self._seconds, "sent": self._sent}), flush=True)

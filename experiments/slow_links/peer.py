@@ -1,4 +1,4 @@
-"""Times torchft's DiLoCo on a GPT of the same shape, with random bytes. run.py starts this program.
+"""Times torchft's DiLoCo on a GPT of the same size, with random bytes. run.py starts this program.
 
 Install: pip install torch==2.13.0 torchft==0.2.0 opentelemetry-sdk==1.39.1
          opentelemetry-exporter-otlp-proto-http==1.39.1
@@ -8,7 +8,6 @@ import datetime
 import itertools
 import os
 import time
-from collections.abc import Sequence
 
 import torch
 import torchft
@@ -18,57 +17,62 @@ from torchft.local_sgd import DiLoCo
 
 from experiments.slow_links import pacing
 
-WIDTH, CONTEXT, EVERY, HOSTS = 32, 32, 30, 4
-# (fragments, delay). The delays are the longest that torchft allows.
-METHODS = {"torchft": (1, 0), "torchft, delayed": (1, 29), "torchft, streaming": (2, 14)}
+WIDTH, MLP, CONTEXT, HOSTS = 88, 384, 32, 4
+# The link's Mbit/s, the local steps, the fragments and the delay. At home, torchft gets nearly the
+# schedule of the other DiLoCo, and the longest delay that it allows.
+SCHEDULES = {"data centre": (1000, 16, 1, 0), "home": (1, 66, 3, 21)}
 
 
-def measure(method: str, manager: torchft.Manager) -> None:
+def measure(link: str, manager: torchft.Manager) -> None:
     torch.manual_seed(0)
-    embed, positions = nn.Embedding(256, WIDTH), nn.Embedding(CONTEXT, WIDTH)
-    block = nn.TransformerEncoderLayer(
-        WIDTH, 2, 4 * WIDTH, 0.0, "gelu", batch_first=True, norm_first=True
-    )
-    norm, mask = nn.LayerNorm(WIDTH), nn.Transformer.generate_square_subsequent_mask(CONTEXT)
-    model = nn.ModuleList([nn.ModuleList([embed, positions, norm]), block])
+    embed, norm = nn.Embedding(256, WIDTH), nn.LayerNorm(WIDTH)
+    options = {"batch_first": True, "norm_first": True, "bias": False}
+    blocks = [nn.TransformerEncoderLayer(WIDTH, 2, MLP, 0.0, "gelu", **options) for _ in range(2)]
+    mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
+    model = nn.ModuleList([embed, norm, *blocks])
     nn.init.normal_(embed.weight, std=0.02)
-    count, delay = METHODS[method]
-    fragments = [model] if count == 1 else list(model)
+    mbit, every, count, delay = SCHEDULES[link]
+    fragments = [nn.ParameterList() for _ in range(count)]
+    for array in sorted(model.parameters(), key=torch.numel, reverse=True):
+        min(fragments, key=lambda each: sum(map(torch.numel, each))).append(array)
     inner = torch.optim.AdamW(model.parameters(), 1e-3, fused=True)
     outer = [torch.optim.SGD(each.parameters(), 0.7, 0.75, nesterov=True) for each in fragments]
 
-    def train(rates: Sequence[float]) -> dict[float, list[float]]:
-        pacer = pacing.Pacer(EVERY)
-        for _ in itertools.islice(pacer.alternating(rates), pacing.UNITS * EVERY):
+    def train(pacer: pacing.Pacer) -> pacing.Pacer:
+        for _ in itertools.islice(pacer, pacer.steps):
             tokens = torch.randint(256, (4, CONTEXT + 1))
-            x = block(embed(tokens[:, :-1]) + positions.weight, mask, is_causal=True)
+            x = embed(tokens[:, :-1])
+            for block in blocks:
+                x = block(x, mask, is_causal=True)
             logits = (norm(x) @ embed.weight.T).flatten(0, 1)
             inner.zero_grad()
             nn.functional.cross_entropy(logits, tokens[:, 1:].flatten()).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             inner.step()
-        return pacer.seconds
+        return pacer
 
-    alone = train([pacing.UNLIMITED])
+    if mbit == pacing.UNLIMITED:
+        train(pacing.Pacer(mbit, 1)).record(method="torchft", link=None)
     with DiLoCo(
         manager,
         fragments,
         inner,
         outer,
-        EVERY,
+        every,
         pin_memory=False,
         use_bucketization=True,
         fragment_sync_delay=delay,
     ):
-        steps = train(pacing.RATES)
-    assert manager.current_step() == pacing.UNITS * count, "an exchange failed"
-    pacing.record(method, steps=steps, alone=alone)
+        pacer = train(pacing.Pacer(mbit, every))
+    assert manager.current_step() == pacer.steps // every * count, "an exchange failed"
+    pacer.record(method="torchft", link=link)
 
 
 def main() -> None:
     rank, servers = pacing.rank(), []
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     torch.set_num_threads(1)
-    for port, method in enumerate(METHODS, 29510):
+    for port, link in enumerate(SCHEDULES, 29510):
         if rank == 0:
             servers.append(
                 LighthouseServer(f"10.77.0.1:{port}", HOSTS, heartbeat_timeout_ms=30_000)
@@ -90,7 +94,7 @@ def main() -> None:
             init_sync=False,
         )
         servers.append(store)
-        measure(method, manager)
+        measure(link, manager)
         time.sleep(0.5)  # the other hosts may still be receiving
         manager.shutdown(wait=False)
     os._exit(0)

@@ -1,12 +1,13 @@
-"""Compares all-reduce, gossip, DiLoCo and gossip with local steps on slow links.
+"""Compares all-reduce, DiLoCo, gossip and sparse updates on a fast link and on a slow one.
 
-Run as root: python -m experiments.slow_links.run [--torch=PYTHON]   (see README.md)
+Run as root: python -m experiments.slow_links.run --torch=PYTHON   (see README.md)
 
-Methods that are already in results.jsonl and timings.jsonl are skipped.
+What is already in results.jsonl and timings.jsonl is not repeated.
 """
 
 import argparse
-import itertools
+import dataclasses
+import fractions
 import json
 import subprocess
 import sys
@@ -14,124 +15,136 @@ from typing import Any
 
 import numpy as np
 from matplotlib.figure import Figure
-from ml_collections import ConfigDict
 
 from experiments import study
 from experiments.slow_links import losses
 from experiments.slow_links.losses import HERE
-from experiments.slow_links.pacing import RATES, UNLIMITED
-from jaxdec.tools.runtime import options
+from experiments.slow_links.pacing import UNLIMITED
+from experiments.slow_links.setting import MBITS, METHODS, PAYLOAD, STEPS, Setting, message_bytes
+from jaxdec import topology
+from jaxdec.tools.runtime import local_steps
 from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link
-from jaxdec.tools.runtime.profile import Model, Profile
+from jaxdec.tools.runtime.model import Work
+from jaxdec.tools.runtime.network import Link, Network
 
 TIMINGS = "timings.jsonl"
-END_TO_END = ("local gossip, H = 12", "DiLoCo, H = 30", "all-reduce", "gossip")
-PAYLOAD = 1448 / 1514  # the fraction of an Ethernet frame that is TCP payload
 
 
-def _read(name: str = "results.jsonl") -> dict[str, dict[str, Any]]:
-    lines = study.read_lines(HERE, name) if (HERE / name).exists() else []
-    return {line["method"]: line for line in lines}
+def _timings() -> dict[tuple[str, str | None], dict[str, Any]]:
+    """Returns the timings by method and link. The link None stands for a run without exchanges."""
+    lines = study.read_lines(HERE, TIMINGS) if (HERE / TIMINGS).exists() else []
+    return {(line["method"], line["link"]): line for line in lines}
 
 
-def measure(python: str, module: str, *arguments: str) -> None:
+def measure(python: str, module: str) -> None:
     """Runs a module of this study on four emulated hosts, and stores the timings that it prints."""
     cluster = [HERE.parent / "cluster" / "cluster.sh", "4", f"{UNLIMITED}mbit"]
-    command = [*cluster, python, "-m", f"experiments.slow_links.{module}", *arguments]
+    command = [*cluster, python, "-m", f"experiments.slow_links.{module}"]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    timings = _read(TIMINGS)
-    for line in (json.loads(x) for x in output.splitlines() if x.startswith('{"method"')):
-        timings.setdefault(line["method"], {}).update(line)
-    study.write_lines(HERE, timings.values(), TIMINGS)
+    new = [json.loads(x) for x in output.splitlines() if x.startswith('{"method"')]
+    study.write_lines(HERE, [*_timings().values(), *new], TIMINGS)
 
 
-def _config(method: str) -> ConfigDict:
-    return losses.config_of(method, **_read()[method]["best"])
+def _compute(program: str = "jaxdec") -> float:
+    return float(np.mean(_timings()[program, None]["seconds"]))
 
 
-def _compute(method: str) -> float:
-    """Returns the mean time of a step in a run without exchanges."""
-    return float(np.mean(list(_read(TIMINGS)[method]["alone"].values())))
+def predicted(own: Setting, link: str) -> float:
+    """Returns the seconds per step in the model of `jaxdec plan`."""
+    graph = getattr(topology, own.topology)(own.nodes)
+    if own.method == "sparse":  # Packed messages cannot be summed on their way.
+        graph = dataclasses.replace(graph, means=frozenset())
+    work = Work(Compute(_compute()), message_bytes(own.form))
+    network = Network(Link(MBITS[link] * 1e6 / 8 * PAYLOAD))
+    return float(local_steps.step_seconds(work, network, graph, "previous", own.sync, draws=1)[0])
 
 
-def planned(method: str, mbit: float) -> float:
-    """Returns the step time that `jaxdec plan` predicts from the compute time and the link rate."""
-    is_all_reduce = method == "all-reduce"
-    config = _config("gossip" if is_all_reduce else method)
-    # `plan` assumes that all-reduce sends float32, which takes as long on a link twice as fast.
-    link = Link(mbit * 1e6 / 8 * PAYLOAD * (2 if is_all_reduce else 1))
-    model = Model("gpt", _read(TIMINGS)[method]["model_bytes"])
-    profile = Profile("emulated", "host", model, Compute(_compute(method)), link)
-    found = options.options(profile, config, options.load_of(config, profile), 4, draws=1)
-    return next(x.seconds for x in found if (x.name == "all-reduce" if is_all_reduce else x.is_own))
+def _megabytes(own: Setting, per_exchange: float) -> float:
+    return per_exchange * STEPS / own.sync.every / 1e6
 
 
-def _duration(method: str, mbit: float) -> float:
-    return _config(method).steps * np.mean(_read(TIMINGS)[method]["steps"][str(mbit)])
+def _loss_table(link: str) -> str:
+    rows = []
+    for method, nodes, _ in (cell for cell in losses.cells() if cell[2] == link):
+        own, final = losses.tuned(method, nodes, link), losses.curves(method, nodes, link)[:, -1]
+        form = own.form if method != "sparse" else f"keep {fractions.Fraction(own.form)}"
+        outer = "" if method == "all-reduce" else f", {own.outer_rate:g}, {own.momentum:g}"
+        excess = 100 * (final / losses.curves("gossip", nodes, link)[:, -1] - 1)
+        rows.append(
+            [
+                str(nodes),
+                method,
+                f"{form}, {own.sync.every}, {own.sync.delay}, {own.fragments}",
+                f"{own.rate:g}{outer}",
+                study.mean_and_error(final, 3),
+                "" if method == "gossip" else study.mean_and_error(excess, 1),
+                " / ".join(f"{_megabytes(own, x):,.1f}" for x in (own.sent, own.received)),
+                f"{STEPS * predicted(own, link):.0f}",
+            ]
+        )
+    header = ["nodes", "method", "format, H, delay, fragments", "rate, η, μ", "test loss"]
+    return study.markdown([*header, "above gossip, %", "MB up / down", "predicted s"], rows)
+
+
+def _time_table() -> str:
+    rows = []
+    for link in MBITS:
+        for method in (*METHODS, "torchft"):
+            line = _timings()[method, link]
+            step, sent = np.mean(line["seconds"]), line["sent"] * STEPS / 1e6
+            busy = _compute(method if method == "torchft" else "jaxdec") / step
+            row = [link, method, study.mean_and_error(1e3 * np.array(line["seconds"]), 1)]
+            row += [f"{busy:.0%}", "", f"{sent:,.1f}"]
+            if method in METHODS:
+                row[4] = f"{predicted(losses.tuned(method, 4, link), link) / step - 1:+.0%}"
+            rows.append(row)
+    header = ["link", "method", "step, ms", "computing", "error of the prediction"]
+    return study.markdown([*header, "MB out of the interface"], rows)
 
 
 def tables() -> dict[str, str]:
     """Returns the README's tables."""
-    timings, quality, whole, speed = _read(TIMINGS), [], [], []
-    for method, line in _read().items():
-        config, timing = _config(method), timings[method]
-        tuned = config.batch_size, config.algorithm.learning_rate, config.outer.momentum or "–"
-        final = [curve[-1] for curve in line["curves"]]
-        durations = [f"{_duration(method, mbit):.0f}" for mbit in RATES]
-        quality.append(
-            [method, *map(str, (config.steps, *tuned)), study.mean_and_error(final, 3), *durations]
-        )
-        if method not in END_TO_END:
-            continue
-        seconds, busy = config.steps * timing["whole"], _compute(method) / timing["whole"]
-        whole.append(
-            [method, f"{final[0]:.3f}", f"{timing['loss']:.3f}", f"{seconds:.0f}", f"{busy:.1%}"]
-        )
-    for mbit, (method, line) in itertools.product(RATES, timings.items()):
-        steps, compute = np.array(line["steps"][str(mbit)]), _compute(method)
-        step = steps.mean()
-        error = f"{planned(method, mbit) / step - 1:+.1%}" if method in losses.METHODS else "–"
-        times = study.mean_and_error(1e3 * steps, 1), f"{1e3 * (step - compute):.1f}"
-        speed.append([str(mbit), method, *times, f"{compute / step:.1%}", error])
-    columns = ["method", "steps", "batch", "rate", "outer momentum", "test loss"]
-    return {
-        "loss": study.markdown([*columns, *(f"s at {mbit} Mbit/s" for mbit in RATES)], quality),
-        "time": study.markdown(
-            ["Mbit/s", "method", "step, ms", "waiting, ms", "busy", "error of `plan`"], speed
-        ),
-        "whole": study.markdown(
-            ["method", "simulated loss", "loss on hosts", "seconds", "busy"], whole
-        ),
-    }
+    return {link: _loss_table(link) for link in MBITS} | {"time": _time_table()}
 
 
 def plot() -> Figure:
-    """Plots the test loss against time at each link rate."""
-    figure = Figure(figsize=(9, 3.6), layout="constrained")
-    for axes, mbit in zip(figure.subplots(1, 2, sharex=True, sharey=True), RATES, strict=True):
-        for method, line in _read().items():
-            seconds = np.linspace(0, _duration(method, mbit), losses.EVALUATIONS + 1)[1:]
-            study.plot_means(axes, seconds, np.transpose(line["curves"]), label=method)
-        axes.set(xscale="log", xlabel="seconds", title=f"{mbit} Mbit/s")
-        axes.set_xticks([30, 100, 300, 1000], ["30", "100", "300", "1000"])
-    figure.axes[0].set_ylabel("test loss, nats per byte")
-    figure.legend(*axes.get_legend_handles_labels(), loc="outside right center", frameon=False)
+    """Plots the test loss against bytes and against seconds."""
+    figure = Figure(figsize=(12, 6.4), layout="constrained")
+    grid = figure.subplots(len(losses.NODES), 4, sharex="col", sharey=True, squeeze=False)
+    labels = ["MB uploaded per node", "MB downloaded per node"]
+    labels += [f"predicted seconds, {link} link" for link in MBITS]
+    for method, nodes, link in (cell for cell in losses.cells() if cell[1] in losses.NODES):
+        own, row = losses.tuned(method, nodes, link), grid[losses.NODES.index(nodes)]
+        totals = [_megabytes(own, x) for x in (own.sent, own.received)]
+        totals += [STEPS * predicted(own, each) for each in MBITS]
+        style = {"color": f"C{METHODS.index(method)}", "linestyle": "-" if link == "home" else ":"}
+        for axes, total, label in zip(row, totals, labels, strict=True):
+            xs = np.linspace(0, total, losses.EVALUATIONS + 1)[1:]
+            curve = losses.curves(method, nodes, link).T
+            study.plot_means(axes, xs, curve, label=f"{method}, {link} setting", **style)
+            axes.set(
+                xscale="log" if "centre" not in label else "linear", xlabel=label, ylim=(1.5, 3)
+            )
+            axes.label_outer()
+        row[0].set_ylabel(f"{nodes} nodes: test loss, nats per byte")
+    handles = grid[0, 0].get_legend_handles_labels()
+    figure.legend(*handles, loc="outside lower center", ncols=4, frameon=False)
     return figure
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--torch", help="a Python interpreter that has torchft")
+    parser.add_argument("--torch", required=True, help="a Python interpreter that has torchft")
     python = parser.parse_args().torch
     losses.main()
-    for what, method in [("steps", x) for x in losses.METHODS] + [("whole", x) for x in END_TO_END]:
-        if what not in _read(TIMINGS).get(method, {}):
-            measure(sys.executable, "node", what, method)
-    if python is not None and "torchft" not in _read(TIMINGS):
-        measure(python, "peer")
+    for program, interpreter, module in (
+        ("jaxdec", sys.executable, "node"),
+        ("torchft", python, "peer"),
+    ):
+        if (program, None) not in _timings():
+            measure(interpreter, module)
     study.report(HERE, tables())
-    plot().savefig(HERE / "loss.png", dpi=130)
+    plot().savefig(HERE / "loss.png", dpi=110)
 
 
 if __name__ == "__main__":

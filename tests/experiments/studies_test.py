@@ -9,10 +9,14 @@ import numpy as np
 import pytest
 
 import jaxdec
+from configs import slow_links
 from experiments import logistic
 from experiments import study as studies
+from experiments.slow_links import baselines, losses, setting, simulation
 from experiments.throughput import simulated
+from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.tools import sweep
+from tests import runs
 
 FOLDER = pathlib.Path(studies.__file__).parent
 MODULES = {
@@ -95,6 +99,35 @@ def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
     assert outcome.at_edge
     assert outcome.values(reduced.score).shape == (1,)
     assert len(studies.read_lines(tmp_path)) == 3
+
+
+@pytest.mark.parametrize(("variant", "nodes"), [("sparse", 4), ("gossip", 16)])
+def test_the_recipes_for_slow_links_have_the_tuned_settings(variant, nodes):
+    own, config = losses.tuned(variant, nodes, "home"), slow_links.get_config(variant)
+    assert own.sync == SyncSchedule(config.local_steps, config.outer.delay, config.outer.fragments)
+    rates = config.algorithm.learning_rate, config.outer.learning_rate, config.outer.momentum
+    assert (config.nodes, *rates) == (nodes, own.rate, own.outer_rate, own.momentum)
+
+
+def test_the_baselines_average_in_int8():
+    x = np.random.default_rng(0).standard_normal((4, 1001), np.float32)
+    mean = baselines.mean_over_nodes(4, "int8")
+    update = jax.vmap(lambda x: mean.update(x, (), x, key=jax.random.key(0))[0], axis_name="node")
+    found = np.asarray(jax.jit(update)(x))
+    assert (found == found[0]).all()
+    assert 0 < abs(found[0] - x.mean(axis=0)).max() < 2 * abs(x).max() / 127
+
+
+@pytest.mark.slow
+def test_the_simulation_of_slow_links_trains_as_the_recipe_does(tmp_path, monkeypatch):
+    monkeypatch.setenv("TFDS_DATA_DIR", str(tmp_path))
+    monkeypatch.setattr(setting, "STEPS", 20)
+    assert runs.call("data", "prepare", "stdlib").returncode == 0
+    config = slow_links.get_config("sparse")
+    config.steps, config.seed = 20, 1
+    (found,) = simulation.curve(losses.tuned("sparse", 4, "home"), 1, False, 1)
+    result = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")
+    assert found == pytest.approx(result["eval/loss"], rel=1e-4)
 
 
 def test_asynchronous_workers_shrink_the_gradient():

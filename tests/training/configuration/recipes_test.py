@@ -22,7 +22,7 @@ ARGUMENTS = {
     "cifar10": ("resnet20", "vgg16"),
     "imagenet_decentlam": ("2k", "8k", "16k", "32k"),
     "llama": ("1b", "7b"),
-    "slow_links": ("short", "streaming"),
+    "slow_links": ("short", "streaming", "sparse", "gossip"),
     "transformer_wmt14": ("base", "big"),
 }
 CASES = [

@@ -1,0 +1,115 @@
+"""The study's settings: a method, a number of nodes, and the link that they are chosen for."""
+
+import dataclasses
+import functools
+import math
+from typing import Any
+
+import jax
+import optax
+from ml_collections import ConfigDict
+
+from configs import slow_links
+from experiments.slow_links import baselines
+from jaxdec import Gossip, algorithms, wire
+from jaxdec.algorithms.local_updates import SyncSchedule
+from jaxdec.gossip import sparse
+from jaxdec.training.build import model_of
+
+METHODS = ("all-reduce", "DiLoCo", "gossip", "sparse")
+MBITS = {"data centre": 1000, "home": 1}
+PAYLOAD = 1448 / 1514  # The fraction of an Ethernet frame that is TCP payload.
+STEP_SECONDS = 0.044  # Of computing, at the recipe's batch size.
+STEPS, FAST_INTERVAL, ACCUMULATED = 960, 16, 8
+
+
+def recipe(nodes: int) -> ConfigDict:
+    """Returns the config of the model, the data and the inner optimizer, without communication."""
+    config = slow_links.get_config("gossip")
+    config.nodes, config.steps = nodes, STEPS
+    config.topology.name, config.allow_unstable = "isolated", True
+    config.local_steps = config.wire_dtype = None
+    config.outer.update(delay=0, fragments=1, learning_rate=None, momentum=None)
+    return config
+
+
+@functools.cache
+def parameters() -> Any:
+    """Returns the shapes of the model's arrays."""
+    return model_of(recipe(4))[1].params
+
+
+@functools.cache
+def message_bytes(form: str | float) -> int:
+    """Returns the size of a model in a wire format, or of a sparse update with this `keep`."""
+    if isinstance(form, float):
+        return sparse.Codec(form).message_bytes(parameters())
+    return sum(wire.message_bytes(wire.wire_format(form), x) for x in jax.tree.leaves(parameters()))
+
+
+@dataclasses.dataclass(frozen=True)
+class Setting:
+    """Everything that distinguishes the study's runs, except for the seed.
+
+    Attributes:
+      method: One of `METHODS`.
+      nodes: The number of nodes.
+      link: The key of `MBITS` for which the exchanges are scheduled.
+      form: A wire format, or the fraction of entries that a sparse update keeps.
+      fragments: The number of parts in which the model is sent.
+      rate: The peak learning rate of AdamW.
+      outer_rate: The outer optimizer's learning rate η.
+      momentum: The outer optimizer's μ.
+    """
+
+    method: str
+    nodes: int
+    link: str
+    form: str | float
+    fragments: int
+    rate: float
+    outer_rate: float
+    momentum: float
+
+    @property
+    def received(self) -> float:
+        """The bytes that a node downloads per exchange of the whole model."""
+        messages = {"gossip": 1, "sparse": self.nodes - 1}.get(self.method, 2 - 2 / self.nodes)
+        return messages * message_bytes(self.form)
+
+    @property
+    def sent(self) -> float:
+        """The bytes that a node uploads per exchange. A hub passes a sparse update on."""
+        return message_bytes(self.form) if self.method == "sparse" else self.received
+
+    @property
+    def sync(self) -> SyncSchedule:
+        """When nodes exchange. At home, that is as often as the link allows without waiting.
+
+        All-reduce accumulates gradients between its exchanges, and always waits for them.
+        """
+        if self.method == "all-reduce":
+            return SyncSchedule(ACCUMULATED if self.link == "home" else 1)
+        if self.link != "home":
+            return SyncSchedule(FAST_INTERVAL)
+        seconds = 8 * self.received / (MBITS[self.link] * 1e6 * PAYLOAD)
+        every = 8 * math.ceil(seconds / STEP_SECONDS / 8)
+        return SyncSchedule(every, math.ceil(every / self.fragments), self.fragments)
+
+    @property
+    def topology(self) -> str:
+        return "one_peer_exponential" if self.method == "gossip" else "complete"
+
+    @property
+    def wire_dtype(self) -> str | None:
+        return str(self.form) if self.method == "gossip" else None
+
+    def outer(
+        self, gossip: Gossip, rate: float | jax.Array, momentum: float | jax.Array
+    ) -> optax.GradientTransformationExtraArgs:
+        """Creates the outer optimizer, with values of η and μ that may be traced."""
+        if self.method == "DiLoCo":
+            return baselines.diloco(self.nodes, str(self.form), rate, momentum)
+        if self.method == "sparse":
+            return algorithms.outer.sparseloco(gossip, rate, momentum, float(self.form))
+        return algorithms.outer.nesterov(gossip, rate, momentum)
