@@ -13,7 +13,7 @@ from nats.aio.client import Client
 from nats.js import JetStreamContext, api, errors
 from nats.js.object_store import ObjectStore
 
-from jaxdec.peers.connection import Connection, first_of
+from jaxdec.peers.connection import Connection, cancel_all, first_of
 from jaxdec.peers.records import MessageError
 from jaxdec.peers.shelf import STALL_SECONDS
 from jaxdec.peers.transfers import MAX_IN_FLIGHT, QUEUE_SECONDS
@@ -93,9 +93,7 @@ class Objects:
                     file.gives_way = gives_way
                     await store.put(name, file, meta)  # type: ignore[arg-type]
             finally:
-                for task in streams.flying:
-                    task.cancel()
-                await asyncio.gather(*streams.flying, return_exceptions=True)
+                await cancel_all(streams.flying)
 
         await self._sending.run(put)
 

@@ -15,7 +15,7 @@ from nats.aio.msg import Msg
 from jaxdec.errors import ConfigError
 from jaxdec.peers import certificates, invitation, messages, records
 from jaxdec.peers.board import Board
-from jaxdec.peers.connection import RETRY_SECONDS, Connection, all_of, first_of, spawn
+from jaxdec.peers.connection import RETRY_SECONDS, Connection, all_of, cancel_all, first_of, spawn
 from jaxdec.peers.messages import Reply, Request
 from jaxdec.peers.records import Lease, MessageError
 from jaxdec.peers.shelf import STALL_SECONDS, Key, Shelf
@@ -73,9 +73,7 @@ async def pipelined(
                 task.result()
                 del lanes[task]
     finally:
-        for task in lanes:
-            task.cancel()
-        await asyncio.gather(*lanes, return_exceptions=True)
+        await cancel_all(lanes)
 
 
 class _Download:

@@ -19,7 +19,7 @@ from nats.js import JetStreamContext, api, errors
 
 from jaxdec.errors import CheckpointError
 from jaxdec.peers import records
-from jaxdec.peers.connection import Connection
+from jaxdec.peers.connection import Connection, cancel_all
 from jaxdec.peers.records import MessageError, Record, Sharing, Tally
 from jaxdec.peers.shelf import STALL_SECONDS
 from jaxdec.peers.transfers import piece_size, pipelined
@@ -99,9 +99,7 @@ class UpdateLog:
                 await tasks[counted]
             return tally
         finally:
-            for task in tasks.values():
-                task.cancel()
-            await asyncio.gather(*tasks.values(), return_exceptions=True)
+            await cancel_all(tasks.values())
 
     async def _run(
         self, connection: Connection, call: Callable[[JetStreamContext], Coroutine[Any, Any, T]]
