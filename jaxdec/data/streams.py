@@ -18,6 +18,10 @@ LOOKAHEAD = 16  # batches that are read to see whether their shapes vary
 MANY_SHAPES = 16  # distinct batch shapes, above which the user is told about compilation
 
 
+class StreamEndedError(ConfigError):
+    """An iterator has fewer batches than the run needs."""
+
+
 class Stream:
     """A sequential source of batches. All have the same keys, but array shapes may differ.
 
@@ -93,7 +97,7 @@ class Stream:
             if step:
                 batch = self._ahead.pop(0) if self._ahead else self._read()
             if batch is None:
-                raise ConfigError(
+                raise StreamEndedError(
                     f"{self._name} ended after {step} batches, but steps={steps}; set "
                     f"steps={step}, or use a source that repeats"
                 )

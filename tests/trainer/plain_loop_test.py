@@ -1,6 +1,7 @@
 """Assignments in the loss, optimizer noise and infinite entries act as in a user's own loop."""
 
 import functools
+import itertools
 from typing import Any, NamedTuple
 
 import jax
@@ -35,7 +36,7 @@ def _broadcast_as_users_do():
 
 def fit(model, loss, optimizer, nodes=2, steps=4, **fields):
     """Every node sees the same batches, so averaging changes nothing."""
-    train = jaxdec.each_node(lambda _: iter([X] * 100))
+    train = jaxdec.each_node(lambda _: itertools.repeat(X))
     fields = {"train": train, "batch_size": len(X) * nodes, "verbose": False} | fields
     return jaxdec.fit(model, loss, optimizer=optimizer, nodes=nodes, steps=steps, **fields)
 
@@ -292,6 +293,12 @@ def test_asynchronous_workers_exchange_models_with_infinite_entries():
     )
     assert result.summary["exchanges"] > 0
     jax.tree.map(functools.partial(close, atol=0.2), result.model, masked_loop(steps=18))
+
+
+def test_a_fast_asynchronous_worker_says_why_it_needs_more_batches_than_steps():
+    train = jaxdec.each_node(lambda _: iter([X] * 3))
+    with pytest.raises(ConfigError, match=r"train\(.\) has run out .* steps × nodes = 8; use"):
+        fit(masked(), masked_loss, optax.sgd(0.02), engine="async", train=train)
 
 
 def check_over_mpi(folder):

@@ -11,12 +11,14 @@ import optax
 from jaxdec import data, topology
 from jaxdec._typing import PyTree
 from jaxdec.data import sources
+from jaxdec.data.streams import StreamEndedError
 from jaxdec.engines.asynchronous.averaging import PairwiseAverage
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Replica, Update
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, Worker
 from jaxdec.engines.node import GradientFn, Model, update_keywords
+from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.training.build import Run
 from jaxdec.training.communication import deterministic_options
@@ -75,13 +77,20 @@ def make_update_fn(run: Run, *, donate: bool = False) -> Update:
 
 
 def batches(run: Run, worker: int, first: int) -> Iterator[data.Batch]:
-    """Returns an iterator over a worker's training batches, starting at batch index `first`.
+    """Yields a worker's training batches, starting at batch index `first`.
 
     All workers together train on steps × nodes batches, and faster workers take more of them. One
     worker might take them all, so every worker's iterator continues up to that total.
     """
-    every = run.node_batches([worker], run.settings.steps * run.settings.nodes)
-    return (jax.tree.map(lambda x: x[0], batch) for batch in sources.drawn(every, first))
+    total = run.settings.steps * run.settings.nodes
+    try:
+        for batch in sources.drawn(run.node_batches([worker], total), first):
+            yield jax.tree.map(lambda x: x[0], batch)
+    except StreamEndedError:
+        raise ConfigError(
+            f"train({worker}) has run out of batches, and with engine='async' a fast worker takes "
+            f"up to steps × nodes = {total}; use a source that repeats"
+        ) from None
 
 
 def first_batch(run: Run) -> data.Batch:
