@@ -59,11 +59,7 @@ def get_config(variant: str = "short") -> ConfigDict:
         config.schedule.warmup_steps = config.get_oneway_ref("steps") // 4
     if variant == "sparse":
         config.topology.name, config.wire_dtype = "complete", None
-        config.outer.name, config.outer.learning_rate, config.outer.momentum = (
-            "sparseloco",
-            1.0,
-            0.9,
-        )
+        config.outer.update(name="sparseloco", learning_rate=1.0, momentum=0.9)
         config.local_steps, config.outer.delay, config.algorithm.learning_rate = 8, 3, 3e-3
     if variant == "gossip":
         config.nodes, config.wire_dtype = 16, "int8"

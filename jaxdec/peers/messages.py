@@ -4,15 +4,17 @@ A message is a header followed by the arrays' bytes. It does not describe the ar
 knows their shapes and dtypes from its own model, so a sender cannot make it allocate anything.
 """
 
+import contextlib
 import enum
 import math
 import os
 import struct
-from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
+from jaxdec.errors import CheckpointError
 from jaxdec.peers import PROTOCOL
 from jaxdec.peers.records import MessageError
 
@@ -45,10 +47,22 @@ def size(specs: Sequence[Spec]) -> int:
     return ALIGNMENT + sum(_padded(spec.nbytes) for spec in specs)
 
 
+@contextlib.contextmanager
+def writing(path: str) -> Iterator[BinaryIO]:
+    """Opens a temporary file for a message, and raises `CheckpointError` if its disk is full."""
+    try:
+        with open(path, "wb") as file:
+            yield file
+    except OSError as error:
+        raise CheckpointError(
+            f"cannot write {path}: {error.strerror}; set TMPDIR to a folder with more space"
+        ) from error
+
+
 def write(path: str, round_: int, arrays: Iterable[Any]) -> list[Spec]:
     """Writes a message of round `round_` to a file, and returns what reading it should expect."""
     specs = []
-    with open(path, "wb") as file:
+    with writing(path) as file:
         file.write(_HEADER.pack(_MAGIC, PROTOCOL, round_).ljust(ALIGNMENT, b"\0"))
         for array in map(np.asarray, arrays):
             specs.append(spec_of(array))

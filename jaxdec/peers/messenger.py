@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Any
 
-from jaxdec.errors import CheckpointError
 from jaxdec.peers import messages, records
 from jaxdec.peers.learner import Arrays, Observer
 from jaxdec.peers.messages import Spec
@@ -71,12 +70,7 @@ class Messenger:
     def write(self, round_: int, arrays: Iterable[Any]) -> tuple[str, list[Spec]]:
         """Writes a message to a new file, and returns its path and what its reader expects."""
         path = self.peer.new_file()
-        try:
-            return path, messages.write(path, round_, arrays)
-        except OSError as error:
-            raise CheckpointError(
-                f"cannot write {path}: {error.strerror}; set TMPDIR to a folder with more space"
-            ) from error
+        return path, messages.write(path, round_, arrays)
 
     def offer(self, number: int, path: str, is_state: bool = False) -> None:
         """Offers a message to other peers. The side process deletes its file."""

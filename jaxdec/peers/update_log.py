@@ -17,8 +17,7 @@ from typing import Any, TypeVar
 from nats.aio.client import Client
 from nats.js import JetStreamContext, api, errors
 
-from jaxdec.errors import CheckpointError
-from jaxdec.peers import records
+from jaxdec.peers import messages, records
 from jaxdec.peers.connection import Connection, cancel_all
 from jaxdec.peers.records import MessageError, Record, Sharing, Tally
 from jaxdec.peers.shelf import STALL_SECONDS
@@ -155,14 +154,10 @@ class UpdateLog:
             return time.monotonic() - started
 
         try:
-            with open(path, "wb") as file:
+            with messages.writing(path) as file:
                 await pipelined(get, range(-(-size // piece)), piece)
         except MessageError:
             os.truncate(path, 0)
-        except OSError as error:
-            raise CheckpointError(
-                f"cannot write {path}: {error.strerror}; set TMPDIR to a folder with more space"
-            ) from error
 
     async def _listed(self, name: str) -> tuple[dict[str, str], Tally | None]:
         """Returns the digest of each peer whose update is complete, and the round's tally."""

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jaxdec.errors import ConfigError
+from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.peers import final_model, invitation, messages, options, records, transfers
 from jaxdec.peers.exchanges import Exchanges, partner_of
 from jaxdec.peers.plan import Plan
@@ -119,6 +119,12 @@ def test_each_member_is_fetched_from_once(count):
     partners = [partner_of(each, members, 7) for each in members]
     assert sorted(partners) == sorted(members)
     assert all(map(str.__ne__, partners, members))
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this needs Linux")
+def test_a_full_disk_is_an_error_that_names_tmpdir():
+    with pytest.raises(CheckpointError, match="No space left on device; set TMPDIR"):
+        messages.write("/dev/full", 0, ARRAYS)
 
 
 def test_blocks_hold_each_batch_of_the_simulated_run_once():
