@@ -145,6 +145,8 @@ class Member:
     async def report(self, **fields: Any) -> None:
         """Updates fields of the lease. Those that decide on membership are written at once."""
         old, self._lease = self._lease, dataclasses.replace(self._lease, **fields)
+        if "phase" in fields:
+            self._shelf.is_joining = fields["phase"] == "joining"
         if any(
             getattr(old, x) != getattr(self._lease, x) for x in ("phase", "round", "generation")
         ):

@@ -41,6 +41,7 @@ class Shelf:
     Attributes:
       fragments: The number of rounds that it takes to exchange the whole model.
       is_final: Whether the newest model is the final one, which is sent however long it takes.
+      is_joining: Whether the peer has no state to offer. Two such peers must not await each other.
       sent: The number of bytes that were read.
     """
 
@@ -49,7 +50,7 @@ class Shelf:
         self._offers: dict[Key, _Offer] = {}
         self._newest, self._added = -1, asyncio.Event()
         self._prompt = -PROMPT_ROUNDS  # The latest round whose model was sent in time.
-        self.fragments, self.is_final, self.sent = 1, False, 0
+        self.fragments, self.is_final, self.is_joining, self.sent = 1, False, False, 0
 
     def offer(self, key: Key, path: str) -> None:
         """Takes over a file, and deletes it when nobody needs it any more."""
@@ -86,7 +87,7 @@ class Shelf:
         """Decides on a request. After `Reply.DATA`, the requested range can be read."""
         is_state, number = key = request.is_state, request.number
         if key not in self._offers:
-            if not is_state and number <= self._newest:
+            if self.is_joining if is_state else number <= self._newest:
                 return Reply.GONE
             if is_state and number not in self._wanted:
                 if self.transfers(is_state=True) >= 2:

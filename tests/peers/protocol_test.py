@@ -212,6 +212,13 @@ def test_a_large_message_arrives_intact(hub, listen, route):
         assert not os.path.exists(client_path)
 
 
+def test_a_peer_that_joins_again_does_not_keep_a_joiner_waiting(hub):
+    with Peer(hub.options()) as server, Peer(hub.options()) as client:
+        server.result(server.call("report", phase="joining"))
+        what = dict(is_state=True, number=1, size=64, patience=2, path=client.new_file())
+        assert client.result(client.call("fetch", peer=server.id, **what)) == "it no longer has it"
+
+
 def test_a_final_model_of_many_chunks_arrives_intact(hub):
     initial = np.random.default_rng(0).standard_normal(3 * 10**6)
     toy = Toy(hub.options(), plan=dataclasses.replace(PLAN, steps=1), initial=initial)
