@@ -212,14 +212,18 @@ def test_one_slow_partner_does_not_keep_a_peer_from_the_others(tmp_path):
 
 
 def test_the_final_average_leaves_out_a_model_that_comes_much_later(monkeypatch):
-    monkeypatch.setattr(final_model, "GRACE_SECONDS", 0)
-    models = {"b": 3.0, "slow": None, "c": 8.0}
+    """Each wait takes a second. Most models are there after 4, so the others have until 11."""
+    arrivals = {"b": 3, "slow": 13, "c": 4, "d": 10}  # Also the values of the models.
 
-    def fetch(peer, *_):
-        return mock.Mock(has_ended=bool(models[peer]), read=lambda: (0, [np.array([models[peer]])]))
+    class Arriving(int):
+        has_ended = property(lambda self: messenger.wait.call_count >= self)
 
-    messenger = mock.Mock(fetch=fetch, peer=mock.Mock(id="a"))
-    record = Record(9, 9, 1, 0, 4, "a", ("a", *models), is_last=True)
+        def read(self):
+            return 0, [np.array([float(self)])]
+
+    messenger = mock.Mock(fetch=lambda peer, *_: Arriving(arrivals[peer]), peer=mock.Mock(id="a"))
+    monkeypatch.setattr(final_model, "time", mock.Mock(monotonic=lambda: messenger.wait.call_count))
+    record = Record(9, 9, 1, 0, 4, "a", ("a", *arrivals), is_last=True)
     (mean,), used = final_model.mean(messenger, record, mock.Mock(model=lambda: [np.ones(1)]), 1)
-    assert (mean.tolist(), sorted(used)) == ([4.0], ["a", "b", "c"])
+    assert (mean.tolist(), used) == ([4.5], ["a", "b", "c", "d"])
     assert messenger.complain.call_args.args[:2] == ("slow", "final model")
