@@ -115,6 +115,12 @@ class Exchanges:
                 "this peer has missed rounds, and replaces its model to catch up; if that happens "
                 "often, little of its work is used, and the run needs more local_steps"
             )
+        # A model that misses the outer step mixes much less. Waiting also brings a peer that is
+        # ahead of the others back in step with them, so that its next fetch is in time.
+        following = None if record.is_last else self._plan.fragment(record.round)
+        for x in self._running:
+            if x.fetch is not None and x.is_fetching and (x.fragment, x.weight) == (following, 0.5):
+                x.fetch.finish_if_near_end()
         self.apply(record, taken)
 
     def complete(self, round_: int) -> int:

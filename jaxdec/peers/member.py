@@ -289,6 +289,11 @@ class Member:
             return str(error)
         return None
 
+    async def ends_within(self, path: str, seconds: float) -> bool:
+        """Predicts whether the running fetch to a file ends within `seconds`."""
+        download = self._transfers.running.get(path)
+        return download is not None and download.ends_within(seconds)
+
     async def share(self, **fields: Any) -> Tally | None:
         """Takes part in a round of sparse updates, given as the fields of a `Sharing`."""
         return await self._updates.share(Sharing(**fields), self._id, lambda: self._record)

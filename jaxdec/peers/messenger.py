@@ -13,6 +13,7 @@ from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Lease, MessageError, Stored
 
 POLL_SECONDS = 0.25
+OVERTIME = 1 / 3  # The wait for a fetch that is nearly complete, relative to its time so far.
 
 
 class LeavingError(Exception):
@@ -112,6 +113,7 @@ class Fetch:
 
     def __init__(self, messenger: Messenger, specs: list[Spec], method: str, **arguments: Any):
         self._messenger, self._specs, self._path = messenger, specs, messenger.peer.new_file()
+        self._began = time.monotonic()
         self._call = messenger.peer.call(
             method, path=self._path, size=messages.size(specs), **arguments
         )
@@ -123,6 +125,15 @@ class Fetch:
     @property
     def has_arrived(self) -> bool:
         return self._call.done() and self._call.result() is None
+
+    def finish_if_near_end(self) -> None:
+        """Waits for the message if it is about to arrive, and at most for `OVERTIME`."""
+        messenger, now = self._messenger, time.monotonic()
+        seconds = OVERTIME * (now - self._began)
+        if messenger.result(messenger.peer.call("ends_within", path=self._path, seconds=seconds)):
+            while not self.has_ended and time.monotonic() < now + seconds:
+                messenger.tend()
+                messenger.wait()
 
     def read(self) -> tuple[int, Arrays]:
         """Waits for the message, and returns its round and its arrays, or raises `MessageError`."""

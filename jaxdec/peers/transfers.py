@@ -86,7 +86,7 @@ class _Download:
     def __init__(self, key: Key, size: int, descriptor: int, patience: float):
         self.key, self.size, self._descriptor = key, size, descriptor
         self.received, self._start_by = 0, time.monotonic() + patience
-        self.heard = time.monotonic()
+        self.heard = self._began = time.monotonic()
         part = max(-(-size // LANES), MIN_PIECE)
         self.missing = {min(start + part, size): start for start in range(0, size, part)}
 
@@ -99,7 +99,14 @@ class _Download:
             raise FetchError("it no longer has it")
         if reply == Reply.NOT_YET and self.heard > self._start_by:
             raise FetchError("it did not reach this round in time")
+        if not self.received:
+            self._began = self.heard
         return reply == Reply.DATA
+
+    def ends_within(self, seconds: float) -> bool:
+        """Predicts whether the rest arrives in time, from the rate since the first bytes."""
+        elapsed = time.monotonic() - self._began
+        return (self.size - self.received) * elapsed < self.received * seconds
 
     def write(self, offset: int, content: bytes | memoryview) -> None:
         try:
@@ -116,6 +123,7 @@ class Transfers:
     Attributes:
       sending: The connections to the hub over which this peer sends models.
       fetching: Those for its fetches, whose requests would otherwise queue on a slow uplink.
+      running: The progress of each running fetch, by its path.
       received: The number of bytes fetched.
       route: How the latest fetch went: "direct" or "hub".
     """
@@ -137,6 +145,7 @@ class Transfers:
         self.fetching = [Connection(found, ping_seconds=8) for _ in range(LANES)]
         self._known: dict[str, Lease] = {}
         self._detours: dict[str, float] = {}
+        self.running: dict[str, _Download] = {}
         self.received = 0
         self.route: str | None = None
 
@@ -165,14 +174,14 @@ class Transfers:
             await asyncio.sleep(RETRY_SECONDS)
         self._known[peer] = lease
         with open(path, "wb") as file:
-            download = _Download(key, size, file.fileno(), patience)
+            download = self.running[path] = _Download(key, size, file.fileno(), patience)
             try:
                 await first_of(self._download(lease, download), self._watch(peer, download))
             except BaseException:
                 os.remove(path)
                 raise
             finally:
-                self.received += download.received
+                self.received += self.running.pop(path).received
 
     async def _watch(self, peer: str, download: _Download) -> None:
         while time.monotonic() < download.heard + STALL_SECONDS:

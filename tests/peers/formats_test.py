@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.peers import final_model, invitation, messages, options, records, transfers
+from jaxdec.peers import final_model, invitation, messages, messenger, options, records, transfers
 from jaxdec.peers.exchanges import Exchanges, partner_of
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
@@ -211,19 +211,51 @@ def test_one_slow_partner_does_not_keep_a_peer_from_the_others(tmp_path):
     assert fake.partners == ["slow", "b"]
 
 
+@pytest.mark.parametrize(
+    ("received", "arrival", "weights", "entered"),
+    [(90, 7, [0.5], 7), (90, 99, [], 8), (40, 7, [], 6)],
+    ids=["nearly there", "stalls", "slow"],
+)
+def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
+    received, arrival, weights, entered, tmp_path, monkeypatch
+):
+    """A model of 100 bytes begins to arrive after 2 s, and the round ends after 6."""
+    clock, fake = types.SimpleNamespace(now=0, monotonic=lambda: clock.now), _Partners(tmp_path)
+    for module in (messenger, transfers):
+        monkeypatch.setattr(module, "time", clock)
+    download = transfers._Download((False, 2), 100, -1, patience=9)
+
+    def call(method, seconds=None, **_):
+        if method == "ends_within":
+            return download.ends_within(seconds)
+        return mock.Mock(done=lambda: clock.now >= arrival, result=lambda: None)
+
+    fake.peer.call, fake.peer.new_file = call, lambda: fake.write(0, [])[0]
+    fake.fetch = lambda partner, round_, specs, _: messenger.Fetch(fake, specs, "fetch")
+    fake.result = lambda x: x if isinstance(x, bool) else None
+    fake.wait = lambda: setattr(clock, "now", clock.now + 1)
+    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+    exchanges.start(record := Record(100, 0, 1, 0, 2, "a", ("a", "b")), 10, patience=9)
+    clock.now = 2
+    download.is_ready(messages.Reply.DATA)
+    clock.now, download.received = 6, received
+    exchanges.prepare(dataclasses.replace(record, round=3), missed=0, taken=20)
+    assert (fake.weights, clock.now) == (weights, entered)
+
+
 def test_the_final_average_leaves_out_a_model_that_comes_much_later(monkeypatch):
     """Each wait takes a second. Most models are there after 4, so the others have until 11."""
     arrivals = {"b": 3, "slow": 13, "c": 4, "d": 10}  # Also the values of the models.
 
     class Arriving(int):
-        has_ended = property(lambda self: messenger.wait.call_count >= self)
+        has_ended = property(lambda self: link.wait.call_count >= self)
 
         def read(self):
             return 0, [np.array([float(self)])]
 
-    messenger = mock.Mock(fetch=lambda peer, *_: Arriving(arrivals[peer]), peer=mock.Mock(id="a"))
-    monkeypatch.setattr(final_model, "time", mock.Mock(monotonic=lambda: messenger.wait.call_count))
+    link = mock.Mock(fetch=lambda peer, *_: Arriving(arrivals[peer]), peer=mock.Mock(id="a"))
+    monkeypatch.setattr(final_model, "time", mock.Mock(monotonic=lambda: link.wait.call_count))
     record = Record(9, 9, 1, 0, 4, "a", ("a", *arrivals), is_last=True)
-    (mean,), used = final_model.mean(messenger, record, mock.Mock(model=lambda: [np.ones(1)]), 1)
+    (mean,), used = final_model.mean(link, record, mock.Mock(model=lambda: [np.ones(1)]), 1)
     assert (mean.tolist(), used) == ([4.5], ["a", "b", "c", "d"])
-    assert messenger.complain.call_args.args[:2] == ("slow", "final model")
+    assert link.complain.call_args.args[:2] == ("slow", "final model")
