@@ -77,13 +77,16 @@ class Exchanges:
         is_repeated = any(
             x.partner == partner or (x.fragment, x.weight) == (fragment, 1) for x in late
         )
-        if len(late) < MAX_LATE and not is_repeated:
+        # Fetches of current fragments could otherwise take the turn of a stale one for ever.
+        if len(late) < MAX_LATE and not is_repeated and (weight == 1 or not self.stale):
             new.partner = partner
         if new.partner is not None:
             new.fetch = messenger.fetch(new.partner, round_, specs, patience)
             # Waiting keeps rounds from outrunning the links. One slow partner is no reason for it.
             others = (x for peer, x in reversed(self._in_time.items()) if peer != new.partner)
             new.is_awaited = not next(others, False)
+            if weight == 1:  # Steps on the old model would waste data.
+                new.due, new.is_awaited = taken, True
         for earlier in self._running:
             if earlier.fragment == fragment and 0 < earlier.weight < 1:
                 # This exchange corrects the same difference again, so 1/2 falls to 1/4, 1/6, ….

@@ -29,7 +29,10 @@ class Learner(Protocol):
         """Adds v − x₀ to x, where x₀ was the value of x in `start_exchange`."""
 
     def mix(self, fragment: int, own: Arrays, theirs: Arrays, weight: float) -> None:
-        """Adds weight × (theirs − own) to x and z, or raises `MessageError` and changes nothing."""
+        """Adds weight × (theirs − own) to x and z, or raises `MessageError` and changes nothing.
+
+        With a weight of 1, it also clears the outer momentum, which belongs to the replaced model.
+        """
 
     def state(self) -> Iterable[Any]:
         """Returns all that a joiner needs, as if every exchange were settled."""

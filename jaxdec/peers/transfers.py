@@ -29,6 +29,9 @@ PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 Mi
 MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
 MAX_IN_FLIGHT = 64  # Pieces.
 LANE_BYTES = 2**15  # The least in flight per lane. Many connections would jam a very slow link.
+STATE_PART = (
+    2**22
+)  # The least per lane of a state, whose sender needs its uplink for exchanges too.
 FIRST_BYTES = 2**17  # In flight when a transfer begins.
 QUEUE_SECONDS = 1.5  # The pieces in flight are what the link moves in this time.
 CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
@@ -48,7 +51,10 @@ def piece_size(size: int) -> int:
 
 
 async def pipelined(
-    move: Callable[[int, T], Coroutine[Any, Any, float]], pieces: Sequence[T], size: int
+    move: Callable[[int, T], Coroutine[Any, Any, float]],
+    pieces: Sequence[T],
+    size: int,
+    max_lanes: int = LANES,
 ) -> None:
     """Moves as many pieces of `size` bytes at once as the link bears, each on the idlest lane.
 
@@ -65,7 +71,7 @@ async def pipelined(
     try:
         while waiting or lanes:
             while waiting and len(lanes) < window:
-                used = range(min(max(int(window * size / LANE_BYTES), 1), LANES))
+                used = range(min(max(int(window * size / LANE_BYTES), 1), max_lanes))
                 lane = min(used, key=list(lanes.values()).count)
                 lanes[asyncio.create_task(measured(lane, waiting.pop(), len(lanes) + 1))] = lane
             done, _ = await asyncio.wait(lanes, return_when=asyncio.FIRST_COMPLETED)
@@ -87,7 +93,7 @@ class _Download:
         self.key, self.size, self._descriptor = key, size, descriptor
         self.received, self._start_by = 0, time.monotonic() + patience
         self.heard = self._began = time.monotonic()
-        part = max(-(-size // LANES), MIN_PIECE)
+        part = max(-(-size // LANES), STATE_PART if key[0] else MIN_PIECE)
         self.missing = {min(start + part, size): start for start in range(0, size, part)}
 
     def is_ready(self, reply: bytes) -> bool:
@@ -229,7 +235,7 @@ class Transfers:
             for end, start in download.missing.items()
             for offset in range(start, end, piece)
         ]
-        await pipelined(get, requests, piece)
+        await pipelined(get, requests, piece, len(download.missing))
 
     async def _subscribe(self, lane: int, client: Client) -> None:
         async def answer(message: Msg) -> None:

@@ -86,6 +86,7 @@ def replayed(folder, shared):
                     groups[e["fragment"]] * e["weight"] * (theirs - shared["sent", me, e["round"]])
                 )
                 x, z = x + delta, z + delta
+                outer = outer * (1 - groups[e["fragment"]] * (e["weight"] == 1))
             case "encoded":  # `outer` is the error buffer, and each fragment is one array.
                 own = groups[e["fragment"]] > 0
                 outer, sent = np.where(own, DECAY * outer + z - x, outer), np.zeros(4)
@@ -172,6 +173,14 @@ def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
     internet.kill_hub()
     internet.start_hub()
     until(lambda: "connected to the hub again" in b.output(), a, b)
+    mixes(folders[1], a, b)
+    b.send_signal(signal.SIGSTOP)  # It misses rounds, and has to catch up.
+    before = count(folders[0], "round")
+    until(lambda: count(folders[0], "round") > before + 3, a)
+    b.send_signal(signal.SIGCONT)
+    until(lambda: any(x.get("weight") == 1 for x in journal(folders[1])), a, b)
+    before = count(folders[1], "evaluated")  # Only a current model is evaluated.
+    until(lambda: count(folders[1], "evaluated") > before + 1, a, b)
     mixes(folders[1], a, b)
     a.send_signal(signal.SIGSTOP)
     until(lambda: "did not reach this round in time" in b.output(), b)

@@ -243,6 +243,36 @@ def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
     assert (fake.weights, clock.now) == (weights, entered)
 
 
+def test_a_peer_that_has_missed_rounds_waits_for_its_partner_before_it_trains(tmp_path):
+    fake, record = _Partners(tmp_path), Record(100, 0, 1, 0, 9, "b", ("b",))
+    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+    exchanges.prepare(record, missed=3, taken=10)
+    exchanges.start(record, 10, patience=1)
+    assert exchanges.holds_up(10)
+    fake.deliver(0)
+    exchanges.apply(record, 10)
+    assert (fake.weights, exchanges.stale, exchanges.holds_up(10)) == ([1], set(), False)
+
+
+def test_all_fragments_catch_up_if_each_fetch_lasts_longer_than_a_round(tmp_path):
+    fake = _Partners(tmp_path)
+    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(5, 5), delay=2), fake, fake)
+    for round_ in range(10, 16):
+        earlier, record = len(fake.fetches), Record(100, 0, 1, 0, round_, "b", ("b",))
+        exchanges.prepare(record, missed=3 * (round_ == 10), taken=0)
+        exchanges.start(record, 0, patience=1)
+        for index in range(earlier):
+            fake.deliver(index)
+    assert not exchanges.stale
+
+
+@pytest.mark.parametrize(
+    ("is_state", "size", "lanes"), [(False, 10**6, 4), (True, 10**6, 1), (True, 10**8, 4)]
+)
+def test_a_small_state_takes_fewer_connections_than_a_model(is_state, size, lanes):
+    assert len(transfers._Download((is_state, 1), size, -1, patience=1).missing) == lanes
+
+
 def test_the_final_average_leaves_out_a_model_that_comes_much_later(monkeypatch):
     """Each wait takes a second. Most models are there after 4, so the others have until 11."""
     arrivals = {"b": 3, "slow": 13, "c": 4, "d": 10}  # Also the values of the models.

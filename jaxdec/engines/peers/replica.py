@@ -210,6 +210,9 @@ class Replica:
             raise MessageError("it has values that are not finite")
         self._distances[fragment] = squares
         self._change(fragment, lambda k, x, z: _mix(self._format(z), weight, x, z, *pairs[k]))
+        if weight == 1:
+            old = self._fragments[fragment]
+            self._fragments[fragment] = old._replace(outer=_without_momentum(old.outer))
 
     def _arrays(self, fragment: int) -> list[tuple[jax.Array, jax.Array]]:
         """Returns x and z for each array of a fragment."""
@@ -298,6 +301,15 @@ def _in_file(arrays: Iterable[jax.Array]) -> Arrays:
     with as_checkpoint_error("writing to TMPDIR"), tempfile.NamedTemporaryFile() as file:
         specs = messages.write(file.name, 0, arrays)
         return messages.read(file.name, [x._replace(is_finite=False) for x in specs])[1]
+
+
+def _without_momentum(state: optax.OptState) -> optax.OptState:
+    def is_momentum(x: Any) -> bool:
+        return isinstance(x, optax.TraceState)
+
+    return jax.tree.map(
+        lambda x: optax.tree.zeros_like(x) if is_momentum(x) else x, state, is_leaf=is_momentum
+    )
 
 
 def _raw(tree: PyTree) -> Iterator[jax.Array]:
