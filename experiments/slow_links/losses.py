@@ -24,13 +24,14 @@ from jaxdec.training.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
 NODES, TUNING_SEED, SEEDS, EVALUATIONS = (4, 16), 0, (1, 2, 3), 8
+LARGEST = 32  # Only gossip and sparse updates run in this group, on the home link.
 TRIALS = {"data centre": 8, "home": 10}  # The most runs of one search.
 RATES, FIRST_RATE = (3.75e-4, 7.5e-4, 1.5e-3, 3e-3, 6e-3, 1.2e-2), 1.5e-3
 OUTER_RATES = (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8)
 
 
 def grids(method: str, nodes: int, link: str) -> dict[str, Sequence[Any]]:
-    """Returns the values of each tuned field. On 16 nodes, only one rate is tuned again."""
+    """Returns the values of each tuned field. In larger groups, only one rate is tuned again."""
     is_sparse = method == "sparse"
     found: dict[str, Sequence[Any]] = {
         "outer_rate": OUTER_RATES,
@@ -50,7 +51,7 @@ def grids(method: str, nodes: int, link: str) -> dict[str, Sequence[Any]]:
 def first(method: str, nodes: int, link: str) -> Setting:
     """Returns the setting at which a search starts."""
     if nodes > 4:
-        small = tuned(method, 4, link)
+        small = tuned(method, max(x for x in NODES if x < nodes), link)
         rate = small.rate if method == "all-reduce" else FIRST_RATE
         return dataclasses.replace(small, nodes=nodes, rate=rate)
     form, fragments = ("int8", 3) if link == "home" else ("float32", 1)
@@ -97,7 +98,7 @@ def tuned(method: str, nodes: int, link: str) -> Setting:
 def cells(methods: Sequence[str] = METHODS) -> list[tuple[str, int, str]]:
     """Returns the method, the number of nodes and the link of each row of the study."""
     every = [(x, nodes, link) for nodes, link, x in itertools.product(NODES, MBITS, methods)]
-    return [cell for cell in every if cell[:2] != ("all-reduce", 16)]
+    return every + [(x, LARGEST, "home") for x in methods if x in ("gossip", "sparse")]
 
 
 def curves(method: str, nodes: int, link: str) -> np.ndarray:

@@ -109,12 +109,12 @@ def tables() -> dict[str, str]:
 
 def plot() -> Figure:
     """Plots the test loss against bytes and against seconds."""
-    figure = Figure(figsize=(12, 6.4), layout="constrained")
-    grid = figure.subplots(len(losses.NODES), 4, sharex="col", sharey=True, squeeze=False)
+    figure, groups = Figure(figsize=(12, 9), layout="constrained"), (*losses.NODES, losses.LARGEST)
+    grid = figure.subplots(len(groups), 4, sharex="col", sharey=True, squeeze=False)
     labels = ["MB uploaded per node", "MB downloaded per node"]
     labels += [f"predicted seconds, {link} link" for link in MBITS]
-    for method, nodes, link in (cell for cell in losses.cells() if cell[1] in losses.NODES):
-        own, row = losses.tuned(method, nodes, link), grid[losses.NODES.index(nodes)]
+    for method, nodes, link in losses.cells():
+        own, row = losses.tuned(method, nodes, link), grid[groups.index(nodes)]
         totals = [_megabytes(own, x) for x in (own.sent, own.received)]
         totals += [STEPS * predicted(own, each) for each in MBITS]
         style = {"color": f"C{METHODS.index(method)}", "linestyle": "-" if link == "home" else ":"}
