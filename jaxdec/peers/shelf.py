@@ -87,7 +87,8 @@ class Shelf:
         """Decides on a request. After `Reply.DATA`, the requested range can be read."""
         is_state, number = key = request.is_state, request.number
         if key not in self._offers:
-            if self.is_joining if is_state else number <= self._newest:
+            is_gone = self.is_joining if is_state else number <= self._newest
+            if is_gone:
                 return Reply.GONE
             if is_state and number not in self._wanted:
                 if self.transfers(is_state=True) >= 2:

@@ -29,9 +29,7 @@ PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 Mi
 MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
 MAX_IN_FLIGHT = 64  # Pieces.
 LANE_BYTES = 2**15  # The least in flight per lane. Many connections would jam a very slow link.
-STATE_PART = (
-    2**22
-)  # The least per lane of a state, whose sender needs its uplink for exchanges too.
+STATE_PART = 2**22  # The least per lane of a state, so that its sender's exchanges stay in time.
 FIRST_BYTES = 2**17  # In flight when a transfer begins.
 QUEUE_SECONDS = 1.5  # The pieces in flight are what the link moves in this time.
 CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
