@@ -319,7 +319,8 @@ class Member:
             if is_result:
                 unused[:] = old.checkpoints
                 return dataclasses.replace(old, step=step, result=stored, checkpoints=())
-            every = sorted({*old.checkpoints, stored}, key=lambda each: each.step)
+            # Checkpoints of the same step stay in the order of their uploads.
+            every = sorted(dict.fromkeys((*old.checkpoints, stored)), key=lambda each: each.step)
             unused[:], kept = every[:-KEPT_CHECKPOINTS], every[-KEPT_CHECKPOINTS:]
             return dataclasses.replace(old, checkpoints=tuple(kept))
 

@@ -219,6 +219,19 @@ def test_a_peer_that_joins_again_does_not_keep_a_joiner_waiting(hub):
         assert client.result(client.call("fetch", peer=server.id, **what)) == "it no longer has it"
 
 
+def test_of_two_checkpoints_of_one_step_the_later_is_the_newest(hub):
+    """A peer that leaves saves again, perhaps with only an outer step since its last checkpoint."""
+    with Peer(hub.options()) as peer:
+        peer.result(peer.call("revive", generation=0, steps=9, step=0, block=0))
+        peer.result(peer.call("report", generation=1))
+        for number in range(12):
+            specs = messages.write(path := peer.new_file(), number, [np.zeros(1)])
+            peer.result(peer.call("upload", path=path, step=5, is_result=False))
+            what = dict(name=peer.record.checkpoints[-1].name, size=messages.size(specs))
+            assert peer.result(peer.call("download", path=path, **what)) is None
+            assert messages.read(path, specs)[0] == number
+
+
 def test_a_final_model_of_many_chunks_arrives_intact(hub):
     initial = np.random.default_rng(0).standard_normal(3 * 10**6)
     toy = Toy(hub.options(), plan=dataclasses.replace(PLAN, steps=1), initial=initial)
