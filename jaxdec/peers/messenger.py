@@ -61,10 +61,10 @@ class Messenger:
             self.wait()
         return future.result()
 
-    def pause(self) -> None:
-        """Waits between two polls."""
-        until = time.monotonic() + POLL_SECONDS
-        while time.monotonic() < until:
+    def pause(self, seconds: float = POLL_SECONDS, call: Future[Any] | None = None) -> None:
+        """Waits for `seconds`, by default between two polls, or until `call` has ended."""
+        until = time.monotonic() + seconds
+        while time.monotonic() < until and not (call and call.done()):
             self.tend()
             self.wait()
 
@@ -128,12 +128,9 @@ class Fetch:
 
     def finish_if_near_end(self) -> None:
         """Waits for the message if it is about to arrive, and at most for `OVERTIME`."""
-        messenger, now = self._messenger, time.monotonic()
-        seconds = OVERTIME * (now - self._began)
+        messenger, seconds = self._messenger, OVERTIME * (time.monotonic() - self._began)
         if messenger.result(messenger.peer.call("ends_within", path=self._path, seconds=seconds)):
-            while not self.has_ended and time.monotonic() < now + seconds:
-                messenger.tend()
-                messenger.wait()
+            messenger.pause(seconds, self._call)
 
     def read(self) -> tuple[int, Arrays]:
         """Waits for the message, and returns its round and its arrays, or raises `MessageError`."""

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import json
 import os
 import tempfile
@@ -234,6 +235,7 @@ def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
     fake.fetch = lambda partner, round_, specs, _: messenger.Fetch(fake, specs, "fetch")
     fake.result = lambda x: x if isinstance(x, bool) else None
     fake.wait = lambda: setattr(clock, "now", clock.now + 1)
+    fake.pause = functools.partial(messenger.Messenger.pause, fake)
     exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
     exchanges.start(record := Record(100, 0, 1, 0, 2, "a", ("a", "b")), 10, patience=9)
     clock.now = 2
