@@ -14,6 +14,8 @@ from jaxdec import storage
 from jaxdec.errors import ConfigError
 
 WEIGHTS, INDEX = "model.safetensors", "model.safetensors.index.json"
+ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+MODEL_FILES = ("config.json", "generation_config.json")
 TOKENIZER_FILES = (
     "tokenizer.json",
     "tokenizer_config.json",
@@ -33,13 +35,16 @@ class Repository:
 
     Attributes:
       name: A name on the Hub, or the absolute path of a folder.
-      revision: The commit on the Hub, or a digest of the folder's files.
+      revision: The commit on the Hub, or a digest of the folder's files. That of an adapter is
+        followed by "+" and the base model's, if the base model is elsewhere.
       folder: Where the files are. Of a model on the Hub, the weights are downloaded on demand.
+      base: The model that is adapted, if this is a PEFT adapter.
     """
 
     name: str
     revision: str
     folder: pathlib.Path
+    base: "Repository | None" = None
 
     @property
     def is_local(self) -> bool:
@@ -47,23 +52,51 @@ class Repository:
         return os.path.isabs(self.name)
 
     def file(self, filename: str) -> pathlib.Path | None:
-        """Returns the path of a file that is in `folder`, or None."""
-        return path if (path := self.folder / filename).is_file() else None
+        """Returns the path of a file that is in `folder`, or None.
+
+        An adapter has the config of its base model, and also its tokenizer unless it has its own.
+        """
+        if (path := self.folder / filename).is_file():
+            return path
+        is_inherited = filename in MODEL_FILES or not (self.folder / "tokenizer.json").is_file()
+        return self.base.file(filename) if self.base and is_inherited else None
 
     def weight_files(self) -> list[pathlib.Path]:
-        """Returns the safetensors files, after downloading those that are not in the cache."""
-        shards = {} if self.file(WEIGHTS) else self.json(INDEX).get("weight_map", {})
-        filenames = sorted(set(shards.values())) or [WEIGHTS]
-        for filename in filenames:
-            if self.file(filename) is None and not self.is_local:
-                with _downloading(self.name, f"its {filename}") as client:
-                    client.hf_hub_download(self.name, filename, revision=self.revision)
-            if self.file(filename) is None:
-                raise ConfigError(
-                    f"pretrained={self.name!r} has no {filename}; it needs all its weights as "
-                    "safetensors, which transformers' save_pretrained writes"
-                )
-        return [self.folder / filename for filename in filenames]
+        """Returns the safetensors files, after downloading those that are not in the cache.
+
+        As in transformers, a file that config.json names comes first, then `WEIGHTS`, then `INDEX`.
+        """
+        if self.base is not None:
+            return self.base.weight_files()
+        chosen = self.json("config.json").get("transformers_weights")
+        if chosen is None:
+            chosen = INDEX if self.file(INDEX) and not self._fetch(WEIGHTS) else WEIGHTS
+        path = self.weight_file(chosen)
+        if not chosen.endswith(".json"):
+            return [path]
+        shards = self.json(chosen).get("weight_map", {})
+        return [self.weight_file(filename) for filename in sorted(set(shards.values()))]
+
+    def weight_file(self, filename: str) -> pathlib.Path:
+        """Returns the path of a file of weights, after downloading it unless it is in the cache."""
+        is_inside = not os.path.isabs(filename) and ".." not in pathlib.Path(filename).parts
+        if not (is_inside and self._fetch(filename)):
+            or_offline = "" if self.is_local else ", or the Hub cannot be reached"
+            raise ConfigError(
+                f"pretrained={self.name!r} has no {filename}{or_offline}; it needs all its "
+                "weights as safetensors, which transformers' save_pretrained writes"
+            )
+        return self.folder / filename
+
+    def _fetch(self, filename: str) -> bool:
+        """Downloads a file unless it is in `folder`, and returns whether it is there now."""
+        if not (self.is_local or (self.folder / filename).is_file()):
+            with (
+                _downloading(self.name, f"its {filename}") as client,
+                contextlib.suppress(client.errors.EntryNotFoundError),
+            ):
+                client.hf_hub_download(self.name, filename, revision=self.folder.name)
+        return (self.folder / filename).is_file()
 
     def json(self, filename: str) -> dict[str, Any]:
         """Returns the content of a JSON file, or an empty dict if the model has no such file."""
@@ -78,7 +111,8 @@ def resolve(name: storage.PathLike, revision: str | None = None) -> Repository:
     """Returns the model in the folder `name` if that exists, and otherwise the one on the Hub.
 
     Args:
-      name: A folder, or a name such as "HuggingFaceTB/SmolLM2-135M-Instruct".
+      name: A folder, or a name such as "HuggingFaceTB/SmolLM2-135M-Instruct". It may hold a PEFT
+        adapter, whose base model is then found too.
       revision: A branch, tag or commit on the Hub, or the digest that a folder must have.
 
     Raises:
@@ -89,12 +123,31 @@ def resolve(name: storage.PathLike, revision: str | None = None) -> Repository:
         raise ConfigError(
             f"pretrained={name!r} needs {missing[0]}; run pip install 'jaxdec[huggingface]'"
         )
+    own_revision, _, base_revision = (revision or "").partition("+")
+    found = _find(name, own_revision or None)
+    if found.file(ADAPTER_CONFIG) is None:
+        return found
+    if found.file("config.json") and (found.file(INDEX) or found._fetch(WEIGHTS)):
+        return dataclasses.replace(found, base=found)
+    adapter = found.json(ADAPTER_CONFIG)
+    base_name = adapter.get("base_model_name_or_path") or ""
+    try:
+        base = _find(base_name, base_revision or adapter.get("revision"))
+    except ConfigError as error:
+        raise ConfigError(
+            f"pretrained={name!r} is an adapter, whose {ADAPTER_CONFIG} has "
+            f"base_model_name_or_path={base_name!r}, but {error}"
+        ) from error
+    return dataclasses.replace(found, revision=f"{found.revision}+{base.revision}", base=base)
+
+
+def _find(name: str, revision: str | None) -> Repository:
     folder = pathlib.Path(name).expanduser()
     if folder.is_dir() or name.startswith(("/", ".", "~")):
         return _local(folder.resolve(), revision)
     from huggingface_hub.utils import disable_progress_bars
 
-    small = ["config.json", "generation_config.json", INDEX, *TOKENIZER_FILES]
+    small = [*MODEL_FILES, ADAPTER_CONFIG, INDEX, *TOKENIZER_FILES]
     with (
         _downloading(name, f"its revision {revision or 'main'!r}") as client,
         disable_progress_bars(),
@@ -106,13 +159,14 @@ def resolve(name: storage.PathLike, revision: str | None = None) -> Repository:
 
 
 def _local(folder: pathlib.Path, revision: str | None) -> Repository:
-    if not (folder / "config.json").is_file():
+    if not any((folder / each).is_file() for each in ("config.json", ADAPTER_CONFIG)):
         raise ConfigError(
             f"pretrained={str(folder)!r} is not a folder with a config.json; it must hold a whole "
-            "model, as transformers' save_pretrained writes it"
+            "model or a PEFT adapter, as save_pretrained writes it"
         )
     paths = [folder / each for each in ("config.json", *TOKENIZER_FILES)]
     paths += sorted(folder.glob("*.safetensors"))
+    paths += [] if (folder / "config.json").is_file() else [folder / ADAPTER_CONFIG]
     digests = "".join(storage.digest(path) for path in paths if path.is_file())
     found = hashlib.sha256(digests.encode()).hexdigest()[:16]
     if revision not in (None, found):
@@ -127,12 +181,18 @@ def _local(folder: pathlib.Path, revision: str | None) -> Repository:
 def _downloading(name: str, what: str) -> Iterator[Any]:
     """Yields the Hub's client, and turns its errors into a `ConfigError`."""
     import huggingface_hub
+    import huggingface_hub.errors
 
     try:
         yield huggingface_hub
+    except huggingface_hub.errors.GatedRepoError as error:
+        raise ConfigError(
+            f"pretrained={name!r} is gated; ask for access at https://huggingface.co/{name}, and "
+            "when it is granted, run `hf auth login` or set HF_TOKEN to a token of that account"
+        ) from error
     except Exception as error:  # The client passes on the errors of its HTTP library.
         reason = str(error).strip().partition("\n")[0]
         raise ConfigError(
             f"pretrained={name!r} is not a folder, and {what} cannot be downloaded ({reason}); "
-            "check the name and the network, and run `hf auth login` if the model is gated"
+            "check the name and the network, and run `hf auth login` if the model is private"
         ) from error

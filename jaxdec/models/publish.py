@@ -55,11 +55,12 @@ def _files(model: Gpt, format: str, repository: huggingface.Repository) -> Itera
         if (path := repository.file(filename)) is not None:
             yield filename, path.read_bytes()
     if format == "peft":
-        yield from _adapter(model, family, repository)
+        yield from _adapter(model, family, repository.base or repository)
         return
     yield from _in_files(_merged(model, family))
     dtype = model.embed.embedding.dtype.name
     changed = {"architectures": [family.architecture], "dtype": dtype, "torch_dtype": dtype}
+    config.pop("transformers_weights", None)  # It names a file of the base model.
     yield "config.json", _json(config | changed)
 
 

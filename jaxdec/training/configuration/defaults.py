@@ -294,8 +294,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     "model.name": ("mlp", "Name of the model, such as 'cnn'. An unknown name lists the choices."),
     "model.pretrained": (
         str,
-        "Hugging Face Hub name or folder of a GPT-2, Llama, Qwen2 or Qwen3 model to start from "
-        "(gpt).",
+        "Hugging Face Hub name or folder of a language model or a PEFT adapter to start from "
+        "(gpt). It determines the architecture.",
     ),
     "model.revision": (
         str,
@@ -304,6 +304,10 @@ FIELDS: dict[str, tuple[object, str]] = {
     "model.lora_rank": (
         int,
         "Rank of the LoRA adapters of model.pretrained. 0 or None trains all parameters.",
+    ),
+    "model.quantize": (
+        str,
+        "Store the frozen matrices of model.pretrained as 'int8' or 'nf4'. It needs LoRA.",
     ),
     "model.hidden": (tuple, "Widths of the hidden layers (mlp)."),
     "model.channels": (tuple, "Output channels of each convolution (cnn)."),
@@ -351,7 +355,11 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "model.dropout": (float, "Dropout rate (gpt, transformer)."),
     "model.remat": (bool, "Enable gradient checkpointing of each block (gpt, transformer)."),
-    "model.dtype": (str, "Compute dtype, such as 'bfloat16'. Defaults to 'float32'."),
+    "model.dtype": (
+        str,
+        "Compute dtype: 'float32' (the default), 'bfloat16', or 'auto' for bfloat16 on the devices "
+        "that are fast at it.",
+    ),
     "task": (
         ConfigDict,
         "Your own model, loss and data, from a Python file whose task(config) returns a "
