@@ -198,7 +198,11 @@ FIELDS: dict[str, tuple[object, str]] = {
         "'awc' gossips while the gradient is computed, and 'atc' gossips after the update (dsgd, "
         "decentlam, choco, Adam variants).",
     ),
-    "algorithm.momentum": (float, "Momentum β (SGD variants, muon)."),
+    "algorithm.momentum": (float, "Momentum β (SGD variants, muon, muon_adamw)."),
+    "algorithm.adam_for": (
+        str,
+        "Regular expression for the paths of embeddings and the output layer (muon_adamw).",
+    ),
     "algorithm.mu": (float, "Decay μ of the momentum estimate (qg_dmsgd)."),
     "algorithm.nesterov": (bool, "Use Nesterov momentum (decentlam)."),
     "algorithm.lars": (bool, "Use layer-wise adaptive learning rates, LARS (decentlam)."),
