@@ -20,7 +20,7 @@ from jaxdec.algorithms.deep_squeeze import deep_squeeze
 from jaxdec.algorithms.dsgd_ac import dsgd_ac
 from jaxdec.algorithms.gradient_tracking import gradient_tracking
 from jaxdec.algorithms.momentum_tracking import momentum_tracking
-from jaxdec.algorithms.muon import muon
+from jaxdec.algorithms.muon import muon, muon_adamw
 from jaxdec.algorithms.qg_dmsgd import qg_dmsgd
 from jaxdec.algorithms.relay_sgd import relay_sgd
 from jaxdec.algorithms.sgp import sgp
@@ -131,6 +131,7 @@ TABLE: dict[str, Row] = {
         member_state=("correction",),
     ),
     "muon": Row(muon, linear.gossip_only, is_local=True),
+    "muon_adamw": Row(muon_adamw, linear.gossip_only, is_local=True),
     "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global),
     "relay_sgd": Row(
         relay_sgd, None, needs_tree=True, depends_on_members=True, graph_state=("received",)
@@ -201,7 +202,7 @@ def having(**facts: bool | int) -> tuple[str, ...]:
     Examples:
       >>> from jaxdec.algorithms import having
       >>> having(is_local=True, overlaps=False)
-      ('dmsgd', 'muon')
+      ('dmsgd', 'muon', 'muon_adamw')
     """
     return tuple(
         name

@@ -1,0 +1,84 @@
+"""Compares `muon_adamw` with NumPy, and checks which parameters of each kind of model use Muon."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import jaxdec
+from jaxdec.models.adapters.base import by_name
+from jaxdec.models.lora import Adapter
+
+ALONE = jaxdec.Gossip(jaxdec.topology.isolated(1))
+
+
+def _orthogonalized(x):
+    x = x / (np.linalg.norm(x, axis=(-2, -1), keepdims=True) + 1e-8)
+    U, s, Vt = np.linalg.svd(x, full_matrices=False)
+    for _ in range(5):
+        s = 3.4445 * s - 4.7750 * s**3 + 2.0315 * s**5
+    return U * s[..., None, :] @ Vt
+
+
+def _reference(x, gradients, is_muon, rate=0.1, decay=0.5, b2=0.7):
+    m, v, beta = 0, 0, 0.8 if is_muon else 0.6
+    for t, g in enumerate(gradients, 1):
+        m, v = beta * m + (1 - beta) * g, b2 * v + (1 - b2) * g**2
+        ahead = beta * m / (1 - beta ** (t + 1)) + (1 - beta) * g / (1 - beta**t)
+        if is_muon:
+            x = x - rate * (0.2 * max(x.shape[-2:]) ** 0.5 * _orthogonalized(ahead) + decay * x)
+        else:
+            x = x - rate * ahead / (np.sqrt(v / (1 - b2**t)) + 1e-8)
+    return x
+
+
+def test_it_matches_numpy():
+    muon = {"kernel": (3, 5), "stack": (2, 6, 4), "multi_head_attention": (4, 4)}
+    adam = {"bias": (4,), "Embed_0": (5, 3), "lm_head": (3, 5), "conv": (2, 2, 3, 4)}
+    rng = np.random.default_rng(0)
+    drawn = {name: np.float32(rng.normal(size=(4, *x))) for name, x in (muon | adam).items()}
+    x, *gradients = ({name: each[t] for name, each in drawn.items()} for t in range(4))
+    tx = jaxdec.algorithms.muon_adamw(ALONE, 0.1, 0.8, b1=0.6, b2=0.7, weight_decay=0.5)
+    state, update = tx.init(x), jax.jit(tx.update)
+    for g in gradients:
+        updates, state = update(g, state, x)
+        x = jax.tree.map(jnp.add, x, updates)
+    for name, each in drawn.items():
+        expected = _reference(np.float64(each[0]), np.float64(each[1:]), name in muon)
+        np.testing.assert_allclose(x[name], expected, atol=2e-5, err_msg=name)
+
+
+def _with_muon(model, **options):
+    """Returns the last two parts of the names of the parameters that have Muon's momentum."""
+    tx = jaxdec.algorithms.muon_adamw(ALONE, 0.1, **options)
+    state = jax.eval_shape(tx.init, nnx.state(model, nnx.Param)).inner_states["muon"]
+    return {".".join(name.split(".")[-3:-1]) for name in by_name(state) if ".mu." in name}
+
+
+@pytest.mark.parametrize("scan_layers", [False, True])
+def test_a_gpt_uses_muon_only_within_its_blocks(scan_layers):
+    options = dict(layers=2, heads=2, width=8, tie_embeddings=False, scan_layers=scan_layers)
+    model = nnx.eval_shape(lambda: jaxdec.models.Gpt((4,), 10, **options, rngs=nnx.Rngs(0)))
+    kernels = {f"{name}.kernel" for name in ("qkv", "attention_out", "up", "down")}
+    assert _with_muon(model) == kernels
+    assert _with_muon(model, adam_for="embed|down") == kernels - {"down.kernel"}
+
+
+def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
+    model = nnx.Dict(stacked=Adapter((2, 6, 5), 3, np.random.default_rng(0)))
+    assert _with_muon(model) == {"stacked.a", "stacked.b"}
+
+    def loss(model, batch):
+        return jnp.mean((model["stacked"].a[...] @ model["stacked"].b[...] - batch.mean()) ** 2)
+
+    fields = dict(algorithm={"learning_rate": 0.2}, nodes=2, batch_size=2, local_steps=5, steps=40)
+    result = jaxdec.fit(
+        model, loss, train=np.ones(2), optimizer="muon_adamw", outer="local_sgd", **fields
+    )
+    assert loss(result.model, np.ones(1)) < 0.1
+
+
+def test_a_bad_pattern_is_rejected():
+    with pytest.raises(ValueError, match=r"adam_for='\(' must be a regular expression"):
+        jaxdec.algorithms.muon_adamw(ALONE, 0.1, adam_for="(")
