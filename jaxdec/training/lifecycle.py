@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import importlib.util
+import inspect
 import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -11,6 +12,7 @@ import jax
 from rich.console import Console
 
 from jaxdec import storage
+from jaxdec.algorithms import outer, outer_rates
 from jaxdec.errors import ConfigError
 from jaxdec.models.gpt import Gpt
 from jaxdec.training.build import Run
@@ -109,6 +111,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     start, checkpoints, is_first = int(state.step), store.checkpoints, run.processes.is_first
     if is_first:
         _warn_if_never_exchanged(settings, settings.steps)
+        _warn_if_unstable(settings)
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
     offset = 0 if sent is None else round(sent - run.bytes_until(start))
     if isinstance(checkpoints, Checkpoints):
@@ -188,6 +191,18 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         best.finish(folder)
         plots.save_run(folder / "plots", settings.graphs or run.topology, log.history)
         workdir.write_json(folder / "summary.json", with_null(store.summary))
+
+
+def _warn_if_unstable(settings: Settings) -> None:
+    """Warns if the outer learning rate is too large for the momentum and the delay."""
+    name, sync = settings.outer.name, settings.sync
+    if sync is None or name not in outer_rates.COVERED:
+        return
+    defaults = inspect.signature(outer.NAMES[name]).parameters
+    values = {"momentum": 0, **{x: defaults[x].default for x in defaults}, **settings.outer.options}
+    rate, momentum = values["learning_rate"], values["momentum"]
+    if problem := outer_rates.instability(rate, momentum, sync.every, sync.delay):
+        warnings.warn(problem, stacklevel=2)
 
 
 def _warn_if_never_exchanged(settings: Settings, steps: int) -> None:

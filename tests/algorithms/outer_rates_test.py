@@ -1,0 +1,59 @@
+"""Checks the stability of outer rates against training on a quadratic loss in NumPy."""
+
+import itertools
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdec
+from jaxdec.algorithms import outer_rates
+from tests import local_steps_reference
+
+EVERY, ROUNDS = 6, 150
+FACTORS = np.array([0, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 0.9])  # Of the error, per local step.
+
+
+def _growth_in_training(rate, momentum, delay):
+    errors = local_steps_reference.trajectory(
+        "nesterov",
+        [np.eye(1)],
+        np.ones((1, len(FACTORS))),
+        lambda x, t: FACTORS * x,
+        EVERY * ROUNDS,
+        **dict(every=EVERY, rate=rate, momentum=momentum, delay=delay),
+    )
+    earlier, later = (np.abs(part).max() for part in np.split(np.array(errors)[-600:], 2))
+    return (later / earlier) ** (EVERY / 300)
+
+
+@pytest.mark.parametrize("delay", [0, 3, 5, 6])
+def test_the_warning_predicts_divergence(delay):
+    for rate, momentum in itertools.product((0.3, 1.0, 1.3, 1.7), (0.0, 0.5, 0.9)):
+        found = _growth_in_training(rate, momentum, delay)
+        assert (outer_rates.instability(rate, momentum, EVERY, delay) is None) == (found < 1.001)
+        if found > 1.001:
+            predicted = outer_rates.growth(rate, momentum, EVERY, delay)
+            assert predicted == pytest.approx(found, rel=0.02)
+
+
+def test_suggested_values_are_stable():
+    for nodes, every, share in itertools.product((1, 4, 1000), (1, 10, 500), (0, 0.9, 1)):
+        delay = int(share * every)
+        values = outer_rates.suggested(nodes, every, delay)
+        assert outer_rates.instability(*values, every, delay) is None
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_fit_warns_about_a_rate_that_only_the_delay_makes_unstable():
+    assert outer_rates.instability(1.3, 0.75, every=2) is None
+    with pytest.warns(UserWarning, match=r"1.3 with momentum 0.75 is unstable .* below 1.15$"):
+        jaxdec.fit(
+            jnp.ones(2),
+            lambda x, batch: jnp.sum(x**2),
+            train=np.ones(2),
+            optimizer=optax.sgd(0.1),
+            outer={"learning_rate": 1.3},
+            **dict(nodes=2, batch_size=2, steps=4, local_steps=2, delay=2, lift="simulate"),
+        )
