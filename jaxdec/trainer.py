@@ -15,7 +15,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.training import arguments, consistency
 from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.callbacks import Callback
-from jaxdec.training.checkpointing import frozen, restore, workdir
+from jaxdec.training.checkpointing import frozen, migration, restore, stored, workdir
 from jaxdec.training.lifecycle import console_for
 from jaxdec.training.reporting.console import silenced
 from jaxdec.training.reporting.metrics import summary_table
@@ -203,8 +203,9 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
         raise ConfigError(
             f"--workdir={folder} was trained on {theirs} nodes; set config.nodes={theirs}"
         )
-    like = run.abstract_state()
-    saved = restore.open_compatible(folder, f"--workdir={folder}", config, like)
+    named = f"--workdir={folder}"
+    like = migration.as_saved(run.abstract_state(), set(stored.latest(folder, named).names()))
+    saved = restore.open_compatible(folder, named, config, like)
     source = restore.Source(folder, saved.step, saved.nodes)
     state, _ = restore.load_resized(source, like, run.placement, "mean")
     evaluation = run.evaluation()

@@ -7,7 +7,7 @@ In the formulas, z is a node's parameters after the previous outer step, x its p
 local steps, d = z − x the outer gradient, and W the mixing matrix of the outer step.
 """
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -54,10 +54,23 @@ def nesterov(
     return decentralize(optax.sgd(learning_rate, momentum, nesterov=True), gossip, "atc")
 
 
+class RoundingState(NamedTuple):
+    """The part of `diloco`'s state that exists only with a `wire_dtype`."""
+
+    rounding_error: optax.Updates  # Like the parameters, in float32 or wider.
+
+
 def diloco(
     gossip: Gossip, learning_rate: optax.ScalarOrSchedule = 0.7, momentum: float = 0.9
 ) -> optax.GradientTransformationExtraArgs:
     """Creates DiLoCo's outer optimizer: Nesterov momentum, with an average over all nodes.
+
+    The update is m ← μ m + d̄; z ← z − η (d̄ + μ m). Here z is the model after the previous outer
+    step, and d̄ is z minus the mean of the nodes' models after their local steps.
+
+    If `gossip` has a `wire_dtype` of 8 or 16 bits, the nodes send their updates d in that format
+    (see `Gossip.rounded_mean`), and each adds its rounding error to its next update. They must then
+    start from the same model, and their z stay bitwise equal.
 
     Args:
       gossip: The gossip operator.
@@ -77,7 +90,33 @@ def diloco(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     _need_complete("diloco", gossip)
-    return nesterov(gossip, learning_rate, momentum)
+    if not gossip.slices_means or gossip.topology.outer is not None:
+        return nesterov(gossip, learning_rate, momentum)
+    blocks.check_momentum(momentum=momentum)
+    sgd = optax.sgd(learning_rate, momentum, nesterov=True)
+
+    def init_fn(params: optax.Params) -> optax.OptState:
+        # The momentum has the same path as in `nesterov`, so that checkpoints convert.
+        return (*sgd.init(params), RoundingState(_wide_zeros(params)))
+
+    def update_fn(
+        gradient: optax.Updates,
+        state: Any,
+        params: optax.Params | None = None,
+        *,
+        key: jax.Array | None = None,
+        **extra: Any,
+    ) -> tuple[optax.Updates, optax.OptState]:
+        del params, extra
+        mean, error = gossip.rounded_mean(blocks.add(state[-1].rounding_error, gradient), key)
+        updates, new = sgd.update(optax.tree.cast_like(mean, gradient), state[:-1])
+        return updates, (*new, RoundingState(error))
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _wide_zeros(params: optax.Params) -> optax.Updates:
+    return jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(jnp.result_type(x))), params)
 
 
 def _need_complete(name: str, gossip: Gossip) -> None:
@@ -152,9 +191,7 @@ def sparseloco(
     codec = sparse.Codec(keep)
 
     def init_fn(params: optax.Params) -> SparseLocoState:
-        return SparseLocoState(
-            jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(jnp.result_type(x))), params)
-        )
+        return SparseLocoState(_wide_zeros(params))
 
     def step_fn(
         gradient: optax.Updates,

@@ -15,7 +15,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip import permute, stack_inspection, wire
+from jaxdec.gossip import permute, slices, stack_inspection, wire
 from jaxdec.gossip.packing import (
     by_shard,
     leaf_keys,
@@ -48,6 +48,8 @@ class Gossip:
 
     A global average (`topology.complete`, or the averaging steps of `topology.with_mean`) runs as
     one `psum` instead of one `ppermute` per peer. It preserves the mean up to float32 rounding.
+    On the complete graph, a `wire_dtype` of 8 or 16 bits replaces the `psum` by two `all_to_all`
+    calls in that format: each node averages one slice of every array, and returns the rounded δ.
 
     Args:
       topology: The communication graph over all replicas.
@@ -62,7 +64,7 @@ class Gossip:
         gossip, "int8" and compressors then process each shard on the device that holds it.
       buckets: The number of flat arrays into which leaves are packed for sending, or 0 to send each
         leaf separately. Packing costs a copy and does not change the result. It is not used with
-        "int8" or `specs`.
+        "int8", `specs` or `slices_means`.
       parts: The number of consecutive transfers into which the method `mixed` splits the tree. More
         parts need smaller receive buffers.
       by_permutes: Whether hierarchical gossip builds its reduce-scatter and all-gather from
@@ -70,6 +72,8 @@ class Gossip:
       explicit_phase: If False, jaxdec searches the Python call stack for optimizer wrappers that
         discard or skip updates, such as `optax.MultiSteps`. True turns the search off. You must
         then run every update on every node, and pass the correct step number as `phase`.
+      always_sums: Whether the complete graph uses a `psum` whatever the `wire_dtype`. The values
+        are then rounded, but no bytes are saved.
 
     Raises:
       ValueError: If `wire_dtype` is unknown, or `local_axis` is set and the topology is not
@@ -91,6 +95,7 @@ class Gossip:
     parts: int = 1
     by_permutes: bool = False
     explicit_phase: bool = dataclasses.field(default=False, kw_only=True)
+    always_sums: bool = dataclasses.field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.wire_dtype is not None:
@@ -303,6 +308,44 @@ class Gossip:
 
         return self._select_round(round_, phase, tree, key)
 
+    def rounded_mean(self, tree: PyTree, key: jax.Array | None = None) -> tuple[PyTree, PyTree]:
+        """Averages a pytree over all nodes in `wire_dtype`, whatever the graph.
+
+        Values are rounded twice, before and after averaging, which suits updates rather than
+        models. `local_axis` is not supported.
+
+        Args:
+          tree: This node's pytree of floating-point arrays.
+          key: A PRNG key for `wire_dtype="int8"`, equal on all nodes and new in every call.
+
+        Returns:
+          The mean, which is bitwise equal on all nodes, and this node's rounding error, both in
+          float32 or wider. The exact mean is the returned one plus the mean of the errors, so no
+          part of an update is lost if each node adds its error to its next one.
+
+        Raises:
+          TypeError: If a leaf is not floating-point.
+          ValueError: If the axis size does not match the topology, or `key` is None with "int8".
+
+        Examples:
+          >>> import jax, jax.numpy as jnp, jaxdec
+          >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2), wire_dtype="bfloat16")
+          >>> x = jnp.array([[1.0] * 32, [513.0] * 32])
+          >>> mean, error = jax.vmap(gossip.rounded_mean, axis_name="node")(x)
+          >>> mean[:, 0].tolist(), error[:, 0].tolist()
+          ([256.0, 256.0], [1.0, 1.0])
+        """
+        self._check_key(key)
+        self._check_tree(tree)
+
+        def leaf(x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+            if self._is_sliced(x):
+                return slices.mean(x, self.format(x.dtype), key, self.axis_name)
+            x = x.astype(wire.sum_dtype(x.dtype))
+            return self._mean(x), jnp.zeros_like(x)
+
+        return self._map_to_pairs(leaf, tree, key if self.is_int8 else None)
+
     def surplus(self, phase: int | jax.Array) -> jax.Array:
         """Returns the sum of this node's row of the mixing matrix, minus one.
 
@@ -345,7 +388,7 @@ class Gossip:
         """Counts the bytes that a node sends in one round.
 
         With hierarchical gossip (`local_axis`), only traffic between hosts counts. A global average
-        counts as a ring all-reduce in float32 or wider.
+        counts as a ring all-reduce, in float32 or wider unless `slices_means` is true.
 
         Args:
           tree: One node's arrays, or their shapes and dtypes.
@@ -361,13 +404,24 @@ class Gossip:
           800.0
         """
         replicas = self.topology.local if self.local_axis is not None else 1
+        n, leaves = self.between.n, jax.tree.leaves(tree)
+        shards = [jax.ShapeDtypeStruct((-(-x.size // replicas),), x.dtype) for x in leaves]
+        if compressor is None and self.slices_means:
+            return float(sum(slices.bytes_sent(x, self.format(x.dtype), n) for x in shards))
         if compressor is None and self.between.is_mean(phase):
-            return wire.all_reduce_bytes(tree, self.between.n) / replicas
-        model = 0
-        for x in jax.tree.leaves(tree):
-            shard = jax.ShapeDtypeStruct((-(-x.size // replicas),), x.dtype)
-            model += wire.message_bytes(compressor or self.format(x.dtype), shard)
-        return self.between.messages(phase) / self.between.n * model
+            return wire.all_reduce_bytes(tree, n) / replicas
+        model = sum(wire.message_bytes(compressor or self.format(x.dtype), x) for x in shards)
+        return self.between.messages(phase) / n * model
+
+    @property
+    def slices_means(self) -> bool:
+        """Whether every round is a global average that sends `wire_dtype` instead of float32."""
+        is_small = self.wire_dtype is not None and jnp.dtype(self.wire_dtype).itemsize < 4
+        is_complete = self.between.n > 1 and len(self.between.means) == self.between.period
+        return is_small and is_complete and not self.always_sums
+
+    def _is_sliced(self, x: jax.Array) -> bool:
+        return self.slices_means and x.size >= slices.SMALLEST * self.between.n
 
     @property
     def is_int8(self) -> bool:
@@ -386,9 +440,11 @@ class Gossip:
     def by_shards(self) -> bool:
         """Whether gossip runs separately on each device's shard of the model.
 
-        This is the case for a sharded model with hierarchical gossip or int8 quantization.
+        This is the case for a sharded model with hierarchical gossip, int8 quantization or
+        `slices_means`.
         """
-        return self.specs is not None and (self.local_axis is not None or self.is_int8)
+        reshapes = self.local_axis is not None or self.is_int8 or self.slices_means
+        return self.specs is not None and reshapes
 
     def format(self, dtype: DTypeLike) -> wire.Floating | wire.Int8:
         """Returns the encoding (floating-point or int8) used to send a leaf of this dtype."""
@@ -407,7 +463,7 @@ class Gossip:
             links, key = self.links(phase), key if self.is_int8 else None
             return map_leaves(lambda x, key: self._leaf_delta(x, links, key), tree, key)
 
-        if self.buckets and self.cuts_leaves:
+        if self.buckets and self.cuts_leaves and not self.slices_means:
             packed, unpack = pack(tree, self.buckets)
             return unpack(leaves(packed, key))
         return (by_shard(leaves, self.specs, self.specs) if self.by_shards else leaves)(tree, key)
@@ -452,6 +508,8 @@ class Gossip:
         before any upcast by the caller. It is used for sending if `wire_dtype` is None.
         """
         form = self.format(dtype)
+        if links is None and self._is_sliced(x):
+            return slices.delta(x, form, key, self.axis_name)
         if links is None:
             message, decode = form.encode(x, key)
             own = decode(message)
@@ -513,15 +571,21 @@ class Gossip:
         W is the mixing matrix.
         """
 
-        def leaves(tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
+        def leaf(x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+            if x.size == 0:
+                empty = x.astype(wire.sum_dtype(x.dtype))
+                return empty, empty
             links = self._exchanges(phase) if self.topology.is_mean(phase) else self.links(phase)
+            return self._combine(x, compressor, links or [], key, False)
 
-            def leaf(x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
-                if x.size == 0:
-                    empty = x.astype(wire.sum_dtype(x.dtype))
-                    return empty, empty
-                return self._combine(x, compressor, links or [], key, False)
+        return self._map_to_pairs(leaf, tree, key)
 
+    def _map_to_pairs(
+        self, leaf: Callable[..., tuple[jax.Array, jax.Array]], tree: PyTree, key: jax.Array | None
+    ) -> tuple[PyTree, PyTree]:
+        """Maps `leaf(x, key)` over the shards of a tree, and returns its two results as trees."""
+
+        def leaves(tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
             pairs = map_leaves(leaf, tree, key)
             return jax.tree.transpose(jax.tree.structure(tree), jax.tree.structure((0, 0)), pairs)
 

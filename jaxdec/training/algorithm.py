@@ -460,4 +460,6 @@ def _bytes(equation: core.JaxprEqn, n: int) -> float:
         return 2 * (n - 1) / n * size
     if equation.primitive.name in GATHERS:
         return (n - 1) * size
+    if equation.primitive.name == "all_to_all":
+        return (n - 1) / n * size
     return size * len(equation.params.get("perm", range(n))) / n

@@ -59,6 +59,7 @@ def make_gossip(
             parts=parts,
             by_permutes=by_permutes,
             explicit_phase=True,
+            always_sums=settings.has_masses,  # An absent node could not average its slice.
         )
 
 

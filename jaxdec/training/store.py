@@ -92,7 +92,9 @@ class Store:
         run = self.run
 
         def resume(saved: Saved) -> Start:
-            state = restore.resumed_state(run, saved.restore, saved.step, saved.nodes, note)
+            state = restore.resumed_state(
+                run, saved.restore, saved.step, saved.nodes, note, saved.names()
+            )
             # After a resize, the metrics that were not logged yet belong to the former nodes.
             window = saved.window() if saved.nodes == run.settings.nodes else []
             return Start(state, window, saved.log().get("bytes_sent"))

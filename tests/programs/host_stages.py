@@ -59,10 +59,27 @@ def check_algorithms(exchange):
                 np.testing.assert_allclose(xs, y, rtol=1e-5, atol=1e-6, err_msg=name)
 
 
+def check_sliced_means(exchange):
+    """Arrays of unequal sizes and dtypes share messages, and the smallest is summed."""
+    tree = [np.tile(X, 21)[:, 1:], np.tile(X, 10).astype(jnp.bfloat16), X]
+    own = [jnp.array(x[exchange.world.rank]) for x in tree]
+    for wire_dtype in ("bfloat16", "int8"):
+        gossip = Gossip(topology.complete(N), wire_dtype=wire_dtype)
+
+        def both(tree, gossip=gossip):
+            return gossip(tree, 0, jax.random.key(0)), gossip.rounded_mean(tree, jax.random.key(1))
+
+        expected = jax.tree.leaves(jax.jit(jax.vmap(both, axis_name="node"))(tree))
+        for x, y in zip(program_of(both, exchange, own)(*own), expected, strict=True):
+            y = y[exchange.world.rank]
+            np.testing.assert_allclose(np.float32(x), np.float32(y), atol=1e-5)
+
+
 if __name__ == "__main__":
     with connect(os.environ) as world:
         with Exchange(world, Rounds(STAR.topology, world.rank), (), 0) as opened:
             check_algorithms(opened)
+            check_sliced_means(opened)
             with pytest.raises(ConfigError, match="cannot communicate through scan"):
                 program_of(lambda x: lax.map(lambda y: lax.psum(y, "node"), x), opened, X)
             world.meet()

@@ -144,6 +144,8 @@ class Program:
             )
         if name == "all_gather":
             return functools.partial(_all_gather, exchange, self._lane, params)
+        if name == "all_to_all":
+            return functools.partial(_all_to_all, exchange, self._lane, [x.params for x in group])
         if name == "jit":
             inner = self._nested(params["jaxpr"])
             return lambda *args: _copies(inner(*args))
@@ -152,8 +154,8 @@ class Program:
             return lambda index, *args: _copies(branches[int(index)](*args))
         raise ConfigError(
             f"config.engine='host' cannot communicate through {name}, a JAX primitive that the "
-            "training step uses across nodes; use only gossip, ppermute, all_gather, psum, pmean, "
-            "pmax or pmin, outside of loops, or set config.engine='spmd'"
+            "training step uses across nodes; use only gossip, ppermute, all_gather, all_to_all, "
+            "psum, pmean, pmax or pmin, outside of loops, or set config.engine='spmd'"
         )
 
 
@@ -214,6 +216,29 @@ def _all_gather(exchange: Exchange, lane: int, params: dict[str, Any], x: Any) -
         return [_launch(join, arrays, params["all_gather_dimension"])]
 
     return [_InFlight(functools.cache(gathered), 0)]
+
+
+def _all_to_all(
+    exchange: Exchange, lane: int, params: list[dict[str, Any]], *operands: Any
+) -> list[_InFlight]:
+    """Starts sending piece j of each operand to node j. `params` are those of `lax.all_to_all`."""
+    n, rank = exchange.world.size, exchange.world.rank
+    pieces = [
+        _launch(jnp.split, x, n, own["split_axis"]) for x, own in zip(operands, params, strict=True)
+    ]
+    received = {}
+    for shift in range(1, n):
+        pairs = [(i, (i + shift) % n) for i in range(n)]
+        send = functools.partial(exchange.permute, pairs=pairs, lane=lane)
+        received[(rank - shift) % n] = _start(send, *(x[(rank + shift) % n] for x in pieces))
+    kept = [x[rank] for x in pieces]
+
+    def joined(k: int) -> list[jax.Array]:
+        arrived = {i: each[k].bucket()[each[k].position] for i, each in received.items()}
+        arrays = [arrived.get(i, kept[k]) for i in range(n)]
+        return [_launch(jnp.concatenate, arrays, params[k]["concat_axis"])]
+
+    return [_InFlight(functools.cache(functools.partial(joined, k)), 0) for k in range(len(kept))]
 
 
 def _communicates(equation: core.JaxprEqn) -> bool:

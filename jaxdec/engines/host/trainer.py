@@ -77,7 +77,8 @@ def _make_node(session: RunContext, step: int) -> Node:
     run, model = session.run, take_model(session.state)
     if session.snapshots is not None:
         session.snapshots.states[step] = host_state(model, step, copy=True)
-    return (BucketedNode if run.settings.is_bucketed else StagedNode)(run, run.own_nodes[0], model)
+    is_bucketed = run.settings.is_bucketed and not run.gossip.slices_means
+    return (BucketedNode if is_bucketed else StagedNode)(run, run.own_nodes[0], model)
 
 
 def _bytes_sent(run: Run) -> tuple[float, float]:

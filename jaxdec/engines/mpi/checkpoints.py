@@ -209,6 +209,12 @@ class SavedNodes:
         arrays = self.read(like, sources)
         return {name: place(arrays.pop(name)[None].__getitem__, x) for name, x in like.items()}
 
+    def names(self) -> list[str]:
+        """Returns the dotted paths of the saved arrays."""
+        is_reader = self.world.rank == self.locations[0][1][0]
+        own = self._open(0)[0].names() if is_reader else []
+        return self.world.reduce(own, lambda lists: max(lists, key=len))
+
     def log(self) -> dict[str, Any]:
         """Returns the JSON metadata of the checkpoint. See `StoredState.log`."""
         is_reader = self.world.rank == self.locations[0][1][0]

@@ -19,12 +19,12 @@ from ml_collections import ConfigDict
 
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import all_reduce_bytes
+from jaxdec.gossip import Gossip, all_reduce_bytes
 from jaxdec.tools.audit import hlo
 from jaxdec.tools.audit.memory import Memory, buffers, peak, summarize
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
-from jaxdec.topology import Topology
+from jaxdec.topology import Topology, complete
 from jaxdec.training.build import Run, build
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.defaults import default_config
@@ -241,6 +241,8 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
         params = [x for i, x in enumerate(leaves) if owners[i] == exchange.fragment]
     if name == "sparseloco":  # On a ring, a host passes on all messages but those of the next.
         return run.bytes_sent(phase) / max(topology.n - 1, 1) * topology.n * (hosts - 1) / hosts
+    if name != "allreduce" and run.gossip.slices_means:
+        return Gossip(complete(hosts), wire_dtype=run.gossip.wire_dtype).bytes_sent(params, 0)
     if name == "allreduce" or topology.is_mean(round_):
         return all_reduce_bytes(params, hosts)
     flat = dataclasses.replace(run.gossip, local_axis=None, specs=None)

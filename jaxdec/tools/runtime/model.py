@@ -51,7 +51,8 @@ class Work:
       forward: the fraction of the gradient time spent in the forward pass.
       hidden: the fraction of the gradient time during which messages can be in flight. It applies
         only to `overlap="step"`, where one compiled function both computes and communicates.
-      wire: the size of a gossip message relative to the model. All-reduce is not compressed.
+      wire: the size of a gossip message relative to the model. A global average is compressed only
+        on the complete graph.
     """
 
     compute: Compute
@@ -67,7 +68,8 @@ class Work:
 
         The parameters are sent in `parts` messages of equal size.
         """
-        shares = [1.0 if topology.is_mean(phase) else self.wire for phase in range(topology.period)]
+        summed = topology.means if len(topology.means) < topology.period else ()
+        shares = [1.0 if phase in summed else self.wire for phase in range(topology.period)]
         return [
             Round(topology, phase, network, share * self.size / parts)
             for phase, share in enumerate(shares)

@@ -147,6 +147,8 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     def relative_size(dtype: str | None) -> float:
         if is_sparse:
             return packed[1]
+        if sender == "allreduce":
+            return 1.0
         gossip = Gossip(topologies.ring(3), wire_dtype=dtype)
         return algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2 / model.bytes
 
@@ -235,18 +237,20 @@ def options(
 
     baseline = spread(complete, summing, profile.work, None)
     found = [
-        dataclasses.replace(option(ALL_REDUCE, complete, summing), speedup=(1.0, 1.0, 1.0)),
+        dataclasses.replace(
+            option(ALL_REDUCE, complete, summing, wire=1.0), speedup=(1.0, 1.0, 1.0)
+        ),
     ]
     overlap = "previous" if load.uses_hub else waiting if load.waits else gossip
     for number, graph in enumerate(_graphs(config, nodes, network.devices)):
         name, is_own = _name(graph, network.devices), number == 0
+        if load.name in ("sparseloco", *algorithms.having(compresses=True)):
+            graph = dataclasses.replace(graph, means=frozenset())  # Such messages cannot be summed.
         if load.sync is None:
             found.append(option(name, graph, overlap, instability(config.algorithm, graph), is_own))
         elif is_own or not (load.uses_hub or load.name in GLOBAL):
             graph = complete if load.name == "allreduce" else graph
             problem = outer_instability(config.outer, graph)
-            if load.name == "sparseloco":  # Packed messages cannot be summed on their way.
-                graph = dataclasses.replace(complete, means=frozenset())
             own = [(config.wire_dtype, load.wire, load.sync)] if is_own else []
             shortest = _shortest_intervals(profile.work, network, graph, overlap, load)
             for choice in dict.fromkeys([*own, *shortest]):
@@ -278,8 +282,7 @@ def _shortest_intervals(
     own, shortest, smallest = load.sync, math.inf, math.inf
     assert own is not None
     intervals = sorted(every for every in {*INTERVALS, own.every} if every >= own.fragments)
-    is_global = len(graph.means) == graph.period  # a global average has no wire format
-    for dtype, wire in load.formats[:1] if is_global else load.formats:
+    for dtype, wire in load.formats:
         sized = dataclasses.replace(work, wire=wire)
         for every in intervals:
             sync = SyncSchedule(every, -(-own.delay * every // own.every), own.fragments)

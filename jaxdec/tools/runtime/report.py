@@ -164,7 +164,8 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
         for column, rate in enumerate(rates):
             link = dataclasses.replace(network.between, bandwidth=rate)
             linked = dataclasses.replace(network, between=link)
-            slow = step_seconds(drawn, linked, complete, summing, steps=60, draws=16)
+            summed = dataclasses.replace(drawn, wire=1.0)
+            slow = step_seconds(summed, linked, complete, summing, steps=60, draws=16)
             if load is None or load.sync is None:
                 fast = step_seconds(drawn, linked, graph, overlap, steps=60, draws=16)
             else:

@@ -83,10 +83,11 @@ class Conversion:
         return self.run.placement.lift(init, donate_argnums=(), out_shardings=shardings)(params)
 
 
-def for_resume(run: Run, nodes: int) -> Conversion:
+def for_resume(run: Run, nodes: int, names: Collection[str] | None = None) -> Conversion:
     """Returns the conversion of one of the run's own checkpoints, which has `nodes` nodes."""
     before = serialization.fields_of(run.config) | {"nodes": nodes}
-    saved = migration.named_leaves(run.abstract_state())
+    like = run.abstract_state()
+    saved = migration.named_leaves(like if names is None else migration.as_saved(like, set(names)))
     return _Planner(run, before, saved, is_same_optimizer=run.settings.check_workdir).plan()
 
 
@@ -129,10 +130,15 @@ class _Planner:
         saved = {_FRAGMENT.sub("", x): x for x in _under("opt_state.fragments", self._saved)}
         old, new = (_SAME_STATE.get(x, x) for x in (self._before["outer"]["name"], outer))
         is_kept = self._before["local_steps"] is not None and old == new
+        ours, theirs = (
+            {key for key in each if migration.ROUNDING_ERROR in self._fields(key)}
+            for each in (keys.values(), saved)
+        )
         if is_kept:
-            own = {name: key for name, key in keys.items() if _is_under("outer", key)}
-            theirs = {key: saved[key] for key in _under("outer", saved)}
-            is_kept = self._match(own, theirs, outer, adds_counters=False) is None
+            wanted = set(_under("outer", keys.values())) - (ours - theirs)
+            own, dropped = {name: key for name, key in keys.items() if key in wanted}, theirs - ours
+            known = {key: saved[key] for key in _under("outer", saved) if key not in dropped}
+            is_kept = self._match(own, known, outer, adds_counters=False) is None
         for name, key in keys.items():
             if _is_under("anchor", key):
                 result.saved_names[name] = saved.get(key, "params" + key.removeprefix("anchor"))
@@ -140,6 +146,12 @@ class _Planner:
                     result.averaged.add(name)
             elif _is_under("snapshot", key) and is_kept and key in saved:
                 result.saved_names[name] = saved[key]
+        if is_kept and ours - theirs:  # Rounded updates would never remove a difference either.
+            shared = (name for name, key in keys.items() if not _is_under("snapshot", key))
+            result.averaged |= result.saved_names.keys() & shared
+            result.notes.append(
+                f"{outer} now rounds updates, so its anchors and momentum are averaged"
+            )
         if not is_kept:
             result.notes.append(f"the outer optimizer {outer} starts anew, from the mean model")
 

@@ -5,7 +5,7 @@ values from Flax's `sow`, and stored the batch statistics of some NNX models as 
 parameters.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import jax
@@ -14,6 +14,7 @@ from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import by_name, is_key
 
 Named = Mapping[str, Any]
+ROUNDING_ERROR = "rounding_error"  # The field of `outer.RoundingState`.
 
 
 class Selection(dict[str, Any]):
@@ -80,6 +81,19 @@ def upgraded(saved: Named, wanted: Named, frozen: Callable[[], Named]) -> dict[s
         if name in wanted or not (name.startswith("statistics.") or name.endswith(endings))
     }
     return kept | {f"statistics.{name}": x for name, x in moved.items()}
+
+
+def as_saved(like: PyTree, names: Collection[str]) -> PyTree:
+    """Returns a state with None for the rounding errors that a checkpoint with `names` lacks.
+
+    Earlier versions of `diloco` rounded the models, and kept no errors.
+
+    >>> as_saved({"outer": {"rounding_error": 1, "trace": 2}}, [])
+    {'outer': {'rounding_error': None, 'trace': 2}}
+    """
+    return map_named(
+        lambda name, x: x if name in names or ROUNDING_ERROR not in name.split(".") else None, like
+    )
 
 
 def difference(saved: Named, wanted: Named) -> str | None:

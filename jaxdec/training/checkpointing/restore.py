@@ -1,7 +1,7 @@
 """Resumes a run or starts it from another run's checkpoint, possibly with another node count."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -114,11 +114,19 @@ def _mismatch(named: str, array: str, source: dict[str, Any], config: ConfigDict
 
 
 def resumed_state(
-    run: Run, read: conversion.Reader, step: int, nodes: int, note: Callable[[str], None]
+    run: Run,
+    read: conversion.Reader,
+    step: int,
+    nodes: int,
+    note: Callable[[str], None],
+    names: Collection[str] | None = None,
 ) -> TrainState:
-    """Reads the run's own checkpoint of `step`, which has `nodes` nodes, and logs how."""
+    """Reads the run's own checkpoint of `step`, which has `nodes` nodes, and logs how.
+
+    `names` lists its arrays, in case an earlier version saved it.
+    """
     sources, _ = source_nodes(nodes, run.settings.nodes, run.settings.restore_rule)
-    converting = conversion.for_resume(run, nodes)
+    converting = conversion.for_resume(run, nodes, names)
     state = converting.state(read, step, sources)
     note("; ".join([describe_resume(run.settings, step, nodes), *converting.notes]))
     return state
