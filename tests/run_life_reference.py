@@ -197,6 +197,7 @@ class State:
         name, z, buffer = self.setting.outer, self.outer["anchor"], self.outer["buffer"]
         if name == "masked":
             return W @ (sent - DECAY * (self.problem.decayed * z)[:, part]), 0
+        name = "nesterov" if name == "diloco" else name
         options = OUTER_RATE, OUTER_MOMENTUM, KEEP, self.problem.arrays[part]
         z, buffer = _outer_step(name, W, sent, z[:, part], buffer[:, part], *options)
         return z, 0 if buffer is None else buffer

@@ -254,7 +254,9 @@ def _local_steps(setting):
     if setting.outer == "sparseloco":
         outer["keep"] = reference.KEEP
     names = ("local_steps", "delay", "fragments")
-    return {name: getattr(setting, name) for name in names} | {"outer": outer}
+    # The arrays are too small to be rounded, but the state has their rounding errors.
+    wire = {"wire_dtype": "int8"} if setting.outer == "diloco" else {}
+    return {name: getattr(setting, name) for name in names} | {"outer": outer} | wire
 
 
 class KilledError(BaseException):
@@ -382,9 +384,9 @@ def check_life(life, root):
             _check_export(life.model, lambda out: export(fields["workdir"], out), path, expected)  # noqa: B023
 
 
-def _sparse_life():
+def _global_life(outer, rule):
     """Is killed, resumes with fewer nodes, and is restored with other fragments."""
-    first = Setting(4, "complete", 0.1, False, 2, "sparseloco", 1, 1, "nearest", "simulate", 2, 3)
+    first = Setting(4, "complete", 0.1, False, 2, outer, 1, 1, rule, "simulate", 2, 3)
     fewer = dataclasses.replace(first, nodes=3)
     calls = [
         Call(False, first, 9, "kill", 7, 0.0, {}),
@@ -410,7 +412,8 @@ def _absent_life():
 
 @pytest.mark.slow
 @hypothesis.example(_absent_life())
-@hypothesis.example(_sparse_life())
+@hypothesis.example(_global_life("sparseloco", "nearest"))
+@hypothesis.example(_global_life("diloco", "mean"))
 @hypothesis.settings(
     max_examples=int(os.environ.get("JAXDEC_SEQUENCES", "5")),
     derandomize="JAXDEC_SEQUENCES" not in os.environ,
