@@ -1,8 +1,10 @@
 """Fine-tunes a published language model on your conversations, with LoRA and local steps.
 
 Claim: no published result is reproduced; experiments/finetune compares it with all-reduce.
-Run: jaxdec train --config=finetune --workdir=DIR --config.data.files=chats.jsonl
+Run: jaxdec train --config=finetune:fast --workdir=DIR --config.data.files=chats.jsonl
+     :fast recomputes activations, and uses bfloat16 where the device is fast at it
      --config.model.pretrained=NAME selects another model; needs jaxdec[huggingface]
+     --config.model.quantize=nf4 stores its frozen matrices in 4 bits
      --config.model.lora_rank=0 trains all parameters, with a smaller learning rate
 Expect: depends on your data. docs/fine-tuning.md describes the files and the export.
 Hardware: any for the default model, which has 135 million parameters.
@@ -13,7 +15,9 @@ from ml_collections import ConfigDict
 import jaxdec
 
 
-def get_config() -> ConfigDict:
+def get_config(variant: str = "") -> ConfigDict:
+    if variant not in ("", "fast"):
+        raise ValueError(f"the variant {variant!r} is unknown; use finetune or finetune:fast")
     config = jaxdec.default_config()
     config.nodes = 4
     config.batch_size = 2 * config.get_ref("nodes")
@@ -27,6 +31,9 @@ def get_config() -> ConfigDict:
     config.model.name = "gpt"
     config.model.pretrained = "HuggingFaceTB/SmolLM2-135M-Instruct"
     config.model.lora_rank = 8
+    if variant == "fast":
+        config.model.remat = True
+        config.model.dtype = "auto"
 
     config.topology.name = "one_peer_exponential"
     config.local_steps = 15

@@ -8,14 +8,14 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.typing import DTypeLike
 
+from jaxdec.models import blocked_attention
 from jaxdec.models.node_mesh import attend_per_device
 from jaxdec.models.remat import remat
 
-# A layer with more attention scores than this recomputes them in the backward pass.
-MAX_STORED_SCORES = 2**26
-# From this sequence length on, it pays to attend with each half of the queries separately. The
-# first half needs only the first half of the keys, which saves a quarter of the scores.
-MIN_SPLIT_LENGTH = 256
+# The backward pass recomputes the attention scores if a head has more than this many for a row.
+MAX_STORED_SCORES = 2**10
+# From this length on, rows are split into blocks, whose scores are computed one at a time.
+MIN_SPLIT_LENGTH = blocked_attention.MIN_BLOCK + 1
 
 
 def cudnn_obstacle(dtype: DTypeLike, head_size: int, dropout: float) -> str | None:
@@ -63,42 +63,40 @@ class CausalAttention(nnx.Module):
         v: jax.Array,
         key: jax.Array | None = None,
         positions: jax.Array | None = None,
+        window: jax.Array | None = None,
     ) -> jax.Array:
         """Returns causal attention for queries `q`, keys `k` and values `v`.
 
         `q` has shape [batch, length, heads, head size]. `k` and `v` may have fewer heads. `key` is
         the PRNG key for dropout. For packed sequences, `positions` [batch, length] has each token's
-        position in its own example, beyond which it does not attend. They do not use cuDNN.
+        position in its own example, beyond which it does not attend. With a sliding `window`, a
+        token sees at most that many tokens, including itself. Neither uses cuDNN.
         """
-        batch, length, heads, head_size = q.shape
-        may_flash = self.flash and positions is None
+        batch, length, _, head_size = q.shape
+        may_flash = self.flash and positions is None and window is None
         if may_flash and cudnn_obstacle(q.dtype, head_size, self.drop.rate) is None:
             return attend_per_device(_with_cudnn, q, k, v)
-        if batch * heads * length**2 > MAX_STORED_SCORES:
-            return remat(CausalAttention._with_xla)(self, q, k, v, key, positions)
-        return self._with_xla(q, k, v, key, positions)
+        if positions is None:
+            positions = jax.lax.broadcasted_iota(jnp.int32, (batch, length), 1)
+        reach = positions if window is None else jnp.minimum(positions, window - 1)
+        drops = self.drop.rate and not self.drop.deterministic  # It draws one mask for all scores.
+        if length >= MIN_SPLIT_LENGTH and not drops:
+            return blocked_attention.attend_in_blocks(q, k, v, reach)
+        if length**2 > MAX_STORED_SCORES:
+            return remat(CausalAttention._at_once)(self, q, k, v, key, reach)
+        return self._at_once(q, k, v, key, reach)
 
-    def _with_xla(
-        self,
-        q: jax.Array,
-        k: jax.Array,
-        v: jax.Array,
-        key: jax.Array | None,
-        positions: jax.Array | None = None,
+    def _at_once(
+        self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None, reach: jax.Array
     ) -> jax.Array:
         # The "xla" implementation of jax.nn.dot_product_attention gives the same result, but has
-        # no dropout, computes all masked scores, and is slower on CPU.
+        # no dropout, and is slower on CPU.
         batch, length, heads, _ = q.shape
         k, v = (jnp.repeat(x, heads // x.shape[2], axis=2) for x in (k, v))
-        causal = jnp.broadcast_to(jnp.tri(length, dtype=bool), (batch, length, length))
-        if positions is not None:
-            query, seen = (jax.lax.broadcasted_iota(jnp.int32, causal.shape, i) for i in (1, 2))
-            causal &= query - seen <= positions[..., jnp.newaxis]
-        if length < MIN_SPLIT_LENGTH or self.drop.rate:  # Dropout draws one mask for all scores.
-            return attend(q, k, v, causal, lambda weights: self.drop(weights, rngs=key))
-        half = length // 2
-        first = attend(q[:, :half], k[:, :half], v[:, :half], causal[:, :half, :half])
-        return jnp.concatenate([first, attend(q[:, half:], k, v, causal[:, half:])], axis=1)
+        shape = batch, length, length
+        query, seen = (jax.lax.broadcasted_iota(jnp.int32, shape, i) for i in (1, 2))
+        mask = (seen <= query) & (query - seen <= reach[..., jnp.newaxis])
+        return attend(q, k, v, mask, lambda weights: self.drop(weights, rngs=key))
 
 
 def attend(

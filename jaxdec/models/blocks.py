@@ -11,7 +11,7 @@ Activation = Callable[[jax.Array], jax.Array]
 
 
 def compute_dtype(dtype: DTypeLike) -> jnp.dtype:
-    """Returns the compute dtype with the given name.
+    """Returns the compute dtype with the given name. "auto" is `fast_dtype` of this machine.
 
     Raises:
       ValueError: the dtype is neither float32 nor bfloat16.
@@ -21,9 +21,22 @@ def compute_dtype(dtype: DTypeLike) -> jnp.dtype:
     """
     choices = {"float32": jnp.dtype(jnp.float32), "bfloat16": jnp.dtype(jnp.bfloat16)}
     name = dtype if isinstance(dtype, str) else jnp.dtype(dtype).name
+    if name == "auto":
+        return choices[fast_dtype(jax.local_devices()[0])]
     if name not in choices:
         raise ValueError(f"dtype={name!r} is unknown; use {' or '.join(choices)}")
     return choices[name]
+
+
+def fast_dtype(device: jax.Device) -> str:
+    """Returns "bfloat16" for a TPU or an NVIDIA GPU from the RTX 30 series on, else "float32".
+
+    >>> fast_dtype(jax.devices("cpu")[0])
+    'float32'
+    """
+    is_cuda = "cuda" in device.client.platform_version
+    is_fast = float(device.compute_capability) >= 8 if is_cuda else device.platform == "tpu"
+    return "bfloat16" if is_fast else "float32"
 
 
 def image_channels(input_shape: Sequence[int]) -> int:

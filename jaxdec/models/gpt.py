@@ -1,9 +1,10 @@
-"""A decoder-only transformer with the architecture of GPT-2 or Llama."""
+"""A decoder-only transformer with the architecture of GPT-2, Llama or Gemma 3."""
 
 import dataclasses
 import functools
 import math
 from collections.abc import Collection, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +18,7 @@ from jaxdec.models.remat import remat
 from jaxdec.models.scan import LayerStack
 from jaxdec.models.tied import tied_logits
 
-STYLES = ("gpt2", "llama")
+STYLES = ("gpt2", "llama", "gemma3")
 
 
 class RopeScaling(NamedTuple):
@@ -34,6 +35,20 @@ class RopeScaling(NamedTuple):
     original_max_position_embeddings: int
 
 
+class LayerKind(NamedTuple):
+    """How one block attends, in a model whose blocks differ.
+
+    Attributes:
+      window: The most tokens that a token sees, including itself, or None for no limit.
+      rope_base: The base of the rotary embeddings, or None for a block without them.
+      rope_scaling: The scaling of their frequencies.
+    """
+
+    window: int | None
+    rope_base: float | None
+    rope_scaling: RopeScaling | None = None
+
+
 @dataclasses.dataclass(frozen=True)
 class Origin:
     """The arguments with which `from_pretrained` loads a model's initial parameters again."""
@@ -43,6 +58,7 @@ class Origin:
     lora_rank: int
     dtype: str
     scan_layers: bool
+    quantize: str | None = None
 
 
 class Gpt(nnx.Module):
@@ -53,7 +69,9 @@ class Gpt(nnx.Module):
 
     The style "gpt2" uses LayerNorm, learned positions, GELU (tanh) and biases. At the default size,
     it has 124,439,808 parameters for a sequence length of 1024 and a vocabulary of 50257. The style
-    "llama" uses RMSNorm, rotary positions, SwiGLU and no biases.
+    "llama" uses RMSNorm, rotary positions, SwiGLU and no biases. The style "gemma3" differs from
+    it in four ways: the gate uses GELU, the embeddings are multiplied by √width, the results of
+    attention and the MLP are normalized too, and a norm stores its scale minus one.
 
     Weights are initialized from N(0, 0.02²), and residual projections from
     N(0, 0.02² / (2 · layers)).
@@ -64,7 +82,7 @@ class Gpt(nnx.Module):
       layers: number of blocks.
       heads: the number of attention heads; must divide `width`.
       width: the model dimension.
-      style: "gpt2" or "llama".
+      style: "gpt2", "llama" or "gemma3".
       dropout: the dropout rate for embeddings, attention weights and residual branches. If it is
         positive, calls in training mode need `rngs`.
       vocabulary_multiple: pads the vocabulary to a multiple of this, so that it shards evenly.
@@ -84,6 +102,9 @@ class Gpt(nnx.Module):
       qk_norm: whether to normalize the queries and keys of each head, as Qwen3 does.
       norm_epsilon: the constant ε of the norms.
       rope_scaling: the scaling of the rotary embeddings' frequencies, for "llama".
+      layer_kinds: each block's sliding window and rotary embeddings, in place of `rope_base` and
+        `rope_scaling`.
+      score_divisor: attention scores are divided by the root of this. Defaults to the head size.
       rngs: the random streams for initialization.
 
     Attributes:
@@ -124,6 +145,8 @@ class Gpt(nnx.Module):
         qk_norm: bool = False,
         norm_epsilon: float = 1e-5,
         rope_scaling: RopeScaling | None = None,
+        layer_kinds: Sequence[LayerKind] | None = None,
+        score_divisor: float | None = None,
         rngs: nnx.Rngs,
     ):
         if style not in STYLES:
@@ -136,10 +159,10 @@ class Gpt(nnx.Module):
                 raise ValueError(f"{name}={value} must be positive")
         if heads % kv_heads:
             raise ValueError(f"{kv_heads=} must divide {heads=}")
-        if head_size is not None and style == "llama" and head_size % 2:
+        if head_size is not None and style != "gpt2" and head_size % 2:
             raise ValueError(f"{head_size=} must be even for style {style!r}")
-        if head_size is None and (width % heads or (style == "llama" and width // heads % 2)):
-            even = "an even multiple" if style == "llama" else "a multiple"
+        if head_size is None and (width % heads or (style != "gpt2" and width // heads % 2)):
+            even = "an even multiple" if style != "gpt2" else "a multiple"
             raise ValueError(f"{width=} must be {even} of {heads=} for style {style!r}")
         if len(input_shape) != 1:
             raise ValueError(
@@ -147,7 +170,11 @@ class Gpt(nnx.Module):
             )
         if vocabulary_multiple < 1:
             raise ValueError(f"{vocabulary_multiple=} must be at least 1")
+        if layer_kinds is not None and len(layer_kinds) != layers:
+            raise ValueError(f"layer_kinds has {len(layer_kinds)} entries, but needs {layers=}")
         (self.context,) = input_shape
+        self.layer_kinds = None if layer_kinds is None else tuple(layer_kinds)
+        self.embedding_scale = math.sqrt(width) if style == "gemma3" else None
         self.layers, self.heads, self.kv_heads = layers, heads, kv_heads
         self.head_size, self.flash_attention = head_size or width // heads, flash_attention
         self.dtype = blocks.compute_dtype(dtype)
@@ -177,6 +204,7 @@ class Gpt(nnx.Module):
             qk_norm=qk_norm,
             norm_epsilon=norm_epsilon,
             rope_scaling=rope_scaling,
+            score_divisor=score_divisor,
             dtype=self.dtype,
         )
         self.blocks = (
@@ -221,18 +249,33 @@ class Gpt(nnx.Module):
         keys = attention.split_key(key, self.layers + 1)
         # The lookup is in float32 so that the gradients of repeated tokens accumulate in float32.
         x = self.embed(tokens_BxT)
+        if self.embedding_scale is not None:
+            x *= self.embedding_scale
         positions = None if segments is None else _positions(segments)
         if self.positions is not None:
             at = jnp.arange(length) if positions is None else positions
             x += jnp.broadcast_to(self.positions(at), x.shape)
         x = self.drop(x, rngs=keys[0]).astype(self.dtype)
+        each = self._windows_and_frequencies(length)
         if isinstance(self.blocks, LayerStack):
-            x = self.blocks(x, None if key is None else jnp.array(keys[1:]), positions)
+            x = self.blocks(x, None if key is None else jnp.array(keys[1:]), positions, each=each)
         else:
             apply_block = remat(Block.__call__) if self.remat else Block.__call__
-            for block, key in zip(self.blocks, keys[1:], strict=True):
-                x = apply_block(block, x, key, positions)
+            for i, (block, key) in enumerate(zip(self.blocks, keys[1:], strict=True)):
+                x = apply_block(block, x, key, positions, *jax.tree.map(itemgetter(i), each))
         return self.norm(x).astype(self.dtype)
+
+    def _windows_and_frequencies(self, length: int) -> tuple[jax.Array | None, ...]:
+        """Returns the last arguments of `Block` with a row for each block, if the blocks differ."""
+        if self.layer_kinds is None:
+            return ()
+        windows, half = [x.window or length for x in self.layer_kinds], self.head_size // 2
+        frequencies = {
+            x: _frequencies(half, x.rope_base, x.rope_scaling) if x.rope_base else jnp.zeros(half)
+            for x in self.layer_kinds
+        }
+        stacked = jnp.stack([frequencies[x] for x in self.layer_kinds])
+        return jnp.array(windows) if min(windows) < length else None, stacked
 
     def logits(self, features_BxTxD: jax.Array) -> jax.Array:
         """Computes logits from the final hidden states, which may cover any number of positions."""
@@ -247,6 +290,8 @@ class Gpt(nnx.Module):
         """Returns a log line that names the attention implementation, and why it was chosen."""
         if not self.flash_attention:
             return "attention: XLA (flash_attention=False)"
+        if any((x.window or self.context) < self.context for x in self.layer_kinds or ()):
+            return "attention: XLA for rows that are longer than the sliding window"
         obstacle = attention.cudnn_obstacle(self.dtype, self.head_size, self.drop.rate)
         return f"attention: XLA ({obstacle})" if obstacle else "attention: cuDNN flash attention"
 
@@ -278,6 +323,7 @@ class Gpt(nnx.Module):
             "up.kernel": 1,
             "down.kernel": 0,
         }
+        kernels |= {f"{name}_scales": 1 for name, axis in kernels.items() if axis == 1}
         if isinstance(self.blocks, LayerStack):
             return embeddings | {name: axis + 1 for name, axis in kernels.items()}
         return embeddings | kernels | {"qkv.bias": 0, "up.bias": 0}
@@ -303,6 +349,7 @@ class Block(nnx.Module):
         qk_norm: bool = False,
         norm_epsilon: float = 1e-5,
         rope_scaling: RopeScaling | None = None,
+        score_divisor: float | None = None,
         dtype: DTypeLike,
         rngs: nnx.Rngs,
     ):
@@ -316,12 +363,13 @@ class Block(nnx.Module):
                 rngs=rngs,
             )
 
-        def norm(size: int) -> nnx.LayerNorm | nnx.RMSNorm:
+        def norm(size: int) -> Norm:
             return _norm(style, size, norm_epsilon, rngs)
 
         residual_std, head_size = 0.02 / math.sqrt(2 * layers), head_size or width // heads
         self.heads, self.kv_heads = heads, kv_heads or heads
-        self.rope_base = rope_base if style == "llama" else None
+        self.rope_base = None if style == "gpt2" else rope_base
+        self.query_scale = score_divisor and math.sqrt(head_size / score_divisor)
         self.rope_scaling, self.dtype = rope_scaling, dtype
         self.attention_norm = norm(width)
         self.qkv = linear("qkv", width, (heads + 2 * self.kv_heads) * head_size)
@@ -331,23 +379,45 @@ class Block(nnx.Module):
         self.attention_out = linear("attention_out", heads * head_size, width, residual_std)
         self.mlp_norm = norm(width)
         hidden = mlp or (4 * width if style == "gpt2" else -(-8 * width // 3 // 64) * 64)
-        self.gate = linear("gate", width, hidden) if style == "llama" else None
+        self.gate = linear("gate", width, hidden) if style != "gpt2" else None
+        self.uses_gelu = style != "llama"
         self.up = linear("up", width, hidden)
         self.down = linear("down", hidden, width, residual_std)
+        self.attention_out_norm = norm(width) if style == "gemma3" else None
+        self.mlp_out_norm = norm(width) if style == "gemma3" else None
         self.drop = nnx.Dropout(dropout)
 
     def __call__(
-        self, x_BxTxD: jax.Array, key: jax.Array | None = None, positions: jax.Array | None = None
+        self,
+        x_BxTxD: jax.Array,
+        key: jax.Array | None = None,
+        positions: jax.Array | None = None,
+        window: jax.Array | None = None,
+        frequencies: jax.Array | None = None,
     ) -> jax.Array:
-        """Applies the block. For packed sequences, `positions` [B, T] restart in each example."""
+        """Applies the block. For packed sequences, `positions` [B, T] restart in each example.
+
+        `window` limits how many tokens a token sees, and `frequencies` [head size / 2] replace
+        those of the block's rotary embeddings.
+        """
+
+        def normed(norm: Any, x: jax.Array) -> jax.Array:
+            return x if norm is None else norm(x).astype(self.dtype)
+
         keys = attention.split_key(key, 3)
         x = x_BxTxD
-        attended = self._attention(self.attention_norm(x).astype(self.dtype), keys[0], positions)
-        x += self.drop(attended, rngs=keys[1])
-        return x + self.drop(self._mlp(self.mlp_norm(x).astype(self.dtype)), rngs=keys[2])
+        y = self._attention(normed(self.attention_norm, x), keys[0], positions, window, frequencies)
+        x += self.drop(normed(self.attention_out_norm, y), rngs=keys[1])
+        y = self._mlp(normed(self.mlp_norm, x))
+        return x + self.drop(normed(self.mlp_out_norm, y), rngs=keys[2])
 
     def _attention(
-        self, x_BxTxD: jax.Array, key: jax.Array | None, positions: jax.Array | None
+        self,
+        x_BxTxD: jax.Array,
+        key: jax.Array | None,
+        positions: jax.Array | None,
+        window: jax.Array | None,
+        frequencies: jax.Array | None,
     ) -> jax.Array:
         batch, length, _ = x_BxTxD.shape
         # Columns are grouped by key-value head, as (queries..., key, value), so that tensor
@@ -361,14 +431,20 @@ class Block(nnx.Module):
         )
         if self.query_norm is not None and self.key_norm is not None:
             q, k = self.query_norm(q).astype(self.dtype), self.key_norm(k).astype(self.dtype)
-        if self.rope_base is not None:
-            q, k = (rotate(x, self.rope_base, positions, self.rope_scaling) for x in (q, k))
-        return self.attention_out(self.attend(q, k, v, key, positions).reshape(batch, length, -1))
+        if frequencies is None and self.rope_base is not None:
+            frequencies = _frequencies(q.shape[-1] // 2, self.rope_base, self.rope_scaling)
+        if frequencies is not None:
+            q, k = (_rotate(x, frequencies, positions) for x in (q, k))
+        if self.query_scale is not None:
+            q *= self.query_scale
+        attended = self.attend(q, k, v, key, positions, window)
+        return self.attention_out(attended.reshape(batch, length, -1))
 
     def _mlp(self, x_BxTxD: jax.Array) -> jax.Array:
+        activation = functools.partial(nnx.gelu, approximate=True) if self.uses_gelu else nnx.silu
         if self.gate is None:
-            return self.down(nnx.gelu(self.up(x_BxTxD), approximate=True))
-        return self.down(nnx.silu(self.gate(x_BxTxD)) * self.up(x_BxTxD))
+            return self.down(activation(self.up(x_BxTxD)))
+        return self.down(activation(self.gate(x_BxTxD)) * self.up(x_BxTxD))
 
 
 def qkv_order(heads: int, kv_heads: int, columns: int) -> np.ndarray:
@@ -409,12 +485,20 @@ def rotate(
     >>> [f"{jnp.vdot(q[0, t + 1], q[0, t]):.4f}" for t in range(3)]
     ['1.0806', '1.0806', '1.0806']
     """
-    length, half = x_BxTxHxD.shape[1], x_BxTxHxD.shape[-1] // 2
+    return _rotate(x_BxTxHxD, _frequencies(x_BxTxHxD.shape[-1] // 2, base, scaling), positions)
+
+
+def _frequencies(half: int, base: float, scaling: RopeScaling | None) -> jax.Array:
     frequencies = base ** (-jnp.arange(half) / half)
-    if scaling is not None:
-        factor, low, high, context = scaling
-        kept = jnp.clip((frequencies * context / (2 * math.pi) - low) / (high - low), 0, 1)
-        frequencies *= kept + (1 - kept) / factor
+    if scaling is None:
+        return frequencies
+    factor, low, high, context = scaling
+    kept = jnp.clip((frequencies * context / (2 * math.pi) - low) / (high - low), 0, 1)
+    return frequencies * (kept + (1 - kept) / factor)
+
+
+def _rotate(x_BxTxHxD: jax.Array, frequencies: jax.Array, positions: jax.Array | None) -> jax.Array:
+    length, half = x_BxTxHxD.shape[1], len(frequencies)
     positions = jnp.arange(length) if positions is None else positions
     angles = jnp.outer(positions, frequencies).reshape(-1, length, 1, half)
     shape = (*x_BxTxHxD.shape[:-1], half)
@@ -424,6 +508,23 @@ def rotate(
     return jnp.concatenate(turned, axis=-1).astype(x_BxTxHxD.dtype)
 
 
-def _norm(style: str, width: int, epsilon: float, rngs: nnx.Rngs) -> nnx.LayerNorm | nnx.RMSNorm:
+class OffsetNorm(nnx.Module):
+    """Gemma's RMSNorm, x / rms(x) · (1 + scale), computed in float32."""
+
+    def __init__(self, width: int, epsilon: float):
+        self.scale, self.epsilon = nnx.Param(jnp.zeros(width)), epsilon
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        x = x.astype(jnp.float32)
+        x *= jax.lax.rsqrt(jnp.mean(x**2, axis=-1, keepdims=True) + self.epsilon)
+        return x * jnp.broadcast_to(1 + self.scale[...].astype(jnp.float32), x.shape)
+
+
+Norm = nnx.LayerNorm | nnx.RMSNorm | OffsetNorm
+
+
+def _norm(style: str, width: int, epsilon: float, rngs: nnx.Rngs) -> Norm:
+    if style == "gemma3":
+        return OffsetNorm(width, epsilon)
     norm = nnx.LayerNorm if style == "gpt2" else nnx.RMSNorm
     return norm(width, epsilon=epsilon, dtype=jnp.float32, rngs=rngs)

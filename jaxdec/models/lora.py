@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from jaxdec.models import quantization
 from jaxdec.models.gpt import qkv_order
 from jaxdec.models.node_mesh import StackedParam
 
@@ -22,14 +23,25 @@ class Adapter(nnx.Module):
       shape: The shape of the matrix, [inputs, outputs] or [layers, inputs, outputs].
       rank: The inner dimension of A B.
       rng: The source of A.
+      start: For each layer, factors to start from, or None. They may have a lower rank.
     """
 
-    def __init__(self, shape: Sequence[int], rank: int, rng: np.random.Generator):
+    def __init__(
+        self,
+        shape: Sequence[int],
+        rank: int,
+        rng: np.random.Generator,
+        start: Sequence[tuple[np.ndarray, np.ndarray] | None] = (),
+    ):
         *layers, inputs, outputs = shape
         param = StackedLoraParam if layers else nnx.LoRAParam
         a = rng.uniform(-1, 1, (*layers, inputs, rank)) / np.sqrt(inputs)
-        self.a = param(jax.device_put(a.astype(np.float32)))
-        self.b = param(jax.device_put(np.zeros((*layers, rank, outputs), np.float32)))
+        b = np.zeros((*layers, rank, outputs))
+        for i, factors in enumerate(start):
+            if factors is not None:
+                at, given = i if layers else ..., len(factors[1])
+                a[at][:, :given], b[at][:given] = factors
+        self.a, self.b = (param(jax.device_put(x.astype(np.float32))) for x in (a, b))
 
 
 class LoraLinear(nnx.Module):
@@ -40,12 +52,18 @@ class LoraLinear(nnx.Module):
       adapters: One adapter for each of the matrices that transformers has for this layer, such as
         the query, key and value projections.
       heads: The numbers of query and key-value heads, if this is the QKV projection.
+      scales: The scales of W, if `base` holds its quantized codes.
     """
 
     def __init__(
-        self, base: nnx.Linear, adapters: Sequence[Adapter], heads: tuple[int, int] | None
+        self,
+        base: nnx.Linear,
+        adapters: Sequence[Adapter],
+        heads: tuple[int, int] | None,
+        scales: nnx.Param | None = None,
     ):
         self.kernel, self.bias, self.dtype = base.kernel, base.bias, base.dtype
+        self.kernel_scales = scales
         self.adapters, self.heads = nnx.List(adapters), heads
 
     def __call__(self, x: jax.Array) -> jax.Array:
@@ -54,11 +72,21 @@ class LoraLinear(nnx.Module):
         b = jax.scipy.linalg.block_diag(*(each.b[...] for each in self.adapters))
         if self.heads is not None:
             b = b[:, qkv_order(*self.heads, b.shape[1])]
-        x, kernel, a, b = (each.astype(self.dtype) for each in (x, self.kernel[...], a, b))
-        y = x @ kernel + _expand(x @ a, b)
+        x, a, b = (each.astype(self.dtype) for each in (x, a, b))
+        if self.kernel_scales is None:
+            y = x @ self.kernel[...].astype(self.dtype)
+        else:
+            y = _times_quantized(x, self.kernel[...], self.kernel_scales[...])
+        y += _expand(x @ a, b)
         if self.bias is None:
             return y
         return y + jnp.broadcast_to(self.bias[...].astype(self.dtype), y.shape)
+
+
+@jax.checkpoint
+def _times_quantized(x: jax.Array, codes: jax.Array, scales: jax.Array) -> jax.Array:
+    """Returns x W. The backward pass restores W again, instead of keeping it in float."""
+    return x @ quantization.dequantize(codes, scales, x.dtype)
 
 
 @jax.custom_vjp

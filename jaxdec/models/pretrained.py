@@ -13,7 +13,7 @@ from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.data import huggingface
 from jaxdec.errors import ConfigError
-from jaxdec.models import families, lora, tensors
+from jaxdec.models import families, lora, peft_adapter, quantization, tensors
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Gpt, Origin
@@ -24,6 +24,7 @@ def from_pretrained(
     *,
     revision: str | None = None,
     lora_rank: int = 0,
+    quantize: str | None = None,
     dtype: DTypeLike = "float32",
     dropout: float = 0.0,
     remat: bool = False,
@@ -31,17 +32,21 @@ def from_pretrained(
     seed: int = 0,
     lazy: bool = False,
 ) -> Gpt:
-    """Loads a GPT-2, Llama, Qwen2 or Qwen3 model that transformers saved as safetensors.
+    """Loads a language model that transformers saved as safetensors, or a LoRA adapter of PEFT.
 
-    Needs the extra `jaxdec[huggingface]`. No code of the model's repository is executed.
+    The families are GPT-2, Llama, Mistral, SmolLM3, Qwen2, Qwen3 and Gemma 3's text models. Needs
+    the extra `jaxdec[huggingface]`. No code of the model's repository is executed.
 
     Args:
       name: A folder, or the name of a model on the Hugging Face Hub.
       revision: A branch, tag or commit on the Hub. Defaults to "main".
       lora_rank: If positive, adds LoRA adapters of this rank to the linear layers of all blocks.
-        `fit` then trains only the adapters, unless it gets another `trainable`.
-      dtype: The compute dtype, "float32" or "bfloat16". With LoRA, the frozen weights are stored in
-        this dtype too. Trained parameters are always float32.
+        `fit` then trains only the adapters, unless it gets another `trainable`. If `name` is an
+        adapter, they start from it and have at least its rank; with 0, it is merged.
+      quantize: "int8" or "nf4" stores the blocks' frozen matrices in 8 or 4 bits (QLoRA).
+      dtype: The compute dtype: "float32", "bfloat16", or "auto" for bfloat16 on the devices that
+        are fast at it. With LoRA, the frozen weights are stored in this dtype too, unless they are
+        quantized. Trained parameters are always float32.
       dropout: The dropout rate in training. It replaces the rates in the model's config.
       remat: Whether to use gradient checkpointing on each block.
       scan_layers: Whether to run the blocks in a `lax.scan`, which compiles faster.
@@ -64,31 +69,43 @@ def from_pretrained(
     """
     if lora_rank < 0:
         raise ConfigError(f"{lora_rank=} must be positive, or 0 to train all parameters")
+    if quantize is not None:
+        quantization.check(quantize)
+        if not lora_rank:
+            raise ConfigError(f"{quantize=} freezes the matrices; set lora_rank too, such as to 8")
     repository = huggingface.resolve(name, revision)
     family, arguments = families.read_config(repository.json("config.json"), repository.name)
     arguments |= dict(dtype=dtype, dropout=dropout, remat=remat, scan_layers=scan_layers)
     model = nnx.eval_shape(lambda: Gpt(**arguments, rngs=nnx.Rngs(0)))
-    links, checkpoint = tensors.links(family, model), tensors.Checkpoint(repository, family)
+    links = tensors.links(family, model)
+    matrices = {path: link for path, link in links.items() if path[-1] == "kernel"}
+    start = peft_adapter.read(repository, matrices.values())
+    checkpoint = tensors.Checkpoint(repository, family, None if lora_rank else start)
     checkpoint.check({k: shape for link in links.values() for k, shape in link.shapes().items()})
+    lora_rank = lora_rank and max([lora_rank, *(len(b) for _, b in start.values())])
 
     def stored(path: tuple[Any, ...], variable: nnx.Param) -> nnx.Param:
         if lora_rank:
             return FrozenParam(checkpoint.stored(links[path], model.dtype))
         return type(variable)(checkpoint.stored(links[path], jnp.float32))
 
-    state = nnx.map_state(stored, nnx.state(model))
-    model = nnx.merge(nnx.graphdef(model), state if lazy else read_stored(state))
+    model = nnx.merge(nnx.graphdef(model), nnx.map_state(stored, nnx.state(model)))
     rng = np.random.default_rng(seed)
-    for path, link in links.items():
-        if lora_rank and path[-1] == "kernel":
-            block, layer = model.block_at(path), path[-2]
-            adapters = [lora.Adapter((*link.shape[:-1], n), lora_rank, rng) for n in link.widths]
-            heads = (model.heads, model.kv_heads) if layer == "qkv" else None
-            setattr(block, layer, lora.LoraLinear(getattr(block, layer), adapters, heads))
+    for path, link in matrices.items() if lora_rank else ():
+        block, layer, scales = model.block_at(path), path[-2], None
+        base = getattr(block, layer)
+        if quantize is not None:
+            base.kernel, scales = map(FrozenParam, checkpoint.quantized(link, quantize))
+        adapters = [
+            lora.Adapter((*link.shape[:-1], width), lora_rank, rng, [*map(start.get, names)])
+            for width, *names in zip(link.widths, *link.modules, strict=True)
+        ]
+        heads = (model.heads, model.kv_heads) if layer == "qkv" else None
+        setattr(block, layer, lora.LoraLinear(base, adapters, heads, scales))
     model.origin = Origin(
-        repository.name, repository.revision, lora_rank, model.dtype.name, scan_layers
+        repository.name, repository.revision, lora_rank, model.dtype.name, scan_layers, quantize
     )
-    return model
+    return model if lazy else nnx.merge(nnx.graphdef(model), read_stored(nnx.state(model)))
 
 
 def read_stored(tree: PyTree) -> PyTree:

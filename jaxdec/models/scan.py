@@ -32,14 +32,20 @@ class LayerStack(nnx.Module):
         params = jax.tree.map(lambda x: x.ravel() if x.ndim == 2 else x, params)
         self.layers = nnx.merge(graph, nnx.map_state(lambda _, x: StackedParam(x[...]), params))
 
-    def __call__(self, x: jax.Array, keys: jax.Array | None = None, *shared: PyTree) -> jax.Array:
-        """Applies the layers in order. Each gets its own one of `keys`, and all of `shared`."""
+    def __call__(
+        self, x: jax.Array, keys: jax.Array | None = None, *shared: PyTree, each: PyTree = ()
+    ) -> jax.Array:
+        """Applies the layers in order.
+
+        A layer's arguments are x, its own one of `keys`, all of `shared`, and its own row of every
+        array in the tuple `each`.
+        """
         graph, stacked = nnx.split(self.layers)
         stacked = jax.tree.map(lambda p: p.reshape(self.count, -1) if p.ndim == 1 else p, stacked)
 
-        def layer(x: jax.Array, inputs: tuple[PyTree, jax.Array | None]) -> tuple[jax.Array, None]:
-            params, key = inputs
-            return nnx.merge(graph, params)(x, key, *shared), None
+        def layer(x: jax.Array, inputs: PyTree) -> tuple[jax.Array, None]:
+            params, key, own = inputs
+            return nnx.merge(graph, params)(x, key, *shared, *own), None
 
         body = jax.checkpoint(layer, prevent_cse=False) if self.remat else layer
-        return jax.lax.scan(body, x, (stacked, keys))[0]
+        return jax.lax.scan(body, x, (stacked, keys, each))[0]

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import pathlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -12,8 +12,11 @@ from flax import nnx
 
 from jaxdec.data.huggingface import Repository
 from jaxdec.errors import ConfigError
+from jaxdec.models import quantization
 from jaxdec.models.families import Family
 from jaxdec.models.gpt import Gpt, qkv_order
+
+Factors = tuple[np.ndarray, np.ndarray]  # LoRA's A [inputs, rank] and B [rank, outputs].
 
 
 class StoredWeight(jax.ShapeDtypeStruct):
@@ -77,19 +80,34 @@ class Link:
         """Returns the parameter, given a function that reads one tensor by name."""
         joined = np.empty((len(self.modules), *self._layer_shape), dtype)
         for layer, names in zip(joined, self.modules, strict=True):
-            for name, columns in zip(names, self._columns(), strict=True):
-                tensor = read(name + self._suffix)
-                layer[..., columns] = tensor.T if self._is_transposed else tensor
+            self._fill(layer, names, read)
         return joined.reshape(self.shape)
+
+    def quantized(self, read: Callable[[str], np.ndarray], format: str, part: int) -> np.ndarray:
+        """Returns the parameter's codes or scales. Only one block's matrix at a time is float."""
+        like = quantization.shapes(self.shape, format)[part]
+        joined, matrix = np.empty(like.shape, like.dtype), np.empty(self._layer_shape, np.float32)
+        for layer, names in zip(joined.reshape(-1, *like.shape[-2:]), self.modules, strict=True):
+            self._fill(matrix, names, read)
+            layer[...] = quantization.quantize(matrix, format, part)
+        return joined
+
+    def _fill(self, layer: np.ndarray, names: list[str], read: Callable[[str], np.ndarray]) -> None:
+        for name, columns in zip(names, self._columns(), strict=True):
+            tensor = read(name + self._suffix)
+            layer[..., columns] = tensor.T if self._is_transposed else tensor
 
     def split(
         self, parameter: Any, update: Callable[[int, int], np.ndarray] | None = None
     ) -> Iterator[tuple[str, np.ndarray]]:
         """Yields the name and value of each tensor.
 
-        `update(i, j)` returns a matrix [inputs, outputs] to add to `modules[i][j]`.
+        `parameter` is an array, or an iterator over its value in each block. `update(i, j)` returns
+        a matrix [inputs, outputs] to add to `modules[i][j]`.
         """
-        layers = np.asarray(parameter).reshape(-1, *self._layer_shape)
+        layers: Iterable[np.ndarray] = parameter
+        if not isinstance(parameter, Iterator):
+            layers = np.asarray(parameter).reshape(-1, *self._layer_shape)
         for i, (layer, names) in enumerate(zip(layers, self.modules, strict=True)):
             for j, (name, columns) in enumerate(zip(names, self._columns(), strict=True)):
                 x = layer[..., columns]
@@ -106,22 +124,52 @@ class Link:
 def links(family: Family, model: Gpt) -> dict[tuple[Any, ...], Link]:
     """Returns the `Link` of each parameter except LoRA's, by path."""
     base = nnx.state(model, nnx.All(nnx.Param, nnx.Not(nnx.LoRAParam)))
-    return {path: Link(family, model, path, x.shape) for path, x in nnx.to_flat_state(base)}
+    state = dict(nnx.to_flat_state(base))
+
+    def shape(path: tuple[Any, ...]) -> tuple[int, ...]:
+        return (
+            quantization.matrix_shape(state[path]) if _scales(path) in state else state[path].shape
+        )
+
+    paths = (path for path in state if path[-1] != "kernel_scales")
+    return {path: Link(family, model, path, shape(path)) for path in paths}
+
+
+def value_of(model: Gpt, path: tuple[Any, ...]) -> Any:
+    """Returns a parameter for `Link.split`. Quantized matrices are restored one block at a time."""
+    state = dict(nnx.to_flat_state(nnx.state(model, nnx.Param)))
+    if _scales(path) not in state:
+        return state[path].get_value()
+    parts = (np.asarray(state[each].get_value()) for each in (path, _scales(path)))
+    layers = zip(*(x.reshape(-1, *x.shape[-2:]) for x in parts), strict=True)
+    return (np.asarray(quantization.dequantize(*layer, model.dtype)) for layer in layers)
+
+
+def _scales(path: tuple[Any, ...]) -> tuple[Any, ...]:
+    return *path[:-1], f"{path[-1]}_scales"
 
 
 class Checkpoint:
     """The safetensors files of a published model, from which tensors are read one at a time.
 
+    Args:
+      repository: The model's files.
+      family: The model's family.
+      merged: The adapters to add to the matrices that are read, by the name of their module.
+
     Raises:
       ConfigError: A file is missing or damaged.
     """
 
-    def __init__(self, repository: Repository, family: Family):
-        self._name = repository.name
+    def __init__(
+        self, repository: Repository, family: Family, merged: Mapping[str, Factors] | None = None
+    ):
+        self._name, self._is_transposed = repository.name, family.is_transposed
+        self._merged = {f"{module}.weight": x for module, x in (merged or {}).items()}
         self._found: dict[str, tuple[pathlib.Path, str]] = {}  # The file and key of each tensor.
         self._kinds: dict[str, tuple[tuple[int, ...], str]] = {}
         for path in repository.weight_files():
-            with _opened(path) as file:
+            with opened(path) as file:
                 for key in file.keys():  # noqa: SIM118
                     if key.endswith(family.buffers):
                         continue
@@ -135,12 +183,23 @@ class Checkpoint:
     def read(self, name: str) -> np.ndarray:
         """Reads one tensor. Its file is closed again, which releases the mapped pages."""
         path, key = self._found[name]
-        with _opened(path) as file:
-            return file.get_tensor(key)
+        with opened(path) as file:
+            tensor = file.get_tensor(key)
+        if name not in self._merged:
+            return tensor
+        update = np.matmul(*self._merged[name])
+        return tensor + (update.T if self._is_transposed else update)
 
     def stored(self, link: Link, dtype: Any) -> StoredWeight:
         """Returns a parameter without reading it yet."""
         return StoredWeight(link.shape, dtype, functools.partial(link.join, self.read, dtype))
+
+    def quantized(self, link: Link, format: str) -> list[StoredWeight]:
+        """Returns the codes and scales of a matrix, which are computed when they are read."""
+        return [
+            StoredWeight(x.shape, x.dtype, functools.partial(link.quantized, self.read, format, i))
+            for i, x in enumerate(quantization.shapes(link.shape, format))
+        ]
 
     def check(self, wanted: dict[str, tuple[int, ...]]) -> None:
         """Raises a `ConfigError` unless the files hold exactly the tensors of the given shapes."""
@@ -169,7 +228,8 @@ class Checkpoint:
 
 
 @contextlib.contextmanager
-def _opened(path: pathlib.Path) -> Iterator[Any]:
+def opened(path: pathlib.Path) -> Iterator[Any]:
+    """Opens a safetensors file, and turns its errors into a `ConfigError`."""
     import safetensors
 
     try:

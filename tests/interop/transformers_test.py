@@ -40,6 +40,21 @@ CONFIGS = {
     ),
     "qwen2": transformers.Qwen2Config(**SIZES, rms_norm_eps=1e-3),
     "qwen3": transformers.Qwen3Config(**SIZES, head_dim=6),
+    "mistral": transformers.MistralConfig(**SIZES, sliding_window=7),
+    "smollm3": transformers.SmolLM3Config(
+        **SIZES | dict.fromkeys(["pad_token_id", "bos_token_id", "eos_token_id"]),
+        no_rope_layer_interval=2,
+        use_sliding_window=True,
+        sliding_window=9,
+    ),
+    "gemma3": transformers.Gemma3TextConfig(
+        **SIZES,
+        head_dim=8,
+        query_pre_attn_scalar=5,
+        sliding_window=7,
+        sliding_window_pattern=2,
+        rope_scaling={"rope_type": "linear", "factor": 4.0},
+    ),
 }
 CONVERSATION = [
     {"role": "user", "content": "Zähle 2024 Äpfel 🍎:\r\n"},
@@ -80,12 +95,19 @@ def assert_same_logits(ours, theirs, tokens=TOKENS, rtol=0):
     np.testing.assert_allclose(found, their_logits(theirs, tokens), atol=1e-4, rtol=rtol)
 
 
+def tuned_briefly(model):
+    return jaxdec.fit(
+        model, jaxdec.make_loss(), train={"inputs": TOKENS[:, :-1], "labels": TOKENS[:, 1:]},
+        optimizer=optax.sgd(1.0), nodes=1, batch_size=2, steps=2, verbose=False,
+    )  # fmt: skip
+
+
 @pytest.mark.parametrize(
     ("family", "options"),
     [
         *((family, {"lora_rank": 3}) for family in CONFIGS),
         ("gpt2", {"lora_rank": 0}),
-        ("qwen3", {"lora_rank": 3, "scan_layers": False}),
+        ("gemma3", {"lora_rank": 3, "scan_layers": False}),
     ],
     ids=str,
 )
@@ -93,10 +115,7 @@ def test_logits_match_before_training_and_after_export(family, options, tmp_path
     base = save(family, tmp_path / "base")
     model = from_pretrained(base, **options)
     assert_same_logits(model, load(base))
-    result = jaxdec.fit(
-        model, jaxdec.make_loss(), train={"inputs": TOKENS[:, :-1], "labels": TOKENS[:, 1:]},
-        optimizer=optax.sgd(1.0), nodes=1, batch_size=2, steps=2, verbose=False,
-    )  # fmt: skip
+    result = tuned_briefly(model)
     if family == "llama":
         monkeypatch.setattr(publish, "MAX_FILE_BYTES", 9000)
     result.export(tmp_path / "tuned", format="huggingface")
@@ -119,6 +138,54 @@ def test_the_rope_settings_of_transformers_4_are_read(tmp_path):
         json.dumps(config | {"rope_theta": rope.pop("rope_theta"), "rope_scaling": rope})
     )
     assert_same_logits(from_pretrained(tmp_path), load(tmp_path))
+
+
+def test_the_layers_of_gemma_3_are_read_as_transformers_4_wrote_them(tmp_path):
+    path = save("gemma3", tmp_path) / "config.json"
+    config = json.loads(path.read_text())
+    del config["rope_parameters"], config["layer_types"]
+    old = dict(rope_theta=300, rope_local_base_freq=20, rope_scaling=None, sliding_window_pattern=2)
+    path.write_text(json.dumps(config | old))
+    assert_same_logits(from_pretrained(tmp_path), load(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("family", "settings", "rank"),
+    [
+        ("gpt2", {"target_modules": ["c_attn"], "fan_in_fan_out": True}, 0),
+        ("llama", {"target_modules": ["q_proj", "v_proj"], "use_rslora": True}, 6),
+        ("qwen2", {"rank_pattern": {"up_proj": 5}, "alpha_pattern": {"1.mlp.up_proj": 1}}, 2),
+    ],
+)
+def test_training_starts_from_an_adapter(family, settings, rank, tmp_path):
+    usual = dict(r=4, lora_alpha=8, target_modules="all-linear", init_lora_weights=False)
+    config = peft.LoraConfig(**usual | settings, task_type="CAUSAL_LM")
+    adapted = peft.get_peft_model(load(save(family, tmp_path / "base")), config).eval()
+    adapted.save_pretrained(tmp_path / "first")
+    model = from_pretrained(tmp_path / "first", lora_rank=rank)
+    assert_same_logits(model, adapted)
+    if rank:
+        result = tuned_briefly(model)
+        result.export(tmp_path / "second", format="peft")
+        second = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "second", dtype="float32")
+        assert_same_logits(result.model, second)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [({"use_dora": True}, "use_dora=True"), ({"modules_to_save": ["lm_head"]}, "lm_head.weight")],
+)
+def test_an_adapter_that_is_more_than_lora_is_refused(settings, message, tmp_path):
+    config = peft.LoraConfig(target_modules=["q_proj"], **settings)
+    peft.get_peft_model(load(save("llama", tmp_path / "base")), config).save_pretrained(tmp_path)
+    with pytest.raises(jaxdec.errors.ConfigError, match=f"{message}.*merge_and_unload"):
+        from_pretrained(tmp_path)
+
+
+def test_the_export_of_a_quantized_model_is_the_model_that_was_trained(tmp_path):
+    result = tuned_briefly(from_pretrained(save("qwen2", tmp_path), lora_rank=3, quantize="nf4"))
+    result.export(tmp_path / "tuned", format="huggingface")
+    assert_same_logits(result.model, load(tmp_path / "tuned"))
 
 
 # The logits of distilgpt2 reach 100, where float32 resolves only 8e-6.

@@ -14,7 +14,6 @@ import jaxdec
 from jaxdec.algorithms.blocks import decay_mask
 from jaxdec.models import Gpt, attention
 from jaxdec.training.tasks import classification
-from jaxdec.xla.jaxprs import work_of
 from tests.models.models_test import compiled
 
 LLAMA = dict(style="llama", kv_heads=2, mlp=24, rope_base=50.0, tie_embeddings=False)
@@ -126,28 +125,6 @@ def test_chunking_and_recomputation_change_no_result(monkeypatch):
     expected = _loss_and_gradient(model, smoothing=0.1)
     _lower_the_limits(monkeypatch)
     _assert_close(_loss_and_gradient(model, smoothing=0.1), expected)
-
-
-@pytest.mark.parametrize("length", [256, 257])
-def test_long_attention_matches_jax_with_a_quarter_fewer_operations(length):
-    q, k, v = (
-        np.random.default_rng(i).normal(size=(2, length, heads, 8)).astype("f")
-        for i, heads in enumerate([4, 2, 2])
-    )
-    ours = attention.CausalAttention(0.0, flash=False)
-    theirs = functools.partial(jax.nn.dot_product_attention, is_causal=True)
-
-    def value_and_gradients(attend):
-        value, backward = jax.vjp(attend, q, k, v)
-        return value, backward(q)
-
-    def operations(attend):
-        return sum(map(work_of, jax.make_jaxpr(lambda: attend(q, k, v))().eqns))
-
-    with jax.numpy_rank_promotion("allow"):
-        found, expected = (jax.jit(lambda f=f: value_and_gradients(f))() for f in (ours, theirs))
-        assert operations(ours) / operations(theirs) == pytest.approx(0.75, abs=1e-3)
-    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=2e-5), found, expected)
 
 
 def test_gpt2_stores_neither_logits_nor_attention_scores():

@@ -14,7 +14,7 @@ import jaxdec
 from jaxdec.data import packing
 from jaxdec.data.chat_tokenizer import Tokens
 from jaxdec.errors import ConfigError
-from jaxdec.models import Gpt, attention, from_pretrained, lora, take_apart
+from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, lora, take_apart
 from jaxdec.xla.jaxprs import jaxprs_of
 from tests import tiny_llama
 
@@ -24,12 +24,15 @@ NORM, EMBEDDING = "model.norm.weight", "model.embed_tokens.weight"
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"model_type": "gemma"}, "model_type='gemma' in .* choices: gpt2, llama, qwen2, qwen3"),
+        ({"model_type": "gemma"}, "model_type='gemma' in .* choices: gemma3_text, gpt2, llama"),
         ({"hidden_act": "gelu"}, "use a model with hidden_act='silu'"),
         ({"rope_scaling": {"type": "yarn", "factor": 4}}, "rope_scaling={'type': 'yarn'"),
         ({"rope_parameters": {"partial_rotary_factor": 0.5}}, "partial_rotary_factor"),
-        ({"quantization_config": {"bits": 4}}, "quantization_config=.* does not know"),
-        ({"sliding_window": 8}, "sliding_window=8 .* does not know"),
+        ({"quantization_config": {"bits": 4}}, "quantization_config=.* quantize='nf4'"),
+        ({"sliding_window": 8}, "sliding_window=8 .* sliding_window=None"),
+        ({"is_causal": False}, "use a model with is_causal=True"),
+        ({"model_type": "gemma3_text", "final_logit_softcapping": 30}, "softcapping=None"),
+        ({"model_type": "mistral", "layer_types": ["linear_attention"] * 2}, "layer_types="),
         ({"model_type": "qwen2", "use_sliding_window": True}, "use_sliding_window=True"),
         ({"model_type": "qwen2", "layer_types": ["sliding_attention"] * 2}, "layer_types="),
         ({"model_type": "qwen2"}, "has no tensor model.layers.0.self_attn.k_proj.bias"),
@@ -41,6 +44,13 @@ NORM, EMBEDDING = "model.norm.weight", "model.embed_tokens.weight"
 def test_a_setting_is_never_ignored(settings, message, tmp_path):
     with pytest.raises(ConfigError, match=message):
         from_pretrained(tiny_llama.write(tmp_path, **settings))
+
+
+def test_keys_that_transformers_ignores_are_accepted(tmp_path):
+    keys = dict(my_note="v2", sliding_window=128, partial_rotary_factor=1.0, is_decoder=False)
+    keys |= dict(quantization_config=None, rope_scaling={"type": "default", "factor": 1.0})
+    model = from_pretrained(tiny_llama.write(tmp_path, **keys), lazy=True)
+    assert model.block_at(()).rope_scaling is None
 
 
 @pytest.mark.parametrize(
@@ -79,9 +89,9 @@ def test_missing_or_damaged_files_are_one_error(tmp_path):
 
 @pytest.mark.parametrize("style", ["gpt2", "llama"])
 def test_a_packed_batch_has_the_loss_and_gradient_of_its_examples(style, monkeypatch):
-    if style == "llama":  # The other paths of attention.
+    if style == "llama":  # The other path of attention.
         monkeypatch.setattr(attention, "MIN_SPLIT_LENGTH", 8)
-        monkeypatch.setattr(attention, "MAX_STORED_SCORES", 1)
+        monkeypatch.setattr(blocked_attention, "MIN_BLOCK", 4)
     model = Gpt((16,), 20, 2, 2, 8, style, scan_layers=True, rngs=nnx.Rngs(0))
     model = jax.tree.map(lambda x: x * (1 if x.ndim == 1 else 20), model)
     rng = np.random.default_rng(0)
