@@ -86,11 +86,10 @@ def _merged(model: Gpt, family: families.Family) -> Iterator[tuple[str, np.ndarr
         a, b = factors[part]
         return a[block] @ b[block]
 
-    state = dict(nnx.to_flat_state(nnx.state(model)))
     for path, link in tensors.links(family, model).items():
         factors = _factors(model, path)
         add = functools.partial(update, factors) if factors else None
-        yield from link.split(state[path].get_value(), add)
+        yield from link.split(tensors.value_of(model, path), add)
 
 
 def _in_files(named: Iterator[tuple[str, np.ndarray]]) -> Iterator[File]:
