@@ -56,8 +56,8 @@ def load(name: str, data_dir: str | os.PathLike[str] | None = None, **fields: An
       data_dir: the folder of prepared datasets; defaults to $TFDS_DATA_DIR or
         ~/tensorflow_datasets.
       **fields: dataset options: `context` for text, `augment` for images, `crop` for imagenet2012,
-        `folder` and `vocabulary` for tokens, and `files`, `test_files`, `pretrained` and `revision`
-        for conversations.
+        `folder` and `vocabulary` for tokens, and `files`, `test_files`, `columns`, `pretrained`,
+        `revision` and `chat_template_kwargs` for conversations.
 
     Returns:
       The training and test splits.

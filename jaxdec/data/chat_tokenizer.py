@@ -1,24 +1,17 @@
 """Tokenizes text and conversations as transformers does, and finds the assistant's tokens."""
 
-import datetime
-import functools
+import hashlib
+import itertools
 import json
-import os
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdec import errors
+from jaxdec.data.chat_template import ChatTemplate, Messages, Span
 from jaxdec.data.huggingface import Repository
 from jaxdec.errors import DataError
-
-Messages = Sequence[Mapping[str, Any]]
-Span = tuple[int, int]  # The start and end of some characters.
-
-# Some templates print today's date, which would change the data of a run that resumes a day later.
-_TODAY = datetime.datetime(2024, 7, 26)
-_MARK = "\U0010fffd"  # A private-use character that stands in for an answer.
-_STAND_IN = {"role": "assistant", "content": _MARK}
 
 
 class Tokens(NamedTuple):
@@ -28,12 +21,23 @@ class Tokens(NamedTuple):
     learned: np.ndarray  # bool; whether the loss covers the token
 
 
+class Rendered(NamedTuple):
+    """An example that is ready to be tokenized."""
+
+    text: str
+    spans: Sequence[Span]  # What is learned.
+    is_plain: bool  # Whether the begin and end tokens are still to be added.
+
+
 class ChatTokenizer:
-    """The tokenizer and chat template of a published model.
+    """The tokenizer and chat templates of a published model.
 
     Attributes:
       vocabulary: The number of token ids.
-      template: The source of the chat template, or None if the model has none.
+      added: The text of the special and added tokens, by id.
+      special: The special tokens by name, such as "eos_token".
+      templates: The chat templates by name. A model's only template has the name "default".
+      stops: The ids at which the published model stops generating.
 
     Raises:
       DataError: The model has no usable tokenizer.json.
@@ -54,100 +58,161 @@ class ChatTokenizer:
             raise DataError(f"{path} cannot be read ({error}); replace it") from error
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
-        config = repository.json("special_tokens_map.json")
-        config |= repository.json("tokenizer_config.json")
-        _split_as_transformers(self._tokenizer, config)
-        added = config.get("added_tokens_decoder", {})
-        self._tokenizer.add_tokens(
-            [tokenizers.AddedToken(**added[number]) for number in sorted(added, key=int)]
-        )
+        config = repository.json("tokenizer_config.json")
+        if "added_tokens_decoder" not in config:  # Only then transformers reads the side files.
+            config |= repository.json("special_tokens_map.json")
+        split_as_transformers(self._tokenizer, config)
+        self.special = _add_tokens(self._tokenizer, config, repository)
         self.vocabulary = max(self._tokenizer.get_vocab().values()) + 1
-        self._special = {
-            name: token["content"] if isinstance(token, dict) else token
-            for name, token in config.items()
-            if name.endswith("_token") and isinstance(token, str | dict)
-        }
-        if "eos_token" in self._special:
-            self._eos = self._tokenizer.token_to_id(self._special["eos_token"])
+        self.added = {i: x.content for i, x in self._tokenizer.get_added_tokens_decoder().items()}
+        model = repository.json("config.json")
+        self.stops = _listed(
+            (repository.json("generation_config.json") or model).get("eos_token_id")
+        )
+        if "eos_token" in self.special:
+            self._eos = self._tokenizer.token_to_id(self.special["eos_token"])
         else:
-            self._eos = repository.json("config.json").get("eos_token_id")
-        file, template = repository.file("chat_template.jinja"), config.get("chat_template")
-        if isinstance(template, list):
-            template = {each["name"]: each["template"] for each in template}.get("default")
-        self.template: str | None = template if file is None else file.read_text("utf-8")
+            self._eos = next(iter(_listed(model.get("eos_token_id"))), None)
+        self._ends = [self.added[i] for i in (*self.stops, self._eos) if i in self.added]
+        sources = {k: x.read_text("utf-8") for k, x in repository.template_files().items()}
+        sources = sources or config.get("chat_template") or {}
+        if isinstance(sources, list):
+            sources = {each["name"]: each["template"] for each in sources}
+        sources = {"default": sources} if isinstance(sources, str) else sources
+        self.templates = {name: self._template(source) for name, source in sources.items()}
+
+    def digest(self) -> str:
+        """Returns a hash of all that decides an example's tokens."""
+        sources = {name: each.source for name, each in self.templates.items()}
+        parts = [self._tokenizer.to_str(), sources, self.special, self._ends, self._eos]
+        return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
+
+    def end_tokens(self) -> list[int]:
+        """Returns the ids with which training ends an answer, a tool call or a text."""
+        texts = (text for each in self.templates.values() for text in each.end_tokens())
+        ids = [*map(self._tokenizer.token_to_id, texts), self._eos]
+        return [i for i in dict.fromkeys(ids) if i is not None]
 
     def plain(self, prompt: str, completion: str) -> Tokens:
         """Tokenizes text without the template. The completion and an end token are learned."""
-        if not isinstance(self._eos, int):
+        return self.encode([self.render_plain(prompt, completion)])[0]
+
+    def chat(self, messages: Messages, tools: Any = None) -> Tokens:
+        """Tokenizes a conversation. Answers are learned, unless they have a "weight" of 0."""
+        return self.encode([self.render_chat(messages, {"tools": tools}, set())])[0]
+
+    def render_plain(self, prompt: str, completion: str) -> Rendered:
+        """Joins a prompt and its completion.
+
+        Raises:
+          ValueError: The model has no end token.
+        """
+        if self._eos is None:
             raise ValueError(
                 f"pretrained={self._name!r} names no end token; set eos_token in its "
                 "tokenizer_config.json"
             )
         text = prompt + completion
-        ids, learned = self._encode(text, [(len(prompt), len(text))], add_special_tokens=True)
-        if len(ids) and ids[-1] == self._eos:
-            ids, learned = ids[:-1], learned[:-1]
-        return Tokens(np.append(ids, np.int32(self._eos)), np.append(learned, True))
+        return Rendered(text, [(len(prompt), len(text))], is_plain=True)
 
-    def chat(self, messages: Messages, tools: Any = None) -> Tokens:
-        """Tokenizes a conversation. Each answer and the token that ends its turn are learned.
-
-        Few templates mark the answers. Each is therefore found by rendering the conversation again
-        with a stand-in for that answer, and comparing the two texts. Answers with a "weight" of 0
-        are not learned.
+    def render_chat(
+        self, messages: Messages, variables: Mapping[str, Any], notes: set[str]
+    ) -> Rendered:
+        """Applies the template that transformers would choose. See `ChatTemplate.apply`.
 
         Raises:
-          ValueError: The model has no template, or the template rejects the conversation.
+          ValueError: The model has no such template, or the template rejects the conversation.
         """
-        text, spans = self._render(messages, tools), []
-        for i, message in enumerate(messages):
-            if message["role"] != "assistant" or message.get("weight") == 0:
-                continue
-            other = self._render([*messages[:i], _STAND_IN, *messages[i + 1 :]], tools)
-            if _MARK not in other:
-                raise ValueError(f"the chat template leaves out message {i + 1}; remove it")
-            start = _shared(text, other)
-            end = len(text) - _shared(text[start:][::-1], other[start:][::-1])
-            closes = text.startswith(self._end_of_turn, end)
-            spans.append((start, end + closes * len(self._end_of_turn)))
-        return self._encode(text, spans, add_special_tokens=False)
-
-    @functools.cached_property
-    def _end_of_turn(self) -> str:
-        """The text that follows an answer, whether or not it is the last of its conversation."""
-        user = {"role": "user", "content": "Hello"}
-        last, inner = (
-            self._render([user, _STAND_IN, *rest], None).partition(_MARK)[2]
-            for rest in ([], [user])
-        )
-        return last[: _shared(last, inner)].rstrip()
-
-    def _encode(self, text: str, spans: Sequence[Span], *, add_special_tokens: bool) -> Tokens:
-        encoding = self._tokenizer.encode(text, add_special_tokens=add_special_tokens)
-        starts, ends = np.array(encoding.offsets, int).reshape(-1, 2).T
-        learned = np.zeros(len(starts), bool)
-        for start, end in spans:  # A token of spaces can have an empty range.
-            learned |= (starts < end) & ((ends > start) | (starts >= start))
-        return Tokens(np.array(encoding.ids, np.int32), learned)
-
-    def _render(self, messages: Messages, tools: Any) -> str:
-        if self.template is None:
+        if not self.templates:
             raise ValueError(
                 f'pretrained={self._name!r} has no chat template for "messages"; use an '
                 'instruction-tuned model, or records with "prompt" and "completion"'
             )
-        variables = dict(messages=messages, tools=tools, documents=None)
-        try:
-            template = _compiled(self.template)
-            return template.render(self._special | variables, add_generation_prompt=False)
-        except Exception as error:  # A template is a program, and can fail in any way.
+        variables = dict(variables)
+        has_tools = variables.get("tools") is not None and "tool_use" in self.templates
+        name = variables.pop("chat_template", None) or ("tool_use" if has_tools else "default")
+        if name not in self.templates:
             raise ValueError(
-                f"the chat template of {self._name} failed ({' '.join(str(error).split())}); "
-                "change the record, or use another model"
-            ) from error
+                f"pretrained={self._name!r} has no chat template named {name!r:.60}; choose one "
+                f'as "chat_template" in chat_template_kwargs; '
+                f"{errors.suggestion(name, self.templates)}"
+            )
+        return Rendered(*self.templates[name].apply(messages, variables, notes), is_plain=False)
+
+    def encode(self, examples: Sequence[Rendered]) -> list[Tokens]:
+        """Tokenizes examples, on all cores."""
+        encodings = self._tokenizer.encode_batch(
+            [each.text for each in examples], add_special_tokens=False
+        )
+        return list(map(self._tokens, examples, encodings))
+
+    def decode(self, ids: Sequence[int]) -> str:
+        """Returns the text of some tokens, including special ones."""
+        return self._tokenizer.decode(list(ids), skip_special_tokens=False)
+
+    def _tokens(self, example: Rendered, encoding: Any) -> Tokens:
+        if example.is_plain:
+            bare, encoding = encoding.ids, self._tokenizer.post_process(encoding)
+        ids, learned = marked(encoding, example.spans)
+        if not example.is_plain:
+            return Tokens(ids, learned)
+        if bare and encoding.special_tokens_mask[0] and ids[0] == bare[0]:
+            ids, learned = ids[1:], learned[1:]  # The text has its own begin token.
+        if bare and encoding.special_tokens_mask[-1] and ids[-1] == bare[-1]:
+            ids, learned = ids[:-1], learned[:-1]
+        if len(ids) and ids[-1] == self._eos:
+            ids, learned = ids[:-1], learned[:-1]
+        return Tokens(np.append(ids, np.array(self._eos, np.int32)), np.append(learned, True))
+
+    def _template(self, source: str) -> ChatTemplate:
+        return ChatTemplate(source, self.special, self.added.values(), self._ends)
 
 
-def _split_as_transformers(tokenizer: Any, config: Mapping[str, Any]) -> None:
+def marked(encoding: Any, spans: Sequence[Span]) -> Tokens:
+    """Returns the tokens of a `tokenizers.Encoding`. Those that overlap a span are learned."""
+    offsets = np.fromiter(itertools.chain.from_iterable(encoding.offsets), int)
+    starts, ends, learned = offsets[::2], offsets[1::2], np.zeros(len(encoding), bool)
+    for start, end in spans:  # A token of spaces can have an empty range.
+        learned |= (starts < end) & ((ends > start) | (starts >= start))
+    return Tokens(np.array(encoding.ids, np.int32), learned)
+
+
+def _listed(ids: Any) -> list[int]:
+    return [] if ids is None else [ids] if isinstance(ids, int) else list(ids)
+
+
+def _add_tokens(
+    tokenizer: Any, config: Mapping[str, Any], repository: Repository
+) -> dict[str, str]:
+    """Adds the tokens that only the side files have, and returns the special tokens by name."""
+    from tokenizers import AddedToken
+
+    def text(token: Any) -> str:
+        return token["content"] if isinstance(token, dict) else token
+
+    extra = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
+    named = {k: x for k, x in config.items() if k.endswith("_token") and isinstance(x, str | dict)}
+    named, extra = (named | extra, []) if isinstance(extra, dict) else (named, extra)
+    special = {text(token): token for token in (*named.values(), *extra)}
+    if "added_tokens_decoder" in config:
+        listed = {int(i): AddedToken(**x) for i, x in config["added_tokens_decoder"].items()}
+    else:
+        listed = {
+            i: AddedToken(x, special=x in special, normalized=x not in special)
+            for x, i in repository.json("added_tokens.json").items()
+            if i not in tokenizer.get_added_tokens_decoder()
+        }
+    tokenizer.add_tokens([listed[i] for i in sorted(listed)])
+    known = {token.content for token in tokenizer.get_added_tokens_decoder().values()}
+    for content, token in special.items():
+        if content and content not in known:
+            options = token if isinstance(token, dict) else {}
+            strips = {name: options.get(name, False) for name in ("lstrip", "rstrip")}
+            tokenizer.add_special_tokens([AddedToken(content, normalized=False, **strips)])
+    return {name: text(token) for name, token in named.items()}
+
+
+def split_as_transformers(tokenizer: Any, config: Mapping[str, Any]) -> None:
     """Splits text into words as transformers 5 does for the config's "tokenizer_class".
 
     For two classes it does not follow tokenizer.json. The ids would otherwise differ from those
@@ -163,34 +228,3 @@ def _split_as_transformers(tokenizer: Any, config: Mapping[str, Any]) -> None:
         scheme = "never" if prefix is False else "always" if config.get("legacy") else "first"
         tokenizer.normalizer = None
         tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme=scheme, split=False)
-
-
-def _shared(a: str, b: str) -> int:
-    """Returns the length of the common prefix of two strings."""
-    return len(os.path.commonprefix([a, b]))  # noqa: RUF071
-
-
-@functools.cache
-def _compiled(source: str) -> Any:
-    """Compiles a chat template in Jinja's sandbox, with the names that transformers provides."""
-    import jinja2.ext
-    import jinja2.sandbox
-
-    class Generation(jinja2.ext.Extension):
-        """Accepts the {% generation %} blocks with which some templates mark answers."""
-
-        tags = {"generation"}  # noqa: RUF012
-
-        def parse(self, parser: Any) -> Any:
-            next(parser.stream)
-            return parser.parse_statements(("name:endgeneration",), drop_needle=True)
-
-    def raise_exception(message: str) -> NoReturn:
-        raise jinja2.TemplateError(message)
-
-    environment = jinja2.sandbox.ImmutableSandboxedEnvironment(
-        trim_blocks=True, lstrip_blocks=True, extensions=[Generation, jinja2.ext.loopcontrols]
-    )
-    environment.filters["tojson"] = functools.partial(json.dumps, ensure_ascii=False)
-    environment.globals.update(raise_exception=raise_exception, strftime_now=_TODAY.strftime)
-    return environment.from_string(source)

@@ -3,28 +3,33 @@
 import hashlib
 import json
 import pathlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jaxdec import errors, storage
-from jaxdec.data import huggingface, packing, record_files
+import numpy as np
+
+from jaxdec import storage
+from jaxdec.data import huggingface, packing, record_files, tokenized
 from jaxdec.data.chat_tokenizer import ChatTokenizer, Tokens
 from jaxdec.data.dataset import Dataset
+from jaxdec.data.record_forms import Forms
 from jaxdec.errors import DataError
 
 NAME = "conversations"
-NEEDS = "data.files in JSON Lines, JSON or Parquet, and model.pretrained; jaxdec[huggingface]"
+NEEDS = "data.files in JSON, Parquet, CSV or text, and model.pretrained; jaxdec[huggingface]"
 MAX_DEFAULT_CONTEXT = 2048
 TEST_SHARE, MAX_TEST_RECORDS = 0.05, 1000
 
-_ROLES = ("system", "developer", "user", "assistant", "tool", "ipython")
+_SHOWN = 12  # remarks in a report
 
 
 class _Record(NamedTuple):
-    place: str  # The file and line.
     key: bytes  # A hash of the content, which decides whether the record is held out.
-    tokens: Tokens
-    is_text: bool
+    pieces: list[Tokens]  # Each fits into a row.
+
+
+Split = list[list[_Record]]  # The records of each file.
+Notes = dict[str, tuple[int, str]]  # How many records a remark applies to, and where the first is.
 
 
 def load(
@@ -34,59 +39,123 @@ def load(
     revision: str | None = None,
     context: int | None = None,
     test_files: record_files.Files | None = None,
+    columns: str | Mapping[str, str] | None = None,
+    chat_template_kwargs: str | Mapping[str, Any] | None = None,
 ) -> Dataset:
     """Reads, tokenizes and packs records. docs/fine-tuning.md describes their fields.
 
     Args:
-      data_dir: Unused, because nothing is prepared on disk.
+      data_dir: The tokens of large files are cached in its subfolder "conversations".
       files: Files, folders or glob patterns, in a list or separated by commas.
       pretrained: The Hub name or folder of the model whose tokenizer and chat template to apply.
       revision: The model's version on the Hub.
       context: The tokens per row. By default, the smallest multiple of 128 that holds the longest
         record, up to 2048 and the model's limit.
-      test_files: The test records. By default, 5 % of `files` are held out, up to 1000 distinct
-        ones. They are chosen by their content, so duplicates stay in one split.
+      test_files: The test records. By default, they are the validation or test split among `files`.
+        Without one, 5 % of the records are held out, up to 1000 distinct ones. They are chosen by
+        their content, so duplicates stay in one split.
+      columns: Maps the files' own column names to "prompt", "completion", "system", "messages" or
+        "text". It is a dict, or a string such as "Frage=prompt,Antwort=completion".
+      chat_template_kwargs: Variables of the chat template, as a dict or in JSON. A record's field
+        of the same name overrides them.
 
     Raises:
       DataError: A file or record is invalid, or a split would be empty.
       ConfigError: The model cannot be found.
     """
-    del data_dir
     if context is not None and context < 1:
         raise DataError(f"data.context={context} must be at least 1")
-    paths = [[] if each is None else record_files.find(each) for each in (files, test_files)]
+    found = record_files.find(files, test_files)
     repository = huggingface.resolve(pretrained, revision)
     tokenizer = ChatTokenizer(repository)
-    train, test = ([_read(path, tokenizer) for path in each] for each in paths)
-    every = [record for records in train + test for record in records]
-    if context is None:
-        config = repository.json("config.json")
-        limit = config.get("max_position_embeddings") or config.get("n_positions")
-        longest = max((len(record.tokens.ids) - 1 for record in every), default=1)
-        context = min(-(-longest // 128) * 128, MAX_DEFAULT_CONTEXT, limit or MAX_DEFAULT_CONTEXT)
-
-    pieces = {record.key: list(_pieces(record, context)) for record in every}
-    train, test = ([[x for x in file if pieces[x.key]] for file in s] for s in (train, test))
-    if test_files is None:
-        train, test = _hold_out(train)
-    counts = [sum(map(len, split)) for split in (train, test)]
-    report = f"{counts[0]:,} training and {counts[1]:,} test records in rows of {context} tokens"
-    cut = [x for x in every if not x.is_text and len(x.tokens.ids) > context + 1]
-    empty = [x for x in every if not pieces[x.key]]
-    for records, what in ((cut, "truncated"), (empty, "left out with no token to learn")):
-        if records:
-            report += f"; {len(records):,} {what} (first: {records[0].place})"
-    if 0 in counts:
-        raise DataError(f"data.files={files} gives {report}; add records, or raise data.context")
-    rows, test_rows = (
-        packing.pack([[piece for x in file for piece in pieces[x.key]] for file in s], context)
-        for s in (train, test)
+    forms = Forms(columns, has_template=bool(tokenizer.templates))
+    reader = tokenized.Reader(tokenizer, forms, _variables(chat_template_kwargs), data_dir / NAME)
+    read = {path: reader.read(path) for path in dict.fromkeys(found.train + found.test)}
+    width = context or _default_context(
+        repository, max(x.lengths.max(initial=2) for x in read.values())
     )
-    rows.report = report
-    return Dataset(rows, test_rows, (context,), tokenizer.vocabulary)
+
+    notes: Notes = {}
+    records = {path: list(_records(path, file, width, notes)) for path, file in read.items()}
+    train, test = ([records[path] for path in paths] for paths in (found.train, found.test))
+    if not found.test:
+        train, test = _hold_out(train)
+    elif found.test != found.train:
+        seen = {record.key for file in train for record in file}
+        for path in found.test:
+            count = sum(record.key in seen for record in records[path])
+            _note(notes, "test records that are also training records", count, str(path))
+    counts = [sum(map(len, split)) for split in (train, test)]
+    report = f"{counts[0]:,} training and {counts[1]:,} test records in rows of {width} tokens"
+    if found.test and test_files is None:
+        report += f"; the test records are from {_listed(found.test)}"
+    if found.skipped:
+        report += f"; not read: {_listed(found.skipped)}"
+    for what, (count, place) in list(notes.items())[:_SHOWN]:
+        report += f"; {count:,} {what} (first: {place})"
+    report += f"; and {len(notes) - _SHOWN} more remarks" * (len(notes) > _SHOWN)
+    if 0 in counts:
+        raise DataError(f"data.files={files} gives {report}; {_advice(counts, notes, found)}")
+
+    rows, test_rows = (
+        packing.pack([[piece for x in file for piece in x.pieces] for file in split], width)
+        for split in (train, test)
+    )
+    rows.report, rows.added_tokens = report, tokenizer.added
+    rows.arguments = test_rows.arguments = repository, files, test_files, context
+    return Dataset(rows, test_rows, (width,), tokenizer.vocabulary)
 
 
-def _hold_out(files: Sequence[list[_Record]]) -> tuple[list[list[_Record]], list[list[_Record]]]:
+def _variables(given: str | Mapping[str, Any] | None) -> dict[str, Any]:
+    try:
+        return {**(json.loads(given) if isinstance(given, str) else given or {})}
+    except (TypeError, ValueError) as error:
+        raise DataError(
+            f"data.chat_template_kwargs={given!r} is not a JSON object; write it as in "
+            """'{"enable_thinking": false}'"""
+        ) from error
+
+
+def _default_context(repository: huggingface.Repository, longest: int) -> int:
+    config = repository.json("config.json")
+    limit = config.get("max_position_embeddings") or config.get("n_positions")
+    return int(min(-(-(longest - 1) // 128) * 128, MAX_DEFAULT_CONTEXT, limit or np.inf))
+
+
+def _records(
+    path: pathlib.Path, file: tokenized.File, context: int, notes: Notes
+) -> Iterator[_Record]:
+    """Truncates each conversation to one row, and cuts each text into as many rows as it needs."""
+    stops, is_empty = np.cumsum(file.lengths), np.zeros(len(file.lengths), bool)
+    columns = (x.tolist() for x in (stops - file.lengths, stops, file.keys, file.is_text))
+    is_learned = file.learned.tobytes()  # Searching bytes is faster than many calls of NumPy.
+    for i, (first, stop, key, is_text) in enumerate(zip(*columns, strict=True)):
+        pieces = []
+        for start in range(first, stop if is_text else first + 1, context):
+            end = min(start + context + 1, stop)
+            if is_learned.find(1, start + 1, end) >= 0:  # Nothing predicts the first token.
+                pieces.append(Tokens(file.ids[start:end], file.learned[start:end]))
+        if not pieces:
+            is_empty[i] = True
+        elif file.places[i]:
+            yield _Record(key, pieces)
+        else:  # A file that is one document has to provide test records too.
+            yield from (_Record(hashlib.sha256(x.ids.data).digest(), [x]) for x in pieces)
+    is_cut = ~file.is_text & (file.lengths > context + 1)
+    for what, chosen in (("truncated", is_cut), ("left out with no token to learn", is_empty)):
+        for place in file.places[chosen][:1]:
+            _note(notes, what, int(chosen.sum()), tokenized.where(path, place.decode()))
+    for what, (count, place) in file.notes.items():
+        _note(notes, what, count, tokenized.where(path, place))
+
+
+def _note(notes: Notes, what: str, count: int, place: str) -> None:
+    if count:
+        before, first = notes.get(what, (0, place))
+        notes[what] = before + count, first
+
+
+def _hold_out(files: Split) -> tuple[Split, Split]:
     """Splits the records of each file into training and test records."""
     keys = sorted({record.key for records in files for record in records})
     held = set(keys[: min(max(1, round(TEST_SHARE * len(keys))), MAX_TEST_RECORDS)])
@@ -96,90 +165,16 @@ def _hold_out(files: Sequence[list[_Record]]) -> tuple[list[list[_Record]], list
     )
 
 
-def _pieces(record: _Record, context: int) -> Iterator[Tokens]:
-    """Truncates a conversation to one row, or cuts a text into as many rows as it needs."""
-    ids, learned = record.tokens
-    for start in range(0, len(ids) if record.is_text else 1, context):
-        window = slice(start, start + context + 1)
-        if learned[window][1:].any():  # Nothing predicts the first token.
-            yield Tokens(ids[window], learned[window])
+def _listed(paths: Sequence[pathlib.Path]) -> str:
+    return ", ".join(map(str, paths[:3])) + f" and {len(paths) - 3:,} more" * (len(paths) > 3)
 
 
-def _read(path: pathlib.Path, tokenizer: ChatTokenizer) -> list[_Record]:
-    records: list[_Record] = []
-    for place, given in record_files.read(path):
-        try:
-            content = _content(given, has_template=tokenizer.template is not None)
-            key = hashlib.sha256(json.dumps(content, ensure_ascii=False).encode()).digest()
-            tokenize: Any = tokenizer.chat if "messages" in content else tokenizer.plain
-            tokens = tokenize(**content)
-        except UnicodeEncodeError as error:
-            half = error.object[error.start]
-            raise DataError(f"{place}: {half!r} is half of a character; remove it") from error
-        except (TypeError, ValueError) as error:
-            raise DataError(f"{place}: {error}") from error
-        records.append(_Record(place, key, tokens, is_text=content.get("prompt") == ""))
-    return records
-
-
-def _content(record: Any, *, has_template: bool) -> dict[str, Any]:
-    """Converts a record to the arguments of `ChatTokenizer.chat` or `ChatTokenizer.plain`."""
-    fields = _present(record)
-    if "messages" in fields:
-        return _conversation(_messages(fields, "messages"), fields)
-    if isinstance(fields.get("prompt"), list):
-        earlier = [message | {"weight": 0} for message in _messages(fields, "prompt")]
-        return _conversation(earlier + _messages(fields, "completion"), fields)
-    if "completion" in fields:
-        prompt, answer, separator = _string(fields, "prompt"), _string(fields, "completion"), ""
-    elif "instruction" in fields:
-        parts = [_string(fields, name) for name in ("instruction", "input") if name in fields]
-        prompt, separator = "\n\n".join(filter(None, parts)), "\n\n"
-        answer = _string(fields, "output")
-    elif "text" in fields:
-        return {"prompt": "", "completion": _string(fields, "text")}
-    else:
-        raise ValueError(
-            f'the record has the fields {list(fields)}; it needs "messages", "prompt" and '
-            '"completion", "instruction" and "output", or "text"'
-        )
-    system = _string(fields, "system") if "system" in fields else ""
-    if not has_template:
-        return {"prompt": (system and f"{system}\n\n") + prompt + separator, "completion": answer}
-    turns = [("system", system)] * bool(system) + [("user", prompt), ("assistant", answer)]
-    return _conversation([{"role": role, "content": text} for role, text in turns], fields)
-
-
-def _conversation(messages: list[dict[str, Any]], fields: dict[str, Any]) -> dict[str, Any]:
-    if not any(message["role"] == "assistant" for message in messages):
-        raise ValueError('no message has the role "assistant", so nothing is learned; add one')
-    tools = fields.get("tools")
-    return {"messages": messages, "tools": json.loads(tools) if isinstance(tools, str) else tools}
-
-
-def _messages(fields: dict[str, Any], name: str) -> list[dict[str, Any]]:
-    if not isinstance(fields.get(name), list):
-        raise ValueError(
-            f'"{name}" is {fields.get(name)!r:.60}; use a list of objects with "role" and "content"'
-        )
-    messages = []
-    for message in map(_present, fields[name]):
-        if (role := _string(message, "role")) not in _ROLES:
-            raise ValueError(f"the role {role!r} is unknown; {errors.suggestion(role, _ROLES)}")
-        content = _string({"content": ""} | message if "tool_calls" in message else message)
-        messages.append({"role": role, "content": content} | message)
-    return messages
-
-
-def _present(record: Any) -> dict[str, Any]:
-    """Returns an object without its null fields, which tables have for the fields a row lacks."""
-    if not isinstance(record, dict):
-        raise ValueError(f'{record!r:.60} is not an object; write one such as {{"text": "..."}}')
-    return {name: value for name, value in record.items() if value is not None}
-
-
-def _string(fields: dict[str, Any], name: str = "content") -> str:
-    if not isinstance(fields.get(name), str):
-        found = f"{fields[name]!r:.60}" if name in fields else "missing"
-        raise ValueError(f'"{name}" is {found}; make it a string')
-    return fields[name]
+def _advice(counts: Sequence[int], notes: Notes, found: record_files.Found) -> str:
+    """Returns the remedy for a split without records."""
+    if any("the chat template leaves out" in what for what in notes):
+        return "use a model whose chat template has a place for these parts"
+    if "truncated" in notes and "left out with no token to learn" in notes:
+        return "raise data.context, so that the answers fit"
+    if counts[1] and not found.test:
+        return "one distinct record is held out for testing, so add more, or set data.test_files"
+    return "add test records" if counts[0] else "add records with something to learn"

@@ -195,7 +195,7 @@ class Subset:
     """
 
     def __init__(self, examples: Examples, indices: np.ndarray):
-        self._examples = examples
+        self.whole = examples
         self._indices = indices
         self.groups = examples.groups[indices]
         self.report = getattr(examples, "report", "")  # See `packing.Rows`.
@@ -204,7 +204,7 @@ class Subset:
         return len(self._indices)
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
-        return self._examples.take(self._indices[indices], rng)
+        return self.whole.take(self._indices[indices], rng)
 
 
 class EvenlySpaced(Subset):

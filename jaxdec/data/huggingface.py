@@ -26,6 +26,7 @@ TOKENIZER_FILES = (
     "merges.txt",
     "tokenizer.model",
 )
+TEMPLATES = "additional_chat_templates"  # The folder of the templates that have a name.
 _PACKAGES = ("huggingface_hub", "jinja2", "pyarrow", "safetensors", "tokenizers")
 
 
@@ -60,6 +61,12 @@ class Repository:
             return path
         is_inherited = filename in MODEL_FILES or not (self.folder / "tokenizer.json").is_file()
         return self.base.file(filename) if self.base and is_inherited else None
+
+    def template_files(self) -> dict[str, pathlib.Path]:
+        """Returns the files of the chat templates by name. They replace tokenizer_config.json's."""
+        default, tokenizer = self.file("chat_template.jinja"), self.file("tokenizer.json")
+        named = sorted(tokenizer.parent.glob(f"{TEMPLATES}/*.jinja")) if tokenizer else []
+        return ({"default": default} if default else {}) | {path.stem: path for path in named}
 
     def weight_files(self) -> list[pathlib.Path]:
         """Returns the safetensors files, after downloading those that are not in the cache.
@@ -147,7 +154,7 @@ def _find(name: str, revision: str | None) -> Repository:
         return _local(folder.resolve(), revision)
     from huggingface_hub.utils import disable_progress_bars
 
-    small = [*MODEL_FILES, ADAPTER_CONFIG, INDEX, *TOKENIZER_FILES]
+    small = [*MODEL_FILES, ADAPTER_CONFIG, INDEX, *TOKENIZER_FILES, f"{TEMPLATES}/*.jinja"]
     with (
         _downloading(name, f"its revision {revision or 'main'!r}") as client,
         disable_progress_bars(),

@@ -1,11 +1,13 @@
 """Packs tokenized examples into rows of equal length (sequence packing)."""
 
 import bisect
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
 from jaxdec.data.chat_tokenizer import Tokens
+from jaxdec.data.dataset import Subset
 from jaxdec.data.indexed import Arrays
 
 
@@ -14,9 +16,20 @@ class Rows(Arrays):
 
     Attributes:
       report: A line about where they come from, which a run prints when it starts.
+      added_tokens: The text of the tokenizer's special and added tokens, by id.
+      arguments: The model, files, test files and context that the rows were made from.
     """
 
     report = ""
+    added_tokens: Mapping[int, str] = {}
+    arguments: tuple[Any, ...] = ()
+
+
+def rows_of(examples: Any) -> Rows | None:
+    """Returns the rows of the dataset "conversations" that `examples` are, or are a subset of."""
+    while isinstance(examples, Subset):
+        examples = examples.whole
+    return examples if isinstance(examples, Rows) and examples.arguments else None
 
 
 def pack(files: Sequence[Sequence[Tokens]], context: int) -> Rows:

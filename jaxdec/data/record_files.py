@@ -1,98 +1,140 @@
-"""Reads records from JSON Lines, JSON and Parquet files, and tells where each one is."""
+"""Finds the files that hold a dataset's records, and keeps its splits apart."""
 
 import glob
-import json
+import itertools
 import os
 import pathlib
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import NamedTuple
 
 from jaxdec import storage
+from jaxdec.data import record_readers
 from jaxdec.errors import DataError
-from jaxdec.topology import text_files
 
 Files = storage.PathLike | Sequence[storage.PathLike]
 
-_SUFFIXES = {".json", ".jsonl", ".ndjson", ".parquet"}
-# Concatenating files leaves byte-order marks, and on Windows a Ctrl-Z, between their records.
-_BETWEEN = re.compile(r"[\s,\ufeff\x1a]*")
+# The words by which the Hugging Face Hub recognizes a split in a path.
+_SPLITS = {
+    "train": {"train", "training", "trainset"},
+    "validation": {"validation", "valid", "val", "dev", "devset"},
+    "test": {"test", "testing", "testset", "eval", "evaluation"},
+}
+_METADATA = re.compile(
+    r"(readme|licen[cs]e|copying|notice|changelog|citation)([-_.].*)?|requirements\.txt"
+    r"|(.*[-_.])?(metadata|dataset[-_]infos?|dataset[-_]card)\.\w+"
+    r"|(dataset_dict|state|config|croissant|manifest|meta|info|schema|stats|statistics)\.json"
+)
+_BACKUP = re.compile(r"(^|[-_. /])(bak|backups?|orig)([-_. /\d]|$)|(^|/)(old/|~\$|#)|~$")
+_COPY = re.compile(r"^copy of |[-_. ]+(copy|old)( \(?\d+\)?)?(?=\.)| ?\(\d+\)(?=\.)", re.IGNORECASE)
 
 
-def find(files: Files) -> list[pathlib.Path]:
-    """Returns the paths of some files, folders or glob patterns, in a list or separated by commas.
+class Found(NamedTuple):
+    """The files of a dataset."""
+
+    train: list[pathlib.Path]
+    test: list[pathlib.Path]
+    skipped: list[pathlib.Path]  # Files that may hold records, but belong to neither split.
+
+
+class _File(NamedTuple):
+    path: pathlib.Path
+    split: str  # A key of `_SPLITS`, "other" if its name says nothing, or "skipped".
+    is_named: bool  # Whether the user named this file, and not a folder or pattern.
+
+
+def find(files: Files, test_files: Files | None = None) -> Found:
+    """Returns the training and test files among some files, folders or glob patterns.
+
+    A file whose path has a word such as "test" or "validation" is trained on only if the user names
+    it and nothing else. Without `test_files`, the validation files are the test set, or else the
+    test files.
+
+    Args:
+      files: A list, or a string with commas between the entries.
+      test_files: Likewise.
 
     Raises:
-      DataError: One of them matches no file.
+      DataError: An entry matches no file, or there are only test files.
     """
+    given = list(_listed(files, "data.files"))
+    held = [] if test_files is None else list(_listed(test_files, "data.test_files"))
+    train = _of(given, "train", "other") or [x.path for x in given if x.is_named]
+    if not train:
+        raise DataError(
+            f"data.files={files} has no training split, only files such as {given[0].path}; to "
+            "train on that file, name it itself"
+        )
+    if test_files is None:
+        test = [x for x in _of(given, "validation") or _of(given, "test") if x not in train]
+    else:
+        found = [x for x in held if not x.is_named]
+        test = [x.path for x in held if x.is_named]
+        test += _of(found, "validation") or _of(found, "test") or _of(found, "train", "other")
+        real = {x.resolve() for x in test}
+        train = [x for x in train if x.resolve() not in real] or train
+    used = {x.resolve() for x in train + test}
+    skipped = [x.path for x in given + held if x.path.resolve() not in used]
+    return Found(*(list(dict.fromkeys(each)) for each in (train, test, skipped)))
+
+
+def _of(files: Sequence[_File], *splits: str) -> list[pathlib.Path]:
+    return [x.path for x in files if x.split in splits]
+
+
+def _listed(files: Files, field: str) -> Iterator[_File]:
     if isinstance(files, str | os.PathLike):
         text = os.path.expanduser(files)
         files = [text] if os.path.exists(text) else [each.strip() for each in text.split(",")]
-    paths = []
     for each in files:
-        path = storage.local_path(each, "data.files")
-        if path.is_dir() and each:
-            found = [x for x in path.rglob("[!.]*") if _SUFFIXES & {*map(str.lower, x.suffixes)}]
-            found = [x for x in found if "/." not in x.relative_to(path).as_posix()]
-        else:
-            found = [path] if path.exists() else list(map(pathlib.Path, glob.glob(str(path))))
-        if not (found := sorted(filter(pathlib.Path.is_file, found))):
-            raise DataError(
-                f"{os.fspath(each)!r} matches no JSON Lines, JSON or Parquet file; check the path"
-            )
-        paths += found
-    return list(dict.fromkeys(paths))
-
-
-def read(path: pathlib.Path) -> Iterator[tuple[str, Any]]:
-    """Yields the place of each record, such as "chats.jsonl, line 3", and the record.
-
-    The format is recognized by the content.
-
-    Raises:
-      DataError: The file cannot be read or parsed.
-    """
-    try:
-        with open(path, "rb") as file:
-            is_parquet = file.read(4) == b"PAR1"
-        yield from _parquet(path) if is_parquet else _json(path)
-    except OSError as error:
-        raise DataError(f"{path} cannot be read ({error}); check the file") from error
-    except ValueError as error:
-        raise DataError(str(error)) from error
-
-
-def _parquet(path: pathlib.Path) -> Iterator[tuple[str, Any]]:
-    import pyarrow.parquet
-
-    try:
-        with pyarrow.parquet.ParquetFile(path) as file:
-            rows = (row for batch in file.iter_batches(1024) for row in batch.to_pylist())
-            for number, row in enumerate(rows, 1):
-                yield f"{path}, row {number}", row
-    except pyarrow.ArrowException as error:
-        raise ValueError(f"{path} is truncated or corrupt ({error}); copy it again") from error
-
-
-def _json(path: pathlib.Path) -> Iterator[tuple[str, Any]]:
-    """Parses a sequence of JSON values, which may be in an array and may span several lines."""
-    text, decoder = text_files.read(path), json.JSONDecoder()
-    line, start, end, in_array, count = 1, 0, 0, False, 0
-    is_one_line = "\n" not in text.strip()  # As json.dump writes an array.
-    while (following := _BETWEEN.match(text, end).end()) < len(text):  # type: ignore[union-attr]
-        line, start = line + text.count("\n", start, following), following
-        if text[start] == "[]"[in_array]:
-            end, in_array = start + 1, not in_array
+        path = storage.local_path(each, field)
+        if path.is_file():
+            yield _File(path, _split(path.name), is_named=True)
             continue
-        count += 1
-        place = f"{path}, line {line}" + f", record {count}" * (in_array and is_one_line)
-        try:
-            record, end = decoder.raw_decode(text, start)
-        except json.JSONDecodeError as error:
-            raise ValueError(
-                f"{place}: the record that starts here is not valid JSON ({error.msg} "
-                f"at line {error.lineno}, column {error.colno}); repair or remove it"
-            ) from error
-        yield place, record
-    if in_array:
-        raise ValueError(f"{path} ends inside its JSON array, after line {line}; copy it again")
+        if path.is_dir() and each:
+            root, paths = path, [x for x in path.rglob("*") if record_readers.kind(x)]
+        else:
+            fixed = itertools.takewhile(lambda part: not glob.has_magic(part), path.parts)
+            root = pathlib.Path(*fixed)
+            paths = list(map(pathlib.Path, glob.glob(str(path), recursive=True)))
+        found = list(_classified(root, sorted(filter(pathlib.Path.is_file, paths))))
+        if all(x.split == "skipped" for x in found):
+            raise DataError(
+                f"{os.fspath(each)!r} matches no JSON Lines, JSON, Parquet, CSV or text file with "
+                "records; check the path"
+            )
+        yield from found
+
+
+def _classified(root: pathlib.Path, paths: Sequence[pathlib.Path]) -> Iterator[_File]:
+    """Yields the files that a folder or pattern matched, except hidden ones and metadata."""
+    splits = {}
+    for path in paths:
+        name = path.relative_to(root).as_posix().lower()
+        if re.search(r"(^|/)(\.|__macosx/)", name) or _METADATA.fullmatch(path.name.lower()):
+            continue
+        original = path.with_name(_COPY.sub("", path.name) or path.name)
+        is_backup = _BACKUP.search(name) or (original != path and original.exists())
+        is_backup = is_backup or record_readers.has_further_suffix(path)
+        splits[path] = "skipped" if is_backup else _split(path.relative_to(root).as_posix())
+    texts = [x for x in splits if record_readers.kind(x) == "text"]
+    if any(split != "skipped" for x, split in splits.items() if record_readers.kind(x) != "text"):
+        splits |= dict.fromkeys(texts, "skipped")  # Beside files of records, they are notes.
+    # As on the Hub, a named training split excludes the rest. A title may have "training" in it.
+    has_train = any(x == "train" and record_readers.kind(k) != "text" for k, x in splits.items())
+    for path, split in splits.items():
+        yield _File(path, "skipped" if has_train and split == "other" else split, is_named=False)
+
+
+def _split(name: str) -> str:
+    """Returns the split of a relative path. The file's name counts more than its folders.
+
+    >>> [_split(x) for x in ("data/test-00000.parquet", "eval/train.csv", "latest.jsonl")]
+    ['test', 'train', 'other']
+    """
+    for part in reversed(name.split("/")):
+        words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", part)}
+        for split in ("test", "validation", "train"):
+            if words & _SPLITS[split]:
+                return split
+    return "other"

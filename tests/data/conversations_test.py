@@ -8,6 +8,8 @@ import pyarrow.parquet
 import pytest
 
 from jaxdec import data
+from jaxdec.data import tokenized
+from jaxdec.data.chat_tokenizer import ChatTokenizer
 from tests import tiny_llama
 from tests.tiny_llama import END, START, chat, write_records
 
@@ -21,9 +23,9 @@ def load(files, model=None, **fields):
     )
 
 
-def examples(rows):
+def examples(packed):
     """Returns the text of each example without its last token, and the text of its labels."""
-    batch, found = rows.take(np.arange(len(rows))), []
+    batch, found = packed.take(np.arange(len(packed))), []
     decode = tiny_llama.tokenizer().decode
     for inputs, labels, segments in zip(
         *map(batch.get, ("inputs", "labels", "segments")), strict=True
@@ -35,10 +37,14 @@ def examples(rows):
     return found
 
 
+def rows(records, tmp_path, template=tiny_llama.TEMPLATE, **fields):
+    path = write_records(tmp_path / "one.jsonl", records)
+    model = tiny_llama.write(tmp_path / "model", template=template, max_position_embeddings=512)
+    return load(path, model, test_files=path, **fields).train
+
+
 def only(record, tmp_path, template=tiny_llama.TEMPLATE, **fields):
-    path = write_records(tmp_path / "one.jsonl", [record])
-    model = tiny_llama.write(tmp_path / "model", template=template)
-    return examples(load(path, model, test_files=path, **fields).train)
+    return examples(rows([record], tmp_path, template, **fields))
 
 
 @pytest.mark.parametrize(
@@ -168,7 +174,7 @@ def test_files_that_cannot_be_used_are_one_error(tmp_path):
         "dumped.json": "line 1, record 31: the record has the fields",
         "cut.parquet": "is truncated or corrupt",
         "cut.json": "ends inside its JSON array",
-        "one.jsonl": "0 training and 1 test records",
+        "one.jsonl": "0 training and 1 test records.* add more, or set data.test_files",
         "*.csv": "matches no JSON Lines",
     }.items():
         with pytest.raises(data.DataError, match=message):
@@ -193,8 +199,8 @@ def test_rows_are_grouped_by_file(tmp_path):
     for files in (tmp_path, tmp_path / "*.jsonl", f"{tmp_path}/a.jsonl, {tmp_path}/b.jsonl"):
         train = load(files).train
         for group, name in enumerate("ab"):
-            rows = data.dataset.Subset(train, np.flatnonzero(train.groups == group))
-            assert {answer for _, answer in examples(rows)} == {name + END}
+            part = data.dataset.Subset(train, np.flatnonzero(train.groups == group))
+            assert {answer for _, answer in examples(part)} == {name + END}
 
 
 def test_what_is_truncated_or_left_out_is_reported(tmp_path):
@@ -204,3 +210,37 @@ def test_what_is_truncated_or_left_out_is_reported(tmp_path):
         f"2 training and 1 test records in rows of 32 tokens; 2 truncated (first: {path}, line 3); "
         f"1 left out with no token to learn (first: {path}, line 4)"
     )
+
+
+def test_tokens_are_cached_until_something_changes(tmp_path, monkeypatch):
+    monkeypatch.setattr(tokenized, "CACHED_BYTES", 0)
+    encode, calls = ChatTokenizer.encode, []
+    monkeypatch.setattr(ChatTokenizer, "encode", lambda *x: calls.append(1) or encode(*x))
+    path = write_records(tmp_path / "a.jsonl", [x | {"score": 1} for x in RECORDS])
+
+    def start(model=None, **fields):
+        calls.clear()
+        return load(path, model, data_dir=tmp_path / "cache", **fields).train, bool(calls)
+
+    (first, _), (second, is_computed) = start(), start()
+    assert not is_computed
+    np.testing.assert_equal((first.tree, first.report), (second.tree, second.report))
+    assert not start(context=64)[1]
+    [entry] = (tmp_path / "cache" / "conversations").iterdir()
+    entry.write_bytes(entry.read_bytes()[:-100])
+    assert [start()[1], start()[1]] == [True, False]
+    write_records(tmp_path / "a.jsonl", [x | {"score": 2} for x in RECORDS])
+    assert start()[1]
+    assert list(entry.parent.iterdir()) == [entry]
+    assert start(columns="a=prompt")[1]
+    assert start(chat_template_kwargs={"a": 1})[1]
+    assert start(tiny_llama.write(tmp_path / "model", template="!" + tiny_llama.TEMPLATE))[1]
+    with pytest.warns(UserWarning, match="cannot be cached .* set data.data_dir"):
+        np.testing.assert_equal(load(path, data_dir=path).train.tree, first.tree)
+
+
+def test_a_log_shows_the_progress(tmp_path, monkeypatch, capsys):
+    for name, value in {"CACHED_BYTES": 0, "_LOG_SECONDS": 0, "_BATCH": 20}.items():
+        monkeypatch.setattr(tokenized, name, value)
+    load(write_records(tmp_path / "[a].jsonl", RECORDS[:1] * 39 + RECORDS[1:2]), data_dir=tmp_path)
+    assert capsys.readouterr().err == "tokenizing [a].jsonl: 50%\ntokenizing [a].jsonl: 100%\n"

@@ -18,7 +18,7 @@ from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.storage import retried
 from jaxdec.training import consistency
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import per_node, probes, workdir
+from jaxdec.training.checkpointing import corrected_rows, per_node, probes, workdir
 from jaxdec.training.checkpointing.checkpoint import is_saved
 
 FILE = "fingerprint.json"
@@ -50,6 +50,8 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
       CheckpointError: fingerprint.json cannot be read or written.
     """
     processes, dataset = run.processes, run.dataset
+    if not isinstance(dataset, sources.UserData) and not finished:
+        corrected_rows.warn_if_changed(dataset.train, dataset.test, folder)
     if not isinstance(dataset, sources.UserData) or (finished and not run.settings.check_workdir):
         return
     before = _read(run, folder, store) if run.settings.check_workdir else None
@@ -57,7 +59,8 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
         return
     local = dataset.named_sources(run.own_nodes, run.settings.node_batch_size)
     has_many_disks = processes.any(store.is_owner and not processes.is_first)
-    reports = processes.gather(json.dumps(_describe_data(run, local, before, has_many_disks)))
+    own = _describe_data(run, folder, local, before, has_many_disks)
+    reports = processes.gather(json.dumps(own))
 
     train = next(iter(local.values()))
     now: Fingerprint = {"nodes": run.settings.nodes, "data": {}}  # Only process 0 fills this in.
@@ -177,7 +180,11 @@ def _warn(message: str) -> None:
 
 
 def _describe_data(
-    run: Run, local: dict[str, Any], before: Fingerprint | None, may_move: bool
+    run: Run,
+    folder: storage.Path,
+    local: dict[str, Any],
+    before: Fingerprint | None,
+    may_move: bool,
 ) -> tuple[dict[str, Any], list[str]]:
     """Summarizes the datasets in `local`, and lists how they have changed since the run began.
 
@@ -202,6 +209,8 @@ def _describe_data(
         if is_divided and before["nodes"] != run.settings.nodes:
             old = old | {"length": None, "digests": {}}
         found = digests.changes(name, old, described[name], source)
+        if found and corrected_rows.explains(old, source, folder):
+            continue
         if found and may_move and name.startswith("train("):
             others = (x for other, x in before["data"].items() if other.startswith("train("))
             if not all(digests.changes(name, x, described[name], source) for x in others):

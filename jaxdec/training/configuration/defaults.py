@@ -281,10 +281,23 @@ FIELDS: dict[str, tuple[object, str]] = {
     "data.context": (int, "Tokens per example (text datasets), or per packed row (conversations)."),
     "data.files": (
         str,
-        "JSON Lines, JSON or Parquet files, folders or glob patterns, separated by commas "
+        "JSON, Parquet, CSV or text files, folders or glob patterns, separated by commas "
         "(conversations).",
     ),
-    "data.test_files": (str, "Test records. None holds out 5 % of data.files (conversations)."),
+    "data.test_files": (
+        str,
+        "Test records. None takes the validation or test split of data.files, or else holds out "
+        "5 % (conversations).",
+    ),
+    "data.columns": (
+        str,
+        "Maps the files' columns to prompt, completion, system, messages or text, as in "
+        "'Frage=prompt,Antwort=completion' (conversations).",
+    ),
+    "data.chat_template_kwargs": (
+        str,
+        "Variables of the chat template as a JSON object, such as enable_thinking (conversations).",
+    ),
     "data.folder": (str, "Subfolder of data_dir with train.bin and test.bin (tokens)."),
     "data.vocabulary": (int, "Vocabulary size (tokens)."),
     "data.augment": (bool, "Apply random crops and flips in training (image datasets)."),

@@ -22,6 +22,7 @@ from typing import Any
 from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
+from jaxdec._compat import rows
 from jaxdec.data import (
     conversations,
     fashion_mnist,
@@ -100,7 +101,15 @@ def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
     """
     before = saved.get(RECORD, {}).get("files", {})
     now = digests(json.loads(config.to_json())) if before else {}
+    if predates_corrected_rows(saved):  # It read all files of a folder.
+        for field in before.keys() & {"data.files", "data.test_files"}:
+            now[field] = _digest_of(rows.find(config.data[field.removeprefix("data.")]))
     return [field for field, digest in before.items() if now.get(field, digest) != digest]
+
+
+def predates_corrected_rows(saved: Fields) -> bool:
+    """Returns whether a saved config is from a version whose rows `_compat.rows` makes."""
+    return "files" in saved.get("data", {}) and "columns" not in saved["data"]
 
 
 def read(saved: Fields) -> Fields:
@@ -247,9 +256,11 @@ def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
         if isinstance(path, str | os.PathLike):
             found[f"{group}.{field}"] = [pathlib.Path(path).expanduser()]
     data = config.get("data", {})
-    for field in ("files", "test_files"):
-        if data.get("name") == conversations.NAME and data.get(field):
-            found[f"data.{field}"] = record_files.find(data[field])
+    if data.get("name") == conversations.NAME and data.get("files"):
+        splits = record_files.find(data["files"], data.get("test_files"))
+        found["data.files"] = splits.train
+        if splits.test:
+            found["data.test_files"] = splits.test
     name, given = data.get("name"), data.get("data_dir")
     if name == token_files.NAME and data.get("folder"):
         found["data.folder"] = list(token_files.files(prepared.root(given), data["folder"]))
@@ -266,7 +277,8 @@ def digests(config: Mapping[str, Any]) -> dict[str, str]:
     Raises:
       OSError: A file cannot be read.
     """
-    return {
-        field: hashlib.sha256("".join(map(digest, paths)).encode()).hexdigest()
-        for field, paths in files(config).items()
-    }
+    return {field: _digest_of(paths) for field, paths in files(config).items()}
+
+
+def _digest_of(paths: list[pathlib.Path]) -> str:
+    return hashlib.sha256("".join(map(digest, paths)).encode()).hexdigest()

@@ -1,0 +1,221 @@
+"""Tokenizes a file of records, with a progress bar, and caches the result."""
+
+import collections
+import contextlib
+import functools
+import hashlib
+import importlib.metadata
+import itertools
+import json
+import os
+import pathlib
+import tempfile
+import time
+import warnings
+import zipfile
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+from rich import progress
+from rich.console import Console
+
+from jaxdec.data import record_readers
+from jaxdec.data.chat_tokenizer import ChatTokenizer, Rendered, Tokens
+from jaxdec.data.record_forms import Forms, Text
+from jaxdec.errors import DataError
+
+CACHED_BYTES = 100_000  # Smaller files take no time, and would only fill the cache.
+_BATCH = 512  # records that are tokenized together
+_LOG_SECONDS = 10
+_CODE = (
+    *("chat_template", "chat_tokenizer", "record_forms", "record_readers"),
+    *("template_sandbox", "tokenized"),
+)
+
+
+class File(NamedTuple):
+    """The tokenized records of one file."""
+
+    ids: np.ndarray  # int32; of all records, one after the other
+    learned: np.ndarray  # bool; like ids
+    lengths: np.ndarray  # [records]
+    keys: np.ndarray  # [records]; hashes of the content, which decide what is held out
+    places: np.ndarray  # [records]; such as b"line 3"
+    is_text: np.ndarray  # [records]; whether the record can continue in further rows
+    notes: dict[str, tuple[int, str]]  # How many records a remark applies to, and the first place.
+
+
+def where(path: pathlib.Path, place: str) -> str:
+    """Returns a text such as "chats.jsonl, line 3"."""
+    return f"{path}, {place}" if place else str(path)
+
+
+class Reader:
+    """Reads files of records for one model.
+
+    Args:
+      tokenizer: The model's tokenizer.
+      forms: Converts the records.
+      variables: The chat template's variables, where a record does not set them.
+      cache: The folder for the tokens of large files.
+    """
+
+    def __init__(
+        self,
+        tokenizer: ChatTokenizer,
+        forms: Forms,
+        variables: Mapping[str, Any],
+        cache: pathlib.Path,
+    ):
+        self._tokenizer, self._forms, self._cache = tokenizer, forms, cache
+        self._variables = dict(variables)
+
+    def read(self, path: pathlib.Path) -> File:
+        """Returns the tokens of a file, from the cache if nothing that they depend on has changed.
+
+        Raises:
+          DataError: The file or one of its records is invalid.
+        """
+        try:
+            if path.stat().st_size < CACHED_BYTES:
+                return self._tokenize(path, lambda _: None)
+            with open(path, "rb") as file:
+                version = hashlib.file_digest(file, "sha256").hexdigest() + _code_digest()
+        except OSError as error:
+            raise DataError(f"{path} cannot be read ({error}); check the file") from error
+        # An edited file replaces its entry, so that the cache does not grow with every edit.
+        name = hashlib.sha256(os.fsencode(path.resolve()) + self._settings).hexdigest()[:32]
+        if (found := _load(entry := self._cache / f"{name}.npz", version)) is None:
+            with _progress(f"tokenizing {path.name}") as show:
+                found = self._tokenize(path, show)
+            _save(entry, version, found)
+        return found
+
+    @functools.cached_property
+    def _settings(self) -> bytes:
+        return json.dumps([self._tokenizer.digest(), self._forms.columns, self._variables]).encode()
+
+    def _tokenize(self, path: pathlib.Path, show: Callable[[float], None]) -> File:
+        counts: collections.Counter[str] = collections.Counter()
+        first: dict[str, str] = {}
+        tokens: list[Tokens] = []
+        lengths, keys, places, is_text = [], [], [], []
+        records = record_readers.read(path, self._forms.is_record)
+        while batch := list(itertools.islice(records, _BATCH)):
+            examples = []
+            for record in batch:
+                notes: set[str] = set()
+                with _at(path, record.place):
+                    found = self._render(record.fields, notes)
+                for note in sorted(notes):
+                    counts[note] += 1
+                    first.setdefault(note, record.place)
+                if found is not None:
+                    examples.append(found[0])
+                    keys.append(found[1])
+                    places.append(record.place)
+                    is_text.append(found[0].is_plain and found[0].spans[0][0] == 0)
+            encoded = self._tokenizer.encode(examples)
+            lengths += [len(each.ids) for each in encoded]
+            tokens.append(_joined(encoded))
+            show(batch[-1].progress)
+        return File(
+            *_joined(tokens),
+            np.array(lengths, int),
+            np.array(keys, "S32"),
+            np.array(places, "S"),
+            np.array(is_text, bool),
+            {note: (count, first[note]) for note, count in counts.items()},
+        )
+
+    def _render(self, record: Any, notes: set[str]) -> tuple[Rendered, bytes] | None:
+        """Returns the text of a record and the hash of its content, or None to leave it out."""
+        if (example := self._forms.convert(record, notes)) is None:
+            return None
+        if isinstance(example, Text):
+            content, rendered = example._asdict(), self._tokenizer.render_plain(*example)
+        else:
+            content = {"messages": example.messages, **example.variables}
+            own = {name: x for name, x in example.variables.items() if x is not None}
+            rendered = self._tokenizer.render_chat(example.messages, self._variables | own, notes)
+        text = json.dumps(content, ensure_ascii=False, default=str)
+        return rendered, hashlib.sha256(text.encode()).digest()
+
+
+def _joined(tokens: list[Tokens]) -> Tokens:
+    empty = Tokens(np.zeros(0, np.int32), np.zeros(0, bool))
+    return Tokens(*map(np.concatenate, zip(empty, *tokens, strict=True)))
+
+
+@contextlib.contextmanager
+def _at(path: pathlib.Path, place: str) -> Iterator[None]:
+    """Turns the errors of a record into a `DataError` that says where it is."""
+    try:
+        yield
+    except UnicodeEncodeError as error:
+        half = error.object[error.start]
+        message = f"{half!r} is half of a character; remove it"
+        raise DataError(f"{where(path, place)}: {message}") from error
+    except (TypeError, ValueError) as error:
+        raise DataError(f"{where(path, place)}: {error}") from error
+
+
+@contextlib.contextmanager
+def _progress(title: str) -> Iterator[Callable[[float], None]]:
+    """Yields a function that shows the share that is done, as a bar or as lines of a log."""
+    console = Console(stderr=True, markup=False, highlight=False, emoji=False)
+    if console.is_terminal or console.is_jupyter:
+        text = progress.TextColumn("{task.description}", markup=False)
+        columns = (
+            progress.BarColumn(),
+            progress.TaskProgressColumn(),
+            progress.TimeRemainingColumn(),
+        )
+        with progress.Progress(text, *columns, console=console, transient=True) as bar:
+            task = bar.add_task(title, total=1)
+            yield lambda share: bar.update(task, completed=share)
+        return
+    shown = time.monotonic()
+
+    def log(share: float) -> None:
+        nonlocal shown
+        if time.monotonic() >= shown + _LOG_SECONDS:
+            shown = time.monotonic()
+            console.print(f"{title}: {share:.0%}", soft_wrap=True)
+
+    yield log
+
+
+@functools.cache
+def _code_digest() -> str:
+    """Returns a hash of the code that makes tokens."""
+    code = b"".join(pathlib.Path(__file__).with_stem(name).read_bytes() for name in _CODE)
+    versions = [importlib.metadata.version(name) for name in ("jinja2", "tokenizers")]
+    return hashlib.sha256(code + str(versions).encode()).hexdigest()
+
+
+def _load(entry: pathlib.Path, version: str) -> File | None:
+    """Returns a cached file, or None if it is missing, outdated or damaged."""
+    damage = OSError, ValueError, KeyError, EOFError, NotImplementedError, zipfile.BadZipFile
+    with contextlib.suppress(*damage), open(entry, "rb") as file, np.load(file) as arrays:
+        if arrays["version"] == version:
+            fields = {name: arrays[name] for name in File._fields}
+            return File(**fields | {"notes": json.loads(fields["notes"].item())})
+    return None
+
+
+def _save(entry: pathlib.Path, version: str, file: File) -> None:
+    arrays = file._asdict() | {"notes": json.dumps(file.notes), "version": version}
+    try:
+        entry.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix="incomplete.", dir=entry.parent) as folder:
+            np.savez(partial := pathlib.Path(folder, entry.name), **arrays)
+            partial.chmod(0o600)  # The tokens reveal the user's text.
+            partial.replace(entry)
+    except OSError as error:
+        warnings.warn(
+            f"the tokens cannot be cached in {entry.parent} ({error.strerror}), so the next start "
+            "computes them again; set data.data_dir to a folder with room",
+            stacklevel=2,
+        )

@@ -1,0 +1,51 @@
+"""Lets a run resume with a warning if a later jaxdec version makes other rows of its files."""
+
+import json
+import warnings
+from typing import Any
+
+from jaxdec import storage
+from jaxdec._compat import rows as earlier
+from jaxdec.data import digests, packing
+from jaxdec.training.checkpointing import workdir
+from jaxdec.training.configuration import serialization
+
+
+def warn_if_changed(train: Any, test: Any, folder: storage.Path) -> None:
+    """Warns if the workdir predates a correction that changes these rows of a built-in dataset."""
+    rows = packing.rows_of(train)
+    if rows is None or not _predates_corrections(folder):
+        return
+    now = [rows, packing.rows_of(test)] if rows is train else [rows]
+    before = earlier.load(*rows.arguments)[: len(now)]
+    if list(map(digests.describe, before)) != list(map(digests.describe, now)):
+        _warn(folder)
+
+
+def explains(saved: digests.Description, source: Any, folder: storage.Path) -> bool:
+    """Returns whether `source` differs from its `saved` description only by a correction.
+
+    If so, it warns.
+    """
+    rows = packing.rows_of(source)
+    if rows is None or not _predates_corrections(folder):
+        return False
+    for before in earlier.load(*rows.arguments):
+        if not digests.changes("", saved, digests.describe(before), before):
+            _warn(folder)
+            return True
+    return False
+
+
+def _predates_corrections(folder: storage.Path) -> bool:
+    content = workdir.read_if_exists(folder / "config.json")
+    return content is not None and serialization.predates_corrected_rows(json.loads(content))
+
+
+def _warn(folder: storage.Path) -> None:
+    warnings.warn(
+        f"{folder} began with a jaxdec version that made other rows of the same files; the run "
+        "continues with the corrected rows, and may have trained on some of its test records, so "
+        "use another workdir to learn from the corrected rows alone",
+        stacklevel=2,
+    )

@@ -1,0 +1,217 @@
+"""The loss covers what the model must generate, for the features that published templates have."""
+
+import json
+
+import pytest
+import tokenizers
+
+from jaxdec import data
+from jaxdec.data import huggingface
+from jaxdec.data.chat_template import ChatTemplate
+from jaxdec.data.chat_tokenizer import ChatTokenizer
+from tests import tiny_llama
+from tests.data.conversations_test import only
+from tests.tiny_llama import END, START, chat
+
+CALLS = (
+    "{% for c in m.tool_calls %}CALL {{ c.function.name }} {{ c.function.arguments | tojson }}"
+    "{% endfor %}"
+)
+# Only the last answer keeps its reasoning.
+THINKS = (
+    "{% if m.role == 'assistant' and loop.last %}<think>{{ m.reasoning_content }}</think>"
+    "{% endif %}{{ m.content.split('</think>')[-1] }}"
+)
+
+
+def template(body="{{ m.content }}", end=END, prompt="", before="", after=""):
+    return (
+        f"{before}{{% for m in messages %}}{START}{{{{ m.role }}}}\n{body}{end}{{% endfor %}}"
+        f"{{% if add_generation_prompt %}}{START}assistant\n{prompt}{{% endif %}}{after}"
+    )
+
+
+TOOLS = template("{{ m.content }}" + CALLS)
+
+
+def user(content):
+    return {"role": "user", "content": content}
+
+
+def answer(content, **fields):
+    return {"role": "assistant", "content": content, **fields}
+
+
+def call(arguments):
+    return {"type": "function", "function": {"name": "f", "arguments": arguments}}
+
+
+def result(content):
+    return {"role": "tool", "content": content}
+
+
+def opened(source):
+    return ChatTemplate(source, {}, [START, END, "<eom>", "<last>", "<eos>"], ["<eos>"])
+
+
+def learned(source, messages, **variables):
+    text, spans = opened(source).apply(messages, variables, notes := set())
+    return [text[start:end] for start, end in spans], notes
+
+
+TWO = [user("q"), answer("a"), user("r"), answer("b")]
+REASONED = [user("q"), answer("<tag>", reasoning="x"), user("r"), answer("b", thinking="y")]
+CALLED = [user("q"), answer("", tool_calls=[call({"x": 1})]), result("t"), answer("b")]
+CALL = 'CALL f {"x": 1}'
+STRICT = (
+    "{% for m in messages %}{% if m.role == 'tool' and not loop.previtem.tool_calls %}"
+    "{{ raise_exception('no call') }}{% endif %}{% endfor %}"
+)
+MOVES_SYSTEM = (
+    "{% for m in messages[1:] %}{% if m.role == 'user' %}[{{ messages[0].content if "
+    "loop.revindex <= 2 }}{{ m.content }}]{% else %} {{ m.content }}<eos>{% endif %}{% endfor %}"
+)
+CASES = {
+    "reasoning": (template(THINKS), REASONED, [f"<tag>{END}", f"<think>y</think>b{END}"]),
+    "opened reasoning": (
+        template(THINKS, prompt="<think>"),
+        REASONED,
+        [f"<tag>{END}", f"y</think>b{END}"],
+    ),
+    "strict tools": (STRICT + TOOLS, CALLED, [CALL + END, f"b{END}"]),
+    "own end of calls": (
+        template("{{ m.content }}" + CALLS, f"{{{{ '<eom>' if m.tool_calls else '{END}' }}}}"),
+        CALLED,
+        [f"{CALL}<eom>", f"b{END}"],
+    ),
+    "arguments as text": (TOOLS.replace("| tojson", "+ ''"), CALLED, [CALL + END, f"b{END}"]),
+    "printed arguments": (TOOLS.replace("| tojson", ""), CALLED, [CALL + END, f"b{END}"]),
+    "null beside calls": (
+        template("{% if m.content is none %}" + CALLS + "{% else %}{{ m.content }}{% endif %}"),
+        CALLED,
+        [CALL + END, f"b{END}"],
+    ),
+    "only parts": (template("{{ m.content[0].text }}"), TWO, [f"a{END}", f"b{END}"]),
+    "own last end": (
+        template(end=f"{{{{ '<last>' if loop.last and m.role != 'user' else '{END}' }}}}"),
+        TWO,
+        [f"a{END}", "b<last>"],
+    ),
+    "end of text": (
+        template(after="{{ '<eos>' if not add_generation_prompt }}"),
+        TWO,
+        [f"a{END}", f"b{END}"],
+    ),
+    "always a prompt": (
+        template().replace("if add_generation_prompt", "if true"),
+        TWO,
+        [f"a{END}", f"b{END}"],
+    ),
+    "moving system": (
+        MOVES_SYSTEM,
+        [{"role": "system", "content": "s"}, *TWO],
+        [" a<eos>", " b<eos>"],
+    ),
+    "quoted end": (
+        template(THINKS),
+        [user("q"), answer(f"a{END}a"), user(f"{END}r"), answer("b")],
+        [f"a{END}a{END}", f"<think></think>b{END}"],
+    ),
+    "answers in a row": (template(), [answer("a"), answer("b"), user("q")], [f"a{END}", f"b{END}"]),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_an_answer_is_learned_from_its_prompt_to_its_end_token(name):
+    source, messages, expected = CASES[name]
+    assert learned(source, messages)[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("own end of calls", [END, "<eom>"]),
+        ("own last end", ["<last>"]),
+        ("always a prompt", [END]),
+        ("end of text", [END]),
+    ],
+)
+def test_the_end_tokens_are_found(name, expected):
+    assert opened(CASES[name][0]).end_tokens() == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "messages", "variables", "lost"),
+    [
+        (template(), CALLED, {}, "tool calls"),
+        (TOOLS.replace("m.tool_calls", "(m.tool_calls or [])[:0]"), CALLED, {}, "tool calls"),
+        (TOOLS, CALLED, {"tools": [{"name": "f"}]}, '"tools"'),
+        (
+            TOOLS.replace("in messages", "in messages if m.role != 'tool'"),
+            CALLED,
+            {},
+            "tool message",
+        ),
+        (template(THINKS), REASONED, {}, "reasoning"),
+        (template(THINKS), [user("q"), answer("<think>z</think>a")], {}, "reasoning"),
+        (template(), TWO, {"enable_thinking": False}, '"enable_thinking"'),
+        (template(), [user("q"), answer("a", name="Al")], {}, 'message field "name"'),
+    ],
+)
+def test_what_a_template_leaves_out_is_noted(source, messages, variables, lost):
+    spans, notes = learned(source, messages, **variables)
+    assert notes == {f"whose {lost} the chat template leaves out"}
+    assert END not in spans  # That would teach an empty answer.
+
+
+def test_data_of_which_the_template_leaves_nothing_is_refused(tmp_path):
+    with pytest.raises(data.DataError, match=r"1 whose tool calls .* use a model whose"):
+        only({"messages": CALLED[:2]}, tmp_path, template())
+
+
+def test_variables_come_from_the_record_and_then_from_the_config(tmp_path):
+    source = template(THINKS, prompt="{{ '<think></think>' if quick }}")
+    fields = {"template": source, "chat_template_kwargs": '{"quick": true}'}
+    assert only(chat("q", "a"), tmp_path, **fields)[0][1] == f"a{END}"
+    record = chat("q", "a") | {"chat_template_kwargs": {"quick": False}}
+    assert only(record, tmp_path, **fields)[0][1] == f"<think></think>a{END}"
+
+
+@pytest.mark.parametrize("in_files", [False, True])
+def test_named_templates(in_files, tmp_path):
+    sources = {name: template(before=name) for name in ("default", "tool_use", "rag")}
+    listed = [{"name": name, "template": source} for name, source in sources.items()]
+    folder = tiny_llama.write(tmp_path, template="outdated" if in_files else listed)
+    if in_files:
+        (tmp_path / "chat_template.jinja").write_text(sources.pop("default"))
+        (tmp_path / huggingface.TEMPLATES).mkdir()
+        for name, source in sources.items():
+            (tmp_path / huggingface.TEMPLATES / f"{name}.jinja").write_text(source)
+    render = ChatTokenizer(huggingface.resolve(folder)).render_chat
+    choices = {"default": {}, "tool_use": {"tools": []}, "rag": {"chat_template": "rag"}}
+    for name, variables in choices.items():
+        assert render(TWO, variables, set()).text.startswith(name + START)
+
+
+@pytest.mark.parametrize(("has_decoder", "end"), [(False, "<new>"), (True, END)])
+def test_side_files_count_only_beside_a_config_of_the_older_kind(has_decoder, end, tmp_path):
+    folder, path = tiny_llama.write(tmp_path), tmp_path / "tokenizer_config.json"
+    if has_decoder:
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"added_tokens_decoder": {}}))
+    (tmp_path / "special_tokens_map.json").write_text('{"eos_token": {"content": "<new>"}}')
+    (tmp_path / "added_tokens.json").write_text('{"<new>": 259, "<word>": 258}')
+    tokenizer = ChatTokenizer(huggingface.resolve(folder))
+    ids = tokenizer.plain("", "<word>").ids
+    assert (tokenizer.decode(ids), ids[0] == 258) == (f"<word>{end}", not has_decoder)
+
+
+@pytest.mark.parametrize("text", ["a", f"{START}a", f"{START}a{END}"])
+def test_the_begin_and_end_tokens_appear_once(text, tmp_path):
+    folder, core = tiny_llama.write(tmp_path), tiny_llama.tokenizer()
+    core.post_processor = tokenizers.processors.TemplateProcessing(
+        single=f"{START} $A", special_tokens=[(START, core.token_to_id(START))]
+    )
+    core.save(str(tmp_path / "tokenizer.json"))
+    tokenizer = ChatTokenizer(huggingface.resolve(folder))
+    ids, is_learned = tokenizer.plain("", text)
+    assert (tokenizer.decode(ids), is_learned[1:].all()) == (f"{START}a{END}", True)

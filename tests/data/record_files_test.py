@@ -1,0 +1,108 @@
+"""Tables and texts are read as people save them, and a folder's splits stay apart."""
+
+import json
+
+import pytest
+
+from jaxdec import data
+from jaxdec.data import record_files, record_readers
+from jaxdec.data.record_forms import Forms
+from tests.data.conversations_test import examples, load
+from tests.tiny_llama import END, chat, write_records
+
+PAIRS = [("1,5; é", 'a "b"\nc'), ("007", "NA")]
+TABLE = 'prompt|completion\n"1,5; é"|"a ""b""\nc"\n007|NA\n'
+COMMAS = TABLE.replace("|", ",")
+
+
+def read(path):
+    forms = Forms(None, has_template=False)
+    return [forms.convert(x.fields, set()) for x in record_readers.read(path, forms.is_record)]
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("windows.csv", COMMAS.replace("\n", "\r\n").encode("utf-8-sig")),
+        ("mac.csv", COMMAS.replace("\n", "\r").encode()),
+        ("semicolons.csv", ("sep=;\n" + TABLE.replace("|", ";")).encode()),
+        ("unicode.txt", TABLE.replace("|", "\t").encode("utf-16")),
+        ("title.csv", ("My data, v2\n,\n" + COMMAS.replace("007", ",\n\n007") + ",,\n").encode()),
+        ("spaced.csv", TABLE.replace("|", ", ").replace("prompt", "Prompt ").encode()),
+        ("joined.csv", COMMAS.replace("007", "\ufeffprompt,completion\n007").encode()),
+        (
+            "wrapped.json",
+            json.dumps({"data": [{"prompt": x, "completion": y} for x, y in PAIRS]}).encode(),
+        ),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_table_as_people_save_it(name, content, tmp_path):
+    (tmp_path / name).write_bytes(content)
+    assert read(tmp_path / name) == PAIRS
+
+
+def test_tsv_need_not_be_quoted(tmp_path):
+    (tmp_path / "a.tsv").write_text('prompt\tcompletion\n"Hi", I said\t"\n')
+    assert read(tmp_path / "a.tsv") == [('"Hi", I said', '"')]
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (COMMAS.encode("cp1252"), "is not UTF-8 text"),
+        (b"prompt,completion\na,b\nHi, you,c\n", "line 3: the row has 3 cells"),
+        (b'prompt,completion\n"a,b\nc,d\n', "line 2: .* stray quotation mark"),
+        (b"Frage;Antwort\na;b\n", r"\['Frage', 'Antwort'\].* data.columns"),
+        (b"prompt,completion,prompt\na,b,c\n", "several columns named 'prompt'"),
+        (b"PK\x03\x04", "save it as CSV"),
+    ],
+)
+def test_a_table_that_cannot_be_read_names_the_cause(content, message, tmp_path):
+    (tmp_path / "a.csv").write_bytes(content)
+    with pytest.raises(data.DataError, match=message):
+        read(tmp_path / "a.csv")
+
+
+def test_one_document_gives_training_and_test_rows(tmp_path):
+    text = "".join(f"{i}\n" for i in range(100))
+    (tmp_path / "book.md").write_bytes(text.replace("\n", "\r\n").encode())
+    found = load(tmp_path, context=16)
+    train, test = ([x for _, x in examples(split)] for split in (found.train, found.test))
+    assert len(test) == 1
+    assert "".join(sorted(train + test, key=(text + END).rindex)) == text[1:] + END
+
+
+@pytest.mark.parametrize(
+    ("train", "test", "skipped", "ignored"),
+    [
+        ("data/train-0.parquet", "data/test-0.parquet", "", "README.md dataset_infos.json"),
+        ("train/a.csv", "valid/a.csv", "all.csv test/a.csv", ".cache/a.json train/state.json"),
+        ("latest.jsonl", "myTest.jsonl", "latest.jsonl.bak latest_old.jsonl notes.txt", "a.png"),
+        ("a(1).csv b.csv", "", "b(1).csv backup/a.csv ~$b.csv", "metadata.csv __MACOSX/b.csv"),
+        ("a.md training-tips.txt", "", "", "LICENSE.txt"),
+    ],
+)
+def test_the_files_of_a_folder(train, test, skipped, ignored, tmp_path):
+    for name in f"{train} {test} {skipped} {ignored}".split():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    found = [[str(x.relative_to(tmp_path)) for x in each] for each in record_files.find(tmp_path)]
+    assert found == [train.split(), test.split(), skipped.split()]
+
+
+def test_a_test_file_is_trained_on_only_if_it_is_named_alone(tmp_path):
+    a, test, own = (
+        write_records(tmp_path / f"{name}.jsonl", [chat(name, str(i)) for i in range(3)])
+        for name in ("a", "test", "own")
+    )
+    for files in (tmp_path, tmp_path / "*", [a, test]):
+        assert "test" not in str(examples(load(files).train))
+        assert f"the test records are from {test}" in load(files).train.report
+    found = load(tmp_path, test_files=own).train
+    assert (len(examples(found)), f"not read: {test}" in found.report) == (3, True)
+    assert "test" in str(examples(load(test).train))
+    with pytest.raises(data.DataError, match="has no training split"):
+        load(tmp_path / "te*")
+    copy = write_records(tmp_path / "copy.jsonl", [chat("a", "0")])
+    assert "1 test records that are also training" in load(a, test_files=copy).train.report
