@@ -5,10 +5,14 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+import jax.numpy as jnp
 import numpy as np
 from flax import nnx
+from jax.typing import DTypeLike
 
+from jaxdec import errors
 from jaxdec.data import huggingface
+from jaxdec.data.chat_tokenizer import ChatTokenizer
 from jaxdec.errors import ConfigError
 from jaxdec.models import families, pretrained, tensors
 from jaxdec.models.adapters.base import by_name
@@ -16,14 +20,29 @@ from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Gpt
 
 FORMATS = ("huggingface", "peft")
+DTYPES = ("float32", "bfloat16", "float16")
+_GENERATION = "generation_config.json"
 MAX_FILE_BYTES = 2 * 10**9  # One file at a time is held in memory.
 
 # The name of a file, and its bytes or tensors.
 File = tuple[str, bytes | dict[str, np.ndarray]]
 
 
-def files(model: Any, format: str) -> Iterator[File]:
+def check_options(format: str | None, dtype: DTypeLike | None) -> None:
+    """Raises a `ConfigError` if a format or a dtype is unknown."""
+    if format is not None and format not in FORMATS:
+        raise ConfigError(f"{format=} is unknown; {errors.suggestion(format, FORMATS)}")
+    if dtype is not None and format is None:
+        raise ConfigError(f"{dtype=} needs a format; pass one of {', '.join(FORMATS)}")
+    name = dtype if dtype is None or isinstance(dtype, str) else jnp.dtype(dtype).name
+    if name not in (None, *DTYPES):
+        raise ConfigError(f"dtype={name!r} is unknown; {errors.suggestion(name, DTYPES)}")
+
+
+def files(model: Any, format: str, dtype: DTypeLike | None = None) -> Iterator[File]:
     """Returns the files of a model in one of `FORMATS`, made on demand. The config comes last.
+
+    `dtype` is that of the tensors. By default, they keep the model's.
 
     Raises:
       ConfigError: The model is not from `from_pretrained`, or cannot be stored in that format.
@@ -45,23 +64,65 @@ def files(model: Any, format: str) -> Iterator[File]:
             f"{format=} holds only LoRA adapters, but this model's other weights are not those of "
             f"{origin.name} (lora_rank={origin.lora_rank}); use the format 'huggingface'"
         )
-    return _files(model, format, huggingface.resolve(origin.name, origin.revision))
+    repository = huggingface.resolve(origin.name, origin.revision)
+    return _converted(_files(model, format, repository, dtype), dtype)
 
 
-def _files(model: Gpt, format: str, repository: huggingface.Repository) -> Iterator[File]:
+def _converted(files: Iterator[File], dtype: DTypeLike | None) -> Iterator[File]:
+    for filename, content in files:
+        if dtype is not None and not isinstance(content, bytes):
+            for name, x in content.items():
+                if np.abs(x).max(initial=0) > float(jnp.finfo(dtype).max):
+                    raise ConfigError(
+                        f"{name} has values too large for dtype={jnp.dtype(dtype).name!r}; "
+                        "use 'bfloat16' or 'float32'"
+                    )
+                content[name] = x.astype(jnp.dtype(dtype))
+        yield filename, content
+
+
+def _files(
+    model: Gpt, format: str, repository: huggingface.Repository, dtype: DTypeLike | None
+) -> Iterator[File]:
     config = repository.json("config.json")
     family, _ = families.read_config(config, repository.name)
-    for filename in (*huggingface.TOKENIZER_FILES, "generation_config.json"):
-        if (path := repository.file(filename)) is not None:
-            yield filename, path.read_bytes()
+    paths = {name: repository.file(name) for name in (*huggingface.TOKENIZER_FILES, _GENERATION)}
+    for name, template in repository.template_files().items():
+        if template.parent.name == huggingface.TEMPLATES:
+            paths[f"{huggingface.TEMPLATES}/{name}.jinja"] = template
+    if stops := _stops(repository):
+        special = {
+            name: config[name] for name in ("bos_token_id", "pad_token_id") if name in config
+        }
+        generation = repository.json(_GENERATION) or special
+        del paths[_GENERATION]
+        yield _GENERATION, _json(generation | stops)
+    yield from ((name, path.read_bytes()) for name, path in paths.items() if path is not None)
     if format == "peft":
+        if stops:
+            print(
+                "PEFT takes the base model's settings, which do not stop at the trained end token; "
+                f"pass eos_token_id={stops['eos_token_id']} to generate"
+            )
         yield from _adapter(model, family, repository.base or repository)
         return
     yield from _in_files(_merged(model, family))
-    dtype = model.embed.embedding.dtype.name
-    changed = {"architectures": [family.architecture], "dtype": dtype, "torch_dtype": dtype}
+    name = jnp.dtype(dtype or model.embed.embedding.dtype).name
+    changed = {"architectures": [family.architecture], "dtype": name, "torch_dtype": name} | stops
     config.pop("transformers_weights", None)  # It names a file of the base model.
     yield "config.json", _json(config | changed)
+
+
+def _stops(repository: huggingface.Repository) -> dict[str, list[int]]:
+    """Returns the setting that stops generation at the trained end tokens, unless it does already.
+
+    A base model stops only at the end of a text, even if it has a chat template.
+    """
+    if repository.file("tokenizer.json") is None:
+        return {}
+    tokenizer = ChatTokenizer(repository)
+    ids = list(dict.fromkeys(tokenizer.end_tokens() + tokenizer.stops))
+    return {} if {*ids} == {*tokenizer.stops} else {"eos_token_id": ids}
 
 
 def _shapes(model: Gpt) -> dict[str, tuple[int, ...]]:

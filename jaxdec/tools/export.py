@@ -14,7 +14,7 @@ from typing import Any
 from flax.traverse_util import flatten_dict, unflatten_dict
 
 from jaxdec import storage
-from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.errors import CheckpointError, ConfigError, DataError
 from jaxdec.models import publish
 from jaxdec.training.checkpointing import base_model, fingerprint, stored
 from jaxdec.training.checkpointing.workdir import read_config, read_if_exists
@@ -24,17 +24,22 @@ from jaxdec.training.results.loading import load
 from jaxdec.training.tasks.task import OBJECTS
 
 
-def export(workdir: storage.PathLike, out: storage.PathLike, format: str | None = None) -> int:
+def export(
+    workdir: storage.PathLike,
+    out: storage.PathLike,
+    format: str | None = None,
+    dtype: str | None = None,
+) -> int:
     """Writes the mean model of a run's newest checkpoint, and returns the checkpoint's step.
 
-    `format` is as in `Result.export`.
+    `format` and `dtype` are as in `Result.export`.
 
     Raises:
       ConfigError: `workdir` holds no run, the run has no checkpoint, or `out` exists.
       CheckpointError: the checkpoint cannot be read.
     """
     folder, out = storage.path(workdir, "workdir"), storage.path(out, "OUT")
-    model_files.check_destination(out, format)
+    model_files.check_destination(out, format, dtype)
     config = read_config(folder, f"workdir={folder}")
     if format is not None and base_model.read(folder) is None:
         raise ConfigError(
@@ -43,7 +48,7 @@ def export(workdir: storage.PathLike, out: storage.PathLike, format: str | None 
         )
     if format is not None or config["task"]["file"] != OBJECTS:
         result = load(folder)
-        result.export(out, format)
+        result.export(out, format, dtype)
         return int(result.summary["steps"])
     run = load_arrays(folder)
     if run.statistics and config["recalibrate_batches"]:
@@ -92,10 +97,13 @@ def main(argv: list[str] | None = None) -> int:
         help="for a pretrained model: a folder that transformers loads, or a PEFT adapter; by "
         "default, a folder is an Orbax checkpoint",
     )
+    parser.add_argument(
+        "--dtype", choices=publish.DTYPES, help="with --format: the dtype of the tensors"
+    )
     arguments = parser.parse_args(argv)
     try:
-        step = export(arguments.workdir, arguments.out, arguments.format)
-    except (ConfigError, CheckpointError) as error:
+        step = export(arguments.workdir, arguments.out, arguments.format, arguments.dtype)
+    except (ConfigError, CheckpointError, DataError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
     print(f"the mean model of step {step} is in {arguments.out}")

@@ -18,6 +18,8 @@ from jaxdec.errors import ConfigError
 from jaxdec.models import from_pretrained, publish
 from jaxdec.models.tensors import StoredWeight
 from jaxdec.trainer import train_and_evaluate
+from jaxdec.training import build, tuning_checks
+from jaxdec.training.results import model_files
 from tests import runs, tiny_llama
 from tests.engines.host_test import start
 from tests.peers.conftest import hub
@@ -126,6 +128,7 @@ def test_a_run_keeps_its_revision_and_refuses_changed_files(run, files, tmp_path
         ({"model.lora_rank": -1}, "lora_rank=-1 must be positive"),
         ({"data.context": 256}, "set it to 128 or less"),
         ({"data.files": "nowhere.jsonl"}, "'nowhere.jsonl' matches no JSON Lines"),
+        ({"nodes": 64}, "records fill only .* or make more rows with a smaller data.context"),
     ],
 )
 def test_mistakes_are_one_error_before_anything_is_written(fields, message, files, tmp_path):
@@ -213,3 +216,51 @@ def test_fit_copies_the_base_model_only_if_it_was_changed(is_changed, files, tmp
             result.export(tmp_path / "adapter", format="peft")
     with pytest.raises(ConfigError, match="did you mean huggingface"):
         result.export(tmp_path / "other", format="hugging_face")
+
+
+@pytest.mark.parametrize("format", publish.FORMATS)
+def test_the_export_stops_at_the_end_of_a_turn_and_keeps_all_templates(format, tmp_path):
+    """The base model ends a text with its begin token, and a turn with another."""
+    base = tiny_llama.write(tmp_path / "base", eos_token_id=256)
+    named = tmp_path / "base" / huggingface.TEMPLATES / "tool_use.jinja"
+    named.parent.mkdir()
+    named.write_text(tiny_llama.TEMPLATE)
+    (tmp_path / "base" / "generation_config.json").write_text('{"eos_token_id": 256, "top_k": 3}')
+    model_files.write_published(from_pretrained(base, lora_rank=1), tmp_path / "out", format, None)
+    out = huggingface.resolve(tmp_path / "out")
+    assert out.json("generation_config.json") == {"eos_token_id": [257, 256], "top_k": 3}
+    assert out.template_files() == {"tool_use": out.folder / named.relative_to(base)}
+    assert format == "peft" or out.json("config.json")["eos_token_id"] == [257, 256]
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_the_dtype_of_the_export_can_be_chosen(dtype, run, tmp_path):
+    done = runs.call(
+        "export", str(run), f"{tmp_path}/a", "--format=huggingface", f"--dtype={dtype}"
+    )
+    assert done.returncode == 0
+    assert json.loads((tmp_path / "a" / "config.json").read_text())["dtype"] == dtype
+    found = safetensors.numpy.load_file(tmp_path / "a" / "model.safetensors")
+    for name, x in exported(run, tmp_path / "b").items():
+        np.testing.assert_array_equal(found[name], x.astype(dtype), strict=True)
+    assert "needs a format" in runs.call("export", str(run), "c", f"--dtype={dtype}").stderr
+
+
+@pytest.mark.parametrize("row", [0, 258])
+def test_lora_refuses_untrained_tokens(row, files, tmp_path):
+    tensors = tiny_llama.weights()
+    table = tensors["model.embed_tokens.weight"]
+    table[257] = 1.01 * table[row] if row else 0
+    fields = {"model.pretrained": tiny_llama.write(tmp_path / "base", tensors)}
+    with pytest.raises(ConfigError, match=r"has <\|end\|>, whose .* model.lora_rank=0"):
+        train_and_evaluate(small(files, **fields), tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+    whole = build.build(small(files, **fields, **{"model.lora_rank": 0}))
+    assert tuning_checks.untrained_tokens(whole) == []
+
+
+def test_many_passes_over_few_rows_get_advice(files):
+    run = build.build(small(files, steps=1000))
+    steps = 3 * len(run.dataset.train) // 4
+    assert tuning_checks.repetition(run).endswith(f"take 3 passes with steps={steps}")
+    assert tuning_checks.repetition(build.build(small(files, steps=steps))) is None

@@ -18,7 +18,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, errors, models
 from jaxdec import topology as topologies
-from jaxdec.data import conversations
+from jaxdec.data import conversations, packing
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
@@ -205,6 +205,11 @@ def make_partition(config: ConfigDict, dataset: data.Dataset | UserData) -> Any:
     """
     if dataset.train is None:
         return [np.empty(0, int)] * config.nodes
+    if packing.rows_of(dataset.train) is not None and (rows := len(dataset.train)) < config.nodes:
+        raise ConfigError(
+            f"nodes={config.nodes} each need a row, but the training records fill only {rows}; add "
+            f"records, set nodes={rows}, or make more rows with a smaller data.context"
+        )
     with as_config_error():
         return data.split(
             config.data.partition,

@@ -33,7 +33,7 @@ def find(config: str) -> str:
       config: The path of a config file or the name of a recipe.
 
     Raises:
-      ValueError: No such file or recipe exists.
+      ValueError: No such file or recipe exists, or it has no variants.
 
     Examples:
       >>> find("quickstart")
@@ -44,6 +44,7 @@ def find(config: str) -> str:
     config = os.path.expanduser(config)
     name, colon, argument = config.partition(":")
     if pathlib.Path(name).is_file():
+        _check_variant(config, pathlib.Path(name))
         return config
     if name.endswith(".py"):
         raise ValueError(f"--config={name} does not exist; check the path")
@@ -54,7 +55,22 @@ def find(config: str) -> str:
             f"--config={name} is neither a file nor a recipe; "
             f"{errors.suggestion(name, [*meant, *found])}"
         )
+    _check_variant(config, found[name])
     return f"{found[name]}{colon}{argument}"
+
+
+def _check_variant(config: str, path: pathlib.Path) -> None:
+    """Raises a `ValueError` if `config` has an `:argument`, but the file's function takes none."""
+    name, _, argument = config.partition(":")
+    try:
+        body = ast.parse(path.read_bytes()).body if argument else []
+    except (SyntaxError, ValueError):  # Loading the file reports that.
+        return
+    for node in body:
+        if isinstance(node, ast.FunctionDef) and node.name == "get_config":
+            takes = node.args
+            if not (takes.posonlyargs or takes.args or takes.vararg or node.decorator_list):
+                raise ValueError(f"--config={config}: {name} has no variants; use --config={name}")
 
 
 def title(path: pathlib.Path) -> str:

@@ -11,8 +11,9 @@ import jax
 import numpy as np
 import orbax.checkpoint as ocp
 from flax import nnx
+from jax.typing import DTypeLike
 
-from jaxdec import errors, storage
+from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models import publish, pure
@@ -20,10 +21,11 @@ from jaxdec.models.adapters.base import by_name, is_array, is_key
 from jaxdec.storage import as_checkpoint_error, retried
 
 
-def check_destination(out: storage.Path, format: str | None = None) -> None:
-    """Raises a `ConfigError` if `out` exists, or its format is unknown or lacks a package."""
-    if format is not None and format not in publish.FORMATS:
-        raise ConfigError(f"{format=} is unknown; {errors.suggestion(format, publish.FORMATS)}")
+def check_destination(
+    out: storage.Path, format: str | None = None, dtype: DTypeLike | None = None
+) -> None:
+    """Raises a `ConfigError` if `out` exists, an option is unknown, or a package is missing."""
+    publish.check_options(format, dtype)
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; choose another path")
     if out.suffix == ".safetensors" and importlib.util.find_spec("safetensors") is None:
@@ -61,15 +63,17 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
             )
 
 
-def write_published(model: Any, out: storage.Path, format: str) -> None:
+def write_published(model: Any, out: storage.Path, format: str, dtype: DTypeLike | None) -> None:
     """Saves a fine-tuned model to the folder `out`, in one of `publish.FORMATS`.
 
     A local folder appears only when it is complete. In a bucket, its config is written last.
     """
-    files = publish.files(model, format)
+    files = publish.files(model, format, dtype)
 
     def write_to(folder: storage.Path) -> None:
         for name, content in files:
+            if not storage.is_remote(folder):
+                (folder / name).parent.mkdir(exist_ok=True)
             if isinstance(content, bytes):
                 storage.write_atomically(folder / name, content)
             else:

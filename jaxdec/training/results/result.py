@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import flax.linen as nn
 import jax
 from flax import nnx
+from jax.typing import DTypeLike
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
@@ -107,7 +108,9 @@ class Result:
             return self._bound(self._nodes(i))
         return self._bound(jax.tree.map(lambda x: x[i], self._nodes))
 
-    def export(self, path: storage.PathLike, format: str | None = None) -> None:
+    def export(
+        self, path: storage.PathLike, format: str | None = None, dtype: DTypeLike | None = None
+    ) -> None:
         """Saves the average of the nodes' models, for use without jaxdec.
 
         Batch statistics and frozen parameters are included.
@@ -120,6 +123,8 @@ class Result:
           format: For a model from `jaxdec.models.from_pretrained`: "huggingface" writes a model
             that transformers loads, with the LoRA adapters merged into its weights. "peft" writes
             only the adapters, for PEFT. Both include the tokenizer.
+          dtype: With `format`: "float32", "bfloat16" or "float16". By default, the tensors keep the
+            model's dtype.
 
         Raises:
           ConfigError: `path` exists, the model does not suit `format`, or safetensors is missing.
@@ -128,12 +133,12 @@ class Result:
         if not script.is_first_process():
             return
         out = storage.path(path, "path")
-        model_files.check_destination(out, format)
+        model_files.check_destination(out, format, dtype)
         model = self._bind(*self._mean, self._frozen)
         if format is None:
             model_files.write(arrays_of(model), out, fits_on_device=self._shards == 1)
         else:
-            model_files.write_published(model, out, format)
+            model_files.write_published(model, out, format, dtype)
 
     def _bound(self, arrays: tuple[PyTree, PyTree]) -> Any:
         return self._bind(*shard_locally(arrays, self._shards), self._placed_frozen)

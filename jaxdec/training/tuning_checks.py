@@ -1,0 +1,97 @@
+"""Checks that a fine-tuning run can learn its data."""
+
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import numpy as np
+from flax import nnx
+
+from jaxdec.data import packing
+from jaxdec.errors import ConfigError
+from jaxdec.models import pretrained
+from jaxdec.models.adapters.base import by_name
+from jaxdec.training.build import Run
+
+# An embedding is untrained if it is this near to another or to zero, in units of a typical
+# embedding's distance from the mean. SmolLM2-135M has 0.02 and 0.03 for its two chat tokens, and
+# 0.17 and 0.20 after instruction tuning.
+UNTRAINED_DISTANCE = 0.06
+MANY_PASSES = 10
+_CHUNK = 4096  # embeddings that are converted to float32 at a time
+_SHOWN = 4
+
+
+def untrained_tokens(run: Run) -> list[str]:
+    """Returns the added tokens of the data whose embeddings are untrained and frozen."""
+    rows = packing.rows_of(run.dataset.train)
+    if rows is None or run.origin is None:
+        return []
+    found: set[int] = set()
+    frozen = by_name(run.model.frozen)
+    is_tied = getattr(run.task.model, "head", None) is None
+    added = np.array(sorted(rows.added_tokens), int)
+    columns = {"inputs": rows.tree["inputs"][rows.tree["segments"] > 0]}
+    columns["labels"] = rows.tree["labels"][rows.tree["labels"] >= 0]
+    tables = {"embed": [*columns]} if is_tied else {"embed": ["inputs"], "head": ["labels"]}
+    for module, names in tables.items():
+        name = f"{module}.embedding.value"
+        ids = added[np.any([np.isin(added, np.unique(columns[x])) for x in names], axis=0)]
+        if name in frozen and len(ids):
+            table: Any = frozen[name]
+            if isinstance(table, jax.Array) and not table.is_fully_addressable:
+                table = by_name(nnx.state(pretrained.reopen(run.origin)))[name]
+            found.update(_untrained(np.asarray(table), ids))
+    return [rows.added_tokens[i] for i in sorted(found)]
+
+
+def _untrained(table: np.ndarray, ids: np.ndarray) -> Iterator[int]:
+    """Yields those of `ids` whose rows of an embedding table cannot be told from others or zero."""
+    ids = ids[ids < len(table)]
+    sample = table[:: 1 + len(table) // _CHUNK].astype(np.float32)
+    mean = sample.mean(axis=0)
+    limit = UNTRAINED_DISTANCE**2 * np.median(np.square(sample - mean).sum(axis=1))
+    own = table[ids].astype(np.float32)
+    nearest, own = np.square(own).sum(axis=1), own - mean
+    for start in range(0, len(table), _CHUNK):
+        others = table[start : start + _CHUNK].astype(np.float32) - mean
+        squares = np.square(own).sum(axis=1)[:, None] + np.square(others).sum(axis=1)
+        squares -= 2 * own @ others.T
+        squares[ids[:, None] == start + np.arange(len(others))] = np.inf
+        nearest = np.minimum(nearest, squares.min(axis=1))
+    yield from ids[nearest < limit].tolist()
+
+
+def refuse_untrained(tokens: list[str], run: Run, *, has_begun: bool) -> None:
+    """Raises a `ConfigError` about `untrained_tokens`, or only warns if the run has begun."""
+    assert run.origin is not None
+    listed = ", ".join(tokens[:_SHOWN]) + f" and {len(tokens) - _SHOWN} more" * (
+        len(tokens) > _SHOWN
+    )
+    message = (
+        f"the data or its chat template has {listed}, whose embeddings are untrained in "
+        f"{run.origin.name}, and LoRA does not train them; start from a model that knows these "
+        "tokens, such as the instruction-tuned version, or train all parameters with "
+        "model.lora_rank=0"
+    )
+    if not has_begun:
+        raise ConfigError(message)
+    warnings.warn(message, stacklevel=2)
+
+
+def repetition(run: Run) -> str | None:
+    """Returns advice if the run would pass over its packed rows so often that it memorizes them."""
+    settings, train = run.settings, run.dataset.train
+    if train is None or packing.rows_of(train) is None:
+        return None
+    if (passes := settings.steps * settings.batch_size / len(train)) <= MANY_PASSES:
+        return None
+    steps, sync = max(1, 3 * len(train) // settings.batch_size), settings.sync
+    is_short = sync is not None and steps < sync.every + sync.delay
+    return (
+        f"the {settings.steps:,} steps pass {passes:,.0f} times over the {len(train):,} rows, "
+        f"which the model may learn by heart; add records, or take 3 passes with steps={steps}"
+        + " and local_steps=None"
+        * is_short
+    )
