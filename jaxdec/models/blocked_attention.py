@@ -83,12 +83,17 @@ def _(size: int, is_mapped: Any, x: jax.Array) -> tuple[jax.Array, bool]:
 
 
 def _over_pairs(
-    compute: Callable[..., Any], merge: Callable[..., Any], start: Any, skipped: Any, is_seen: Any
+    compute: Callable[..., Any],
+    merge: Callable[..., Any],
+    start: Any,
+    skipped: Callable[[], Any],
+    is_seen: jax.Array,
+    data: jax.Array,
 ) -> Any:
     """Folds `merge(total, i, j, compute(i, j))` over the blocks of queries i and keys j ≤ i.
 
-    Unless `is_seen[i, j]`, the value `skipped` stands for `compute(i, j)`. The totals stay outside
-    the `cond`, where XLA updates them in place.
+    Unless `is_seen[i, j]`, `skipped()` stands for `compute(i, j)`. The totals stay outside
+    the `cond`, where XLA updates them in place. `data` is an activation that `compute` reads.
     """
 
     def visit(total: Any, pair: Any) -> tuple[Any, None]:
@@ -97,7 +102,10 @@ def _over_pairs(
         return merge(total, i, j, found), None
 
     i, j = np.tril_indices(len(is_seen))
-    return jax.lax.scan(visit, start, (i, j, is_seen[i, j]))[0]
+    # The masks are the same in all layers. If they did not seem to depend on `data`, JAX would
+    # move them out of the loop over layers, and keep those of all pairs in memory.
+    pairs, _ = jax.lax.optimization_barrier(((i, j, is_seen[i, j]), data))
+    return jax.lax.scan(visit, start, pairs)[0]
 
 
 def _is_seen(earliest_N: jax.Array, size: int) -> jax.Array:
@@ -150,7 +158,7 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, first: Any, earliest: Any
         return tuple(_with(x, i, y) for x, y in zip(total, merged, strict=True))
 
     is_seen = _is_seen(earliest, k.shape[3])
-    most, weight, out = _over_pairs(compute, merge, nothing(q), lambda: nothing(q[0]), is_seen)
+    most, weight, out = _over_pairs(compute, merge, nothing(q), lambda: nothing(q[0]), is_seen, q)
     weight = jnp.where(weight > 0, weight, 1)  # Padding sees no key.
     out = (out / weight).astype(v.dtype)
     return out, (q, k, v, first, earliest, out, most + jnp.log(weight))
@@ -177,7 +185,7 @@ def _backward(saved: Any, d_out: jax.Array) -> tuple[Any, ...]:
         return tuple(_with(x, n, x[n] + y) for x, n, y in zip(total, (i, j, j), new, strict=True))
 
     is_seen = _is_seen(earliest, k.shape[3])
-    found = _over_pairs(compute, merge, zeros(q, k, v), lambda: zeros(q[0], k[0], v[0]), is_seen)
+    found = _over_pairs(compute, merge, zeros(q, k, v), lambda: zeros(q[0], k[0], v[0]), is_seen, q)
     return *(d.astype(x.dtype) for d, x in zip(found, (q, k, v), strict=True)), None, None
 
 

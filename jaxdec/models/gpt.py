@@ -501,8 +501,7 @@ def _rotate(x_BxTxHxD: jax.Array, frequencies: jax.Array, positions: jax.Array |
     length, half = x_BxTxHxD.shape[1], len(frequencies)
     positions = jnp.arange(length) if positions is None else positions
     angles = jnp.outer(positions, frequencies).reshape(-1, length, 1, half)
-    shape = (*x_BxTxHxD.shape[:-1], half)
-    cos, sin = (jnp.broadcast_to(f(angles), shape) for f in (jnp.cos, jnp.sin))
+    cos, sin = jnp.cos(angles), jnp.sin(angles)
     first, second = x_BxTxHxD[..., :half], x_BxTxHxD[..., half:]
     turned = [first * cos - second * sin, second * cos + first * sin]
     return jnp.concatenate(turned, axis=-1).astype(x_BxTxHxD.dtype)

@@ -17,7 +17,7 @@ from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.models import builders, sharding
+from jaxdec.models import blocks, builders, sharding
 from jaxdec.models.gpt import Gpt, Origin
 from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.pure import Pure, with_master_weights
@@ -534,7 +534,12 @@ def build(
     )
     sharded = _is_sharded(settings)
     task, dataset, parts = _task_and_data(
-        config, task, builtin, abstract=abstract, lazy=lazy or sharded, own=user_data
+        _for_devices(config, devices),
+        task,
+        builtin,
+        abstract=abstract,
+        lazy=lazy or sharded,
+        own=user_data,
     )
     placement = _place(settings, devices)
     first_node = _own_nodes(placement, processes)[:1]
@@ -591,6 +596,14 @@ def model_of(config: ConfigDict) -> tuple[str, Pure]:
     task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
     task, made = _objective(settings, task, dataset, parts, [0], lazy=True)
     return _name(settings, task), made.pure
+
+
+def _for_devices(config: ConfigDict, devices: Sequence[jax.Device] | None) -> ConfigDict:
+    """Chooses the dtype "auto" for `devices`, which this machine need not have."""
+    if devices and config.model.dtype == "auto":
+        config = config.copy_and_resolve_references()
+        config.model.dtype = blocks.fast_dtype(devices[0])
+    return config
 
 
 def _own_nodes(placement: Placement, processes: Processes) -> tuple[int, ...]:

@@ -10,8 +10,8 @@ import optax
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.pure import outputs
 
-# A GPT computes at most this many logits at a time (512 MB in float32), or those of one position.
-MAX_LOGITS = 2**27
+# A GPT computes at most this many logits at a time (128 MB in float32), or those of one position.
+MAX_LOGITS = 2**25
 
 
 def token_scores(
@@ -79,7 +79,7 @@ def make_loss(
         if "scored" in batch:
             features = jnp.take_along_axis(features, batch["scored"][..., jnp.newaxis], axis=1)
             labels = jnp.take_along_axis(labels, batch["scored"], axis=1)
-        if labels.size * model.embed.num_embeddings > MAX_LOGITS:
+        if labels.shape[1] > _chunk_size(model, len(labels)):
             return _means(_chunked_sums(model, features, labels, smoothing), labels)
         return scores(model.logits(features), labels, smoothing)
 
@@ -117,6 +117,12 @@ def _means(sums: dict[str, jax.Array], labels: jax.Array) -> tuple[jax.Array, di
     return loss, means | {"weight": weight}
 
 
+def _chunk_size(model: Gpt, batch: int) -> int:
+    """Returns the number of sequence positions whose logits are computed at a time."""
+    longest = max(1, MAX_LOGITS // (batch * model.embed.num_embeddings))
+    return 2 ** (longest.bit_length() - 1)  # a power of two divides most sequence lengths
+
+
 def _chunked_sums(
     model: Gpt, features_BxTxD: jax.Array, labels_BxT: jax.Array, label_smoothing: float
 ) -> dict[str, jax.Array]:
@@ -125,8 +131,7 @@ def _chunked_sums(
     This avoids holding all logits in memory. The batch axis is not split, as it may be sharded.
     """
     batch, length = labels_BxT.shape
-    longest = max(1, MAX_LOGITS // (batch * model.embed.num_embeddings))
-    size = 2 ** (longest.bit_length() - 1)  # a power of two divides most sequence lengths
+    size = _chunk_size(model, batch)
 
     def chunks(x: jax.Array, fill: int) -> jax.Array:
         padding = [(0, 0), (0, -length % size), (0, 0)][: x.ndim]
