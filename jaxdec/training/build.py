@@ -23,7 +23,7 @@ from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.pure import Pure, with_master_weights
 from jaxdec.models.sharding import Annotation
 from jaxdec.topology import Topology, isolated
-from jaxdec.training import communication, eval_batches
+from jaxdec.training import communication, device_memory, eval_batches
 from jaxdec.training.algorithm import Algorithm, Factory, averages_gradients, make_algorithm
 from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
@@ -532,6 +532,14 @@ def build(
     rebuild = functools.partial(
         build, task=task, optimizer=optimizer, outer=outer, graphs=graphs, processes=processes
     )
+    checks_memory = not (abstract or lazy) and device_memory.limit() is not None
+    if checks_memory and task is None and builtin and config.model.pretrained is not None:
+        # This comes before the weights are read, since they alone may be too large.
+        outline = functools.partial(rebuild, abstract=True, devices=devices)
+        sized = config.copy_and_resolve_references()
+        sized.data.context = builtin.dataset.input_shape[0]
+        device_memory.check(outline(sized), outline)
+        checks_memory = False
     sharded = _is_sharded(settings)
     task, dataset, parts = _task_and_data(
         _for_devices(config, devices),
@@ -578,6 +586,8 @@ def build(
     )
     if settings.graph_is_data or settings.has_masses:
         run.mean_bytes_sent()  # This reads and checks all graphs, before a workdir is created.
+    if checks_memory and run.origin:
+        device_memory.check(run)
     if abstract or not sharded or not jax.tree.leaves(pure.frozen):
         return run
     # The step and the evaluation share one sharded copy.

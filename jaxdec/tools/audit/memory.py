@@ -1,17 +1,19 @@
 """Peak device memory in initialization, training and evaluation, and advice on reducing it."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
-
-import jax
 
 from jaxdec.tools.audit.targets import Target
 from jaxdec.training.build import Run
+from jaxdec.training.device_memory import (
+    DEFAULT_GPU_FRACTION,
+    MAX_GPU_FRACTION,
+    Buffers,
+    buffers,
+    peak,
+)
 
-# JAX's default for XLA_PYTHON_CLIENT_MEM_FRACTION, and a value that still leaves room for NCCL.
-DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
-
-Buffers = Mapping[str, int]
+__all__ = ["Memory", "buffers", "peak", "summarize"]
 
 
 class Memory(NamedTuple):
@@ -28,18 +30,6 @@ class Memory(NamedTuple):
     state: int
     available: int | None
     advice: list[str]
-
-
-def buffers(compiled: jax.stages.Compiled) -> dict[str, int]:
-    """Returns the compiler's memory analysis, in bytes per device by kind of buffer."""
-    analysis = compiled.memory_analysis()
-    names = {"argument": "argument", "output": "output", "alias": "alias", "temporary": "temp"}
-    return {kind: getattr(analysis, f"{name}_size_in_bytes") for kind, name in names.items()}
-
-
-def peak(sizes: Buffers) -> int:
-    """Returns the bytes of one executable's arguments, temporaries and unaliased outputs."""
-    return sizes["argument"] + sizes["output"] - sizes["alias"] + sizes["temporary"]
 
 
 def summarize(
@@ -76,6 +66,8 @@ def summarize(
         remedies = list(_activation_remedies(run, stage)) if state < available else []
         if is_gpu and needed <= MAX_GPU_FRACTION * capacity:
             remedies.insert(0, f"XLA_PYTHON_CLIENT_MEM_FRACTION={MAX_GPU_FRACTION}")
+        if run.origin and run.origin.lora_rank and run.origin.quantize != "nf4":
+            remedies.append("config.model.quantize=nf4")
         remedies.append(f"a config.mesh.model above {run.config.mesh.model}, to shard the model")
         advice.append(
             f"The {stage} will not fit: it needs {needed / 1e9:.3g} GB per device, and "
@@ -97,7 +89,7 @@ def _activation_remedies(run: Run, stage: str) -> Iterator[str]:
     is_fsdp = config.mesh.model > 1 and config.model_parallel == "fsdp"
     if name == "gpt" and is_fsdp and not config.model.scan_layers:
         yield "config.model.scan_layers=True"
-    if name not in (None, "mlp") and config.model.dtype != "bfloat16":
+    if name not in (None, "mlp") and config.model.dtype not in ("bfloat16", "auto"):
         yield "config.model.dtype=bfloat16"
     rows = config.batch_size // config.nodes // shards
     if more := [n for n in range(config.accumulate + 1, rows + 1) if rows % n == 0]:

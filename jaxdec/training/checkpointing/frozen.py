@@ -1,5 +1,6 @@
 """Saves and restores frozen parameters, which are written only once per workdir."""
 
+import dataclasses
 from typing import Any
 
 import jax
@@ -57,7 +58,11 @@ def save(run: Run, folder: storage.Path) -> None:
 
 def _is_published(run: Run, origin: Origin) -> bool:
     """Returns whether the frozen parameters of `run` are those of the published model `origin`."""
-    if run.origin != origin or not origin.lora_rank:
+    if run.origin is None or not origin.lora_rank:
+        return False
+    # A run with the dtype "auto" may resume on another kind of device.
+    dtype = origin.dtype if run.config.model.dtype == "auto" else run.origin.dtype
+    if dataclasses.replace(run.origin, dtype=dtype) != origin:
         return False
     # Only a user's code can have changed the weights after loading them.
     return bool(run.settings.model_name) or pretrained.is_published(run.model.frozen, origin)

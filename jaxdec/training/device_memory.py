@@ -1,0 +1,129 @@
+"""Compares the memory that the compiler plans for a fine-tuning step with that of the device."""
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import jax
+from ml_collections import ConfigDict
+
+from jaxdec.errors import ConfigError
+from jaxdec.training.reporting.console import screen
+from jaxdec.training.step import make_gradient
+
+if TYPE_CHECKING:
+    from jaxdec.training.build import Run
+
+# JAX's default for XLA_PYTHON_CLIENT_MEM_FRACTION, and a value that still leaves room for NCCL.
+DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
+_FRACTION_VARIABLES = ("XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_CLIENT_MEM_FRACTION")
+_SHORTEST_ROW = 256
+
+Buffers = Mapping[str, int]
+
+
+def buffers(compiled: jax.stages.Compiled) -> dict[str, int]:
+    """Returns the compiler's memory analysis, in bytes per device by kind of buffer."""
+    analysis = compiled.memory_analysis()
+    names = {"argument": "argument", "output": "output", "alias": "alias", "temporary": "temp"}
+    return {kind: getattr(analysis, f"{name}_size_in_bytes") for kind, name in names.items()}
+
+
+def peak(sizes: Buffers) -> int:
+    """Returns the bytes of one executable's arguments, temporaries and unaliased outputs."""
+    return sizes["argument"] + sizes["output"] - sizes["alias"] + sizes["temporary"]
+
+
+def limit() -> int | None:
+    """Returns the bytes that JAX may use on a device, or None if it has no limit, as on a CPU."""
+    return (jax.local_devices()[0].memory_stats() or {}).get("bytes_limit")
+
+
+def needed(run: "Run") -> int:
+    """Returns the bytes on each device for a training step of `run`, whose weights may be shapes.
+
+    If the engine's step is several programs, the figure is that of a node's gradient and optimizer
+    state, divided evenly over the node's devices.
+    """
+    settings, model = run.settings, run.model
+    if settings.traits.is_one_program:
+        return peak(buffers(run.lower(0).compile()))
+    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), run.abstract_batch())
+    arrays = jax.eval_shape(lambda *x: x, model.params, model.statistics, model.frozen)
+    gradient = jax.jit(make_gradient(run.objective, accumulate=settings.accumulate))
+    compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
+    # Asynchronous workers keep the optimizer state in host memory.
+    state = () if settings.traits.has_workers else jax.eval_shape(run.tx.init, model.params)
+    return (peak(buffers(compiled)) + _bytes(state)) // settings.mesh.devices_per_node
+
+
+def check(run: "Run", outline: Callable[[ConfigDict], "Run"] | None = None) -> None:
+    """Raises a `ConfigError` if a step of `run` does not fit on its device.
+
+    Args:
+      run: A run that fine-tunes a published model on devices that have a `limit`.
+      outline: Builds the run of a changed config, without its weights. With it, the error names
+        settings that are known to fit.
+    """
+    available, size = limit(), needed(run)
+    if available is None or size <= available:
+        return
+    fraction = float(next(filter(None, map(os.getenv, _FRACTION_VARIABLES)), DEFAULT_GPU_FRACTION))
+    is_tpu = jax.default_backend() == "tpu"
+    most = available if is_tpu else available * max(1, MAX_GPU_FRACTION / fraction)
+    problem = f"a step needs {_gb(size)} on each device, but JAX may use {_gb(available)}"
+    problem += "" if is_tpu else f", which is {100 * fraction:.0f} % of its memory"
+    variable = f"{_FRACTION_VARIABLES[0]}={MAX_GPU_FRACTION} in the environment"
+    if size <= most:
+        raise ConfigError(f"{problem}; set {variable}")
+    # The processes of one program compile together, and might not agree on when to stop.
+    if outline is None or jax.process_count() > 1:
+        raise ConfigError(
+            f"{problem}; try the model's remat=True, dtype='bfloat16' and quantize='nf4', a "
+            "larger accumulate, or shorter rows"
+        )
+    screen().print(f"{problem}; compiling other settings to find some that fit", soft_wrap=True)
+    config, changes = run.config.copy_and_resolve_references(), dict[str, Any]()
+    for change in _savings(run):
+        changes |= change
+        config.update_from_flattened_dict(change)
+        changed = outline(config)
+        if _bytes(changed.model.frozen) / changed.model_shards > most:
+            continue
+        if (size := needed(changed)) <= most:
+            flags = " ".join(f"--config.{field}={value}" for field, value in changes.items())
+            also = f" and {variable}" if size > available else ""
+            raise ConfigError(f"{problem}; it needs {_gb(size)} with {flags}{also}")
+    raise ConfigError(
+        f"{problem}, and no setting saves enough; use a smaller config.model.pretrained, fewer "
+        "config.nodes on one device, or config.mesh.model to shard the model over several"
+    )
+
+
+def _savings(run: "Run") -> Iterator[dict[str, Any]]:
+    """Yields changes to the config that save memory, beginning with those that cost the least."""
+    config, origin = run.config, run.origin
+    assert origin is not None
+    if not config.model.remat:
+        yield {"model.remat": True}
+    if (rows := run.settings.node_batch_size // run.settings.mesh.batch_shards) > config.accumulate:
+        yield {"accumulate": rows}
+    if origin.dtype != "bfloat16":
+        yield {"model.dtype": "bfloat16"}
+    if not origin.lora_rank:
+        yield {"model.lora_rank": 8}
+    if origin.quantize is None:
+        yield {"model.quantize": "int8"}
+    if origin.quantize != "nf4":
+        yield {"model.quantize": "nf4"}
+    context = config.data.context
+    while (context := context // 2) >= _SHORTEST_ROW:
+        yield {"data.context": context}
+
+
+def _bytes(tree: Any) -> int:
+    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
+
+
+def _gb(size: float) -> str:
+    return f"{size / 1e9:.3g} GB"

@@ -1,0 +1,155 @@
+"""Quantized runs work on every engine, and a run that cannot fit names settings that do."""
+
+import re
+import shutil
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import jaxdec
+from configs import finetune
+from jaxdec.errors import ConfigError
+from jaxdec.models import blocks, from_pretrained, tensors
+from jaxdec.trainer import train_and_evaluate
+from jaxdec.training import device_memory
+from jaxdec.training.build import build
+from tests import runs, tiny_llama
+from tests.engines.host_test import start
+from tests.peers.conftest import hub
+
+__all__ = ["hub", "start"]  # Fixtures.
+
+pytestmark = pytest.mark.usefixtures("undrawn")
+
+TOKENS = np.arange(24).reshape(2, 12)
+
+
+@pytest.fixture(scope="module")
+def fields(tmp_path_factory):
+    """Settings with rows that are long enough for attention in blocks."""
+    folder = tmp_path_factory.mktemp("inputs")
+    return {
+        "model.pretrained": tiny_llama.write(folder / "model", max_position_embeddings=1024),
+        "model.quantize": "nf4",
+        "data.files": tiny_llama.sums(folder / "sums.jsonl"),
+        "data.context": 160,
+        "algorithm.learning_rate": 0.02,
+        "algorithm.eps": 1e-3,
+        **dict(nodes=2, steps=4, local_steps=2, checkpoint_every=2, lift="simulate"),
+    }
+
+
+def configured(fields, variant="fast"):
+    config = finetune.get_config(variant)
+    config.update_from_flattened_dict(fields)
+    return config
+
+
+def logits(model):
+    return jax.jit(lambda model: model(TOKENS))(model)
+
+
+@pytest.fixture(scope="module")
+def run(fields, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("quantized") / "run"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("jaxdec.training.reporting.plots.save_run", lambda *_: None)
+        train_and_evaluate(configured(fields), folder)
+    return folder
+
+
+def assert_same_adapters(folder, other, tolerance):
+    found, expected = (jax.tree.leaves(jaxdec.load_arrays(x).params) for x in (folder, other))
+    for x, y in zip(found, expected, strict=True):
+        np.testing.assert_allclose(x, y, atol=tolerance, rtol=0)
+
+
+@pytest.mark.thorough
+def test_a_quantized_run_resumes_to_the_bit_and_is_exported(run, fields, tmp_path):
+    copy = shutil.copytree(run, tmp_path / "copy")
+    (copy / "summary.json").unlink()
+    shutil.rmtree(copy / "checkpoints" / "4")
+    train_and_evaluate(configured(fields), copy)
+    assert_same_adapters(copy, run, 0)
+    assert not (copy / "frozen").exists()
+    trained = logits(jaxdec.load(copy).model)
+    for format, options in (("huggingface", {}), ("peft", {"lora_rank": 8, "quantize": "nf4"})):
+        done = runs.call("export", str(copy), str(tmp_path / format), f"--format={format}")
+        assert done.returncode == 0, done.stderr
+        exported = from_pretrained(tmp_path / format, **options)
+        np.testing.assert_allclose(logits(exported), trained, atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("style", ["fsdp", "tensor"])
+def test_a_sharded_quantized_run_matches_simulation(style, run, fields, tmp_path):
+    sharded = {"lift": "mesh", "mesh.model": 2, "model_parallel": style}
+    train_and_evaluate(configured(fields | sharded), tmp_path)
+    assert_same_adapters(tmp_path, run, 2e-4)
+
+
+@pytest.mark.slow
+def test_the_host_engine_matches_simulation(run, fields, tmp_path, start):
+    flags = [f"--config.{name}={value}" for name, value in (fields | {"engine": "host"}).items()]
+    command = (
+        "tests.programs.undrawn",
+        "jaxdec",
+        "--config=finetune:fast",
+        f"--workdir={tmp_path}/a",
+    )
+    job = start(2, *command, *flags)
+    out, err = job.communicate(timeout=runs.HANGS)
+    assert job.returncode == 0, out + err
+    assert_same_adapters(tmp_path / "a", run, 2e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "engine",
+    [{"engine": "peers"}, {"engine": "async", "local_steps": None, "topology.name": "complete"}],
+    ids=["peers", "async"],
+)
+def test_the_other_engines_check_their_memory_and_learn(engine, fields, tmp_path, hub, monkeypatch):
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+    monkeypatch.setattr(device_memory, "limit", lambda: 10**9)
+    summary = train_and_evaluate(configured(fields | engine | {"steps": 16}), tmp_path / "run")
+    assert summary["eval/loss"] < 5.2  # It starts above log(260) = 5.6.
+
+
+@pytest.mark.thorough
+def test_a_run_that_is_too_large_names_settings_that_fit(fields, tmp_path, monkeypatch):
+    fields = fields | {"model.quantize": None, "data.context": 512, "batch_size": 16}
+
+    def size(changes):
+        return device_memory.needed(build(configured(fields | changes, ""), abstract=True))
+
+    available = size({}) // 3
+    monkeypatch.setattr(device_memory, "limit", lambda: available)
+    monkeypatch.setattr(tensors.Checkpoint, "read", None)
+    with pytest.raises(ConfigError, match=r"which is 75 % of its memory; it needs") as refusal:
+        train_and_evaluate(configured(fields, ""), tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+    flags = re.findall(r"--config\.(\S+)", str(refusal.value))
+    assert flags == ["model.remat=True", "accumulate=8"]
+    assert size({"model.remat": True, "accumulate": 8}) <= available
+
+
+@pytest.mark.parametrize(
+    ("available", "remedy"),
+    [(9e9, r"set XLA_PYTHON_CLIENT_MEM_FRACTION=0\.9 "), (8e9, "try the model's remat=True")],
+)
+def test_fit_checks_its_memory_too(available, remedy, monkeypatch):
+    monkeypatch.setattr(device_memory, "limit", lambda: available)
+    monkeypatch.setattr(device_memory, "needed", lambda run: 10**10)
+    model = from_pretrained(tiny_llama.folder(), lora_rank=2)
+    train, options = {"inputs": TOKENS, "labels": TOKENS}, dict(nodes=1, batch_size=2, steps=1)
+    with pytest.raises(ConfigError, match=f"a step needs 10 GB on each device, .*{remedy}"):
+        jaxdec.fit(model, jaxdec.make_loss(), train=train, optimizer=optax.sgd(1.0), **options)
+
+
+def test_the_dtype_auto_is_that_of_the_devices_to_compile_for(fields, monkeypatch):
+    monkeypatch.setattr(blocks, "fast_dtype", lambda x: "bfloat16" if x.id else "float32")
+    built = [build(configured(fields), abstract=True, devices=[x]) for x in jax.devices()[:2]]
+    assert [x.origin.dtype for x in built] == ["float32", "bfloat16"]
