@@ -15,6 +15,7 @@ from jaxdec import storage
 from jaxdec.algorithms import outer, outer_rates
 from jaxdec.errors import ConfigError
 from jaxdec.models.gpt import Gpt
+from jaxdec.training import tuning_checks
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import best, workdir
@@ -97,6 +98,8 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
         yield f"pretrained: {origin.name} at {origin.revision[:8]}, {adapters}"
     if report := getattr(run.dataset.train, "report", None):
         yield f"data: {report}"
+    if advice := tuning_checks.repetition(run):
+        yield advice
     if isinstance(run.task.model, Gpt):
         yield "attention: XLA (packed rows)" if report else run.task.model.describe_attention()
     if hint := run.hint:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
+from jaxdec.training import tuning_checks
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import best, fingerprint, frozen, restore, stored, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window, check_locks
@@ -67,6 +68,9 @@ class Store:
             self.source = restore.locate_source(config, self.run.abstract_state())
             restore.conversion_from(self.source, self.run)  # Raises before the workdir is created.
             self.run = frozen.restored(self.run, self.source.folder)
+        if tokens := tuning_checks.untrained_tokens(self.run):
+            has_begun = self.source is not None or self._newest() is not None
+            tuning_checks.refuse_untrained(tokens, self.run, has_begun=has_begun)
         if folder is None:
             yield False
             return
