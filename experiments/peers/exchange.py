@@ -25,22 +25,23 @@ class Jaxdec:
         from jaxdec.peers.messenger import Messenger
 
         self.arrays, self._specs = arrays, [messages.spec_of(x) for x in arrays]
+        self._header = messages.Header
         self._peer = peer.Peer(options.from_environment(None)).__enter__()
-        quiet = types.SimpleNamespace(should_leave=lambda: False, note=print)
+        quiet = types.SimpleNamespace(should_leave=lambda: False, note=print, warn=print)
         self._messenger = Messenger(self._peer, quiet, 1, self.serve)
         publish(folder / f"id{index}", self._peer.id)
         self._partner = wait_for(folder / f"id{int(index == 0)}")
 
     def serve(self) -> None:
-        while not self._peer.wanted.empty():
-            path, _ = self._messenger.write(0, self.arrays)
-            self._messenger.offer(self._peer.wanted.get(), path, is_state=True)
+        while self._peer.wanted:
+            path, _ = self._messenger.write(self._header(0), self.arrays)
+            self._messenger.offer(self._peer.wanted.popleft(), path, is_state=True)
 
     def prepare(self) -> None:
         """Nothing is agreed beforehand."""
 
     def exchange(self, number: int) -> None:
-        self._messenger.offer(number, self._messenger.write(number, self.arrays)[0])
+        self._messenger.offer(number, self._messenger.write(self._header(number), self.arrays)[0])
         _, theirs = self._messenger.fetch(self._partner, number, self._specs, 60).read()
         for ours, other in zip(self.arrays, theirs, strict=True):
             ours += other

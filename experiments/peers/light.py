@@ -32,7 +32,7 @@ class Light:
     def state(self, *_: int) -> Arrays:
         return [self.x]
 
-    start_exchange = state
+    start_exchange = model = state
 
     def update_bytes(self, fragment: int) -> int:
         return BYTES

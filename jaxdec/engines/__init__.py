@@ -7,6 +7,7 @@ from typing import Any
 
 from ml_collections import ConfigDict
 
+from jaxdec import peers as protocol
 from jaxdec import storage
 from jaxdec.distributed import engine_table, script
 from jaxdec.distributed.world import World
@@ -44,6 +45,7 @@ def connected(
     Unless they meet through a hub, `job(engine, watchdog_seconds)` provides and watches them.
     """
     if engine_table.row(config.engine).uses_hub:
+        protocol.check_installed()
         from jaxdec.engines.peers import trainer
 
         with trainer.connected(config, folder) as process:

@@ -2,189 +2,203 @@
 
 import asyncio
 import contextlib
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
-
-from nats.aio.client import Client
-from nats.js import api, errors
-from nats.js.kv import KeyValue
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import PROTOCOL, records
 from jaxdec.peers.connection import Connection
-from jaxdec.peers.invitation import Invitation
-from jaxdec.peers.records import LEASE_SECONDS, Entry, Lease, MessageError, Record
+from jaxdec.peers.records import LEASE_SECONDS, Entry, Lease, MessageError
+from jaxdec.peers.session import Session, Stream
+from jaxdec.peers.tasks import all_of, now
 
 T = TypeVar("T")
 
 SETTLE_SECONDS = 3.0  # After an outage, peers have this long to renew their leases.
-RUNS, LEASES = "jaxdec_runs", "jaxdec_leases"  # Key-value buckets that all runs share.
-TURNS = "jaxdec_turns"  # A stream that only serves to detect duplicates.
 TURN_SECONDS = 2.0
 _AT_ONCE = 64  # The number of keys that are read concurrently.
+
+# All runs share these streams. The first two have the layout of NATS's key-value buckets.
+_RUNS, _LEASES = "$KV.jaxdec_runs.", "$KV.jaxdec_leases."
+RUNS = Stream("KV_jaxdec_runs", (_RUNS + ">",))
+LEASES = Stream("KV_jaxdec_leases", (_LEASES + ">",), lifetime=LEASE_SECONDS)
+TURNS = Stream("jaxdec_turns", ("jaxdec.turns",), lifetime=TURN_SECONDS)
 
 
 def subjects_of(member: str) -> list[str]:
     """Returns the subjects to which a member may publish. They include only its own leases."""
-    return ["jaxdec.>", "$JS.>", "$O.>", "_INBOX.>", f"$KV.{RUNS}.>", f"$KV.{LEASES}.{member}.>"]
+    return ["jaxdec.>", "$JS.>", "$O.>", "_INBOX.>", f"{_RUNS}>", f"{_LEASES}{member}.>"]
+
+
+async def run_names(connection: Connection) -> list[str]:
+    """Returns the names of the runs on a hub."""
+    found = await connection.run(lambda x: x.inspect(RUNS, f"{_RUNS}*.protocol"))
+    return [subject.removeprefix(_RUNS).partition(".")[0] for subject in found.subjects]
 
 
 class Board:
-    """Reads and changes the documents of all runs on a hub. Operations wait out an outage.
-
-    Args:
-      invitation: The hub and the credentials.
-      run: The run to take part in, or None to only read.
+    """Reads and changes the documents of one run. Operations wait out an outage.
 
     Attributes:
-      connection: Is used for nothing else, so that no lease waits behind a model.
-      changed: Is set when another peer announces a change of the run's record.
+      connection: Carries no models, so that no lease waits behind one.
+      run: The run's name.
+      files: The stream of its checkpoints and its final model.
+      updates: The stream of its updates.
+      tallies: The stream that says which updates count. It is a stream of its own, because a small
+        message would keep the server from freeing the file that it shares with old updates.
     """
 
-    def __init__(self, invitation: Invitation, run: str | None = None):
-        self.connection, self.changed = Connection(invitation, self._prepare), asyncio.Event()
-        self._run, self._counter = run, f"jaxdec_blocks_{run}"
-        self._buckets: dict[str, KeyValue] = {}
-
-    async def _prepare(self, client: Client) -> None:
-        async def on_change(_: object) -> None:
-            self.changed.set()
-
-        streams = client.jetstream()
-        leases: dict[str, Any] = {"ttl": LEASE_SECONDS, "storage": api.StorageType.MEMORY}
-        for bucket, options in ((RUNS, {}), (LEASES, leases)):
-            try:
-                self._buckets[bucket] = await streams.key_value(bucket)
-            except errors.NotFoundError:
-                self._buckets[bucket] = await streams.create_key_value(bucket=bucket, **options)
-        if self._run is None:
-            return
-        turns: dict[str, Any] = {"duplicate_window": TURN_SECONDS, "storage": leases["storage"]}
-        for name, subject, options in (
-            (self._counter, f"jaxdec.blocks.{self._run}", {}),
-            (TURNS, "jaxdec.turns", turns),
-        ):
-            try:
-                await streams.stream_info(name)
-            except errors.NotFoundError:
-                await streams.add_stream(name=name, subjects=[subject], max_msgs=1, **options)
-        await client.subscribe(f"jaxdec.changed.{self._run}", cb=on_change)
-        self.changed.set()  # Announcements during an outage are lost.
+    def __init__(self, connection: Connection, run: str):
+        self.connection, self.run = connection, run
+        self._counter = Stream(f"jaxdec_blocks_{run}", (f"jaxdec.blocks.{run}",))
+        subjects = f"$O.jaxdec_models_{run}.C.>", f"$O.jaxdec_models_{run}.M.>"
+        self.files = Stream(f"OBJ_jaxdec_models_{run}", subjects, is_bulk=True)
+        self.updates = Stream(f"jaxdec_updates_{run}", (f"jaxdec.updates.{run}.>",), is_bulk=True)
+        self.tallies = Stream(f"jaxdec_tallies_{run}", (f"jaxdec.tallies.{run}.>",))
+        self._own = self.files, self.updates, self.tallies, self._counter
 
     @property
     def is_settled(self) -> bool:
         """Whether a missing lease means anything, which it does not just after an outage."""
         since = self.connection.since
         is_first = self.connection.opened == 1
-        return since is not None and (is_first or time.monotonic() > since + SETTLE_SECONDS)
+        return since is not None and (is_first or now() > since + SETTLE_SECONDS)
 
-    async def read(self, kind: type[T], key: str, bucket: str = RUNS) -> tuple[T | None, int]:
+    async def create(self) -> None:
+        """Creates the streams that are missing."""
+
+        async def create(session: Session) -> None:
+            await all_of(*map(session.create, (RUNS, LEASES, TURNS, *self._own)))
+
+        await self.connection.run(create)
+
+    async def delete(self) -> None:
+        """Deletes the run. Its documents go last, so that this can be repeated after a break."""
+
+        async def delete(session: Session) -> None:
+            for stream in self._own:
+                await session.delete(stream)
+            await session.purge(RUNS, f"{_RUNS}{self.run}.>")
+
+        await self.connection.run(delete)
+
+    async def clear(self, *streams: Stream) -> None:
+        """Deletes all messages of some streams."""
+
+        async def clear(session: Session) -> None:
+            for stream in streams:
+                await session.purge(stream, stream.subjects[0])
+
+        await self.connection.run(clear)
+
+    async def size(self) -> int:
+        """Returns the bytes of the run's checkpoints, final model and updates."""
+
+        async def add(session: Session) -> int:
+            return sum([(await session.inspect(x)).size for x in (self.files, self.updates)])
+
+        return await self.connection.run(add)
+
+    async def read(self, kind: type[T], key: str) -> tuple[T | None, int]:
         """Returns a document and its revision, or (None, 0) if there is none."""
+        found = await self.connection.run(lambda x: x.read(RUNS, f"{_RUNS}{self.run}.{key}"))
+        return (None, 0) if found is None else (records.parse(kind, found.content), found.revision)
 
-        async def get(_: Client) -> tuple[T | None, int]:
-            try:
-                found = await self._buckets[bucket].get(key)
-            except errors.KeyNotFoundError:
-                return None, 0
-            return records.parse(kind, found.value or b""), found.revision or 0
+    async def write(
+        self, key: str, document: Any, after: int | None = None, opened: int | None = None
+    ) -> int | None:
+        """Writes a document, and returns its new revision, or None if a condition does not hold.
 
-        return await self.connection.run(get)
+        Args:
+          key: The document's name within the run.
+          document: Anything that `records.encode` takes.
+          after: The revision that the document must have, or 0 if there must be none.
+          opened: The session in which that revision was read. It may mean something else in a later
+            one, if the hub has lost its store.
+        """
 
-    async def write(self, key: str, document: Any, bucket: str = RUNS) -> None:
-        """Writes a document, whatever the key holds."""
-        await self.connection.run(
-            lambda _: self._buckets[bucket].put(key, records.encode(document))
-        )
+        async def write(session: Session) -> int | None:
+            if opened not in (None, self.connection.opened):
+                return None
+            return await session.write(f"{_RUNS}{self.run}.{key}", records.encode(document), after)
 
-    async def replace(self, key: str, document: Any, revision: int) -> int | None:
-        """Writes a document if the key is still at `revision`, and returns its new revision."""
+        return await self.connection.run(write)
 
-        async def update(_: Client) -> int | None:
-            with contextlib.suppress(errors.KeyWrongLastSequenceError):
-                return await self._buckets[RUNS].update(key, records.encode(document), revision)
-            return None
+    async def agree(self, kind: type[T], key: str, proposed: T) -> T:
+        """Returns a document. If there is none yet, the first proposal becomes it."""
+        while (found := (await self.read(kind, key))[0]) is None:
+            await self.write(key, proposed, after=0)
+        return found
 
-        return await self.connection.run(update)
-
-    async def check_protocol(self, run: str) -> None:
-        """Raises a `ConfigError` if the run's peers speak another version of the protocol."""
-        if run == self._run:
-            await self.replace(f"{run}.protocol", PROTOCOL, 0)
-        if (found := (await self.read(int, f"{run}.protocol"))[0]) != PROTOCOL:
+    def check_protocol(self, found: int | None) -> None:
+        """Raises a `ConfigError` if a run of the protocol `found` cannot be read."""
+        if found is not None and found > PROTOCOL:
             raise ConfigError(
-                f"the run {run!r} uses protocol {found}, but this version of jaxdec uses "
+                f"the run {self.run!r} uses protocol {found}, but this version of jaxdec uses "
                 f"{PROTOCOL}; install the version that its peers have"
             )
 
+    async def watch(self, session: Session, changed: asyncio.Event) -> None:
+        """Sets `changed` whenever another peer announces a change of the run's record."""
+
+        async def on_change(_: bytes) -> None:
+            changed.set()
+
+        await session.subscribe(f"jaxdec.changed.{self.run}", on_change)
+        changed.set()  # Announcements from before this session are lost.
+
     async def announce(self) -> None:
         """Makes the other peers read the record now, instead of at their next poll."""
-        await self.connection.run(lambda client: client.publish(f"jaxdec.changed.{self._run}"))
+        await self.connection.run(lambda x: x.announce(f"jaxdec.changed.{self.run}"))
 
     async def take_turn(self, purpose: str) -> bool:
         """Returns whether no other peer has taken a turn for `purpose` within `TURN_SECONDS`."""
-        headers = {api.Header.MSG_ID.value: f"{self._run}.{purpose}"}
-        answer = await self.connection.run(
-            lambda client: client.jetstream().publish("jaxdec.turns", headers=headers)
-        )
-        return not answer.duplicate
+        name, subject = f"{self.run}.{purpose}", TURNS.subjects[0]
+        return await self.connection.run(lambda x: x.write(subject, b"", unique=name)) is not None
 
     async def claim(self) -> int:
         """Increments the data counter, and returns its value, which no other call gets."""
-        subject = f"jaxdec.blocks.{self._run}"
-        return (await self.connection.run(lambda client: client.jetstream().publish(subject))).seq
+        return await self.connection.run(lambda x: x.write(self._counter.subjects[0], b"")) or 0
 
     async def claimed(self) -> int:
         """Returns the value of the data counter."""
-        info = await self.connection.run(lambda x: x.jetstream().stream_info(self._counter))
-        return info.state.last_seq
+        return (await self.connection.run(lambda x: x.inspect(self._counter))).revision
 
-    async def lease(self, peer: str, run: str | None = None) -> Lease | None:
+    async def lease(self, peer: str) -> Lease | None:
         """Returns a peer's lease, or None if it has no valid one."""
+        found = await self.connection.run(lambda x: x.read(LEASES, self._lease_of(peer)))
         with contextlib.suppress(MessageError):
-            found, _ = await self.read(Lease, f"{peer}.{run or self._run}", LEASES)
-            return found if found is not None and found.peer == peer else None
+            if found is not None and (lease := records.parse(Lease, found.content)).peer == peer:
+                return lease
         return None
 
-    async def leases(self, run: str | None = None) -> list[Lease]:
+    async def leases(self) -> list[Lease]:
         """Returns the leases of all live peers."""
-        keys = await self._keys(LEASES, f"*.*.{run or self._run}")
-        found = await _gather(lambda key: self.lease(key.rpartition(".")[0], run), keys)
-        return [each for each in found if each is not None]
+        listed = await self.connection.run(lambda x: x.inspect(LEASES, self._lease_of("*.*")))
+        peers = [x.removeprefix(_LEASES).rpartition(".")[0] for x in listed.subjects]
+        return [each for each in await _gather(self.lease, peers) if each is not None]
 
     async def renew(self, lease: Lease) -> None:
         """Writes this peer's lease."""
-        await self.write(f"{lease.peer}.{self._run}", lease, LEASES)
+        content = records.encode(lease)
+        await self.connection.run(lambda x: x.write(self._lease_of(lease.peer), content))
 
     async def release(self, peer: str) -> None:
-        """Deletes this peer's lease."""
-        await self.connection.run(lambda _: self._buckets[LEASES].delete(f"{peer}.{self._run}"))
+        """Empties this peer's lease."""
+        await self.connection.run(lambda x: x.write(self._lease_of(peer), b""))
+
+    def _lease_of(self, peer: str) -> str:
+        return f"{_LEASES}{peer}.{self.run}"
 
     async def history(self, first: int, end: int) -> list[Entry]:
         """Returns the entries from `first` until before `end`, which excludes the newest one."""
-        keys = [f"{self._run}.history.{i}" for i in range(first, end)]
+        keys = [f"history.{i}" for i in range(first, end)]
         found = await _gather(lambda key: self.read(Entry, key), keys)
         return [entry for entry, _ in found if entry is not None]
 
-    async def runs(self) -> dict[str, Record]:
-        """Returns the records of all runs by name."""
-        found = {}
-        for key in await self._keys(RUNS, "*.record"):
-            await self.check_protocol(run := key.partition(".")[0])
-            if (record := (await self.read(Record, key))[0]) is not None:
-                found[run] = record
-        return found
 
-    async def _keys(self, bucket: str, pattern: str) -> list[str]:
-        prefix = f"$KV.{bucket}."
-        info = await self.connection.run(
-            lambda client: client.jetstream().stream_info(f"KV_{bucket}", prefix + pattern)
-        )
-        return sorted(subject.removeprefix(prefix) for subject in info.state.subjects or ())
-
-
-async def _gather(read: Callable[[str], Any], keys: Sequence[str]) -> list[Any]:
+async def _gather(read: Callable[[str], Coroutine[Any, Any, T]], keys: Sequence[str]) -> list[T]:
     found = []
     for i in range(0, len(keys), _AT_ONCE):
-        found += await asyncio.gather(*map(read, keys[i : i + _AT_ONCE]))
+        found += await all_of(*map(read, keys[i : i + _AT_ONCE]))
     return found

@@ -2,202 +2,122 @@
 
 import asyncio
 import contextlib
-import logging
 import ssl
-import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
-import aiohttp
-import nats.errors
-import nats.js.errors
-from nats.aio.client import Client
-
-from jaxdec.errors import ConfigError, HostsError, PeerTimeoutError
-from jaxdec.peers import certificates
-from jaxdec.peers.invitation import Invitation
+from jaxdec.errors import PeerTimeoutError
+from jaxdec.peers.session import Dialer, HubFullError, Session
+from jaxdec.peers.tasks import now, spawn
 
 T = TypeVar("T")
 
-CONNECT_SECONDS = 10
 OUTAGE_SECONDS = 3600.0  # A peer gives up on a hub that has been unreachable for this long.
 RETRY_SECONDS = 0.2
-_NETWORK_ERRORS = (nats.errors.Error, aiohttp.ClientError, ConnectionError, ssl.SSLError)
-
-_running: set[asyncio.Task[Any]] = set()
-
-
-def run(work: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, without the warning that the client library causes when TLS closes."""
-    logging.getLogger("asyncio").addFilter(lambda record: "eof_received" not in record.getMessage())
-    return asyncio.run(work)
-
-
-def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Starts a task, and keeps it from being garbage collected."""
-    _running.add(task := asyncio.create_task(work))
-    task.add_done_callback(_running.discard)
-    return task
-
-
-async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
-    """Cancels tasks, and waits until they have ended. Their errors are dropped."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
-async def first_of(*works: Coroutine[Any, Any, T]) -> T:
-    """Returns or raises what the first of `works` to end does, and cancels the others."""
-    tasks = [asyncio.create_task(work) for work in works]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return next(task for task in tasks if task in done).result()
-    finally:
-        await cancel_all(tasks)
-
-
-async def all_of(*works: Coroutine[Any, Any, T]) -> list[T]:
-    """Returns the results of `works`. If one fails, it cancels the others and raises that error."""
-    tasks = [asyncio.create_task(work) for work in works]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        await cancel_all(tasks)
+FULL_SECONDS = 2.0  # The pause before a write is tried again on a hub that had no space for it.
 
 
 class Connection:
-    """Connects to a hub, and repeats operations that an outage interrupts.
-
-    The client library can reconnect too, but it takes minutes to notice a connection that a router
-    has dropped, and it retries a password that was revoked.
+    """Opens sessions with a hub, and repeats operations that an outage interrupts.
 
     Args:
-      invitation: The hub and the credentials.
-      prepare: Subscribes and creates streams on each new connection.
-      ping_seconds: The connection is replaced after four times as long without an answer.
+      dialer: Opens a session.
+      prepare: Subscribes in each new session.
+      is_bulk: Whether the connection carries models.
 
     Attributes:
-      since: The monotonic time at which the current connection was made, or None in an outage.
-      opened: The number of connections made so far.
+      since: The time at which the current session was opened, or None in an outage.
+      opened: The number of sessions so far.
+      refused_since: The time since which an operation has been waiting for space, if one has.
     """
 
     def __init__(
         self,
-        invitation: Invitation,
-        prepare: Callable[[Client], Awaitable[None]] | None = None,
-        ping_seconds: int = 2,
+        dialer: Dialer,
+        prepare: Callable[[Session], Awaitable[None]] | None = None,
+        is_bulk: bool = False,
     ):
-        self._invitation, self._prepare, self._ping_seconds = invitation, prepare, ping_seconds
-        self._urls = list(invitation.urls)
-        self._client = Client()
+        self._dialer, self._prepare, self._is_bulk = dialer, prepare, is_bulk
+        self._session: Session | None = None
+        self._is_open = asyncio.Event()
         self.since: float | None = None
+        self.refused_since: float | None = None
         self.opened = 0
 
-    async def open(self, patience: float = 0.0) -> None:
-        """Connects through the first of the invitation's addresses that works.
+    @property
+    def max_payload(self) -> int:
+        """The most bytes in one message."""
+        assert self._session is not None
+        return self._session.max_payload
 
-        It tries again for `patience` seconds, in which a hub may restart.
+    async def open(self, patience: float = 0.0) -> None:
+        """Connects. It tries again for `patience` seconds, in which a hub may restart.
 
         Raises:
           ConfigError: The hub refuses the invitation.
           PeerTimeoutError: The hub cannot be reached.
         """
-        deadline = time.monotonic() + patience
-        while (reason := await self._try_addresses()) is not None:
-            is_other_hub = isinstance(reason, ssl.SSLCertVerificationError) and not self.opened
-            if is_other_hub or time.monotonic() > deadline:
-                raise PeerTimeoutError(
-                    f"cannot connect to the hub at {' or '.join(self._urls)} "
-                    f"({str(reason) or 'no answer'}); check that it runs with JetStream, that its "
-                    "port is open, and that the invitation is from this hub"
-                )
+        deadline = now() + patience
+        while True:
+            try:
+                return await self._connect()
+            except OSError as error:
+                is_other_hub = isinstance(error, ssl.SSLCertVerificationError) and not self.opened
+                if is_other_hub or now() > deadline:
+                    raise PeerTimeoutError(
+                        f"cannot connect to the hub at {self._dialer.address} "
+                        f"({str(error) or 'no answer'}); check that it runs, that its port is "
+                        "open, and that the invitation is from this hub"
+                    ) from None
             await asyncio.sleep(0.5)
 
-    async def _try_addresses(self) -> Exception | None:
-        """Connects, or returns the error of the first address."""
-        reason: Exception | None = None
-        for url in list(self._urls):
-            client, errors = Client(), list[Exception]()
-            try:
-                await self._connect(client, url, errors)
-                if self._prepare is not None:
-                    await self._prepare(client)
-            except (*_NETWORK_ERRORS, OSError) as error:
-                spawn(_close(client))
-                if "authorization violation" in str(error).lower():
-                    raise ConfigError(
-                        f"the hub at {url} refuses the invitation of {self._invitation.member!r}, "
-                        "which is wrong or was revoked; ask for a new one"
-                    ) from None
-                reason = reason or (errors or [error])[-1]
-                continue
-            self._urls.sort(key=url.__ne__)
-            self._client, self.since, self.opened = client, time.monotonic(), self.opened + 1
-            return None
-        return reason
-
-    async def _connect(self, client: Client, url: str, errors: list[Exception]) -> None:
-        async def on_error(error: Exception) -> None:
-            errors[:] = [error]
-
-        await client.connect(
-            [url],
-            user=self._invitation.member,
-            password=self._invitation.password,
-            tls=certificates.client_context(self._invitation.certificate),
-            error_cb=on_error,
-            allow_reconnect=False,
-            max_reconnect_attempts=1,
-            reconnect_time_wait=0,
-            connect_timeout=CONNECT_SECONDS,
-            ping_interval=self._ping_seconds,
-            max_outstanding_pings=3,
-        )
+    async def _connect(self) -> None:
+        session = await self._dialer.dial(self._is_bulk)
+        try:
+            if self._prepare is not None:
+                await self._prepare(session)
+        except BaseException:
+            spawn(session.close())
+            raise
+        self._session, self.since, self.opened = session, now(), self.opened + 1
+        self._is_open.set()
 
     async def keep(self, note: Callable[[str], None] = lambda text: None) -> None:
-        """Reconnects whenever the connection is lost. It ends only by an error of `open`."""
-        while True:
-            await self._lost(self._client)
+        """Reconnects whenever the connection is lost. It ends only by an error."""
+        while self._session is not None:
+            await self._session.wait_closed()
             self.since = None
+            self._is_open.clear()
             note("lost the connection to the hub; training pauses at the end of this round")
             await self.open(OUTAGE_SECONDS)
             note("connected to the hub again")
 
-    async def _lost(self, client: Client) -> None:
-        while client.is_connected:
-            await asyncio.sleep(RETRY_SECONDS)
-
-    async def run(self, operation: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
-        """Returns `operation(client)`, which is repeated until the hub has answered.
+    async def run(self, operation: Callable[[Session], Awaitable[T]]) -> T:
+        """Returns `operation(session)`, which is repeated until the hub has answered.
 
         Raises:
-          HostsError: The hub answers with an error, for example because its disk is full.
+          HubFullError: The hub has no space for a bulk write. Other writes wait for space.
+          HostsError: The hub refuses the operation for good.
         """
-
-        async def interrupt(client: Client) -> Any:
-            await self._lost(client)
-            raise ConnectionError
-
-        while True:
-            try:
-                if self._client.is_connected:
-                    return await first_of(operation(self._client), interrupt(self._client))
-            except nats.js.errors.APIError as error:
-                # Without a description, nothing has answered: the server is starting or stopping.
-                if error.description and error.err_code != 10008:  # "Temporarily unavailable".
-                    raise HostsError(
-                        f"the hub failed: {error.description}; check its disk and its log"
-                    ) from None
-            except _NETWORK_ERRORS:
-                pass
-            await asyncio.sleep(RETRY_SECONDS)
+        has_waited = False
+        try:
+            while True:
+                await self._is_open.wait()
+                assert self._session is not None
+                try:
+                    with contextlib.suppress(ConnectionError):
+                        return await operation(self._session)
+                    await asyncio.sleep(RETRY_SECONDS)
+                except HubFullError:
+                    if self._is_bulk:
+                        raise
+                    has_waited, self.refused_since = True, self.refused_since or now()
+                    await asyncio.sleep(FULL_SECONDS)
+        finally:
+            if has_waited:
+                self.refused_since = None
 
     async def close(self) -> None:
         """Closes the connection."""
-        await _close(self._client)
-
-
-async def _close(client: Client) -> None:
-    with contextlib.suppress(Exception):  # A client that never connected fails in many ways.
-        await asyncio.wait_for(client.close(), 1)
+        if self._session is not None:
+            await self._session.close()

@@ -2,10 +2,13 @@
 
 import dataclasses
 import hashlib
+import math
+import os
 from collections.abc import Sequence
 
-from jaxdec.peers import messages
+from jaxdec.peers import messages, outliers
 from jaxdec.peers.learner import Arrays, Learner, Observer
+from jaxdec.peers.messages import Header
 from jaxdec.peers.messenger import Fetch, Messenger
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import LAG, MessageError, Record
@@ -48,12 +51,20 @@ class Exchanges:
     Attributes:
       stale: The fragments that have missed rounds. The partner's next value replaces each.
       is_lost: Is always False, because a peer can catch up with any partner.
+      hub_bytes: Is always 0, because the hub stores nothing for an exchange.
     """
 
-    is_lost = False
+    is_lost, hub_bytes = False, 0
 
-    def __init__(self, messenger: Messenger, plan: Plan, learner: Learner, observer: Observer):
-        self._messenger, self._plan = messenger, plan
+    def __init__(
+        self,
+        messenger: Messenger,
+        plan: Plan,
+        learner: Learner,
+        observer: Observer,
+        sizes: outliers.Sizes,
+    ):
+        self._messenger, self._plan, self._sizes = messenger, plan, sizes
         self._learner, self._observer = learner, observer
         self._running: list[_Exchange] = []
         self._in_time: dict[str, bool] = {}  # Of each partner's latest fetch, the newest last.
@@ -61,31 +72,35 @@ class Exchanges:
 
     def start(self, record: Record, taken: int, patience: float) -> None:
         """Takes the outer step of the record's round after `taken` steps, and starts its fetch."""
-        messenger, round_, fragment = (
-            self._messenger,
-            record.round,
-            self._plan.fragment(record.round),
-        )
-        path, specs = messenger.write(round_, self._learner.start_exchange(round_, fragment))
+        messenger, round_ = self._messenger, record.round
+        fragment, header = self._plan.fragment(round_), Header(round_, self._sizes.largest)
+        path, specs = messenger.write(header, self._learner.start_exchange(round_, fragment))
         own = messages.read(path, [spec._replace(is_finite=False) for spec in specs])[1]
-        messenger.offer(round_, path)
+        if fragment in self.stale:  # A reader would take the old model for a current one.
+            os.remove(path)
+        else:
+            messenger.offer(round_, path)
         self._observer.journal("outer_step", fragment=fragment)
         weight = 1.0 if fragment in self.stale else 0.5
         new = _Exchange(round_, fragment, taken + self._plan.delay, own, weight)
         late = [x for x in self._running if x.is_settled and x.weight]
-        partner = partner_of(messenger.peer.id, record.members, round_)
+        ring = [x for x in record.members if x not in record.outliers]
+        partner = partner_of(messenger.peer.id, ring, round_)
+        for outlier in record.outliers:
+            messenger.leave_out(outlier)
         is_repeated = any(
             x.partner == partner or (x.fragment, x.weight) == (fragment, 1) for x in late
         )
-        # Fetches of current fragments could otherwise take the turn of a stale one for ever.
+        # While a fragment is stale, fetch no current one, which could take its turn for ever.
         if len(late) < MAX_LATE and not is_repeated and (weight == 1 or not self.stale):
             new.partner = partner
         if new.partner is not None:
             new.fetch = messenger.fetch(new.partner, round_, specs, patience)
-            # Waiting keeps rounds from outrunning the links. One slow partner is no reason for it.
+            # Pause for this fetch so that transfers do not pile up, unless the latest fetch from
+            # another partner arrived in time.
             others = (x for peer, x in reversed(self._in_time.items()) if peer != new.partner)
             new.is_awaited = not next(others, False)
-            if weight == 1:  # Steps on the old model would waste data.
+            if weight == 1:  # Wait at once, because steps on the old model would waste data.
                 new.due, new.is_awaited = taken, True
         for earlier in self._running:
             if earlier.fragment == fragment and 0 < earlier.weight < 1:
@@ -102,7 +117,7 @@ class Exchanges:
                 self._settle(exchange)
             if exchange.is_settled and not exchange.is_fetching:
                 self._running.remove(exchange)
-                self._mix(exchange)
+                self._mix(exchange, record)
 
     def holds_up(self, taken: float) -> bool:
         """Returns whether a peer that has taken `taken` steps must wait for a running fetch."""
@@ -110,7 +125,7 @@ class Exchanges:
 
     def prepare(self, record: Record, missed: int, taken: int) -> None:
         """Applies what precedes the record's round. Missed rounds can make the model stale."""
-        if missed >= LAG and not record.is_last:
+        if missed >= LAG:
             self.stale = set(range(self._plan.fragments))
             for exchange in self._running:
                 exchange.weight, exchange.is_awaited = 0, False
@@ -118,8 +133,8 @@ class Exchanges:
                 "this peer has missed rounds, and replaces its model to catch up; if that happens "
                 "often, little of its work is used, and the run needs more local_steps"
             )
-        # A model that misses the outer step mixes much less. Waiting also brings a peer that is
-        # ahead of the others back in step with them, so that its next fetch is in time.
+        # Wait for a model that is about to arrive, because it weighs much less after the next outer
+        # step. That also brings a peer that is ahead back in step, so its next fetch is in time.
         following = None if record.is_last else self._plan.fragment(record.round)
         for x in self._running:
             if x.fetch is not None and x.is_fetching and (x.fragment, x.weight) == (following, 0.5):
@@ -144,19 +159,31 @@ class Exchanges:
             self._in_time.pop(exchange.partner, None)
             self._in_time[exchange.partner] = exchange.fetch.has_arrived
 
-    def _mix(self, exchange: _Exchange) -> None:
+    def _mix(self, exchange: _Exchange, record: Record) -> None:
         if exchange.fetch is None or exchange.partner is None:
             return
         fields = {"round": exchange.round, "partner": exchange.partner}
         try:
-            _, theirs = exchange.fetch.read()
+            header, theirs = exchange.fetch.read()
             if not exchange.weight:
                 return
-            self._learner.mix(exchange.fragment, exchange.own, theirs, exchange.weight)
+            distance = self._learner.distance(exchange.fragment, exchange.own, theirs)
+            if not math.isfinite(distance):
+                raise MessageError("it has values that are not finite")
         except MessageError as error:
             self._observer.journal("failed", reason=str(error), **fields)
             self._messenger.complain(exchange.partner, "model", error)
             return
+        # Distance alone is no reason to refuse a model: peers that were cut off drift apart.
+        sizes, members = self._sizes, max(len(record.members), 2)
+        limit = outliers.limit(max(record.usual_update, sizes.usual), members)
+        if distance > limit and not header.largest_update <= limit:
+            self._observer.journal("failed", reason="it is an outlier", **fields)
+            self._messenger.leave_out(exchange.partner)
+            return
+        if distance <= outliers.limit(record.usual_update, members) / 4:
+            sizes.largest = sizes.latest
+        self._learner.mix(exchange.fragment, exchange.own, theirs, exchange.weight)
         self._observer.journal(
             "mixed", fragment=exchange.fragment, weight=exchange.weight, **fields
         )

@@ -1,11 +1,10 @@
 """The average of the members' models at the end of a run."""
 
 import math
-import time
 
 import numpy as np
 
-from jaxdec.peers import messages
+from jaxdec.peers import messages, outliers
 from jaxdec.peers.learner import Arrays, Learner
 from jaxdec.peers.messenger import Fetch, Messenger
 from jaxdec.peers.records import MessageError, Record
@@ -15,17 +14,21 @@ GRACE_SECONDS = 3.0
 
 
 def mean(
-    messenger: Messenger, record: Record, learner: Learner, patience: float
+    messenger: Messenger, record: Record, learner: Learner, patience: float, largest_update: float
 ) -> tuple[Arrays, list[str]]:
     """Returns the mean model of the last round's members, and the members that it includes.
 
     Once it has most models, it waits for the others only as long again, and `GRACE_SECONDS` more.
+    Models with far larger updates than usual, this peer's too, count only if there are no others.
     """
-    total, used = [np.array(x) for x in learner.model()], [messenger.peer.id]
+    now, own = messenger.peer.now, messenger.peer.id
+    total, used, heard = [np.array(x) for x in learner.model()], [own], 1
+    limit = outliers.limit(record.usual_update, len(record.members))
+    large = [own] if largest_update > limit else []
     specs = [messages.spec_of(x) for x in total]
-    waiting, running = [x for x in record.members if x not in used], dict[str, Fetch]()
-    began, deadline = time.monotonic(), math.inf
-    while (waiting or running) and time.monotonic() < deadline:
+    waiting, running = [x for x in record.members if x != own], dict[str, Fetch]()
+    began, deadline = now(), math.inf
+    while (waiting or running) and now() < deadline:
         while waiting and len(running) < AT_ONCE:
             peer = waiting.pop()
             running[peer] = messenger.fetch(peer, record.round, specs, patience)
@@ -33,14 +36,23 @@ def mean(
         messenger.wait()
         for peer in [peer for peer, fetch in running.items() if fetch.has_ended]:
             try:
-                _add(total, running.pop(peer).read()[1], len(used) + 1)
-                used.append(peer)
+                header, model = running.pop(peer).read()
             except MessageError as error:
                 messenger.complain(peer, "final model", error)
-        if deadline == math.inf and not waiting and 2 * len(used) > len(record.members):
-            deadline = 2 * time.monotonic() - began + GRACE_SECONDS
+                continue
+            heard, is_large = heard + 1, not header.largest_update <= limit
+            large += [peer] * is_large
+            if is_large == (used[0] in large):
+                used.append(peer)
+                _add(total, model, len(used))
+            elif not is_large:
+                total, used = [np.array(x) for x in model], [peer]
+        if deadline == math.inf and not waiting and 2 * heard > len(record.members):
+            deadline = 2 * now() - began + GRACE_SECONDS
     for peer in running:
         messenger.complain(peer, "final model", MessageError("it came much later than the others"))
+    for peer in sorted({*large} - {*used}):
+        messenger.leave_out(peer)
     return total, used
 
 

@@ -22,6 +22,12 @@ class Learner(Protocol):
     def metrics(self) -> dict[str, float]:
         """Returns the mean metrics of the latest steps."""
 
+    def update_size(self, fragment: int) -> float:
+        """Returns the norm of z − x on a fragment."""
+
+    def distance(self, fragment: int, own: Arrays, theirs: Arrays) -> float:
+        """Returns the norm of the difference between two results of `start_exchange`."""
+
     def start_exchange(self, round_: int, fragment: int) -> Iterable[Any]:
         """Takes the outer step z ← v on a fragment, and returns v in the wire format."""
 
@@ -29,7 +35,7 @@ class Learner(Protocol):
         """Adds v − x₀ to x, where x₀ was the value of x in `start_exchange`."""
 
     def mix(self, fragment: int, own: Arrays, theirs: Arrays, weight: float) -> None:
-        """Adds weight × (theirs − own) to x and z, or raises `MessageError` and changes nothing.
+        """Adds weight × (theirs − own) to x and z.
 
         With a weight of 1, it also clears the outer momentum, which belongs to the replaced model.
         """
@@ -45,7 +51,7 @@ class Learner(Protocol):
 
 
 class SparseLearner(Learner, Protocol):
-    """A learner for SparseLoCo, with the error buffer e. Its `mix` is not used.
+    """A learner for SparseLoCo, with the error buffer e. Its `mix` and `distance` are not used.
 
     `start_exchange` sets e ← μ e + z − x, moves the largest entries of e into one vector of bytes,
     and leaves z unchanged.
@@ -72,6 +78,9 @@ class Observer(Protocol):
 
     def note(self, text: str) -> None:
         """Shows a message."""
+
+    def warn(self, text: str) -> None:
+        """Shows a message even if other output is turned off."""
 
     def journal(self, event: str, **fields: Any) -> None:
         """Records something that changed or copied the model."""

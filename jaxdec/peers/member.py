@@ -4,113 +4,162 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
-import itertools
 import os
-import secrets
+import random
 import statistics
-import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypedDict, Unpack
 
-from jaxdec.peers import invitation
+from rich.filesize import decimal
+
+from jaxdec.errors import ConfigError, HostsError, PeerTimeoutError
+from jaxdec.peers import PROTOCOL, disk, events, invitation, outliers, seats
 from jaxdec.peers.board import TURN_SECONDS, Board
-from jaxdec.peers.connection import all_of, first_of
-from jaxdec.peers.objects import Objects
+from jaxdec.peers.connection import Connection
+from jaxdec.peers.ledger import Ledger
+from jaxdec.peers.objects import KEPT_CHECKPOINTS, OVERHEAD, Objects
 from jaxdec.peers.options import Options
-from jaxdec.peers.records import (
-    LAG,
-    Entry,
-    Lease,
-    MessageError,
-    Record,
-    Seat,
-    Sharing,
-    Stored,
-    Tally,
-)
-from jaxdec.peers.shelf import Shelf
+from jaxdec.peers.pieces import Pieces
+from jaxdec.peers.records import Entry, Lease, MessageError, Phase, Record, Stored, Tally, Upload
+from jaxdec.peers.session import Dialer, Session
+from jaxdec.peers.shelf import Key, Shelf
+from jaxdec.peers.tasks import all_of, first_of, now
 from jaxdec.peers.transfers import FetchError, Transfers
-from jaxdec.peers.update_log import UpdateLog
+from jaxdec.peers.update_log import Sharing, UpdateLog
 
 RENEW_SECONDS = 1.0
 POLL_SECONDS = 10.0  # An announcement can be lost, so the record is polled too.
+DISK_SECONDS = 5.0  # A peer asks this often whether the hub's disk is full.
 START_SECONDS = 30.0  # A peer that starts tries this long to reach the hub.
-KEPT_CHECKPOINTS = 2
+STUCK_SECONDS, STUCK_STEPS = 60.0, 10  # A loop that is silent for longer than both is stuck.
+UPDATES_SHARE = 0.25  # Of the space that a run can use, for the updates of past rounds.
 
-Change = Callable[[Record | None], Record | None]
+
+class Report(TypedDict, total=False):
+    """The fields of a `Lease` that the training loop sets."""
+
+    phase: Phase
+    generation: int
+    round: int
+    step: int
+    digest: str | None
+    metrics: dict[str, float]
+    examples_per_second: float
+    waiting: float
+    usual_update: float
+    largest_update: float
+
+
+class Needs(NamedTuple):
+    """The bytes of a run's final model, of a checkpoint, and of the updates of the open rounds."""
+
+    model: int
+    checkpoint: int
+    updates: int
+
+
+class Revival(NamedTuple):
+    """The start of a generation.
+
+    Attributes:
+      after: The generation that it replaces, or None if the hub has no record of the run.
+      steps: The step at which the run ends.
+      step: The step of the state with which it begins.
+      block: Its first block of data.
+      origin: The hash of the model, which is recorded if the run is new.
+      unusable: The hub's checkpoints that could not be read.
+    """
+
+    after: int | None
+    steps: int
+    step: int
+    block: int
+    origin: str | None = None
+    unusable: tuple[Stored, ...] = ()
 
 
 class Member:
     """Runs in the side process. The training loop calls its public coroutines through `Peer`.
 
     Args:
-      options: The peer's options, which include the invitation.
+      options: The peer's options.
+      dialer: Connects to the hub.
       folder: A private folder for messages.
-      emit: Sends an event, given as keywords, to the training loop.
+      emit: Sends an event to the training loop.
+      generator: Draws the names of the peer and of what it creates.
     """
 
-    def __init__(self, options: Options, folder: str, emit: Callable[..., None]):
-        found = invitation.read(str(options.hub), "JAXDEC_HUB")
-        self._options, self._folder, self._emit = options, folder, emit
-        self._id, self._key = f"{found.member}.{secrets.token_hex(4)}", f"{options.run}.record"
-        self._board = Board(found, options.run)
-        self._shelf = Shelf(lambda number: emit(wanted=number))
-        self._transfers = Transfers(found, self._board, self._shelf, self._id, self._note)
-        sending, fetching = self._transfers.sending, self._transfers.fetching
-        self._connections = self._board.connection, *sending, *fetching
-        self._objects = Objects(sending[0], fetching[0], options.run)
-        self._updates = UpdateLog(self._board.connection, sending, fetching, options.run)
-        self._lease = Lease(self._id, options.name, self._transfers.identity.certificate)
-        self._record: Record | None = None
-        self._revision, self._seen_since = 0, self._board.connection.since
-        self._is_urgent, self._is_sending = asyncio.Event(), False
-        self._uploaded = self._downloaded = 0
+    def __init__(
+        self,
+        options: Options,
+        dialer: Dialer,
+        folder: str,
+        emit: Callable[[events.Event], None],
+        generator: random.Random,
+    ):
+        self._options, self._folder, self._emit, self._random = options, folder, emit, generator
+        self._id, self._changed = f"{dialer.member}.{self._new_name()}", asyncio.Event()
+        self._board = board = Board(Connection(dialer, self._prepare), options.run)
+        run_id = options.run_id or self._new_name() + self._new_name()
+        self._ledger = Ledger(board, run_id, lambda record: emit(events.Changed(record)))
+        self._shelf = Shelf(lambda number: emit(events.Wanted(number)))
+        self._transfers = Transfers(dialer, board, self._shelf, self._id, self._note)
+        self._pieces = Pieces(self._transfers.sending, self._transfers.fetching)
+        self._connections = board.connection, *self._pieces.sending, *self._pieces.fetching
+        self._objects = Objects(board, self._ledger, self._pieces, self._warn)
+        self._updates = UpdateLog(board, self._ledger, self._pieces, self._id, self._warn)
+        certificate = self._transfers.identity.certificate
+        self._lease = Lease(self._id, options.name, certificate, has_node=False, protocol=PROTOCOL)
+        self._is_urgent, self._is_sending, self._has_trained = asyncio.Event(), False, False
         self._round_trips, self._turn = collections.deque[float](maxlen=5), ""
+        self._renewed, self._stuck_at = now(), float("inf")
+
+    def _new_name(self) -> str:
+        return f"{self._random.getrandbits(32):08x}"
 
     def _note(self, text: str) -> None:
-        self._emit(note=text)
+        self._emit(events.Note(text))
 
-    async def start(self) -> Lease:
-        """Connects, takes a lease and a node index, and returns the lease."""
+    def _warn(self, text: str) -> None:
+        self._emit(events.Note(text, is_warning=True))
+
+    async def _prepare(self, session: Session) -> None:
+        await self._board.watch(session, self._changed)
+
+    async def start(self) -> tuple[Lease, str]:
+        """Connects, takes a lease and a node index, and returns the lease and the run's id."""
         await all_of(*(connection.open(START_SECONDS) for connection in self._connections))
-        return await first_of(self._introduce(), self._reconnect())
+        await first_of(self._introduce(), self._reconnect())
+        return self._lease, self._ledger.id
 
-    async def _reconnect(self) -> Any:
+    async def _reconnect(self) -> None:
         board, *others = self._connections
         await first_of(board.keep(self._note), *(each.keep() for each in others))
 
-    async def _introduce(self) -> Lease:
+    async def _introduce(self) -> None:
         options = self._options
-        await self._board.check_protocol(options.run)
+        try:
+            await asyncio.wait_for(self._ledger.refresh(), START_SECONDS)
+        except TimeoutError:
+            trouble = (
+                await self._trouble() or "the hub does not answer; check that it has JetStream"
+            )
+            raise PeerTimeoutError(trouble) from None
         if options.listen is not None:
             host, port = invitation.split_address("JAXDEC_LISTEN", options.listen)
             port = await self._transfers.listen(host, port, self._folder)
             address = invitation.public_address("JAXDEC_ADDRESS", options.address, host, port)
             self._lease = dataclasses.replace(self._lease, address=address)
         await self._renew()
-        await self.report(node=await self._take_seat())
-        await self._refresh()
-        return self._lease
-
-    async def _take_seat(self) -> int:
-        """Returns the node index that this workdir had before, or else the lowest free one."""
-        options, key = self._options, f"{self._options.run}.seats"
-        while True:
-            seats, revision = await self._board.read(tuple[Seat, ...], key)
-            live = {lease.peer for lease in await self._board.leases()} - {self._id}
-            taken = {seat.node for seat in seats or () if seat.peer in live}
-            before = [seat.node for seat in seats or () if seat.place == (options.place or "")]
-            free = next(node for node in itertools.count() if node not in taken)
-            node = next(x for x in (options.node, *before, free) if x is not None)
-            others = [seat for seat in seats or () if seat.node != node]
-            seat = Seat(node, self._id, options.place)
-            if await self._board.replace(key, [*others, seat], revision):
-                return node
+        node = await seats.take(self._board, options, self._id)
+        self._lease = dataclasses.replace(self._lease, node=node, has_node=True)
 
     async def maintain(self) -> None:
         """Keeps the connections, the lease and the record fresh. It ends only by an error."""
 
-        async def repeat(action: Callable[[], Any], early: asyncio.Event, seconds: float) -> None:
+        async def repeat(
+            action: Callable[[], Awaitable[None]], early: asyncio.Event, seconds: float
+        ) -> None:
             while True:
                 early.clear()
                 await action()
@@ -121,106 +170,157 @@ class Member:
         await first_of(
             self._reconnect(),
             repeat(self._renew, self._is_urgent, RENEW_SECONDS),
-            repeat(self._refresh, self._board.changed, POLL_SECONDS),
+            repeat(self._ledger.refresh, self._changed, POLL_SECONDS),
+            repeat(self._check_hub, asyncio.Event(), DISK_SECONDS),
         )
 
     async def close(self) -> None:
         """Gives up the lease, so that nobody waits for it to expire."""
         if self._board.connection.since is not None:
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(TimeoutError, HostsError):
                 await asyncio.wait_for(self._board.release(self._id), 2)
         await all_of(*(connection.close() for connection in self._connections))
 
+    async def _trouble(self) -> str | None:
+        """Returns why the hub stores nothing, if it lacks space."""
+        connection = self._board.connection
+        if connection.since is None:
+            return None
+        if (found := await connection.run(disk.disk_of)) is not None and found.is_full:
+            return disk.FULL
+        return None if connection.refused_since is None else disk.OVER_BUDGET
+
+    async def _check_hub(self) -> None:
+        since = self._board.connection.since
+        if trouble := await self._trouble():
+            self._warn(trouble)
+        elif since is not None and now() > max(since, self._renewed) + START_SECONDS:
+            self._warn("the hub is connected but stores nothing; check its disk and its log")
+
     async def _renew(self) -> None:
         self._shelf.tidy()
-        received = self._transfers.received + self._updates.received + self._downloaded
-        route = "hub" if self._updates.received else self._transfers.route
-        await self.report(sent=await self.traffic(), received=received, route=route)
         self._is_sending = self._shelf.transfers() > 0
-        started = time.monotonic()
-        await self._board.renew(self._lease)
-        self._round_trips.append(time.monotonic() - started)
-        self._emit(round_trip=statistics.median_low(self._round_trips))
+        self._lease = lease = dataclasses.replace(
+            self._lease,
+            sent=await self.traffic(),
+            received=self._transfers.received + self._pieces.received,
+            route=self._transfers.route or ("hub" if self._pieces.received else None),
+            renewals=self._lease.renewals + 1,
+        )
+        started = now()
+        await self._board.renew(
+            dataclasses.replace(lease, phase="stuck") if started > self._stuck_at else lease
+        )
+        self._renewed = now()
+        self._round_trips.append(self._renewed - started)
+        self._emit(events.RoundTrip(statistics.median_low(self._round_trips)))
 
-    async def report(self, **fields: Any) -> None:
-        """Updates fields of the lease. Those that decide on membership are written at once."""
+    async def report(self, step_seconds: float | None = None, **fields: Unpack[Report]) -> None:
+        """Updates fields of the lease. Those that decide on membership are written at once.
+
+        A loop that gives the time of its usual step must report again before it counts as stuck.
+        """
         old, self._lease = self._lease, dataclasses.replace(self._lease, **fields)
+        new, was_stuck = self._lease, now() > self._stuck_at
+        if step_seconds is not None:
+            self._stuck_at = now() + max(STUCK_SECONDS, STUCK_STEPS * step_seconds)
         if "phase" in fields:
-            self._shelf.is_joining = fields["phase"] == "joining"
-        if any(
-            getattr(old, x) != getattr(self._lease, x) for x in ("phase", "round", "generation")
-        ):
+            self._shelf.is_joining = new.phase == "joining"
+        if new.generation != old.generation:
+            self._shelf.clear()
+        self._has_trained |= new.round > 0
+        is_same = (old.phase, old.round, old.generation) == (new.phase, new.round, new.generation)
+        if was_stuck or not is_same:
             self._is_urgent.set()
 
     async def traffic(self) -> int:
         """Returns the number of bytes that this peer has sent."""
-        return self._shelf.sent + self._updates.sent + self._uploaded
-
-    async def _refresh(self) -> None:
-        self._learn(*await self._board.read(Record, self._key))
-
-    def _learn(self, record: Record | None, revision: int) -> None:
-        # Answers can overtake each other. But a hub that lost power may really have gone back.
-        since = self._board.connection.since
-        if record is not None and (revision > self._revision or since != self._seen_since):
-            self._record, self._revision, self._seen_since = record, revision, since
-            self._emit(record=record)
-
-    async def _swap(self, change: Change) -> bool:
-        """Replaces the record by `change(record)` unless that is None, and says whether it did."""
-        while (new := change(self._record)) is not None:
-            if revision := await self._board.replace(self._key, new, self._revision):
-                self._learn(new, revision)
-                await self._board.announce()
-                return True
-            await self._refresh()
-            if self._record == new:  # An outage has swallowed the confirmation.
-                return True
-        return False
+        return self._shelf.sent + self._pieces.sent
 
     async def terms(self, proposed: dict[str, Any] | None = None) -> dict[str, Any] | None:
         """Returns what the run's peers must have in common. The first proposal holds."""
-        key = f"{self._options.run}.terms"
-        if proposed is not None:
-            await self._board.replace(key, proposed, 0)
-        return (await self._board.read(dict, key))[0]
+        return await self._ledger.terms(proposed)
+
+    async def reserve(self, needs: Needs) -> None:
+        """Compares the run's needs with the hub's space, and warns of checkpoints that do not fit.
+
+        Raises:
+          ConfigError: The run is new, and could not end. The hub then forgets it.
+        """
+        space, record = await self._board.connection.run(disk.space_of), self._ledger.record
+        if space.free is None or space.is_full or (record and record.result):
+            return
+        room = space.free + await self._board.size()
+        self._updates.budget = UPDATES_SHARE * room
+        if (least := round(OVERHEAD * max(needs.model, needs.updates))) > room:
+            what = "final model" if needs.model >= needs.updates else "updates"
+            problem = (
+                f"the hub has room for {decimal(room)}, but needs {decimal(least)} for this run's "
+                f"{what}; delete a run with jaxdec runs --delete=NAME, or give the hub a larger "
+                "disk or --budget"
+            )
+            if record is None:
+                if not await self.others():
+                    await self._board.delete()
+                raise ConfigError(problem)
+            self._warn(problem)
+        elif (fit := int((room - needs.updates) / OVERHEAD / needs.checkpoint)) < KEPT_CHECKPOINTS:
+            kept = "one, which it deletes for the next" if fit else "none"
+            self._warn(
+                f"the hub has room for {decimal(room)}, and a checkpoint takes "
+                f"{decimal(needs.checkpoint)}, so it keeps {kept}; give the peers workdirs"
+            )
 
     async def others(self) -> list[Lease]:
         """Returns the leases of the other peers."""
         return [lease for lease in await self._board.leases() if lease.peer != self._id]
 
-    async def is_current(self, peer: str) -> bool:
-        """Returns whether a peer is alive, and has a current model of this peer's generation."""
-        lease = await self._board.lease(peer)
-        return lease is not None and lease.is_current and lease.generation == self._lease.generation
+    async def lease(self, peer: str) -> Lease | None:
+        """Returns a peer's lease, or None if it has left."""
+        return await self._board.lease(peer)
 
-    async def claim(self) -> int:
-        """Returns a new value of the data counter."""
-        return await self._board.claim()
+    async def claim(self, generation: int) -> int | None:
+        """Returns a block of data that no other call gets, or None if the generation has ended."""
+        value = await self._board.claim()
+        if not self._ledger.is_fresh:  # The value may be from a store that has replaced a lost one.
+            await self._ledger.refresh()
+        record = self._ledger.record
+        return value - record.first_claim if record and record.generation == generation else None
 
     async def history(self, first: int, end: int) -> list[Entry]:
         """Returns entries of the run's history. See `Board.history`."""
         return await self._board.history(first, end)
 
-    async def revive(self, generation: int, steps: int, step: int, block: int) -> bool:
-        """Starts the generation after `generation` at a step and a data block, with only this peer.
+    async def revive(self, start: Revival) -> Record | None:
+        """Starts a generation with only this peer, and returns its record.
 
-        Returns False if another peer was first.
+        Returns None if another peer was first, or if the hub has got a later checkpoint meanwhile.
         """
-        first_claim = await self._board.claimed() + 1 - block
+        await self._ledger.refresh()
+        first_claim, made = await self._board.claimed() + 1 - start.block, list[Record]()
+        # The number is random, so that it also differs from those on a store that was lost.
+        generation = 1 + self._random.getrandbits(40)
 
         def change(old: Record | None) -> Record | None:
-            new = Record(steps, step, generation + 1, first_claim, 0, self._id, (self._id,))
-            if old is None:
-                return new
-            if old.generation != generation or old.result is not None:
+            if (old and old.generation) != start.after:
                 return None
-            kept = {name: getattr(old, name) for name in ("entries", "entry", "checkpoints")}
-            return dataclasses.replace(new, round=old.round and old.round + 1, **kept)
+            new = Record(start.steps, start.step, generation, first_claim, 0, self._id, (self._id,))
+            if old is None:
+                made[:] = [dataclasses.replace(new, origin=start.origin)]
+                return made[0]
+            usable = tuple(x for x in old.checkpoints if x not in start.unusable)
+            if old.result is not None or any(x.step > start.step for x in usable):
+                return None
+            kept = {name: getattr(old, name) for name in _KEPT_FIELDS}
+            round_ = old.round and old.round + 1
+            made[:] = [dataclasses.replace(new, round=round_, checkpoints=usable, **kept)]
+            return made[0]
 
-        if has_revived := await self._swap(change):
-            await self._updates.delete()
-        return has_revived
+        await self._ledger.swap(change)
+        if self._ledger.record is None or self._ledger.record.generation != generation:
+            return None
+        await self._board.clear(self._board.updates, self._board.tallies)
+        return made[0]
 
     async def open(self, step: int, logs: bool, is_last: bool, waits: bool) -> None:
         """Opens the round after the one in the lease, unless another peer is first.
@@ -231,60 +331,65 @@ class Member:
           is_last: Whether the new round ends the run.
           waits: Whether to do nothing while other members still have data to train on.
         """
-        old, own = self._record, self._lease
+        old, own = self._ledger.record, self._lease
         if old is None or (old.generation, old.round) != (own.generation, own.round):
             return
         is_settled, turn = self._board.is_settled, f"{old.generation}.{old.round}.{is_last}"
         if not is_settled and (is_last or old.round == 0):
             return
-        # Equal peers all ask at once, and only one of them should read every lease.
+        # Take a turn first: equal peers all ask at once, and only one should read every lease.
         if turn != self._turn and not await self._board.take_turn(turn):
             return
         self._turn = turn
         if logs and old.entry is not None:
-            await self._board.write(f"{self._options.run}.history.{old.entries - 1}", old.entry)
-        members = [own] + [
-            lease
-            for lease in await self.others()
-            if lease.is_current
-            and lease.generation == old.generation
-            and old.round + 1 - lease.round <= LAG
-        ]
-        members.sort(key=lambda lease: lease.peer)
-        if old.round == 0 and len(members) < self._options.min_peers:
+            await self._board.write(f"history.{old.entries - 1}", old.entry)
+        round_, final_round = old.round + 1, old.final_round or (old.round + 1) * is_last
+        new = dataclasses.replace(old, round=round_, final_round=final_round)
+        members = sorted([own, *filter(new.is_followed_by, await self.others())], key=_peer_of)
+        if old.round == 0 and len(members) < self._options.min_peers and not self._has_trained:
             return
         if waits and any(lease.phase == "training" for lease in members):
             return
+        usual = outliers.usual_of(old.usual_update, [x.usual_update for x in members], len(members))
+        large = [x.peer for x in members if x.largest_update > outliers.limit(usual, len(members))]
         if is_last and len(members) > 1 and self._shelf.is_slow:
-            await asyncio.sleep(TURN_SECONDS + 1)  # The opener has to upload the final model.
+            # Whoever opens the last round uploads the final model. Our uplink is slow, so let our
+            # turn expire for a faster peer.
+            await asyncio.sleep(TURN_SECONDS + 1)
+        peers = {*map(_peer_of, members), *(() if is_settled else old.members)}
         fields: dict[str, Any] = {"step": step, "is_last": is_last, "opener": self._id}
-        peers = {lease.peer for lease in members}.union(() if is_settled else old.members)
-        fields |= {"round": old.round + 1, "members": tuple(sorted(peers))}
+        fields |= {"round": round_, "final_round": final_round, "members": tuple(sorted(peers))}
+        fields |= {"usual_update": usual, "outliers": tuple(large) * (len(large) < len(members))}
         if logs:
             speed = sum(lease.examples_per_second for lease in members)
             nodes, metrics = zip(*((lease.node, lease.metrics) for lease in members), strict=True)
             fields |= {"entries": old.entries + 1, "entry": Entry(step, speed, nodes, metrics)}
 
-        def change(now: Record | None) -> Record | None:
-            is_same = now and (now.generation, now.round) == (old.generation, old.round)
-            return (
-                dataclasses.replace(now, **fields) if now and is_same and not now.result else None
-            )
+        def change(latest: Record | None) -> Record | None:
+            if latest is None or latest.result is not None:
+                return None
+            is_same = (latest.generation, latest.round) == (old.generation, old.round)
+            return dataclasses.replace(latest, **fields) if is_same else None
 
-        await self._swap(change)
+        await self._ledger.swap(change)
 
-    async def offer(self, is_state: bool, number: int, path: str, fragments: int) -> None:
+    async def offer(self, key: Key, path: str, fragments: int) -> None:
         """Offers a message to other peers, and takes over its file."""
-        self._shelf.fragments = fragments
-        self._shelf.is_final = self._record is not None and self._record.is_last
-        self._shelf.offer((is_state, number), path)
+        record = self._ledger.record
+        self._shelf.fragments, self._shelf.is_final = fragments, bool(record and record.is_last)
+        self._shelf.offer(key, path)
 
-    async def fetch(
-        self, peer: str, is_state: bool, number: int, size: int, path: str, patience: float
-    ) -> str | None:
+    async def fetch(self, peer: str, key: Key, patience: float, size: int, path: str) -> str | None:
         """Fetches a message to a file. Returns None, or what is wrong with the other peer."""
+
+        def is_awake(lease: Lease) -> bool:
+            record, is_state = self._ledger.record, key[0]
+            if is_state:
+                return record is not None and record.is_followed_by(lease)
+            return lease.phase != "stuck"
+
         try:
-            await self._transfers.fetch(peer, (is_state, number), size, path, patience)
+            await self._transfers.fetch(peer, key, size, path, patience, is_awake)
         except FetchError as error:
             return str(error)
         return None
@@ -294,52 +399,33 @@ class Member:
         download = self._transfers.running.get(path)
         return download is not None and download.ends_within(seconds)
 
-    async def share(self, **fields: Any) -> Tally | None:
-        """Takes part in a round of sparse updates, given as the fields of a `Sharing`."""
-        return await self._updates.share(Sharing(**fields), self._id, lambda: self._record)
+    async def share(self, job: Sharing) -> Tally | None:
+        """Takes part in a round of updates. See `UpdateLog.share`."""
+        return await self._updates.share(job)
 
-    async def download(self, name: str, size: int, path: str) -> str | None:
+    async def download(self, stored: Stored, size: int, path: str) -> str | None:
         """Downloads a checkpoint or the final model. Returns None, or what is wrong with it."""
         try:
-            await self._objects.download(name, size, path)
+            await self._objects.download(stored, size, path)
         except MessageError as error:
+            await self._ledger.refresh()  # A newer file may have replaced it.
             return str(error)
-        self._downloaded += size
         return None
 
-    async def upload(self, path: str, step: int, is_result: bool) -> None:
-        """Uploads a checkpoint or the final model, names it in the record, and deletes the file."""
-        stored, generation = Stored(f"{step}-{secrets.token_hex(4)}", step), self._lease.generation
-        unused = [stored]
-
-        def change(old: Record | None) -> Record | None:
-            unused[:] = [stored]
-            if old is None or old.result is not None or old.generation != generation:
-                return None
-            if is_result:
-                unused[:] = old.checkpoints
-                return dataclasses.replace(old, step=step, result=stored, checkpoints=())
-            # Checkpoints of the same step stay in the order of their uploads.
-            every = sorted(dict.fromkeys((*old.checkpoints, stored)), key=lambda each: each.step)
-            unused[:], kept = every[:-KEPT_CHECKPOINTS], every[-KEPT_CHECKPOINTS:]
-            return dataclasses.replace(old, checkpoints=tuple(kept))
-
+    async def upload(self, path: str, step: int, is_result: bool) -> bool:
+        """Uploads a checkpoint or the final model, and deletes the file. See `Objects.save`."""
+        upload = Upload(f"{step}-{self._new_name()}", self._id, self._lease.generation)
         try:
-            await self._objects.upload(stored.name, path, lambda: self._is_sending)
-            self._uploaded += os.path.getsize(path)
+            return await self._objects.save(upload, path, step, is_result, lambda: self._is_sending)
         finally:
             os.remove(path)
-        if await self._swap(change) and is_result:
-            await self._objects.delete_chunks_except(stored.name)
-            await self._updates.delete()
-        for each in unused:
-            await self._objects.delete(each.name)
 
     async def leave(self) -> bool:
-        """Stops being a member, and returns whether no other peer has a current model."""
+        """Stops being a member, and returns whether no other peer keeps up with the run."""
         await self.report(phase="leaving")
         await self._renew()
-        return not any(lease.is_current for lease in await self.others())
+        others, record = await self.others(), self._ledger.record
+        return record is not None and not any(map(record.is_followed_by, others))
 
     async def vacate(self) -> None:
         """Records that all peers have left, so that the next one resumes without waiting."""
@@ -349,4 +435,11 @@ class Member:
             is_same = old and old.generation == own.generation and old.members
             return dataclasses.replace(old, members=()) if old and is_same else None
 
-        await self._swap(change)
+        await self._ledger.swap(change)
+
+
+_KEPT_FIELDS = "entries", "entry", "uploads", "origin", "usual_update"  # By a new generation.
+
+
+def _peer_of(lease: Lease) -> str:
+    return lease.peer

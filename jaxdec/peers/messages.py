@@ -15,14 +15,21 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from jaxdec.errors import CheckpointError
-from jaxdec.peers import PROTOCOL
 from jaxdec.peers.records import MessageError
 
 _MAGIC = b"jaxdec"
-_HEADER = struct.Struct("<6sHQ")  # The magic, the protocol and the round.
+FORMAT = 1
+_HEADER = struct.Struct("<6sHQd")  # The magic, the format and the fields of `Header`.
 _REQUEST = struct.Struct("<H?QQQ")
 ALIGNMENT = 64  # Of each array, so that XLA can use the mapped file without a copy.
 REQUEST_BYTES = _REQUEST.size
+
+
+class Header(NamedTuple):
+    """The round of a message, and the size of its sender's largest recent update."""
+
+    round: int
+    largest_update: float = 0.0
 
 
 class Spec(NamedTuple):
@@ -59,11 +66,11 @@ def writing(path: str) -> Iterator[BinaryIO]:
         ) from error
 
 
-def write(path: str, round_: int, arrays: Iterable[Any]) -> list[Spec]:
-    """Writes a message of round `round_` to a file, and returns what reading it should expect."""
+def write(path: str, header: Header, arrays: Iterable[Any]) -> list[Spec]:
+    """Writes a message to a file, and returns what reading it should expect."""
     specs = []
     with writing(path) as file:
-        file.write(_HEADER.pack(_MAGIC, PROTOCOL, round_).ljust(ALIGNMENT, b"\0"))
+        file.write(_HEADER.pack(_MAGIC, FORMAT, *header).ljust(ALIGNMENT, b"\0"))
         for array in map(np.asarray, arrays):
             specs.append(spec_of(array))
             file.write(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
@@ -71,8 +78,8 @@ def write(path: str, round_: int, arrays: Iterable[Any]) -> list[Spec]:
     return specs
 
 
-def read(path: str, specs: Sequence[Spec]) -> tuple[int, list[np.ndarray]]:
-    """Returns the round and the arrays of a message. They map the file, which may then be deleted.
+def read(path: str, specs: Sequence[Spec]) -> tuple[Header, list[np.ndarray]]:
+    """Returns the header and the arrays of a message. They map the file, which may then be deleted.
 
     Raises:
       MessageError: The message has another size or version, or values that are not finite.
@@ -80,16 +87,16 @@ def read(path: str, specs: Sequence[Spec]) -> tuple[int, list[np.ndarray]]:
     if (found := os.path.getsize(path)) != size(specs):
         raise MessageError(f"it has {found} bytes instead of {size(specs)}")
     content = np.asarray(np.memmap(path, np.uint8, "r"))
-    magic, protocol, round_ = _HEADER.unpack_from(content.data)
-    if (magic, protocol) != (_MAGIC, PROTOCOL):
-        raise MessageError(f"it is not a message of protocol {PROTOCOL}")
+    magic, version, *fields = _HEADER.unpack_from(content.data)
+    if (magic, version) != (_MAGIC, FORMAT):
+        raise MessageError(f"it is not a message of format {FORMAT}")
     arrays, offset = [], ALIGNMENT
     for spec in specs:
         arrays.append(content[offset : offset + spec.nbytes].view(spec.dtype).reshape(spec.shape))
         offset += _padded(spec.nbytes)
         if spec.is_finite and not _is_finite(arrays[-1]):
             raise MessageError("it has values that are not finite")
-    return round_, arrays
+    return Header(*fields), arrays
 
 
 def _padded(count: int) -> int:
@@ -113,13 +120,13 @@ class Request(NamedTuple):
     length: int
 
     def encode(self) -> bytes:
-        return _REQUEST.pack(PROTOCOL, *self)
+        return _REQUEST.pack(FORMAT, *self)
 
     @classmethod
     def parse(cls, content: bytes) -> "Request":
         """Returns the request in `content`, or raises `MessageError`."""
-        if len(content) != REQUEST_BYTES or _REQUEST.unpack(content)[0] != PROTOCOL:
-            raise MessageError(f"it is not a request of protocol {PROTOCOL}")
+        if len(content) != REQUEST_BYTES or _REQUEST.unpack(content)[0] != FORMAT:
+            raise MessageError(f"it is not a request of format {FORMAT}")
         return cls(*_REQUEST.unpack(content)[1:])
 
 

@@ -1,16 +1,19 @@
 """Passes arrays between a peer's loop and its side process, and waits for that process."""
 
+import contextlib
 import os
-import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, TypeVar
 
-from jaxdec.peers import messages, records
+from jaxdec.peers import messages
 from jaxdec.peers.learner import Arrays, Observer
-from jaxdec.peers.messages import Spec
+from jaxdec.peers.member import Member
+from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Lease, MessageError, Stored
+
+T = TypeVar("T")
 
 POLL_SECONDS = 0.25
 OVERTIME = 1 / 3  # The wait for a fetch that is nearly complete, relative to its time so far.
@@ -44,17 +47,18 @@ class Messenger:
         if self._observer.should_leave():
             raise LeavingError
         self.peer.check()
-        while not self.peer.notes.empty():
-            self._observer.note(self.peer.notes.get())
+        while self.peer.notes:
+            note = self.peer.notes.popleft()
+            (self.warn if note.is_warning else self._observer.note)(note.text)
         self._serve()
 
     def wait(self) -> None:
         """Waits briefly for news from the side process."""
-        before = time.monotonic()
+        before = self.peer.now()
         self.peer.wait()
-        self.waited += time.monotonic() - before
+        self.waited += self.peer.now() - before
 
-    def result(self, future: Future[Any]) -> Any:
+    def result(self, future: Future[T]) -> T:
         """Waits for a call, and returns its result."""
         while not future.done():
             self.tend()
@@ -63,37 +67,48 @@ class Messenger:
 
     def pause(self, seconds: float = POLL_SECONDS, call: Future[Any] | None = None) -> None:
         """Waits for `seconds`, by default between two polls, or until `call` has ended."""
-        until = time.monotonic() + seconds
-        while time.monotonic() < until and not (call and call.done()):
+        until = self.peer.now() + seconds
+        while self.peer.now() < until and not (call and call.done()):
             self.tend()
             self.wait()
 
-    def write(self, round_: int, arrays: Iterable[Any]) -> tuple[str, list[Spec]]:
+    def write(self, header: Header, arrays: Iterable[Any]) -> tuple[str, list[Spec]]:
         """Writes a message to a new file, and returns its path and what its reader expects."""
         path = self.peer.new_file()
-        return path, messages.write(path, round_, arrays)
+        return path, messages.write(path, header, arrays)
 
     def offer(self, number: int, path: str, is_state: bool = False) -> None:
         """Offers a message to other peers. The side process deletes its file."""
-        what = {"is_state": is_state, "number": number}
-        self.peer.call("offer", path=path, fragments=self._fragments, **what)
+        self.peer.call(Member.offer, (is_state, number), path, self._fragments)
 
     def fetch(
         self, peer: str, number: int, specs: list[Spec], patience: float, is_state: bool = False
     ) -> "Fetch":
         """Starts to fetch a message, which the other peer has `patience` seconds to offer."""
-        what = {"is_state": is_state, "number": number}
-        return Fetch(self, specs, "fetch", peer=peer, patience=patience, **what)
+        path, key, size = self.peer.new_file(), (is_state, number), messages.size(specs)
+        return Fetch(
+            self, specs, path, self.peer.call(Member.fetch, peer, key, patience, size, path)
+        )
 
     def download(self, stored: Stored, specs: list[Spec]) -> Arrays:
         """Returns a checkpoint or the final model from the hub, or raises `MessageError`."""
-        return Fetch(self, specs, "download", name=stored.name).read()[1]
+        path = self.peer.new_file()
+        call = self.peer.call(Member.download, stored, messages.size(specs), path)
+        return Fetch(self, specs, path, call).read()[1]
 
-    def others(self) -> tuple[Lease, ...]:
+    def others(self) -> list[Lease]:
         """Returns the leases of the other peers."""
-        leases = records.convert(tuple[Lease, ...], self.result(self.peer.call("others")))
+        leases = self.result(self.peer.call(Member.others))
         self._names |= {x.peer: f"{x.name} ({x.peer})" for x in leases}
         return leases
+
+    def name(self, peer: str) -> str:
+        """Returns what messages call a peer."""
+        if peer == self.peer.id:
+            return "this peer"
+        if peer not in self._names:
+            self.others()
+        return self._names.setdefault(peer, peer)
 
     def say_once(self, text: str) -> None:
         """Shows a note, unless it was shown before."""
@@ -101,22 +116,32 @@ class Messenger:
             self._said.add(text)
             self._observer.note(text)
 
+    def warn(self, text: str) -> None:
+        """Shows a warning, unless it was shown before."""
+        if text not in self._said:
+            self._said.add(text)
+            self._observer.warn(text)
+
     def complain(self, peer: str, what: str, error: MessageError) -> None:
         """Names a peer whose message was not used."""
-        if peer not in self._names:
-            self.others()
-        self.say_once(f"did not use the {what} of {self._names.get(peer, peer)}, because {error}")
+        self.say_once(f"did not use the {what} of {self.name(peer)}, because {error}")
+
+    def leave_out(self, peer: str) -> None:
+        """Names a peer whose update was not used because of its size."""
+        self.warn(
+            f"the updates of {self.name(peer)} are far larger than the others', and are left out; "
+            "check that peer's data"
+        )
 
 
 class Fetch:
-    """A message that a call of the side process copies to a file."""
+    """A message that a call of the side process copies to the file `path`."""
 
-    def __init__(self, messenger: Messenger, specs: list[Spec], method: str, **arguments: Any):
-        self._messenger, self._specs, self._path = messenger, specs, messenger.peer.new_file()
-        self._began = time.monotonic()
-        self._call = messenger.peer.call(
-            method, path=self._path, size=messages.size(specs), **arguments
-        )
+    def __init__(
+        self, messenger: Messenger, specs: list[Spec], path: str, call: Future[str | None]
+    ):
+        self._messenger, self._specs, self._path, self._call = messenger, specs, path, call
+        self._began = messenger.peer.now()
 
     @property
     def has_ended(self) -> bool:
@@ -128,15 +153,18 @@ class Fetch:
 
     def finish_if_near_end(self) -> None:
         """Waits for the message if it is about to arrive, and at most for `OVERTIME`."""
-        messenger, seconds = self._messenger, OVERTIME * (time.monotonic() - self._began)
-        if messenger.result(messenger.peer.call("ends_within", path=self._path, seconds=seconds)):
+        messenger, peer = self._messenger, self._messenger.peer
+        seconds = OVERTIME * (peer.now() - self._began)
+        if messenger.result(peer.call(Member.ends_within, self._path, seconds)):
             messenger.pause(seconds, self._call)
 
-    def read(self) -> tuple[int, Arrays]:
-        """Waits for the message, and returns its round and its arrays, or raises `MessageError`."""
-        if (problem := self._messenger.result(self._call)) is not None:
-            raise MessageError(problem)
+    def read(self) -> tuple[Header, Arrays]:
+        """Waits for the message, and returns its header and arrays, or raises `MessageError`."""
+        problem = self._messenger.result(self._call)
         try:
+            if problem is not None:
+                raise MessageError(problem)
             return messages.read(self._path, self._specs)
         finally:
-            os.remove(self._path)
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(self._path)

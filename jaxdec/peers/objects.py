@@ -1,146 +1,257 @@
-"""A run's checkpoints and final model, in the hub's object store."""
+"""A run's checkpoints and final model on the hub, within the space that the hub has.
+
+An upload is listed in the run's record before it begins, and becomes a checkpoint only if it is
+still listed at its end. Any peer can therefore delete what a silent peer has left behind.
+"""
 
 import asyncio
-import collections
+import base64
 import contextlib
-import io
+import dataclasses
+import hashlib
 import os
-import time
 from collections.abc import Callable
-from typing import Any
 
-from nats.aio.client import Client
-from nats.js import JetStreamContext, api, errors
-from nats.js.object_store import ObjectStore
+from rich.filesize import decimal
 
-from jaxdec.peers.connection import Connection, cancel_all, first_of
-from jaxdec.peers.records import MessageError
-from jaxdec.peers.shelf import STALL_SECONDS
-from jaxdec.peers.transfers import MAX_IN_FLIGHT, QUEUE_SECONDS
+from jaxdec.peers import disk, messages, records
+from jaxdec.peers.board import Board
+from jaxdec.peers.connection import FULL_SECONDS
+from jaxdec.peers.ledger import Ledger
+from jaxdec.peers.pieces import Pieces
+from jaxdec.peers.records import MessageError, Record, Stored, Upload
+from jaxdec.peers.session import HubFullError
+from jaxdec.peers.tasks import now
 
-CHUNK = 2**18
-YIELD_SECONDS = 0.5  # The longest pause before each chunk of an upload that gives way.
-
-
-class _Upload(io.FileIO):
-    """A file whose reads, which happen in a thread, pause while `gives_way` returns True."""
-
-    gives_way: Callable[[], bool]
-
-    def readinto(self, buffer: Any) -> int | None:
-        deadline = time.monotonic() + YIELD_SECONDS
-        while self.gives_way() and time.monotonic() < deadline:
-            time.sleep(0.02)
-        return super().readinto(buffer)
+KEPT_CHECKPOINTS = 2
+YIELD_SECONDS = 0.5  # The longest pause before each piece of an upload that gives way.
+OVERHEAD = 1.01  # The hub stores a subject and a checksum with each piece.
 
 
-class _Pipelined(JetStreamContext):
-    """Sends several chunks per round trip. The client library waits for the hub after each one."""
+@dataclasses.dataclass(frozen=True)
+class _Description:
+    """What NATS's object store says about a file that a peer of protocol 1 has uploaded."""
 
-    def __init__(self, client: Client):
-        super().__init__(client, timeout=STALL_SECONDS)
-        self.flying, self._window = collections.deque[asyncio.Task[None]](), 1
-
-    async def publish(self, subject: str, payload: bytes = b"", *_: Any, **options: Any) -> Any:
-        if options:  # The object's description has headers, and must follow all of its chunks.
-            while self.flying:
-                await self.flying.popleft()
-            return await super().publish(subject, payload, **options)
-        self.flying.append(asyncio.create_task(self._send(subject, bytes(payload))))
-        while len(self.flying) >= self._window:
-            await self.flying.popleft()
-        return None
-
-    async def _send(self, subject: str, chunk: bytes) -> None:
-        started = time.monotonic()
-        await super().publish(subject, chunk)
-        change = 1 if time.monotonic() < started + QUEUE_SECONDS / 2 else -1
-        self._window = min(max(self._window + change, 1), MAX_IN_FLIGHT)
-
-
-class _Download(io.BufferedWriter):
-    """A file that refuses to grow beyond `size` bytes."""
-
+    nuid: str
     size: int
-
-    def write(self, content: Any) -> int:
-        if self.tell() + len(content) > self.size:
-            raise MessageError("it is larger than announced")
-        return super().write(content)
+    digest: str = ""
 
 
 class Objects:
-    """Uploads and downloads files. A transfer that an outage interrupts starts again."""
+    """Uploads, downloads and deletes the files that a run's record names.
 
-    def __init__(self, sending: Connection, fetching: Connection, run: str):
-        self._sending, self._fetching, self._bucket = sending, fetching, f"jaxdec_models_{run}"
+    Args:
+      board: The run's documents.
+      ledger: The run's record.
+      pieces: Moves the files.
+      warn: Shows a warning.
+    """
 
-    async def _store(self, client: Client, streams: JetStreamContext | None = None) -> ObjectStore:
-        streams = streams or client.jetstream(timeout=STALL_SECONDS)
-        try:
-            return await streams.object_store(self._bucket)
-        except errors.NotFoundError:
-            return await streams.create_object_store(self._bucket)
+    def __init__(self, board: Board, ledger: Ledger, pieces: Pieces, warn: Callable[[str], None]):
+        self._board, self._ledger, self._pieces, self._warn = board, ledger, pieces, warn
+        self._prefix, self._run = board.files.subjects[0].removesuffix(">"), board.connection.run
 
-    async def upload(self, name: str, path: str, gives_way: Callable[[], bool]) -> None:
-        """Stores a file. The upload slows down while `gives_way` returns True."""
-
-        async def put(client: Client) -> None:
-            meta = api.ObjectMeta(name, options=api.ObjectMetaOptions(max_chunk_size=CHUNK))
-            store = await self._store(client, streams := _Pipelined(client))
-            try:
-                with _Upload(path) as file:
-                    file.gives_way = gives_way
-                    await store.put(name, file, meta)  # type: ignore[arg-type]
-            finally:
-                await cancel_all(streams.flying)
-
-        await self._sending.run(put)
-
-    async def download(self, name: str, size: int, path: str) -> None:
-        """Writes an object of `size` bytes to a file.
+    async def download(self, stored: Stored, size: int, path: str) -> None:
+        """Writes a file of `size` bytes to `path`, and checks its hash.
 
         Raises:
-          MessageError: The object is missing, is damaged, or has another size.
+          MessageError: The file is missing, is damaged, or has another size.
         """
+        if stored.digest is None:
+            digest = await self._download_object(stored.name, size, path)
+        else:
+            _check_size(stored.size, size)
+            subject, digest = self._prefix + stored.name, stored.digest
+            await self._pieces.download(self._board.files, subject, size, path, stored.piece)
+        if await _digest(path) != digest:
+            raise MessageError("it is damaged")
 
-        async def watch() -> Any:
-            before = -1
-            while (now := os.path.getsize(path)) > before:
-                before = now
-                await asyncio.sleep(STALL_SECONDS)
-            raise ConnectionError
+    async def _describe(self, name: str) -> _Description | None:
+        stream, key = self._board.files, base64.urlsafe_b64encode(name.encode()).decode()
+        found = await self._run(lambda x: x.read(stream, stream.subjects[1].replace(">", key)))
+        return None if found is None else records.parse(_Description, found.content)
 
-        async def get(client: Client) -> None:
-            store = await self._store(client)
-            try:
-                if (found := (await store.get_info(name)).size) != size:
-                    raise MessageError(f"it has {found} bytes instead of {size}")
-                with _Download(io.FileIO(path, "w")) as file:
-                    file.size = size
-                    await first_of(store.get(name, writeinto=file), watch())
-            except (errors.NotFoundError, errors.DigestMismatchError):
-                raise MessageError("it is missing or damaged") from None
+    async def _download_object(self, name: str, size: int, path: str) -> str:
+        """Reads a file of protocol 1, whose pieces share one subject, and returns its hash."""
+        if (found := await self._describe(name)) is None:
+            raise MessageError("it is missing on the hub")
+        _check_size(found.size, size)
+        stream, subject, start = self._board.files, self._prefix + found.nuid, 1
+        with messages.writing(path) as file:
+            while file.tell() < size:
+                piece = await self._pieces.fetching[0].run(lambda x: x.read(stream, subject, start))  # noqa: B023
+                if piece is None:
+                    raise MessageError("a part of it is missing on the hub")
+                self._pieces.received += file.write(piece.content)
+                start = piece.revision + 1
+        return found.digest.partition("=")[2]
 
-        await self._fetching.run(get)
+    async def save(
+        self, upload: Upload, path: str, step: int, is_result: bool, is_busy: Callable[[], bool]
+    ) -> bool:
+        """Stores a checkpoint or the final model, and returns whether the record now names it.
 
-    async def delete(self, name: str) -> None:
-        """Deletes an object, if it exists."""
+        Older checkpoints make room for it. Without room, a checkpoint is skipped with a warning,
+        and the final model waits. A checkpoint gives way to other transfers while `is_busy`.
+        """
+        size = os.path.getsize(path)
+        stored = Stored(upload.name, step, size, self._pieces.piece(size), await _digest(path))
+        while _wants(self._ledger.record, upload, stored, is_result):
+            await self._delete_abandoned()
+            space = await self._run(disk.space_of)
+            lacking = 0 if space.free is None else max(round(size * OVERHEAD) - space.free, 0)
+            if not lacking:
+                with contextlib.suppress(HubFullError):
+                    if await self._upload(upload, stored, path, is_result, is_busy):
+                        return True
+                    continue
+            if not space.is_full and await self._make_room(lacking, is_result):
+                continue
+            what = "the final model waits" if is_result else "it keeps no new checkpoint"
+            cause = disk.FULL if space.is_full else disk.OVER_BUDGET
+            self._warn(f"the hub has no room for {decimal(size)}, so {what}: {cause}")
+            if not is_result:
+                break
+            await asyncio.sleep(FULL_SECONDS)
+        return False
 
-        async def delete(client: Client) -> None:
-            with contextlib.suppress(errors.NotFoundError):
-                await (await self._store(client)).delete(name)
+    async def _upload(
+        self,
+        upload: Upload,
+        stored: Stored,
+        path: str,
+        is_result: bool,
+        is_busy: Callable[[], bool],
+    ) -> bool:
+        turn, unused = asyncio.Lock(), list[Stored]()
 
-        await self._sending.run(delete)
+        async def give_way() -> None:
+            async with turn:
+                deadline = now() + YIELD_SECONDS
+                while is_busy() and now() < deadline:
+                    await asyncio.sleep(YIELD_SECONDS / 5)
 
-    async def delete_chunks_except(self, name: str) -> None:
-        """Frees the space of all other objects, and of uploads that were cut off."""
+        def begin(old: Record | None) -> Record | None:
+            if old is None or not _wants(old, upload, stored, is_result):
+                return None
+            return dataclasses.replace(old, uploads=(*_without(old, upload).uploads, upload))
 
-        async def purge(client: Client) -> None:
-            streams, stream = client.jetstream(), f"OBJ_{self._bucket}"
-            prefix, kept = f"$O.{self._bucket}.C.", await (await self._store(client)).get_info(name)
-            for subject in (await streams.stream_info(stream, prefix + ">")).state.subjects or ():
-                if subject != prefix + kept.nuid:
-                    await streams.purge_stream(stream, subject=subject)
+        def end(old: Record | None) -> Record | None:
+            if (
+                old is None
+                or upload not in old.uploads
+                or not _wants(old, upload, stored, is_result)
+            ):
+                return None
+            if is_result:
+                return dataclasses.replace(
+                    old, step=stored.step, result=stored, checkpoints=(), uploads=()
+                )
+            every = (*old.checkpoints, stored)
+            unused[:] = every[:-KEPT_CHECKPOINTS]
+            return dataclasses.replace(_without(old, upload), checkpoints=every[-KEPT_CHECKPOINTS:])
 
-        await self._sending.run(purge)
+        try:
+            if await self._ledger.swap(begin):
+                await self._pieces.upload(
+                    self._prefix + stored.name, path, None if is_result else give_way
+                )
+                await self._ledger.swap(end)
+        except HubFullError:
+            await self._purge(stored.name)  # A hub without space would refuse the change of record.
+            await self._abandon(upload)
+            raise
+        record = self._ledger.record
+        if record is None or stored not in (*record.checkpoints, record.result):
+            await self._abandon(upload)
+            return False
+        for each in unused:
+            await self._delete(each)
+        if is_result:
+            await self._delete_all_but(stored)
+        return True
+
+    async def _make_room(self, lacking: int, is_result: bool) -> bool:
+        """Deletes the oldest checkpoint if that helps to free `lacking` bytes, 0 if unknown."""
+        board, record = self._board, self._ledger.record
+        if is_result and (await self._run(lambda x: x.inspect(board.updates))).size:
+            await board.clear(board.updates)
+            return True
+        if record is None or not record.checkpoints:
+            return False
+        # The last checkpoint goes only if its successor is known to fit, or ends the run.
+        if len(record.checkpoints) == 1 and not (lacking or is_result):
+            return False
+        if lacking > (await self._run(lambda x: x.inspect(board.files))).size:
+            return False
+        oldest = record.checkpoints[0]
+
+        def change(old: Record | None) -> Record | None:
+            if old is None or old.checkpoints[:1] != (oldest,):
+                return None
+            return dataclasses.replace(old, checkpoints=old.checkpoints[1:])
+
+        if await self._ledger.swap(change):
+            await self._delete(oldest)
+        return True
+
+    async def _delete_abandoned(self) -> None:
+        for upload in self._ledger.record.uploads if self._ledger.record else ():
+            if await self._board.lease(upload.peer) is None and self._board.is_settled:
+                await self._abandon(upload)
+
+    async def _abandon(self, upload: Upload) -> None:
+        await self._ledger.swap(
+            lambda old: _without(old, upload) if old and upload in old.uploads else None
+        )
+        record = self._ledger.record
+        kept = (*record.checkpoints, record.result) if record else ()
+        if not any(x and x.name == upload.name for x in kept):
+            await self._purge(upload.name)
+
+    async def _purge(self, name: str) -> None:
+        await self._run(lambda x: x.purge(self._board.files, f"{self._prefix}{name}.*"))
+
+    async def _delete(self, stored: Stored) -> None:
+        if stored.digest is not None:
+            await self._purge(stored.name)
+        elif (found := await self._describe(stored.name)) is not None:
+            await self._run(lambda x: x.purge(self._board.files, self._prefix + found.nuid))
+
+    async def _delete_all_but(self, result: Stored) -> None:
+        """Frees the space of a finished run's checkpoints, updates and interrupted uploads."""
+        board = self._board
+        listed = await self._run(lambda x: x.inspect(board.files, self._prefix + ">"))
+        for name in sorted(
+            {x.removeprefix(self._prefix).partition(".")[0] for x in listed.subjects}
+        ):
+            if name != result.name:
+                await self._purge(name)
+        await self._run(lambda x: x.purge(board.files, self._prefix + "*"))  # Those of protocol 1.
+        await board.clear(board.updates, board.tallies)
+
+
+def _wants(record: Record | None, upload: Upload, stored: Stored, is_result: bool) -> bool:
+    """Returns whether a run has use for a file. It has none for a checkpoint older than its own."""
+    if record is None or record.result is not None or record.generation != upload.generation:
+        return False
+    return is_result or all(x.step <= stored.step for x in record.checkpoints)
+
+
+def _without(record: Record, upload: Upload) -> Record:
+    return dataclasses.replace(record, uploads=tuple(x for x in record.uploads if x != upload))
+
+
+def _check_size(found: int, size: int) -> None:
+    if found != size:
+        raise MessageError(f"it has {found} bytes instead of {size}")
+
+
+async def _digest(path: str) -> str:
+    """Returns a file's SHA-256. Other tasks run meanwhile, so that the lease is renewed."""
+    digest = hashlib.sha256()
+    with open(path, "rb") as file:
+        while content := file.read(2**22):
+            digest.update(content)
+            await asyncio.sleep(0)
+    return base64.urlsafe_b64encode(digest.digest()).decode()

@@ -23,6 +23,8 @@ class Options:
       name: What other peers and `jaxdec status` call this peer.
       node: The peer's index, for `each_node`. None takes a free one.
       place: A hash of the host and the workdir, by which a peer gets its former index back.
+      former_node: The index that the workdir has recorded. It takes precedence over `place`.
+      run_id: The identifier of the run that the workdir belongs to.
       listen: HOST:PORT on which to accept direct connections, or None.
       address: The HOST or HOST:PORT under which other peers reach `listen`.
       min_peers: A new run starts when this many peers are ready.
@@ -33,6 +35,8 @@ class Options:
     name: str = "peer"
     node: int | None = None
     place: str | None = None
+    former_node: int | None = None
+    run_id: str | None = None
     listen: str | None = None
     address: str | None = None
     min_peers: int = 1

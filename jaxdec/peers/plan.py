@@ -3,6 +3,8 @@
 import dataclasses
 import math
 
+from jaxdec.peers.records import LAG
+
 MAX_ENTRIES = 1000  # Of a run's history, which every joiner reads.
 ROUND_TRIPS = 8  # To the hub, from asking for the next round until all peers know of it.
 
@@ -52,6 +54,11 @@ class Plan:
     def delay_rounds(self) -> int:
         """The number of rounds after which nobody waits for a fetch any more."""
         return min(max(1, math.ceil(self.delay / min(self.lengths))), self.fragments)
+
+    @property
+    def open_rounds(self) -> int:
+        """The number of rounds whose updates a peer that keeps up may still need."""
+        return self.fragments + LAG + 1
 
     def length(self, round_: int) -> int:
         """Returns the most steps that a peer takes in a round."""

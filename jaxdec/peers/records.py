@@ -18,10 +18,13 @@ MAX_TEXT = 2000
 NAME = r"[A-Za-z0-9_-]{1,32}"  # Of a run or a member. Both become parts of NATS subjects.
 
 PeerId = Annotated[str, re.compile(rf"{NAME}\.[0-9a-f]{{8}}")]  # The member, and a random part.
+FileName = Annotated[str, re.compile(NAME)]
 Count = Annotated[int, range(2**53)]
 Node = Annotated[int, range(MAX_NODES)]
-# A peer that is "behind" has missed rounds. One that is "idle" has found no data left to claim.
-Phase = Literal["joining", "behind", "training", "idle", "leaving"]
+# A peer that is "behind" has missed rounds. One that is "idle" has found no data left to claim, and
+# one that is "finishing" waits for the final model. The side process calls its peer "stuck" when
+# the training loop has been silent for too long.
+Phase = Literal["joining", "behind", "training", "idle", "finishing", "leaving", "stuck"]
 
 
 class MessageError(ValueError):
@@ -47,11 +50,17 @@ class Lease:
     received: Count = 0
     route: Literal["hub", "direct"] | None = None  # Of its latest fetch.
     digest: str | None = None  # Of its state, until the run's first round.
+    step: Count = 0  # The run's step at which its model was last current.
+    usual_update: float = 0.0  # See `outliers.Sizes`.
+    largest_update: float = 0.0
+    has_node: bool = True  # Whether `node` is final.
+    renewals: Count = 0
+    protocol: Count = 1
 
     @property
     def is_current(self) -> bool:
-        """Whether the peer's model is fit to be copied or averaged."""
-        return self.phase in ("training", "idle")
+        """Whether the peer believes that its model is fit to be copied or averaged."""
+        return self.phase in ("training", "idle", "finishing")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,10 +75,22 @@ class Entry:
 
 @dataclasses.dataclass(frozen=True)
 class Stored:
-    """A checkpoint or a final model in the hub's object store."""
+    """A checkpoint or a final model on the hub. Those of protocol 1 have only a name and a step."""
 
-    name: str
+    name: FileName
     step: Count
+    size: Count = 0
+    piece: Count = 0  # The bytes in each of its messages.
+    digest: str | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Upload:
+    """A file that a peer is uploading for a generation of the run."""
+
+    name: FileName
+    peer: PeerId
+    generation: Count
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,7 +100,7 @@ class Record:
     Attributes:
       steps: The step at which the run ends.
       step: The examples that all peers had trained on when the round opened, over the batch size.
-      generation: Counts how often the run was started or resumed without a live peer.
+      generation: Changes whenever the run is resumed from a state that no member holds.
       first_claim: The value of the data counter that stands for block 0.
       round: The current round. Round 0 only gathers peers.
       opener: The peer that opened the round.
@@ -89,6 +110,11 @@ class Record:
       entry: The newest entry of the history. Older ones have keys of their own.
       checkpoints: The newest checkpoints, oldest first.
       result: The final model.
+      final_round: The first round with `is_last`, or 0. Later ones only replace the opener.
+      uploads: The files that are on their way to the hub.
+      origin: The hash of the model with which the run began.
+      usual_update: The size of an ordinary update, or 0 before the first.
+      outliers: The members whose updates were far larger than that.
     """
 
     steps: Count
@@ -103,6 +129,28 @@ class Record:
     entry: Entry | None = None
     checkpoints: tuple[Stored, ...] = ()
     result: Stored | None = None
+    final_round: Count = 0
+    uploads: tuple[Upload, ...] = ()
+    origin: str | None = None
+    usual_update: float = 0.0
+    outliers: tuple[PeerId, ...] = ()
+
+    def missed_since(self, round_: int) -> int:
+        """Returns the rounds of training between `round_` and this one."""
+        return (self.final_round or self.round) - round_ - 1
+
+    def is_followed_by(self, lease: Lease) -> bool:
+        """Returns whether a peer keeps up with the run. A live lease alone does not show that."""
+        is_recent = self.missed_since(lease.round) < LAG
+        return lease.is_current and lease.generation == self.generation and is_recent
+
+
+@dataclasses.dataclass(frozen=True)
+class RunId:
+    """The random identifier of the run that has a name, and those of deleted runs that had it."""
+
+    id: str | None
+    deleted: tuple[str, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -121,35 +169,12 @@ class Tally:
     Attributes:
       peers: The peers whose updates all peers apply, in this order.
       digest: The hash of the anchor that most of them had before the round, if there are any.
+      outliers: The peers whose updates were left out, because they were far larger than usual.
     """
 
     peers: tuple[PeerId, ...]
     digest: str | None
-
-
-@dataclasses.dataclass(frozen=True)
-class Sharing:
-    """What a peer's loop asks of its side process in a round of sparse updates.
-
-    Attributes:
-      generation: The run's generation.
-      round: The round.
-      kept: The number of rounds for which the hub keeps updates.
-      size: The bytes of an update.
-      folder: Holds a file for each peer's update, with that peer's name.
-      seconds: The peer closes the round after this long, if no other has.
-      digest: The hash of the peer's anchor, or None if it has no update of its own in `folder`.
-      members: The peer closes the round at once if all of their updates are on the hub.
-    """
-
-    generation: int
-    round: int
-    kept: int
-    size: int
-    folder: str
-    seconds: float
-    digest: str | None = None
-    members: tuple[str, ...] = ()
+    outliers: tuple[PeerId, ...] = ()
 
 
 def encode(document: Any) -> bytes:
@@ -163,8 +188,8 @@ def parse(kind: type[T], content: bytes) -> T:
     Raises:
       MessageError: The text is not such a value.
 
-    >>> parse(Stored, b'{"name": "a\\u001b[2J", "step": 3}')
-    Stored(name='a?[2J', step=3)
+    >>> parse(RunId, b'{"id": "a\\u001b[2J"}')
+    RunId(id='a?[2J', deleted=())
     """
     try:
         return convert(kind, json.loads(content))
@@ -183,7 +208,10 @@ def _field_types(kind: type) -> dict[str, Any]:
 
 
 def convert(kind: Any, value: Any) -> Any:
-    """Converts parsed JSON to the type `kind`, or raises `ValueError`. `dict` takes any dict."""
+    """Converts parsed JSON to the type `kind`, or raises `ValueError`.
+
+    `dict` takes any dict. A field with a default may be missing, since earlier versions lack some.
+    """
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin in (types.UnionType, typing.Union):
         return None if value is None else convert(arguments[0], value)
@@ -199,9 +227,10 @@ def convert(kind: Any, value: Any) -> Any:
         return {convert(str, name): convert(arguments[1], each) for name, each in value.items()}
     elif isinstance(kind, type) and dataclasses.is_dataclass(kind) and type(value) is dict:
         fields = _field_types(kind)
-        if missing := fields.keys() - value.keys():
-            raise ValueError(f"{min(missing)} is missing")
-        return kind(**{name: convert(each, value[name]) for name, each in fields.items()})
+        try:
+            return kind(**{k: convert(each, value[k]) for k, each in fields.items() if k in value})
+        except TypeError:
+            raise ValueError("a field is missing") from None
     elif kind is float and type(value) in (int, float) and math.isfinite(value):
         return float(value)
     elif kind is str and type(value) is str and len(value) <= MAX_TEXT:

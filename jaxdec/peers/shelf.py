@@ -4,10 +4,10 @@ import asyncio
 import contextlib
 import dataclasses
 import os
-import time
 from collections.abc import Callable, Iterator
 
 from jaxdec.peers.messages import Reply, Request
+from jaxdec.peers.tasks import now
 
 HOLD_SECONDS = 1.0  # A request for a message that is not ready waits this long for it.
 ACTIVE_SECONDS = 5.0  # A transfer counts as running for this long after its latest read.
@@ -54,27 +54,33 @@ class Shelf:
 
     def offer(self, key: Key, path: str) -> None:
         """Takes over a file, and deletes it when nobody needs it any more."""
-        self._offers[key] = _Offer(path, os.path.getsize(path), time.monotonic())
+        self._offers[key] = _Offer(path, os.path.getsize(path), now())
         self._newest = self._newest if key[0] else key[1]
         self._added.set()
         self._added = asyncio.Event()
         self.tidy()
 
+    def clear(self) -> None:
+        """Deletes all models, because they belong to an earlier generation of the run."""
+        for key in [key for key in self._offers if not key[0]]:
+            os.remove(self._offers.pop(key).path)
+        self._newest, self._prompt, self.is_final = -1, -PROMPT_ROUNDS, False
+
     def tidy(self) -> None:
         """Deletes old messages, unless they are being fetched."""
         for (is_state, number), offer in list(self._offers.items()):
-            is_recent = time.monotonic() < offer.touched + STALL_SECONDS
+            is_recent = now() < offer.touched + STALL_SECONDS
             age, is_read = self._newest - number, offer.streams or (is_recent and offer.is_open)
             if is_state:
                 is_needed = is_recent or is_read
-            else:  # Earlier models would only delay the final one.
+            else:  # At the end, drop earlier models, whose transfers would delay the final one.
                 is_needed = age == 0 if self.is_final else is_read or 0 <= age <= self.fragments + 1
             if not is_needed:
                 os.remove(self._offers.pop((is_state, number)).path)
 
     def transfers(self, is_state: bool = False) -> int:
         """Returns the number of models, or of states, that are being fetched."""
-        since = time.monotonic() - ACTIVE_SECONDS
+        since = now() - ACTIVE_SECONDS
         offers = (x for key, x in self._offers.items() if key[0] == is_state)
         return sum(bool(x.streams or (x.is_open and x.touched > since)) for x in offers)
 
@@ -101,7 +107,8 @@ class Shelf:
             return Reply.NOT_YET
         if request.offset + request.length > offer.size:
             return Reply.GONE
-        # On a slow uplink, each round would add a transfer, and none would ever end.
+        # Refuse new readers on a slow uplink. Otherwise each round would add a transfer, and none
+        # would ever end.
         is_full = self.is_slow and self.transfers() > self.fragments
         is_new = not (is_state or offer.is_open or self.is_final)
         return Reply.BUSY if is_new and is_full else Reply.DATA
@@ -126,7 +133,7 @@ class Shelf:
         """Returns the requested bytes, or none if the message was deleted meanwhile."""
         if (offer := self._offers.get((request.is_state, request.number))) is None:
             return b""
-        offer.touched = time.monotonic()
+        offer.touched = now()
         offer.progress = (offer.progress + request.length) % offer.size
         self._note_end(request, offer)
         self.sent += request.length

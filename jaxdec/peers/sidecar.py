@@ -1,53 +1,90 @@
 """The side process of a peer, which owns its connections.
 
 A thread would lose the lease whenever the training loop holds the GIL for long. The process reads
-calls of `Member` from its standard input, and writes results and events, as lines of JSON. It ends
-when its input or its parent does, and deletes the folder that its one argument names.
+calls of `Member` from its standard input, and writes events to its standard output. These are
+pickled, which nothing that another machine sends ever is. The process ends when its input or its
+parent does, and deletes the folder that its one argument names.
 """
 
 import asyncio
 import contextlib
 import dataclasses
-import json
 import os
+import pickle
+import random
 import shutil
 import signal
 import sys
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
 
 from jaxdec import errors
-from jaxdec.peers import connection, hub, records
-from jaxdec.peers.connection import first_of, spawn
+from jaxdec.peers import events, invitation, tasks
 from jaxdec.peers.member import Member
-from jaxdec.peers.options import Options
+from jaxdec.peers.options import HUB, Options
 
-_MAX_LINE = 2**26
+START = 0  # The number of the call that connects.
+_LENGTH_BYTES = 8
 
-
-def _emit(**event: Any) -> None:
-    with contextlib.suppress(BrokenPipeError):
-        line = records.encode(event) + b"\n"
-        while line:
-            line = line[os.write(sys.stdout.fileno(), line) :]
+Emit = Callable[[events.Event], None]
 
 
-def _failure(error: Exception) -> list[str]:
-    """Returns the name of a class in `jaxdec.errors`, and a message."""
-    if type(error) in errors.EXIT_CODES:
-        return [type(error).__name__, str(error)]
-    return ["HostsError", f"the peer's connection to the run failed: {error!r}"]
+class Call(NamedTuple):
+    """A call of a coroutine of `Member`."""
+
+    number: int
+    method: Callable[..., Awaitable[Any]]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
 
 
-async def _call(member: Member, number: int, method: str, arguments: dict[str, Any]) -> None:
+def framed(message: Options | Call | None) -> bytes:
+    """Returns what the training loop writes: first its options, then calls, and None at the end."""
+    content = pickle.dumps(message)
+    return len(content).to_bytes(_LENGTH_BYTES) + content
+
+
+def failure(error: Exception) -> Exception:
+    """Returns an error as one of `jaxdec.errors`."""
+    if isinstance(error, tuple(errors.EXIT_CODES)):
+        return error
+    return errors.HostsError(f"the peer's connection to the run failed: {error!r}")
+
+
+async def serve(
+    member: Member, receive: Callable[[], Awaitable[Call | None]], emit: Emit, own_hub: str | None
+) -> None:
+    """Connects a member, and runs its calls until `receive` returns None."""
+    running = dict[int, asyncio.Task[None]]()
+
+    async def run() -> None:
+        emit(events.Returned(START, (*await member.start(), own_hub)))
+        await member.maintain()
+
+    async def answer(call: Call) -> None:
+        try:
+            emit(events.Returned(call.number, await call.method(member, *call.args, **call.kwargs)))
+        except Exception as error:
+            emit(events.Returned(call.number, None, failure(error)))
+        finally:
+            del running[call.number]
+
+    async def listen() -> None:
+        while (call := await receive()) is not None:
+            running[call.number] = asyncio.create_task(answer(call))
+
     try:
-        _emit(call=number, value=await getattr(member, method)(**arguments))
-    except Exception as error:
-        _emit(call=number, error=_failure(error))
+        await tasks.first_of(run(), listen())
+    finally:
+        await tasks.cancel_all(list(running.values()))
+        await member.close()
 
 
-async def _serve(member: Member, calls: asyncio.StreamReader) -> None:
-    while (line := await calls.readline()).strip():
-        spawn(_call(member, *json.loads(line)))
+def _emit(event: events.Event) -> None:
+    with contextlib.suppress(BrokenPipeError):
+        content = pickle.dumps(event)
+        while content:
+            content = content[os.write(sys.stdout.fileno(), content) :]
 
 
 async def _while_alive(parent: int) -> None:
@@ -56,24 +93,26 @@ async def _while_alive(parent: int) -> None:
 
 
 async def _main(folder: str, stack: contextlib.ExitStack) -> None:
-    calls, parent = asyncio.StreamReader(_MAX_LINE), os.getppid()
+    from jaxdec.peers import hub, nats_session  # The training loop has no use for these.
+
+    pipe, parent = asyncio.StreamReader(), os.getppid()
     await asyncio.get_running_loop().connect_read_pipe(
-        lambda: asyncio.StreamReaderProtocol(calls), sys.stdin
+        lambda: asyncio.StreamReaderProtocol(pipe), sys.stdin
     )
-    options, own_hub = Options(**json.loads(await calls.readline())), None
+
+    async def receive() -> Any:
+        with contextlib.suppress(asyncio.IncompleteReadError):
+            length = int.from_bytes(await pipe.readexactly(_LENGTH_BYTES))
+            return pickle.loads(await pipe.readexactly(length))
+        return None
+
+    options, own_hub = await receive(), None
     if options.hub is None:
         own_hub = str(stack.enter_context(hub.temporary()))
         options = dataclasses.replace(options, hub=own_hub)
-    member = Member(options, folder, _emit)
-
-    async def run() -> None:
-        _emit(call=0, value={"lease": await member.start(), "own_hub": own_hub})
-        await member.maintain()
-
-    try:
-        await first_of(run(), _serve(member, calls), _while_alive(parent))
-    finally:
-        await member.close()
+    dialer = nats_session.NatsDialer(invitation.read(options.hub, HUB))
+    member = Member(options, dialer, folder, _emit, random.SystemRandom())
+    await tasks.first_of(serve(member, receive, _emit, own_hub), _while_alive(parent))
 
 
 def main() -> None:
@@ -81,8 +120,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: None)  # The peer still needs it to leave the run.
     try:
         with contextlib.ExitStack() as stack:
-            connection.run(_main(sys.argv[1], stack))
+            tasks.run(_main(sys.argv[1], stack))
     except Exception as error:  # The training loop may still write a file. It deletes the folder.
-        _emit(fatal=_failure(error))
+        _emit(events.Failed(failure(error)))
     else:
         shutil.rmtree(sys.argv[1], ignore_errors=True)

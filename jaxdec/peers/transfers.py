@@ -4,34 +4,23 @@ import asyncio
 import contextlib
 import functools
 import os
-import time
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
-
-import nats.errors
-from nats.aio.client import Client
-from nats.aio.msg import Msg
+from collections.abc import Callable
+from typing import Literal
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import certificates, invitation, messages, records
 from jaxdec.peers.board import Board
-from jaxdec.peers.connection import RETRY_SECONDS, Connection, all_of, cancel_all, first_of, spawn
+from jaxdec.peers.connection import RETRY_SECONDS, Connection
 from jaxdec.peers.messages import Reply, Request
+from jaxdec.peers.pieces import LANES, MIN_PIECE, PIECE, piece_size, pipelined
 from jaxdec.peers.records import Lease, MessageError
+from jaxdec.peers.session import Dialer, Session
 from jaxdec.peers.shelf import STALL_SECONDS, Key, Shelf
+from jaxdec.peers.tasks import all_of, first_of, now
 
-T = TypeVar("T")
-
-# The TCP connections that share a transfer. With long round trips, one connection fills neither a
-# fast link, because its buffers are limited, nor a link that loses packets.
-LANES = 4
-PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 MiB by default.
-MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
-MAX_IN_FLIGHT = 64  # Pieces.
-LANE_BYTES = 2**15  # The least in flight per lane. Many connections would jam a very slow link.
-STATE_PART = 2**22  # The least per lane of a state, so that its sender's exchanges stay in time.
-FIRST_BYTES = 2**17  # In flight when a transfer begins.
-QUEUE_SECONDS = 1.5  # The pieces in flight are what the link moves in this time.
+# A state copy uses one connection per this many bytes, leaving bandwidth for the sender's
+# exchanges.
+STATE_PART = 2**22
 CHECK_SECONDS = 2.0  # Both ends of a transfer check this often that the other has a lease.
 CONNECT_SECONDS = 5.0
 DETOUR_SECONDS = 300.0  # A peer that could not be reached directly is tried again after this long.
@@ -43,43 +32,6 @@ class FetchError(Exception):
     """A fetch has failed. The message says what is wrong with the other peer."""
 
 
-def piece_size(size: int) -> int:
-    """Returns the bytes in each piece of a message that passes through the hub."""
-    return min(max(size // MIN_PIECES, MIN_PIECE), PIECE)
-
-
-async def pipelined(
-    move: Callable[[int, T], Coroutine[Any, Any, float]],
-    pieces: Sequence[T],
-    size: int,
-    max_lanes: int = LANES,
-) -> None:
-    """Moves as many pieces of `size` bytes at once as the link bears, each on the idlest lane.
-
-    `move(lane, piece)` returns the seconds that it took.
-    """
-    waiting, lanes = list(pieces)[::-1], dict[asyncio.Task[None], int]()
-    window = max(FIRST_BYTES / size, 1)
-
-    async def measured(lane: int, piece: T, queued: int) -> None:
-        nonlocal window
-        per_second = queued / max(await move(lane, piece), 1e-6)
-        window = min(window + 2, max(per_second * QUEUE_SECONDS, 2), MAX_IN_FLIGHT)
-
-    try:
-        while waiting or lanes:
-            while waiting and len(lanes) < window:
-                used = range(min(max(int(window * size / LANE_BYTES), 1), max_lanes))
-                lane = min(used, key=list(lanes.values()).count)
-                lanes[asyncio.create_task(measured(lane, waiting.pop(), len(lanes) + 1))] = lane
-            done, _ = await asyncio.wait(lanes, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
-                del lanes[task]
-    finally:
-        await cancel_all(lanes)
-
-
 class _Download:
     """The progress of one fetch, which writes to the open file `descriptor`.
 
@@ -89,14 +41,14 @@ class _Download:
 
     def __init__(self, key: Key, size: int, descriptor: int, patience: float):
         self.key, self.size, self._descriptor = key, size, descriptor
-        self.received, self._start_by = 0, time.monotonic() + patience
-        self.heard = self._began = time.monotonic()
+        self.received, self._start_by = 0, now() + patience
+        self.heard = self._began = now()
         part = max(-(-size // LANES), STATE_PART if key[0] else MIN_PIECE)
         self.missing = {min(start + part, size): start for start in range(0, size, part)}
 
     def is_ready(self, reply: bytes) -> bool:
         """Returns whether data follows `reply`, or False if the request should be repeated."""
-        self.heard = time.monotonic()
+        self.heard = now()
         if reply == Reply.BUSY:
             raise FetchError("it is still sending earlier rounds over a slow link")
         if reply not in (Reply.DATA, Reply.NOT_YET):
@@ -109,7 +61,7 @@ class _Download:
 
     def ends_within(self, seconds: float) -> bool:
         """Predicts whether the rest arrives in time, from the rate since the first bytes."""
-        elapsed = time.monotonic() - self._began
+        elapsed = now() - self._began
         return (self.size - self.received) * elapsed < self.received * seconds
 
     def write(self, offset: int, content: bytes | memoryview) -> None:
@@ -118,7 +70,7 @@ class _Download:
                 raise OSError("the disk is full")
         except OSError as error:
             raise FetchError(f"it sent what cannot be stored in TMPDIR ({error})") from None
-        self.received, self.heard = self.received + len(content), time.monotonic()
+        self.received, self.heard = self.received + len(content), now()
 
 
 class Transfers:
@@ -133,25 +85,20 @@ class Transfers:
     """
 
     def __init__(
-        self,
-        found: invitation.Invitation,
-        board: Board,
-        shelf: Shelf,
-        peer: str,
-        note: Callable[[str], None],
+        self, dialer: Dialer, board: Board, shelf: Shelf, peer: str, note: Callable[[str], None]
     ):
         self._board, self._shelf, self._peer, self._note = board, shelf, peer, note
         self.identity = certificates.Identity()
         self.sending = [
-            Connection(found, functools.partial(self._subscribe, lane), ping_seconds=8)
+            Connection(dialer, functools.partial(self._subscribe, lane), is_bulk=True)
             for lane in range(LANES)
         ]
-        self.fetching = [Connection(found, ping_seconds=8) for _ in range(LANES)]
+        self.fetching = [Connection(dialer, is_bulk=True) for _ in range(LANES)]
         self._known: dict[str, Lease] = {}
         self._detours: dict[str, float] = {}
         self.running: dict[str, _Download] = {}
         self.received = 0
-        self.route: str | None = None
+        self.route: Literal["hub", "direct"] | None = None
 
     async def listen(self, host: str, port: int, folder: str) -> int:
         """Accepts direct connections, and returns the port. `folder` is a private folder."""
@@ -163,15 +110,25 @@ class Transfers:
             raise ConfigError(f"JAXDEC_LISTEN={given}: {error.strerror}; choose another") from None
         return self._server.sockets[0].getsockname()[1]
 
-    async def fetch(self, peer: str, key: Key, size: int, path: str, patience: float) -> None:
+    async def fetch(
+        self,
+        peer: str,
+        key: Key,
+        size: int,
+        path: str,
+        patience: float,
+        is_awake: Callable[[Lease], bool],
+    ) -> None:
         """Copies a message of `size` bytes to a new file.
 
-        `patience` is the number of seconds to wait for the other peer to offer the message.
+        It waits `patience` seconds for the other peer to offer the message, but only as long as
+        `is_awake` accepts that peer's lease.
 
         Raises:
           FetchError: The peer has left, does not offer the message, or has stopped sending.
         """
-        # A peer's address and certificate never change, and `_watch` notices if it has left.
+        # An old lease will do: its address and certificate never change, and `_watch` notices if
+        # the peer has left.
         while (lease := self._known.get(peer) or await self._board.lease(peer)) is None:
             if self._board.is_settled:
                 raise FetchError("it has left")
@@ -180,22 +137,27 @@ class Transfers:
         with open(path, "wb") as file:
             download = self.running[path] = _Download(key, size, file.fileno(), patience)
             try:
-                await first_of(self._download(lease, download), self._watch(peer, download))
+                watch = self._watch(peer, download, is_awake)
+                await first_of(self._download(lease, download), watch)
             except BaseException:
                 os.remove(path)
                 raise
             finally:
                 self.received += self.running.pop(path).received
 
-    async def _watch(self, peer: str, download: _Download) -> None:
-        while time.monotonic() < download.heard + STALL_SECONDS:
+    async def _watch(
+        self, peer: str, download: _Download, is_awake: Callable[[Lease], bool]
+    ) -> None:
+        while now() < download.heard + STALL_SECONDS:
             await asyncio.sleep(CHECK_SECONDS)
-            if await self._board.lease(peer) is None and self._board.is_settled:
+            if (lease := await self._board.lease(peer)) is None and self._board.is_settled:
                 raise FetchError("it has left")
+            if lease is not None and not download.received and not is_awake(lease):
+                raise FetchError("it has stopped training")
         raise FetchError("it has stopped answering")
 
     async def _download(self, lease: Lease, download: _Download) -> None:
-        if lease.address is not None and time.monotonic() >= self._detours.get(lease.peer, 0):
+        if lease.address is not None and now() >= self._detours.get(lease.peer, 0):
             try:
                 await self._directly(lease, download)
                 self.route = "direct"
@@ -204,30 +166,28 @@ class Transfers:
                 if not download.received and lease.peer not in self._detours:
                     reason = str(error) or "no answer"
                     self._note(f"cannot reach {lease.name} directly ({reason}); using the hub")
-                self._detours[lease.peer] = time.monotonic() + DETOUR_SECONDS * (
-                    not download.received
-                )
+                self._detours[lease.peer] = now() + DETOUR_SECONDS * (not download.received)
         await self._through_hub(lease.peer, download)
         self.route = "hub"
 
     async def _through_hub(self, peer: str, download: _Download) -> None:
         async def get(lane: int, request: Request) -> float:
-            async def ask(client: Client) -> Msg:
-                # A lane may be reconnecting, and peers of earlier versions have only the first.
+            async def ask(session: Session) -> bytes:
+                # Fall back on the first lane, because the other peer may be reconnecting this one.
                 for subject in (_subject(peer, lane), _subject(peer, 0)):
-                    with contextlib.suppress(nats.errors.NoRespondersError):
-                        return await client.request(subject, request.encode(), STALL_SECONDS)
+                    if reply := await session.request(subject, request.encode(), STALL_SECONDS):
+                        return reply
                 raise ConnectionError if download.received else FetchError("it is not connected")
 
-            started, connection = time.monotonic(), self.fetching[lane]
-            while not download.is_ready((reply := (await connection.run(ask)).data)[:1]):
-                started = time.monotonic()
+            started, connection = now(), self.fetching[lane]
+            while not download.is_ready((reply := await connection.run(ask))[:1]):
+                started = now()
             if len(reply) != 1 + request.length:
                 raise FetchError("it sent a piece of the wrong size")
             download.write(request.offset, memoryview(reply)[1:])
-            return time.monotonic() - started
+            return now() - started
 
-        piece = piece_size(download.size)
+        piece = piece_size(download.size, self.fetching[0].max_payload)
         requests = [
             Request(*download.key, offset, min(piece, end - offset))
             for end, start in download.missing.items()
@@ -235,18 +195,15 @@ class Transfers:
         ]
         await pipelined(get, requests, piece, len(download.missing))
 
-    async def _subscribe(self, lane: int, client: Client) -> None:
-        async def answer(message: Msg) -> None:
-            with contextlib.suppress(MessageError, nats.errors.Error):
-                request = Request.parse(message.data)
+    async def _subscribe(self, lane: int, session: Session) -> None:
+        async def answer(content: bytes) -> bytes | None:
+            with contextlib.suppress(MessageError):
+                request = Request.parse(content)
                 reply = await self._shelf.answer(request) if request.length <= PIECE else Reply.GONE
-                content = self._shelf.read(request) if reply == Reply.DATA else b""
-                await message.respond(reply.value + content)
+                return reply.value + (self._shelf.read(request) if reply == Reply.DATA else b"")
+            return None
 
-        async def on_request(message: Msg) -> None:
-            spawn(answer(message))
-
-        await client.subscribe(_subject(self._peer, lane), cb=on_request)
+        await session.subscribe(_subject(self._peer, lane), answer)
 
     async def _directly(self, lease: Lease, download: _Download) -> None:
         host, port = invitation.split_address("its address", str(lease.address))

@@ -1,82 +1,108 @@
-"""A run's sparse updates on the hub, and the record of which ones count in each round.
+"""A run's updates on the hub, and the record of which ones count in each round.
 
 The subjects of a round begin with its name, GENERATION-ROUND. An update is stored as `NAME.PEER.i`
-for each piece i, and then marked as complete by `NAME.done.PEER.DIGEST`, with the hash of
-the peer's anchor. The round's `Tally` is `NAME.done.all`.
+for each piece i. In the stream of tallies, it is then marked as complete by `NAME.PEER.MARK`, where
+MARK is the `Mark` in hexadecimal. The round's `Tally` is `NAME.all`.
 """
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 import os
 import statistics
-import time
-from collections.abc import Callable, Collection, Coroutine, Sequence
-from typing import Any, TypeVar
+from collections.abc import Callable, Collection
+from typing import Any
 
-from nats.aio.client import Client
-from nats.js import JetStreamContext, api, errors
+from jaxdec.peers import disk, outliers, records
+from jaxdec.peers.board import Board
+from jaxdec.peers.connection import FULL_SECONDS
+from jaxdec.peers.ledger import Ledger
+from jaxdec.peers.pieces import Pieces
+from jaxdec.peers.records import MessageError, Tally
+from jaxdec.peers.session import HubFullError
+from jaxdec.peers.tasks import cancel_all, now
 
-from jaxdec.peers import messages, records
-from jaxdec.peers.connection import Connection, cancel_all
-from jaxdec.peers.records import MessageError, Record, Sharing, Tally
-from jaxdec.peers.shelf import STALL_SECONDS
-from jaxdec.peers.transfers import piece_size, pipelined
 
-T = TypeVar("T")
+@dataclasses.dataclass(frozen=True)
+class Mark:
+    """What a peer declares about its update: the hash of its anchor, and the update's norm."""
 
-_WRONG_SEQUENCE = (10071, 10164)  # The server's errors for a subject that is already written.
+    digest: str
+    size: float
+
+
+@dataclasses.dataclass(frozen=True)
+class Sharing:
+    """What a peer's loop asks of its side process in a round of updates.
+
+    Attributes:
+      generation: The run's generation.
+      round: The round.
+      kept: The most rounds for which the hub keeps updates.
+      needed: The rounds that it keeps however little space it has.
+      size: The bytes of an update.
+      folder: Holds a file for each peer's update, with that peer's name.
+      seconds: The peer closes the round after this long, if no other has.
+      mark: Describes the peer's own update in `folder`, or is None if it has none.
+      members: The peer closes the round at once if all of their updates are on the hub.
+    """
+
+    generation: int
+    round: int
+    kept: int
+    needed: int
+    size: int
+    folder: str
+    seconds: float
+    mark: Mark | None = None
+    members: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return f"{self.generation}-{self.round}"
 
 
 class UpdateLog:
-    """Uploads, lists and downloads updates. An outage repeats only the pieces that it interrupts.
+    """Uploads, lists and downloads updates.
 
     Args:
-      control: The connection for lists and tallies, which must not wait behind updates.
-      sending: The connections for uploads.
-      fetching: The connections for downloads.
-      run: The run's name.
+      board: The run's documents.
+      ledger: The run's record.
+      pieces: Moves the updates.
+      peer: This peer's name.
+      warn: Shows a warning.
 
     Attributes:
-      sent: The number of bytes uploaded.
-      received: The number of bytes downloaded.
+      budget: The bytes beyond which the updates of old rounds are deleted.
     """
 
     def __init__(
-        self,
-        control: Connection,
-        sending: Sequence[Connection],
-        fetching: Sequence[Connection],
-        run: str,
+        self, board: Board, ledger: Ledger, pieces: Pieces, peer: str, warn: Callable[[str], None]
     ):
-        self._control, self._sending, self._fetching = control, sending, fetching
-        self._stream, self._prefix = f"jaxdec_updates_{run}", f"jaxdec.updates.{run}."
-        self._exists, self.sent, self.received = False, 0, 0
+        self._stream, self._run = board.updates, board.connection.run
+        self._ledger, self._pieces, self._peer, self._warn = ledger, pieces, peer, warn
+        self._prefix, self._tallies = self._stream.subjects[0].removesuffix(">"), board.tallies
+        self._marks = self._tallies.subjects[0].removesuffix(">")
+        self.budget = math.inf
 
-    async def share(
-        self, job: Sharing, peer: str, record: Callable[[], Record | None]
-    ) -> Tally | None:
-        """Uploads the update of `peer`, if it has one, and downloads the others that count.
+    async def share(self, job: Sharing) -> Tally | None:
+        """Uploads this peer's update, if it has one, and downloads the others that count.
 
         Downloads begin as soon as an update is complete, before it is known whether it counts.
 
         Returns:
-          The round's tally, or None if the latest `record` shows that the hub no longer keeps it.
+          The round's tally, or None if the hub no longer has the round.
         """
-        name, began, tally = f"{job.generation}-{job.round}", time.monotonic(), None
+        peer, began, tally = self._peer, now(), None
         tasks: dict[str, asyncio.Task[Any]] = {}
 
-        async def upload(digest: str) -> float:
-            await self._upload(name, peer, digest, os.path.join(job.folder, peer))
-            return time.monotonic() - began
-
-        def is_kept() -> bool:
-            if (now := record()) is None or now.result is not None:
-                return False
-            return now.generation == job.generation and now.round < job.round + job.kept
+        async def upload(mark: Mark) -> float:
+            await self._upload(job, mark)
+            return now() - began
 
         def deadline(complete: Collection[str]) -> float:
-            if job.digest is None:
+            if job.mark is None:
                 return job.seconds
             if not tasks[peer].done():
                 return math.inf
@@ -84,117 +110,98 @@ class UpdateLog:
             return math.inf if peer not in complete else usual * bool({*job.members} - {*complete})
 
         try:
-            if job.digest is not None:
-                tasks[peer] = asyncio.create_task(upload(job.digest))
-            while tally is None and is_kept():
-                digests, tally = await self._listed(name)
-                for other in {*(tally.peers if tally else digests)} - {*tasks}:
-                    tasks[other] = asyncio.create_task(self._download(name, other, job))
-                if tally is None and (waited := time.monotonic() - began) < deadline(digests):
+            if job.mark is not None:
+                tasks[peer] = asyncio.create_task(upload(job.mark))
+            while tally is None and self._is_kept(job):
+                marks, tally = await self._listed(job)
+                for other in sorted({*(tally.peers if tally else marks)} - {*tasks}):
+                    tasks[other] = asyncio.create_task(self._download(job, other))
+                if tally is None and (waited := now() - began) < deadline(marks):
                     await asyncio.sleep(min(0.01 + waited / 8, 1))
-                elif tally is None and (tally := await self._close(name, digests)):
-                    await self.delete(f"{job.generation}-{job.round - job.kept}")
+                elif tally is None and (tally := await self._close(job, marks)):
+                    await self._delete(f"{job.generation}-{job.round - job.kept}")
+                    await self._trim(job, self.budget)
             for counted in tally.peers if tally else ():
                 await tasks[counted]
             return tally
+        except MessageError:
+            return None
         finally:
             await cancel_all(tasks.values())
 
-    async def _run(
-        self, connection: Connection, call: Callable[[JetStreamContext], Coroutine[Any, Any, T]]
-    ) -> T:
-        async def operation(client: Client) -> T:
-            streams = client.jetstream(timeout=STALL_SECONDS)
-            if not self._exists:
-                options: dict[str, Any] = {"max_msgs_per_subject": 1, "allow_direct": True}
-                await streams.add_stream(
-                    name=self._stream, subjects=[self._prefix + ">"], **options
-                )
-                self._exists = True
-            return await call(streams)
+    def _is_kept(self, job: Sharing) -> bool:
+        if (record := self._ledger.record) is None or record.result is not None:
+            return False
+        return record.generation == job.generation and record.round < job.round + job.kept
 
-        return await connection.run(operation)
-
-    async def _read(self, connection: Connection, subject: str) -> bytes:
-        async def get(streams: JetStreamContext) -> bytes:
-            with contextlib.suppress(errors.NotFoundError):
-                found = await streams.get_last_msg(self._stream, self._prefix + subject, True)
-                return found.data or b""
-            return b""
-
-        return await self._run(connection, get)
-
-    async def _upload(self, name: str, peer: str, digest: str, path: str) -> None:
-        """Stores a peer's update for the round `name`."""
-        piece = piece_size(size := os.path.getsize(path))
-
-        async def put(lane: int, i: int) -> float:
-            started, content = time.monotonic(), os.pread(file.fileno(), piece, i * piece)
-            subject = f"{self._prefix}{name}.{peer}.{i}"
-            await self._run(self._sending[lane], lambda x: x.publish(subject, content))
-            self.sent += len(content)
-            return time.monotonic() - started
-
-        with open(path, "rb") as file:
-            await pipelined(put, range(-(-size // piece)), piece)
-        marker = f"{self._prefix}{name}.done.{peer}.{digest}"
-        await self._run(self._control, lambda streams: streams.publish(marker))
-
-    async def _download(self, name: str, peer: str, job: Sharing) -> None:
-        """Writes a peer's update to a file. If a piece is missing, the file is left empty."""
-        size, piece, path = job.size, piece_size(job.size), os.path.join(job.folder, peer)
-
-        async def get(lane: int, i: int) -> float:
-            started = time.monotonic()
-            content = await self._read(self._fetching[lane], f"{name}.{peer}.{i}")
-            if len(content) != min(piece, size - i * piece):
-                raise MessageError
-            file.seek(i * piece)
-            self.received += file.write(content)
-            return time.monotonic() - started
-
-        try:
-            with messages.writing(path) as file:
-                await pipelined(get, range(-(-size // piece)), piece)
-        except MessageError:
-            os.truncate(path, 0)
-
-    async def _listed(self, name: str) -> tuple[dict[str, str], Tally | None]:
-        """Returns the digest of each peer whose update is complete, and the round's tally."""
-        prefix, digests = f"{self._prefix}{name}.done.", {}
-        info = await self._run(self._control, lambda x: x.stream_info(self._stream, prefix + ">"))
-        for subject in (subjects := info.state.subjects or {}):
-            peer, _, digest = subject.removeprefix(prefix).rpartition(".")
-            with contextlib.suppress(ValueError):
-                digests[records.convert(records.PeerId, peer)] = digest
-        tally = prefix + "all" in subjects and await self._read(self._control, f"{name}.done.all")
-        return digests, records.parse(Tally, tally) if tally else None
-
-    async def _close(self, name: str, digests: dict[str, str]) -> Tally | None:
-        """Records that these peers' updates count. Returns None if another peer was first."""
-        peers = tuple(sorted(digests))
-        tally = Tally(peers, statistics.mode(digests[x] for x in peers) if peers else None)
-        subject = f"{self._prefix}{name}.done.all"
-        if_new = {api.Header.EXPECTED_LAST_SUBJECT_SEQUENCE.value: "0"}
-
-        async def create(streams: JetStreamContext) -> Tally | None:
+    async def _upload(self, job: Sharing, mark: Mark) -> None:
+        subject = f"{self._prefix}{job.name}."
+        while True:
             try:
-                await streams.publish(subject, records.encode(tally), headers=if_new)
-            except errors.APIError as error:
-                if error.err_code in _WRONG_SEQUENCE:
-                    return None
-                raise
-            return tally
-
-        return await self._run(self._control, create)
-
-    async def delete(self, name: str = "*") -> None:
-        """Deletes one round, or all of them."""
-
-        async def purge(client: Client) -> None:
-            with contextlib.suppress(errors.NotFoundError):
-                await client.jetstream().purge_stream(
-                    self._stream, subject=f"{self._prefix}{name}.>"
+                await self._pieces.upload(
+                    subject + self._peer, os.path.join(job.folder, self._peer)
                 )
+                break
+            except HubFullError:
+                if not await self._trim(job, 0):
+                    is_full = (await self._run(disk.space_of)).is_full
+                    self._warn(disk.FULL if is_full else disk.OVER_BUDGET)
+                    await asyncio.sleep(FULL_SECONDS)
+        marker = f"{self._marks}{job.name}.{self._peer}.{records.encode(mark).hex()}"
+        await self._run(lambda x: x.write(marker, b""))
 
-        await self._control.run(purge)
+    async def _download(self, job: Sharing, peer: str) -> None:
+        subject, path = f"{self._prefix}{job.name}.{peer}", os.path.join(job.folder, peer)
+        await self._pieces.download(self._stream, subject, job.size, path)
+
+    async def _listed(self, job: Sharing) -> tuple[dict[str, Mark], Tally | None]:
+        """Returns the mark of each peer whose update is complete, and the round's tally."""
+        prefix, marks = f"{self._marks}{job.name}.", {}
+        subjects = (await self._run(lambda x: x.inspect(self._tallies, prefix + ">"))).subjects
+        if prefix + "all" in subjects:
+            found = await self._run(lambda x: x.read(self._tallies, prefix + "all"))
+            return {}, records.parse(Tally, found.content if found else b"")
+        for subject in subjects:
+            peer, _, mark = subject.removeprefix(prefix).rpartition(".")
+            with contextlib.suppress(ValueError):
+                peer = records.convert(records.PeerId, peer)
+                marks[peer] = records.parse(Mark, bytes.fromhex(mark))
+        return marks, None
+
+    async def _close(self, job: Sharing, marks: dict[str, Mark]) -> Tally | None:
+        """Records which of these updates count. Returns None if another peer was first."""
+        record = self._ledger.record
+        members = max(len(record.members) if record else 0, len(marks))
+        sizes = [mark.size for mark in marks.values()]
+        usual = outliers.usual_of(record.usual_update if record else 0, sizes, members)
+        large = tuple(x for x in sorted(marks) if marks[x].size > outliers.limit(usual, members))
+        peers = tuple(x for x in sorted(marks) if x not in large)
+        digest = statistics.mode(marks[x].digest for x in peers) if peers else None
+        tally, subject = Tally(peers, digest, large), f"{self._marks}{job.name}.all"
+        is_first = await self._run(lambda x: x.write(subject, records.encode(tally), after=0))
+        return tally if is_first else None
+
+    async def _trim(self, job: Sharing, budget: float) -> bool:
+        """Deletes the oldest updates beyond `budget` bytes, and returns whether there were any.
+
+        Their tallies stay, so that a peer that is behind finds out what it has missed.
+        """
+
+        async def is_over() -> bool:
+            return (await self._run(lambda x: x.inspect(self._stream))).size > budget
+
+        if not await is_over():
+            return False
+        listed = await self._run(lambda x: x.inspect(self._stream, f"{self._prefix}*.*.*.0"))
+        names = {x.removeprefix(self._prefix).partition(".")[0] for x in listed.subjects}
+        needed = {f"{job.generation}-{job.round + i}" for i in range(-job.needed, job.kept)}
+        old = sorted(names - needed, key=lambda name: (len(name), name))
+        for name in old:
+            await self._run(lambda x: x.purge(self._stream, f"{self._prefix}{name}.>"))  # noqa: B023
+            if not await is_over():
+                break
+        return bool(old)
+
+    async def _delete(self, name: str) -> None:
+        await self._run(lambda x: x.purge(self._stream, f"{self._prefix}{name}.>"))
+        await self._run(lambda x: x.purge(self._tallies, f"{self._marks}{name}.>"))

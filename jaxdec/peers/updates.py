@@ -4,18 +4,18 @@ import collections
 import dataclasses
 import os
 import shutil
-import time
 from concurrent.futures import Future
-from typing import Any
 
 import numpy as np
 
-from jaxdec.peers import messages, records
+from jaxdec.peers import messages, outliers
 from jaxdec.peers.learner import Observer, SparseLearner
-from jaxdec.peers.messages import Spec
+from jaxdec.peers.member import Member
+from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.messenger import Messenger
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import MessageError, Record, Sharing, Tally
+from jaxdec.peers.records import MessageError, Record, Tally
+from jaxdec.peers.update_log import Mark, Sharing
 
 KEPT_UPDATES, MIN_KEPT = 1024, 16  # The hub keeps about this many updates, and this many cycles.
 GRACE_SECONDS = 0.5  # Beyond two steps, the least that a round stays open for a missing member.
@@ -28,7 +28,7 @@ class _Round:
     """A round whose updates are not yet applied."""
 
     job: Sharing
-    call: Future[Any]
+    call: Future[Tally | None]
     due: int  # The number of own steps after which it is applied.
 
     def remove_files(self, *_: object) -> None:
@@ -44,15 +44,27 @@ class Updates:
     """
 
     def __init__(
-        self, messenger: Messenger, plan: Plan, learner: SparseLearner, observer: Observer
+        self,
+        messenger: Messenger,
+        plan: Plan,
+        learner: SparseLearner,
+        observer: Observer,
+        sizes: outliers.Sizes,
     ):
-        self._messenger, self._plan = messenger, plan
+        self._messenger, self._plan, self._sizes = messenger, plan, sizes
         self._learner, self._observer = learner, observer
         self._kept = max(KEPT_UPDATES // plan.nodes, MIN_KEPT) * plan.fragments
         self._running = collections.deque[_Round]()
         self._applied = self._missed = 0
-        self._clock = time.monotonic(), 0  # The time outside waits, and the steps taken by then.
+        self._clock = 0.0, 0  # The time outside waits, and the steps taken by then.
         self.stale, self.is_lost = set[int](), False
+
+    @property
+    def hub_bytes(self) -> int:
+        """The bytes of the updates that the hub has to hold at once."""
+        plan = self._plan
+        cycle = sum(messages.size(self._specs(fragment)) for fragment in range(plan.fragments))
+        return plan.nodes * cycle * (plan.open_rounds + 1) // plan.fragments
 
     def complete(self, round_: int) -> int:
         """Returns the round after which a copy of the state has to continue."""
@@ -64,7 +76,7 @@ class Updates:
             dropped = self._running.pop()
             dropped.call.add_done_callback(dropped.remove_files)
         self._applied, self.is_lost = round_, False
-        self._clock = time.monotonic() - self._messenger.waited, taken
+        self._clock = self._messenger.peer.now() - self._messenger.waited, taken
 
     def prepare(self, record: Record, missed: int, taken: int) -> None:
         """Applies the rounds that must precede the outer step of the record's, or the average."""
@@ -84,12 +96,15 @@ class Updates:
     def start(self, record: Record, taken: int, patience: float) -> None:
         """Encodes and shares the update of the record's round, if this peer is in time for it."""
         peer, plan, due = self._messenger.peer, self._plan, taken + self._plan.delay
-        before, self._clock = self._clock, (time.monotonic() - self._messenger.waited, taken)
+        before, self._clock = (
+            self._clock,
+            (self._messenger.peer.now() - self._messenger.waited, taken),
+        )
         is_open = peer.record is not None and peer.record.round <= record.round + 1
         if not (peer.id in record.members and is_open):
             self._running.append(self._share(record, record.round, due, WATCH_SECONDS))
             return
-        # A missing member is waited for as long as that delays nobody, or else briefly.
+        # Wait for a missing member as long as that delays nobody, or else briefly.
         step_seconds = (self._clock[0] - before[0]) / max(taken - before[1], 1)
         seconds = max(0.75 * plan.delay * step_seconds, 2 * step_seconds + GRACE_SECONDS)
         self._running.append(self._share(record, record.round, due, seconds, has_update=True))
@@ -118,32 +133,37 @@ class Updates:
         messenger, fragment = self._messenger, self._plan.fragment(round_)
         os.mkdir(folder := messenger.peer.new_file())
         size = messages.size(self._specs(fragment))
-        job = Sharing(record.generation, round_, self._kept, size, folder, seconds)
+        kept = self._kept, self._plan.open_rounds
+        job = Sharing(record.generation, round_, *kept, size, folder, seconds)
         if has_update:
-            path, _ = messenger.write(round_, self._learner.start_exchange(round_, fragment))
+            path, _ = messenger.write(
+                Header(round_), self._learner.start_exchange(round_, fragment)
+            )
             os.rename(path, os.path.join(folder, messenger.peer.id))
             self._observer.journal("encoded", round=round_, fragment=fragment)
-            digest = self._learner.anchor_digest(fragment)
-            job = dataclasses.replace(job, digest=digest, members=record.members)
-        return _Round(job, messenger.peer.call("share", **dataclasses.asdict(job)), due)
+            mark = Mark(self._learner.anchor_digest(fragment), self._sizes.latest)
+            job = dataclasses.replace(job, mark=mark, members=record.members)
+        return _Round(job, messenger.peer.call(Member.share, job), due)
 
     def _apply_next(self) -> None:
         done = self._running.popleft()
         job, own = done.job, self._messenger.peer.id
         try:
-            if (found := done.call.result()) is None:
+            if (tally := done.call.result()) is None:
                 self._lose("this peer has missed more rounds than the hub keeps")
                 return
-            tally, fragment = records.convert(Tally, found), self._plan.fragment(job.round)
-            digest = job.digest or self._learner.anchor_digest(fragment)
+            fragment = self._plan.fragment(job.round)
+            digest = job.mark.digest if job.mark else self._learner.anchor_digest(fragment)
             if tally.digest not in (None, digest):
                 self._lose("this peer's anchor differs from that of the others")
                 return
             counted = {peer: x for peer in tally.peers if (x := self._read(job, peer)) is not None}
             returned = None
-            if job.digest is not None:
+            if job.mark is not None:
                 self._learner.settle(fragment)
-                returned = None if own in tally.peers else self._read(job, own)
+                is_late = own not in (*tally.peers, *tally.outliers)
+                returned = self._read(job, own) if is_late else None
+                self._sizes.largest = self._sizes.latest
                 self._missed = 0 if returned is None else self._missed + 1
             self._learner.apply_updates(fragment, [*counted.values()], returned)
         finally:
@@ -152,6 +172,8 @@ class Updates:
         self._observer.journal(
             "applied", round=job.round, fragment=fragment, peers=[*counted], digest=digest
         )
+        for peer in tally.outliers:
+            self._messenger.leave_out(peer)
         if self._missed == 3:
             self._messenger.say_once(
                 "this peer's updates reach the hub too late to count, and are kept for later "

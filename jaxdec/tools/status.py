@@ -3,95 +3,117 @@
   jaxdec status hub/invitation
 
 Without an argument, the invitation comes from JAXDEC_HUB. Speeds, waiting times and traffic count
-from the moment at which a peer has joined.
+from the moment at which a peer has joined. A peer is "behind" if it has missed rounds, and "stuck"
+if its training loop has been silent for a minute and for ten of its usual steps.
 """
 
 import argparse
-import asyncio
+import datetime
 import os
 import statistics
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from rich import box, filesize
 from rich.console import Console
 from rich.table import Table
 
 from jaxdec import errors, peers
-from jaxdec.peers import invitation, options
+from jaxdec.peers import disk, invitation, options, overview, tasks
 from jaxdec.peers.records import Lease, MessageError, Record
-
-SECONDS = 60.0
+from jaxdec.peers.session import Dialer
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the command, and returns its exit code."""
+    return with_hub(parser_for("jaxdec status", __doc__).parse_args(argv), _show)
+
+
+def parser_for(command: str, description: str) -> argparse.ArgumentParser:
+    """Returns the parser of a command that takes an invitation."""
     parser = argparse.ArgumentParser(
-        prog="jaxdec status",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        prog=command, description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("invitation", nargs="?", help="the file that jaxdec hub writes")
-    given = parser.parse_args(argv).invitation or os.environ.get(options.HUB)
+    return parser
+
+
+def with_hub(
+    arguments: argparse.Namespace, command: Callable[[argparse.Namespace, Dialer, Console], None]
+) -> int:
+    """Runs a command with the hub of its invitation, and returns its exit code."""
     try:
-        if not given:
-            raise errors.ConfigError("the invitation is missing; run jaxdec status hub/invitation")
+        if not (given := arguments.invitation or os.environ.get(options.HUB)):
+            raise errors.ConfigError(
+                f"the invitation is missing; pass the file hub/invitation, or set {options.HUB}"
+            )
         peers.check_installed()
-        runs = _read(invitation.read(given, "invitation"))
+        from jaxdec.peers.nats_session import NatsDialer
+
+        dialer = NatsDialer(invitation.read(given, "invitation"))
+        command(arguments, dialer, Console(markup=False, emoji=False, highlight=False))
     except (errors.ConfigError, errors.HostsError, MessageError) as error:
         print(f"error: {error}", file=sys.stderr)
         return errors.exit_code(error)
-    console = Console(markup=False, emoji=False, highlight=False)
-    for name, record, leases in runs:
-        console.print(_headline(name, record, leases), soft_wrap=True)
-        if leases:
-            console.print(_table(leases))
-    if not runs:
-        console.print("the hub has no run yet")
     return 0
 
 
-def _read(found: invitation.Invitation) -> list[tuple[str, Record, list[Lease]]]:
-    from jaxdec.peers import board, connection
-
-    async def read(hub: board.Board) -> list[tuple[str, Record, list[Lease]]]:
-        await hub.connection.open()
-        try:
-            async with asyncio.timeout(SECONDS):
-                return [(run, x, await hub.leases(run)) for run, x in (await hub.runs()).items()]
-        except TimeoutError:
-            raise errors.PeerTimeoutError("the hub has stopped answering; try again") from None
-        finally:
-            await hub.connection.close()
-
-    return connection.run(read(board.Board(found)))
+def _show(_: argparse.Namespace, dialer: Dialer, console: Console) -> None:
+    runs, space = tasks.run(overview.read(dialer))
+    for run in (runs := [run for run in runs if run.record or run.leases]):
+        console.print(headline(run), soft_wrap=True)
+        if run.leases:
+            console.print(_table(run.record, run.leases))
+    if not runs:
+        console.print("the hub has no run yet")
+    console.print(disk.OVER_BUDGET if space.free == 0 else str(space), soft_wrap=True)
 
 
-def _headline(name: str, record: Record, leases: Sequence[Lease]) -> str:
+def headline(run: overview.Run) -> str:
+    """Describes a run's progress in one line."""
+    if (record := run.record) is None:
+        return f"run {run.name}: starting"
     parts = [f"step {record.step:,} of {record.steps:,}", f"round {record.round:,}"]
     if losses := [x["loss"] for x in (record.entry.metrics if record.entry else ()) if "loss" in x]:
         parts.append(f"loss {statistics.fmean(losses):.4g}")
     if record.result is not None:
-        parts.append("finished")
-    else:
-        parts.append(f"{len(leases)} peer{'s' * (len(leases) != 1)}")
-        saved = record.checkpoints
-        parts.append(f"checkpoint of step {saved[-1].step:,}" if saved else "no checkpoint yet")
-    return f"run {name}: {', '.join(parts)}"
+        return f"run {run.name}: {', '.join(parts)}, finished"
+    parts.append(f"{len(run.leases)} peer{'s' * (len(run.leases) != 1)}")
+    if speed := sum(x.examples_per_second for x in run.leases if record.is_followed_by(x)):
+        parts.append(f"{_speed(speed)} examples/s")
+        if run.batch_size is not None:
+            seconds = min(max(record.steps - record.step, 0) * run.batch_size / speed, 1e9)
+            parts.append(f"{datetime.timedelta(seconds=round(seconds))} left")
+    saved = record.checkpoints
+    parts.append(f"checkpoint of step {saved[-1].step:,}" if saved else "no checkpoint yet")
+    return f"run {run.name}: {', '.join(parts)}"
 
 
-def _table(leases: Sequence[Lease]) -> Table:
+def state_of(record: Record | None, lease: Lease) -> str:
+    """Returns a peer's phase. One whose loop has stopped cannot know that it has fallen behind."""
+    if lease.is_current and not (record and record.is_followed_by(lease)):
+        return "behind"
+    return (
+        "left out" if lease.is_current and record and lease.peer in record.outliers else lease.phase
+    )
+
+
+def _speed(per_second: float) -> str:
+    return f"{per_second:,.{int(per_second < 100)}f}"
+
+
+def _table(record: Record | None, leases: Sequence[Lease]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
     for name in ("node", "peer", "state", "loss", "ex/s", "waits", "sent", "received", "route"):
         is_text = name in ("peer", "state", "route")
         table.add_column(name, justify="left" if is_text else "right", overflow="fold")
     for x in sorted(leases, key=lambda lease: lease.node):
         table.add_row(
-            str(x.node),
+            str(x.node) * x.has_node,
             f"{x.name[:64]} ({x.peer.partition('.')[0]})",
-            x.phase,
+            state_of(record, x),
             f"{x.metrics['loss']:.4g}" if "loss" in x.metrics else "",
-            f"{x.examples_per_second:,.{int(x.examples_per_second < 100)}f}",
+            _speed(x.examples_per_second),
             f"{x.waiting:.0%}",
             filesize.decimal(x.sent),
             filesize.decimal(x.received),

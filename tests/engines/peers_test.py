@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import sys
 
@@ -28,7 +29,7 @@ from tests import runs
 from tests.cluster import HOME, Process, until
 from tests.internet import Internet
 from tests.local_steps_reference import sparsified
-from tests.peers.conftest import hub  # noqa: F401
+from tests.peers.conftest import HERE, hub  # noqa: F401
 from tests.programs import peer as program
 from tests.programs.peer import B1, B2
 from tests.wheel_test import install, python, wheel  # noqa: F401
@@ -366,6 +367,51 @@ def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch
     assert further.summary["local_steps_taken"] == 2 * 12
     trained, restored = (nnx.state(each.model, nnx.Param) for each in (result, further))
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), trained, restored)
+
+
+@pytest.mark.slow
+def test_unfinished_runs_of_protocol_1_continue(hub, tmp_path, monkeypatch, capsys, undrawn):
+    """Commit 1263c9c has stopped both runs at step 24. Only the first had a workdir."""
+    line = hub.invitation_file().read_text()
+    hub.adopt("store_1_unfinished")
+    shutil.copytree(HERE / "store_1_unfinished" / "workdir", tmp_path / "old")
+    monkeypatch.setenv("JAXDEC_HUB", line)
+    for name, options, source in [
+        ("gossip", dict(workdir=tmp_path / "old"), "this peer's own state"),
+        ("sparse", dict(outer="sparseloco", topology="complete"), "the hub's checkpoint"),
+    ]:
+        monkeypatch.setenv("JAXDEC_RUN", name)
+        result = program.fit(steps=48, eval_every=24, **options)
+        assert f"resuming at step 24 from {source}" in capsys.readouterr().out
+        assert result.summary["local_steps_taken"] == 48
+        assert min(result.history["train/loss"].keys()) < 24
+        np.testing.assert_allclose(flat(result.model), [1, 1, -2, 0.5], atol=0.6)
+
+
+@pytest.mark.slow
+def test_runs_are_told_apart(hub, tmp_path, monkeypatch, capsys, undrawn):
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+
+    def fit(name, workdir, **options):
+        monkeypatch.setenv("JAXDEC_RUN", name)
+        settings = dict(workdir=tmp_path / workdir, steps=24, verbose=False) | options
+        return program.fit(**settings).summary, capsys.readouterr().err
+
+    parts = jaxdec.each_node(lambda node: {"x": program.X, "y": program.Y})
+    _, said = fit("first", "a", train=parts, log_every=6)
+    assert "no peer trains on part 1 of each_node" in said
+    assert "has ended without training on part 1" in said
+    summary, said = fit("first", "b")
+    assert summary["local_steps_taken"] == 0
+    assert "warning: the run 'first' on this hub has already ended" in said
+    assert fit("", "b")[0]["steps"] == 24
+    with pytest.raises(ConfigError, match=r"JAXDEC_RUN='second', but the workdir .* 'first'"):
+        fit("second", "b")
+    longer = dict(steps=36, restore=tmp_path / "b")
+    with pytest.raises(ConfigError, match="JAXDEC_RUN=NAME, a new workdir, and restore="):
+        fit("first", "c", **longer)
+    summary, said = fit("second", "c", **longer)
+    assert (summary["local_steps_taken"], said) == (2 * 12, "")
 
 
 @pytest.mark.slow

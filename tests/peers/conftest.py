@@ -1,11 +1,20 @@
 import contextlib
+import json
+import pathlib
+import shutil
 
 import pytest
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import hub as hubs
+from jaxdec.peers import invitation, server, tasks
+from jaxdec.peers.board import Board
+from jaxdec.peers.connection import Connection
+from jaxdec.peers.nats_session import NatsDialer
 from jaxdec.peers.options import Options
 from tests.cluster import require
+
+HERE = pathlib.Path(__file__).parent
 
 
 class RunningHub(hubs.Hub):
@@ -15,23 +24,51 @@ class RunningHub(hubs.Hub):
         super().__init__(folder)
         self.stack, self._addresses = contextlib.ExitStack(), ("127.0.0.1:0", None, "127.0.0.1:0")
 
-    def start(self):
-        self.server = self.stack.enter_context(self.running(hubs.Addresses(*self._addresses)))
+    def start(self, budget=None):
+        running = self.running(hubs.Addresses(*self._addresses), budget)
+        self.server = self.stack.enter_context(running)
         plain, websocket = (url.partition("//")[2] for url in self.urls())
         self._addresses = plain, None, websocket
 
     def kill(self):
-        self.server.kill()
+        self.server.process.kill()
         self.stack.close()
 
     def options(self, member=hubs.FIRST_MEMBER, **fields):
         return Options(hub=str(self.invitation_file(member)), **fields)
 
+    def dialer(self, member=hubs.FIRST_MEMBER):
+        return NatsDialer(invitation.read(str(self.invitation_file(member)), ""))
+
+    def with_board(self, work, run="default", member=hubs.FIRST_MEMBER):
+        """Returns the result of the coroutine function `work` on a run's documents."""
+
+        async def main():
+            await (connection := Connection(self.dialer(member))).open()
+            try:
+                await (board := Board(connection, run)).create()
+                return await work(board)
+            finally:
+                await connection.close()
+
+        return tasks.run(main())
+
+    def adopt(self, sample):
+        """Restarts with the runs of a sample, and with a hub.json as its version wrote it."""
+        self.kill()
+        shutil.rmtree(self.folder / "jetstream")
+        shutil.copytree(HERE / sample / "jetstream", self.folder / "jetstream")
+        settings = json.loads((self.folder / "hub.json").read_text())
+        secret = {name: settings[name] for name in ("certificate", "members")}
+        settings = json.loads((HERE / "store_1" / "hub.json").read_text()) | secret
+        (self.folder / "hub.json").write_text(json.dumps(settings))
+        self.start()
+
 
 @pytest.fixture
 def hub(tmp_path):
     try:
-        hubs._find_server()
+        server.find()
     except ConfigError as error:
         require(False, str(error))
     running = RunningHub(tmp_path / "hub")

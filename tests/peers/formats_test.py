@@ -16,8 +16,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.peers import final_model, invitation, messages, messenger, options, records, transfers
+from jaxdec.peers import (
+    final_model,
+    invitation,
+    messages,
+    messenger,
+    options,
+    outliers,
+    records,
+    transfers,
+)
 from jaxdec.peers.exchanges import Exchanges, partner_of
+from jaxdec.peers.messages import Header
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
 from jaxdec.peers.shelf import Shelf
@@ -52,6 +62,12 @@ def test_a_document_is_refused_or_well_formed(document, data):
         assert found.round >= 0
 
 
+def test_a_document_of_protocol_1_gets_the_defaults_of_later_fields():
+    assert records.parse(Stored, b'{"name": "a", "step": 1}') == Stored("a", 1, 0, 0, None)
+    with pytest.raises(MessageError, match="a field is missing"):
+        records.parse(Stored, b'{"name": "a"}')
+
+
 @fuzzed
 @given(st.binary(max_size=40) | st.sampled_from([b"[" * 10**5, b"1" * 10**5, b"a.b c", b"{}"]))
 def test_arbitrary_bytes_are_refused(content):
@@ -66,13 +82,13 @@ def test_arbitrary_bytes_are_refused(content):
 @given(st.integers(0, 255), st.integers(0, 8), st.binary(max_size=8))
 def test_a_damaged_message_is_refused_or_has_finite_arrays_of_the_right_shapes(at, cut, insert):
     with tempfile.TemporaryDirectory() as folder:
-        specs = messages.write(path := os.path.join(folder, "message"), 5, ARRAYS)
+        specs = messages.write(path := os.path.join(folder, "message"), Header(5), ARRAYS)
         with open(path, "rb") as file:
             content = file.read()
         with open(path, "wb") as file:
             file.write(damaged := content[:at] + insert + content[at + cut :])
         try:
-            round_, arrays = messages.read(path, specs)
+            header, arrays = messages.read(path, specs)
         except MessageError:
             assert damaged != content
             return
@@ -80,7 +96,7 @@ def test_a_damaged_message_is_refused_or_has_finite_arrays_of_the_right_shapes(a
     assert [(x.shape, x.dtype) for x in arrays] == [(x.shape, x.dtype) for x in ARRAYS]
     assert all(np.isfinite(x).all() for x in arrays)
     if damaged == content:
-        assert round_ == 5
+        assert header == (5, 0)
         assert all(map(np.array_equal, arrays, ARRAYS))
 
 
@@ -125,7 +141,7 @@ def test_each_member_is_fetched_from_once(count):
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this needs Linux")
 def test_a_full_disk_is_an_error_that_names_tmpdir():
     with pytest.raises(CheckpointError, match="No space left on device; set TMPDIR"):
-        messages.write("/dev/full", 0, ARRAYS)
+        messages.write("/dev/full", Header(0), ARRAYS)
 
 
 def test_blocks_hold_each_batch_of_the_simulated_run_once():
@@ -142,7 +158,7 @@ def test_blocks_hold_each_batch_of_the_simulated_run_once():
 
 @pytest.mark.parametrize(("was_prompt", "is_final"), [(False, False), (True, False), (False, True)])
 def test_only_a_slow_uplink_refuses_a_third_reader(was_prompt, is_final, tmp_path, monkeypatch):
-    monkeypatch.setattr("jaxdec.peers.shelf.ACTIVE_SECONDS", runs.HANGS)
+    monkeypatch.setattr("jaxdec.peers.shelf.now", lambda: 0.0)
     shelf = Shelf(print)
     for number in range(1, 5):
         (path := tmp_path / str(number)).write_bytes(b"ab")
@@ -162,13 +178,18 @@ class _Partners:
         self.peer, self._folder = types.SimpleNamespace(id="a"), folder
         self.fetches, self.weights, self.partners = [], [], []
 
-    def write(self, round_, arrays):
-        path = str(self._folder / str(round_))
-        return path, messages.write(path, round_, [np.zeros(1)])
+    def write(self, header, arrays):
+        path = str(self._folder / str(header.round))
+        return path, messages.write(path, header, [np.zeros(1)])
+
+    def distance(self, fragment, own, theirs):
+        return 0.0
 
     def fetch(self, partner, *_):
         self.partners.append(partner)
-        self.fetches.append(mock.Mock(has_ended=False, has_arrived=False, read=lambda: (0, [])))
+        self.fetches.append(
+            mock.Mock(has_ended=False, has_arrived=False, read=lambda: (Header(0), []))
+        )
         return self.fetches[-1]
 
     def deliver(self, index):
@@ -183,7 +204,9 @@ class _Partners:
 
 def test_only_repeatedly_late_models_are_awaited_and_late_ones_weigh_less(tmp_path):
     fake = _Partners(tmp_path)
-    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+    exchanges = Exchanges(
+        fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes()
+    )
 
     def waits(round_, partner, is_in_time):
         record = records.Record(100, 0, 1, 0, round_, "a", ("a", partner))
@@ -204,7 +227,9 @@ def test_only_repeatedly_late_models_are_awaited_and_late_ones_weigh_less(tmp_pa
 
 def test_one_slow_partner_does_not_keep_a_peer_from_the_others(tmp_path):
     fake = _Partners(tmp_path)
-    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+    exchanges = Exchanges(
+        fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes()
+    )
     for round_, partner in enumerate(["slow", "slow", "b"], 2):
         record = records.Record(100, 0, 1, 0, round_, "a", ("a", partner))
         exchanges.apply(record, 10 * round_)
@@ -221,22 +246,22 @@ def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
     received, arrival, weights, entered, tmp_path, monkeypatch
 ):
     """A model of 100 bytes begins to arrive after 2 s, and the round ends after 6."""
-    clock, fake = types.SimpleNamespace(now=0, monotonic=lambda: clock.now), _Partners(tmp_path)
-    for module in (messenger, transfers):
-        monkeypatch.setattr(module, "time", clock)
+    clock, fake = types.SimpleNamespace(now=0), _Partners(tmp_path)
+    fake.peer.now = lambda: clock.now
+    monkeypatch.setattr(transfers, "now", fake.peer.now)
     download = transfers._Download((False, 2), 100, -1, patience=9)
 
-    def call(method, seconds=None, **_):
-        if method == "ends_within":
-            return download.ends_within(seconds)
-        return mock.Mock(done=lambda: clock.now >= arrival, result=lambda: None)
-
-    fake.peer.call, fake.peer.new_file = call, lambda: fake.write(0, [])[0]
-    fake.fetch = lambda partner, round_, specs, _: messenger.Fetch(fake, specs, "fetch")
+    fetch = mock.Mock(done=lambda: clock.now >= arrival, result=lambda: None)
+    fake.peer.call = lambda method, path, seconds: download.ends_within(seconds)
+    fake.fetch = lambda partner, round_, specs, _: messenger.Fetch(
+        fake, specs, fake.write(Header(0), [])[0], fetch
+    )
     fake.result = lambda x: x if isinstance(x, bool) else None
     fake.wait = lambda: setattr(clock, "now", clock.now + 1)
     fake.pause = functools.partial(messenger.Messenger.pause, fake)
-    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+    exchanges = Exchanges(
+        fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes()
+    )
     exchanges.start(record := Record(100, 0, 1, 0, 2, "a", ("a", "b")), 10, patience=9)
     clock.now = 2
     download.is_ready(messages.Reply.DATA)
@@ -247,7 +272,9 @@ def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
 
 def test_a_peer_that_has_missed_rounds_waits_for_its_partner_before_it_trains(tmp_path):
     fake, record = _Partners(tmp_path), Record(100, 0, 1, 0, 9, "b", ("b",))
-    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake)
+    exchanges = Exchanges(
+        fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes()
+    )
     exchanges.prepare(record, missed=3, taken=10)
     exchanges.start(record, 10, patience=1)
     assert exchanges.holds_up(10)
@@ -258,7 +285,9 @@ def test_a_peer_that_has_missed_rounds_waits_for_its_partner_before_it_trains(tm
 
 def test_all_fragments_catch_up_if_each_fetch_lasts_longer_than_a_round(tmp_path):
     fake = _Partners(tmp_path)
-    exchanges = Exchanges(fake, Plan(100, 4, 1, lengths=(5, 5), delay=2), fake, fake)
+    exchanges = Exchanges(
+        fake, Plan(100, 4, 1, lengths=(5, 5), delay=2), fake, fake, outliers.Sizes()
+    )
     for round_ in range(10, 16):
         earlier, record = len(fake.fetches), Record(100, 0, 1, 0, round_, "b", ("b",))
         exchanges.prepare(record, missed=3 * (round_ == 10), taken=0)
@@ -271,11 +300,12 @@ def test_all_fragments_catch_up_if_each_fetch_lasts_longer_than_a_round(tmp_path
 @pytest.mark.parametrize(
     ("is_state", "size", "lanes"), [(False, 10**6, 4), (True, 10**6, 1), (True, 10**8, 4)]
 )
-def test_a_small_state_takes_fewer_connections_than_a_model(is_state, size, lanes):
+def test_a_small_state_takes_fewer_connections_than_a_model(is_state, size, lanes, monkeypatch):
+    monkeypatch.setattr(transfers, "now", lambda: 0.0)
     assert len(transfers._Download((is_state, 1), size, -1, patience=1).missing) == lanes
 
 
-def test_the_final_average_leaves_out_a_model_that_comes_much_later(monkeypatch):
+def test_the_final_average_leaves_out_a_model_that_comes_much_later():
     """Each wait takes a second. Most models are there after 4, so the others have until 11."""
     arrivals = {"b": 3, "slow": 13, "c": 4, "d": 10}  # Also the values of the models.
 
@@ -283,11 +313,11 @@ def test_the_final_average_leaves_out_a_model_that_comes_much_later(monkeypatch)
         has_ended = property(lambda self: link.wait.call_count >= self)
 
         def read(self):
-            return 0, [np.array([float(self)])]
+            return Header(0), [np.array([float(self)])]
 
     link = mock.Mock(fetch=lambda peer, *_: Arriving(arrivals[peer]), peer=mock.Mock(id="a"))
-    monkeypatch.setattr(final_model, "time", mock.Mock(monotonic=lambda: link.wait.call_count))
+    link.peer.now = lambda: link.wait.call_count
     record = Record(9, 9, 1, 0, 4, "a", ("a", *arrivals), is_last=True)
-    (mean,), used = final_model.mean(link, record, mock.Mock(model=lambda: [np.ones(1)]), 1)
+    (mean,), used = final_model.mean(link, record, mock.Mock(model=lambda: [np.ones(1)]), 1, 0)
     assert (mean.tolist(), used) == ([4.5], ["a", "b", "c", "d"])
     assert link.complain.call_args.args[:2] == ("slow", "final model")

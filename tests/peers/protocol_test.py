@@ -4,8 +4,6 @@ import asyncio
 import dataclasses
 import json
 import os
-import pathlib
-import shutil
 import socket
 import subprocess
 import threading
@@ -14,15 +12,16 @@ import time
 import numpy as np
 import pytest
 
-from jaxdec.errors import ConfigError, PeerTimeoutError
+from jaxdec.errors import ConfigError, HostsError, PeerTimeoutError
 from jaxdec.peers import certificates, invitation, messages, transfers
-from jaxdec.peers.board import Board
-from jaxdec.peers.hub import _find_server
+from jaxdec.peers.member import Member, Revival
+from jaxdec.peers.messages import Header
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.options import Options
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.rounds import Rounds
+from jaxdec.peers.server import find
 from tests import runs
 from tests.cluster import Process, until
 
@@ -68,6 +67,12 @@ class Toy(threading.Thread):
     def start_exchange(self, round_, fragment):
         return [self.x * np.nan if self.poisons else self.x]
 
+    def update_size(self, fragment):
+        return 1.0
+
+    def distance(self, fragment, own, theirs):
+        return float(np.linalg.norm(theirs[0] - own[0]))
+
     def mix(self, fragment, own, theirs, weight):
         self.x += weight * (theirs[0] - own[0])
 
@@ -95,6 +100,8 @@ class Toy(threading.Thread):
 
     def note(self, text):
         self.notes.append(text)
+
+    warn = note
 
     def log(self, entry):
         self.entries.append(entry)
@@ -129,6 +136,7 @@ def test_peers_share_the_data_and_end_with_one_model(hub):
     assert np.array_equal(late.finish()[1][0], first)
     assert late.entries == toys[0].entries
     assert not late.of("step")
+    assert "has already ended" in late.notes[-1]
     shown = runs.call("status", options.hub).stdout
     assert "run default: step 100 of 100" in shown
     assert "finished" in shown
@@ -195,18 +203,18 @@ def test_a_peer_that_sends_nan_is_ignored_and_named(hub):
 def test_a_large_message_arrives_intact(hub, listen, route):
     sent = np.random.default_rng(0).standard_normal(10**6)
     with Peer(hub.options(listen=listen)) as server, Peer(hub.options()) as client:
-        specs = messages.write(path := server.new_file(), 7, [sent])
+        specs = messages.write(path := server.new_file(), Header(7), [sent])
 
         def fetch(number, size):
-            what = dict(is_state=False, number=number, size=size, patience=runs.HANGS)
-            return client.call("fetch", peer=server.id, path=client_path, **what)
+            key = False, number
+            return client.call(Member.fetch, server.id, key, runs.HANGS, size, client_path)
 
         client_path = client.new_file()
         early = fetch(7, messages.size(specs))
-        server.call("offer", is_state=False, number=7, path=path, fragments=1)
+        server.call(Member.offer, (False, 7), path, fragments=1)
         assert client.result(early) is None
         assert np.array_equal(messages.read(client_path, specs)[1][0], sent)
-        until(lambda: server.result(server.call("others"))[0]["route"] == route)
+        until(lambda: server.result(server.call(Member.others))[0].route == route)
         assert client.result(fetch(6, 64)) == "it no longer has it"
         assert client.result(fetch(7, messages.size(specs) + 1)) == "it no longer has it"
         assert not os.path.exists(client_path)
@@ -214,22 +222,22 @@ def test_a_large_message_arrives_intact(hub, listen, route):
 
 def test_a_peer_that_joins_again_does_not_keep_a_joiner_waiting(hub):
     with Peer(hub.options()) as server, Peer(hub.options()) as client:
-        server.result(server.call("report", phase="joining"))
-        what = dict(is_state=True, number=1, size=64, patience=2, path=client.new_file())
-        assert client.result(client.call("fetch", peer=server.id, **what)) == "it no longer has it"
+        server.result(server.call(Member.report, phase="joining"))
+        fetch = client.call(Member.fetch, server.id, (True, 1), 2, 64, client.new_file())
+        assert client.result(fetch) == "it no longer has it"
 
 
 def test_of_two_checkpoints_of_one_step_the_later_is_the_newest(hub):
     """A peer that leaves saves again, perhaps with only an outer step since its last checkpoint."""
     with Peer(hub.options()) as peer:
-        peer.result(peer.call("revive", generation=0, steps=9, step=0, block=0))
-        peer.result(peer.call("report", generation=1))
+        record = peer.result(peer.call(Member.revive, Revival(None, steps=9, step=0, block=0)))
+        peer.result(peer.call(Member.report, generation=record.generation))
         for number in range(12):
-            specs = messages.write(path := peer.new_file(), number, [np.zeros(1)])
-            peer.result(peer.call("upload", path=path, step=5, is_result=False))
-            what = dict(name=peer.record.checkpoints[-1].name, size=messages.size(specs))
-            assert peer.result(peer.call("download", path=path, **what)) is None
-            assert messages.read(path, specs)[0] == number
+            specs = messages.write(path := peer.new_file(), Header(number), [np.zeros(1)])
+            assert peer.result(peer.call(Member.upload, path, step=5, is_result=False))
+            stored, size = peer.record.checkpoints[-1], messages.size(specs)
+            assert peer.result(peer.call(Member.download, stored, size, path)) is None
+            assert messages.read(path, specs)[0].round == number
 
 
 def test_a_final_model_of_many_chunks_arrives_intact(hub):
@@ -239,7 +247,7 @@ def test_a_final_model_of_many_chunks_arrives_intact(hub):
 
 
 def test_revoking_closes_the_hub_and_the_direct_path(hub):
-    ada = invitation.read(str(hub.invite("ada")), "")
+    hub.invite("ada")
     identity = certificates.Identity()
 
     async def answer(server, peer, signer):
@@ -256,28 +264,28 @@ def test_revoking_closes_the_hub_and_the_direct_path(hub):
         finally:
             writer.transport.abort()
 
-    async def check():
-        board = Board(ada, "default")
-        await board.connection.open()
+    async def check(board):
         (server,) = await board.leases()
         own = dataclasses.replace(server, peer="ada.00000000", certificate=identity.certificate)
         assert await answer(server, own.peer, identity) == b""
         await board.renew(own)
         assert await answer(server, own.peer, identity) == messages.Reply.NOT_YET
         assert await answer(server, own.peer, certificates.Identity()) == b""
-        with pytest.raises(TimeoutError):  # The lease of another member.
-            await asyncio.wait_for(board.renew(dataclasses.replace(own, peer=server.peer)), 0.5)
         assert runs.call("hub", f"--store={hub.folder}", "--revoke=ada").returncode == 0
         with pytest.raises(ConfigError, match="refuses the invitation of 'ada'"):
             await asyncio.wait_for(board.connection.keep(), runs.HANGS)
         async with asyncio.timeout(runs.HANGS):  # Until the lease expires.
             while await answer(server, own.peer, identity):
                 pass
-        await board.connection.close()
+
+    async def impersonate(board):
+        await board.renew((await board.leases())[0])
 
     with Peer(hub.options(listen="127.0.0.1:0")) as peer:
-        asyncio.run(check())
-        assert peer.result(peer.call("others")) == []
+        with pytest.raises(HostsError, match=r"(?i)permissions violation.*leases"):
+            hub.with_board(impersonate, member="ada")
+        hub.with_board(check, member="ada")
+        assert peer.result(peer.call(Member.others)) == []
     assert not hub.invitation_file("ada").exists()
 
 
@@ -301,28 +309,14 @@ def test_a_hub_admits_only_its_members_and_is_recognized(hub):
 
 
 def test_another_protocol_is_refused(hub):
-    async def write():
-        board = Board(invitation.read(hub.options().hub, ""))
-        await board.connection.open()
-        await board.write("default.protocol", 99)
-        await board.connection.close()
-
-    asyncio.run(write())
+    hub.with_board(lambda board: board.write("protocol", 99))
     with pytest.raises(ConfigError, match="uses protocol 99"), Peer(hub.options()):
         pass
 
 
 def test_a_store_of_format_1_opens(hub):
     """The sample holds a finished run of one `Toy`. Its key and passwords are left out."""
-    hub.kill()
-    shutil.rmtree(hub.folder / "jetstream")
-    sample = pathlib.Path(__file__).parent / "store_1"
-    shutil.copytree(sample / "jetstream", hub.folder / "jetstream")
-    settings = json.loads((hub.folder / "hub.json").read_text())
-    secret = {name: settings[name] for name in ("certificate", "members")}
-    settings = json.loads((sample / "hub.json").read_text()) | secret
-    (hub.folder / "hub.json").write_text(json.dumps(settings))
-    hub.start()
+    hub.adopt("store_1")
     toy = Toy(hub.options())
     step, (model,) = toy.finish()
     assert (step, [entry.step for entry in toy.entries]) == (20, [10, 20])
@@ -350,7 +344,7 @@ def test_a_nats_cluster_serves_as_the_hub(hub, tmp_path, monkeypatch):
             "cluster": {"name": "hubs", "listen": addresses[3 + i], "routes": routes},
         }
         (path := tmp_path / f"{i}.conf").write_text(json.dumps(config, indent=1))
-        servers.append(server := hub.stack.enter_context(Process([_find_server(), "-c", path])))
+        servers.append(server := hub.stack.enter_context(Process([find(), "-c", path])))
         hub.stack.enter_context(server.log)
         hub.stack.callback(server.kill)
     until(lambda: all("metadata leader" in each.output() for each in servers), *servers)
@@ -362,37 +356,15 @@ def test_a_nats_cluster_serves_as_the_hub(hub, tmp_path, monkeypatch):
     assert all(toy.of("mixed") for toy in toys)
 
 
-def test_the_end_of_a_run_frees_the_chunks_of_an_upload_that_was_cut_off(hub):
-    async def chunks(adds):
-        board = Board(invitation.read(hub.options().hub, ""))
-        await board.connection.open()
+def test_the_end_of_a_run_frees_the_pieces_of_an_upload_that_was_cut_off(hub):
+    async def add(session):
+        for name in ("orphan", "orphan.0"):  # Of the protocols 1 and 2.
+            await session.write(f"$O.jaxdec_models_default.C.{name}", b"0")
 
-        async def count(client):
-            streams, bucket = client.jetstream(), "jaxdec_models_default"
-            if adds:
-                await streams.create_object_store(bucket)
-                await streams.publish(f"$O.{bucket}.C.orphan", b"0")
-            info = await streams.stream_info(f"OBJ_{bucket}", f"$O.{bucket}.C.>")
-            return len(info.state.subjects)
+    async def count(board):
+        return len((await board.connection.run(lambda x: x.inspect(board.files, ">"))).subjects)
 
-        found = await board.connection.run(count)
-        await board.connection.close()
-        return found
-
-    assert asyncio.run(chunks(adds=True)) == 1
+    hub.with_board(lambda board: board.connection.run(add))
+    assert hub.with_board(count) == 2
     Toy(hub.options(), plan=dataclasses.replace(PLAN, checkpoint_every=1000)).finish()
-    assert asyncio.run(chunks(adds=False)) == 1
-
-
-def test_a_round_is_opened_by_one_peer_at_a_time(hub):
-    async def turns():
-        board = Board(invitation.read(hub.options().hub, ""), "default")
-        await board.connection.open()
-        found = await asyncio.gather(*map(board.take_turn, "aab"))
-        async with asyncio.timeout(runs.HANGS):  # The peer with the turn may have died.
-            while not await board.take_turn("a"):
-                await asyncio.sleep(0.2)
-        await board.connection.close()
-        return found
-
-    assert asyncio.run(turns()) == [True, False, True]
+    assert hub.with_board(count) == 1

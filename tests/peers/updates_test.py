@@ -1,14 +1,12 @@
 """Sparse updates between peers without JAX, in threads, against a real server."""
 
-import asyncio
 import dataclasses
 import hashlib
 
 import numpy as np
 import pytest
 
-from jaxdec.peers import invitation, updates
-from jaxdec.peers.board import Board
+from jaxdec.peers import updates
 from jaxdec.peers.records import MessageError
 from tests.cluster import until
 from tests.peers.protocol_test import PLAN, Toy
@@ -77,16 +75,10 @@ def finish(*toys):
 
 
 def subjects(hub):
-    async def read():
-        board = Board(invitation.read(hub.options().hub, ""))
-        await board.connection.open()
-        info = await board.connection.run(
-            lambda client: client.jetstream().stream_info("jaxdec_updates_default", "jaxdec.>")
-        )
-        await board.connection.close()
-        return list(info.state.subjects or ())
-
-    return asyncio.run(read())
+    found = hub.with_board(
+        lambda board: board.connection.run(lambda x: x.inspect(board.updates, ">"))
+    )
+    return found.subjects
 
 
 def test_peers_that_join_and_leave_apply_the_same_updates_to_equal_anchors(hub):

@@ -1,13 +1,17 @@
 """The logs, evaluations and checkpoints of one peer."""
 
+import collections
 import contextlib
 import json
+import sys
 from typing import IO, Any
 
 import numpy as np
 
 from jaxdec import storage
 from jaxdec.engines.peers.replica import Replica
+from jaxdec.peers import options
+from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Entry
 from jaxdec.storage import as_checkpoint_error
@@ -15,6 +19,12 @@ from jaxdec.training.reporting.reporter import Reporter, due
 from jaxdec.training.run_context import RunContext
 
 JOURNAL = "rounds.jsonl"
+ABSENT_ENTRIES = 3  # A part of the data gets a warning if this many entries in a row lack it.
+
+
+def warn(text: str) -> None:
+    """Prints a warning, also with `verbose=False`."""
+    print(f"warning: {text}", file=sys.stderr, flush=True)
 
 
 class Outputs:
@@ -28,6 +38,8 @@ class Outputs:
         self._reporter = Reporter(context, self._evaluation)
         self._step, self._taken = self._reporter.step, 0
         self._logged = max((x["step"] for x in context.log.history if "peers" in x), default=0)
+        self._has_parts = context.run.dataset.train is None and not context.run.draws_in_order
+        self._absences, self._trained = collections.Counter[int](), set[int]()
         self._journal: IO[bytes] | None = None
         if context.folder is not None and not storage.is_remote(context.folder):
             with as_checkpoint_error(f"writing {JOURNAL}"):
@@ -40,6 +52,9 @@ class Outputs:
     def note(self, text: str) -> None:
         self._context.log.note(text)
 
+    def warn(self, text: str) -> None:
+        warn(text)
+
     def journal(self, event: str, **fields: Any) -> None:
         if event == "step":
             self._taken += 1
@@ -48,7 +63,23 @@ class Outputs:
             with as_checkpoint_error(f"writing {JOURNAL}"):
                 self._journal.write(json.dumps({"event": event} | fields).encode() + b"\n")
 
+    def _check_parts(self, entry: Entry) -> None:
+        """Warns of parts of `each_node` that no peer trains on."""
+        count = self._context.run.settings.nodes
+        self._trained |= (present := {node % count for node in entry.nodes})
+        for part in range(count):
+            self._absences[part] = (
+                0 if part in present else self._absences[part] + bool(self._taken)
+            )
+        if absent := [part for part in range(count) if self._absences[part] == ABSENT_ENTRIES]:
+            warn(
+                f"no peer trains on {_parts(absent)} of each_node at step {entry.step}; start "
+                f"another peer, or one with {options.NODE}={absent[0]}"
+            )
+
     def log(self, entry: Entry) -> None:
+        if self._has_parts:
+            self._check_parts(entry)
         nodes = {node: x for node, x in zip(entry.nodes, entry.metrics, strict=False) if x}
         if entry.step <= self._logged or not nodes:
             return
@@ -90,6 +121,9 @@ class Outputs:
         self._advance(step)
         self.save(step)
         self._evaluate(step)
+        never = sorted(set(range(self._context.run.settings.nodes)) - self._trained)
+        if self._trained and never:
+            warn(f"the run has ended without training on {_parts(never)} of each_node")
 
     def _evaluate(self, step: int) -> bool:
         """Evaluates this peer's model, and returns whether a callback asks to stop."""
@@ -98,9 +132,13 @@ class Outputs:
         scores = {name: x for name, x in scores.items() if not name.endswith("_nodes")}
         if step == run.settings.steps:
             scores |= run.final_scores(self._evaluation, state)
-        sent = self._peer.result(self._peer.call("traffic"))
+        sent = self._peer.result(self._peer.call(Member.traffic))
         own = {"consensus_distance": self._replica.consensus_distance, "bytes_sent_per_node": sent}
         self.journal("evaluated", step=step)
         self._context.log.evaluation(step, scores | own)
         self._reporter.run_callbacks(step, state, save=lambda: self.save(step))
         return self._reporter.is_stopped
+
+
+def _parts(indices: list[int]) -> str:
+    return f"part{'s' * (len(indices) > 1)} {', '.join(map(str, indices))}"

@@ -23,7 +23,6 @@ from jaxdec.gossip import Gossip, wire
 from jaxdec.models.adapters.base import is_key
 from jaxdec.peers import messages
 from jaxdec.peers.learner import Arrays
-from jaxdec.peers.records import MessageError
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.topology import isolated
 from jaxdec.training import infinite_entries
@@ -130,6 +129,7 @@ class Replica:
 
     def warm_up(self) -> None:
         for fragment in range(len(self._fragments)):
+            self.update_size(fragment)
             self._try_exchange(fragment)
         self._begin("steps")
         zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._run.abstract_batch())
@@ -138,6 +138,7 @@ class Replica:
     def _try_exchange(self, fragment: int) -> None:
         message = _in_file(self.start_exchange(0, fragment))
         self.settle(fragment)
+        self.distance(fragment, message, message)
         self.mix(fragment, message, message, 0.5)
 
     def _dispatch(self, batch: data.Batch, step: int) -> dict[str, jax.Array]:
@@ -200,15 +201,20 @@ class Replica:
         correction = self._corrections.pop(fragment)
         self._change(fragment, lambda k, x, z: (add_in_place(x, correction[k]), z))
 
-    def mix(self, fragment: int, own: Arrays, theirs: Arrays, weight: float) -> None:
-        pairs = list(zip(own, theirs, strict=True))
+    def update_size(self, fragment: int) -> float:
+        return math.sqrt(sum(float(_update_squares(x, z)) for x, z in self._arrays(fragment)))
+
+    def distance(self, fragment: int, own: Arrays, theirs: Arrays) -> float:
         squares = sum(
             float(_distance(self._format(z), z, *pair))
-            for (_, z), pair in zip(self._arrays(fragment), pairs, strict=True)
+            for (_, z), *pair in zip(self._arrays(fragment), own, theirs, strict=True)
         )
-        if not math.isfinite(squares):
-            raise MessageError("it has values that are not finite")
-        self._distances[fragment] = squares
+        if math.isfinite(squares):
+            self._distances[fragment] = squares
+        return math.sqrt(squares)
+
+    def mix(self, fragment: int, own: Arrays, theirs: Arrays, weight: float) -> None:
+        pairs = list(zip(own, theirs, strict=True))
         self._change(fragment, lambda k, x, z: _mix(self._format(z), weight, x, z, *pairs[k]))
         if weight == 1:
             old = self._fragments[fragment]
@@ -299,7 +305,7 @@ class Replica:
 def _in_file(arrays: Iterable[jax.Array]) -> Arrays:
     """Returns copies that are mapped from a temporary file."""
     with as_checkpoint_error("writing to TMPDIR"), tempfile.NamedTemporaryFile() as file:
-        specs = messages.write(file.name, 0, arrays)
+        specs = messages.write(file.name, messages.Header(0), arrays)
         return messages.read(file.name, [x._replace(is_finite=False) for x in specs])[1]
 
 
@@ -324,6 +330,12 @@ def _merged(params: PyTree, fragment: PyTree, merge: Callable[..., jax.Array]) -
 def add_in_place(x: jax.Array, y: Any) -> jax.Array:
     """Returns x + y in the memory and the dtype of x."""
     return (x + y).astype(x.dtype)
+
+
+@jax.jit
+def _update_squares(x: jax.Array, z: jax.Array) -> jax.Array:
+    update = jnp.where(jnp.isinf(x), 0, z - x)  # A mask may hold ∞.
+    return jnp.sum(jnp.abs(update.astype(wire.sum_dtype(update.dtype))) ** 2)
 
 
 @functools.partial(jax.jit, static_argnums=(0, 2))

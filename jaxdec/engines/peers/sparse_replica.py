@@ -2,8 +2,8 @@
 
 import dataclasses
 import functools
-import hashlib
 import inspect
+import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -15,6 +15,7 @@ from jaxdec.algorithms import outer
 from jaxdec.algorithms.local_updates import FragmentState
 from jaxdec.engines.peers.replica import Replica, add_in_place
 from jaxdec.gossip.sparse import Codec
+from jaxdec.peers.joining import digest_of
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
 from jaxdec.training import infinite_entries
@@ -47,10 +48,12 @@ class SparseReplica(Replica):
             raise MessageError("it has values that are not finite")
 
     def anchor_digest(self, fragment: int) -> str:
-        digest = hashlib.sha256()
-        for z in jax.tree.leaves(self._fragments[fragment].anchor):
-            digest.update(np.ascontiguousarray(z).reshape(-1).view(np.uint8).data)
-        return digest.hexdigest()[:16]
+        return digest_of(jax.tree.leaves(self._fragments[fragment].anchor))[:16]
+
+    def update_size(self, fragment: int) -> float:
+        """Includes the error buffer, from which a large update is sent for many rounds."""
+        unsent = sum(float(_squares(e)) for e in self._unsent(fragment))
+        return math.hypot(super().update_size(fragment), self._decay * math.sqrt(unsent))
 
     def start_exchange(self, round_: int, fragment: int) -> Iterator[Any]:
         self._begin("exchange")
@@ -115,6 +118,11 @@ class SparseReplica(Replica):
             rows[: len(updates)] = [each[start : start + size] for each in updates]
             start += size
             yield _decode(self._codec, like, rows, scale)
+
+
+@jax.jit
+def _squares(x: jax.Array) -> jax.Array:
+    return jnp.sum(jnp.square(x))
 
 
 @functools.partial(jax.jit, static_argnums=0, donate_argnums=2)

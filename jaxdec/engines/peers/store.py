@@ -8,7 +8,7 @@ import jax
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.engines.peers import terms
+from jaxdec.engines.peers import membership, terms
 from jaxdec.models.adapters.base import is_key
 from jaxdec.peers.peer import Peer
 from jaxdec.training.build import Run
@@ -41,6 +41,11 @@ class PeerStore(Store):
         workdir.check(folder, self.run.config)
         self._check_terms()
         return super()._create(folder)
+
+    def _prepare(self, folder: storage.Path) -> None:
+        super()._prepare(folder)
+        if self._peer is not None:
+            membership.record(folder, self._peer)
 
     def _check_terms(self) -> None:
         console = console_for(self.run.processes)

@@ -15,6 +15,7 @@ from jaxdec.data.normalize import columns
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.peers import options, records
+from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.training import consistency
 from jaxdec.training.build import Run
@@ -40,10 +41,10 @@ def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
     """
     ours, batch = _describe(run), probes.synthetic_batch(run)
     found: dict[str, probes.Probe] = {}
-    if (theirs := peer.result(peer.call("terms"))) is None:
+    if (theirs := peer.result(peer.call(Member.terms))) is None:
         batch, found = _first_probe(run, batch)
         proposed = ours | {"batch": batch, "probes": found}
-        theirs = peer.result(peer.call("terms", proposed=proposed))
+        theirs = peer.result(peer.call(Member.terms, proposed)) or proposed
     try:
         changes = _changes(theirs, ours)
         if not changes and not _is_usable(theirs["batch"], batch):
@@ -56,9 +57,11 @@ def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
     if changes:
         more = f" and {len(changes) - _SHOWN} more" if len(changes) > _SHOWN else ""
         listed = records.plain("; ".join(changes[:_SHOWN]))
+        is_longer = len(changes) == 1 and listed.startswith("steps: ")
+        further = ", a new workdir, and restore= set to the old one to train it further" * is_longer
         raise ConfigError(
             f"the run {peer.options.run!r} on the hub and this peer differ in {listed}{more}; use "
-            f"the same script as its peers, or start another run with {options.RUN}=NAME"
+            f"the same script as its peers, or start another run with {options.RUN}=NAME{further}"
         )
 
 
@@ -83,7 +86,8 @@ def _describe(run: Run) -> dict[str, Any]:
 
 
 def _changes(theirs: dict[str, Any], ours: dict[str, Any]) -> list[str]:
-    if found := differences(theirs["config"], ours["config"]):
+    config = serialization.read(theirs["config"])  # With the fields that were added since.
+    if found := differences({name: config[name] for name in SHARED}, ours["config"]):
         return found
     if found := differences(theirs["model"], ours["model"]):
         return [f"the model's {each}" for each in found]

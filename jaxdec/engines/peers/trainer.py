@@ -13,14 +13,21 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.distributed import launchers
-from jaxdec.engines.peers import schedules
+from jaxdec.engines.peers import membership, schedules
 from jaxdec.engines.peers.batches import batches_of
 from jaxdec.engines.peers.outputs import Outputs
 from jaxdec.engines.peers.replica import ALONE, Replica
 from jaxdec.engines.peers.sparse_replica import SparseReplica
 from jaxdec.engines.peers.store import PeerStore
-from jaxdec.errors import ConfigError, DataError, HostsError, TrainingInterruptedError
+from jaxdec.errors import (
+    CheckpointError,
+    ConfigError,
+    DataError,
+    HostsError,
+    TrainingInterruptedError,
+)
 from jaxdec.peers import options
+from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
@@ -59,14 +66,16 @@ def connected(config: ConfigDict, folder: storage.Path | None) -> Iterator[Proce
     folders = _workdirs(folder)
     for each in folders:
         if workdir.read_summary(each) is not None:
+            membership.check_finished(each)
             yield PeerProcess(None, each, config.nodes)
             return
     folder = folders[0] if folders else None
-    given = options.from_environment(folder and storage.absolute(folder))
-    with Peer(given) as peer:
+    with Peer(membership.options_for(folder)) as peer:
         yield PeerProcess(peer, folder, config.nodes)
         deadline = time.monotonic() + LINGER_SECONDS
-        while peer.own_hub and time.monotonic() < deadline and peer.result(peer.call("others")):
+        while (
+            peer.own_hub and time.monotonic() < deadline and peer.result(peer.call(Member.others))
+        ):
             time.sleep(0.2)
 
 
@@ -77,26 +86,28 @@ def train(run: Run, callbacks: Sequence[Callback]) -> Store:
     store = PeerStore(run, run.processes.folder, peer)
     with start_run(store, callbacks) as context, contextlib.ExitStack() as stack:
         if context is not None and peer is not None:
-            store.measured = _take_part(context, peer, stack)
+            store.measured = _take_part(context, peer, stack, store.source is not None)
     return store
 
 
-def _take_part(context: RunContext, peer: Peer, stack: contextlib.ExitStack) -> dict[str, Any]:
+def _take_part(
+    context: RunContext, peer: Peer, stack: contextlib.ExitStack, is_restored: bool
+) -> dict[str, Any]:
     run, start = context.run, int(context.state.step)
     _introduce(context, peer)
     plan = _plan(run)
     kind = SparseReplica if plan.is_sparse else Replica
     replica = kind(run, context.state, peer.id, batches_of(run, start))
     outputs = Outputs(context, replica, peer, stack)
-    rounds = Rounds(peer, plan, replica, outputs, start)
+    rounds = Rounds(peer, plan, replica, outputs, start, is_restored)
     try:
         step, model = rounds.run()
-    except (LeavingError, ConfigError, DataError, HostsError, OSError) as error:
+    except (LeavingError, CheckpointError, ConfigError, DataError, HostsError, OSError) as error:
         if rounds.has_joined:
             outputs.save(rounds.step)
             context.checkpoints.wait()
         if peer.own_hub is None:
-            with contextlib.suppress(ConfigError, HostsError):
+            with contextlib.suppress(CheckpointError, ConfigError, HostsError):
                 rounds.leave()
         if isinstance(error, LeavingError):
             raise TrainingInterruptedError(rounds.step) from None
@@ -104,14 +115,10 @@ def _take_part(context: RunContext, peer: Peer, stack: contextlib.ExitStack) -> 
     seconds, waited = rounds.seconds
     replica.load_model(model)
     outputs.finish(step)
-    if not rounds.has_joined:
-        context.log.note(
-            f"the run {peer.options.run!r} on this hub has ended, and this is its model; to start "
-            f"another run, set {options.RUN}=NAME"
-        )
     return {
         "steps_per_second": rounds.taken / run.settings.nodes / seconds,
-        "bytes_sent_per_node_per_step": peer.result(peer.call("traffic")) / max(rounds.taken, 1),
+        "bytes_sent_per_node_per_step": peer.result(peer.call(Member.traffic))
+        / max(rounds.taken, 1),
         "local_steps_taken": rounds.taken,
         "waiting": waited / seconds,
     }

@@ -1,0 +1,202 @@
+"""How a peer gets the run's state: it takes the latest one that it can reach.
+
+That may be the state of a peer that keeps up with the run, a checkpoint on the hub, or its own. In
+the last two cases it starts a new generation, and all other peers join again by the same rule.
+"""
+
+import collections
+import hashlib
+import math
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jaxdec.errors import ConfigError
+from jaxdec.peers import options
+from jaxdec.peers.learner import Arrays, Learner, Observer
+from jaxdec.peers.member import Member, Revival
+from jaxdec.peers.messages import Spec
+from jaxdec.peers.messenger import POLL_SECONDS, Messenger
+from jaxdec.peers.plan import Plan
+from jaxdec.peers.records import LEASE_SECONDS, Lease, MessageError, Record, Stored
+
+STATE_SECONDS = 120.0  # The wait for a peer to write its state, which may follow an evaluation.
+
+
+class Own(NamedTuple):
+    """The state that a peer has before it joins.
+
+    Attributes:
+      arrays: The state.
+      specs: What to expect of other states.
+      step: The run's step that it is from.
+      digest: Its hash, if the run has not begun.
+      origin: The hash of its model, if the run is new or the state is restored.
+      is_restored: Whether it comes from another run.
+    """
+
+    arrays: Arrays
+    specs: list[Spec]
+    step: int
+    digest: str | None
+    origin: str | None
+    is_restored: bool
+
+
+class Joined(NamedTuple):
+    """Where in the run a peer continues. `digest` is set if it has kept its own state."""
+
+    generation: int
+    round: int
+    step: int
+    digest: str | None = None
+
+
+def digest_of(arrays: Iterable[Any]) -> str:
+    """Returns the SHA-256 of the arrays' bytes."""
+    digest = hashlib.sha256()
+    for array in arrays:
+        digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    return digest.hexdigest()
+
+
+class Joiner:
+    """Finds the latest state of a run, and loads it into `learner`."""
+
+    def __init__(self, messenger: Messenger, plan: Plan, learner: Learner, observer: Observer):
+        self._messenger, self._peer, self._plan = messenger, messenger.peer, plan
+        self._learner, self._observer = learner, observer
+        self._failures, self._unusable = collections.Counter[str](), list[Stored]()
+        self._lonely_polls = self._generation = 0
+
+    def poll(self) -> tuple[Record | None, list[Lease], list[Lease]]:
+        """Returns the record, the other peers that are not stuck, and those that keep up."""
+        others = [x for x in self._messenger.others() if x.phase != "stuck"]
+        record = self._peer.record
+        donors = [x for x in others if record is not None and record.is_followed_by(x)]
+        generation = record.generation if record else 0
+        is_lonely = not donors and generation == self._generation
+        self._lonely_polls, self._generation = (self._lonely_polls + 1) * is_lonely, generation
+        return record, others, donors
+
+    def is_deserted(self, record: Record | None) -> bool:
+        """Returns whether the latest polls show that no peer is left to continue the run."""
+        # Count polls instead of seconds, because leases vanish while the hub is down.
+        return not (record and record.members) or self._lonely_polls * POLL_SECONDS > LEASE_SECONDS
+
+    def join(self, own: Own) -> Joined | None:
+        """Returns where the peer continues, or None if the run has ended.
+
+        Raises:
+          ConfigError: A restored state would replace the training of another run.
+        """
+        while True:
+            record, others, donors = self.poll()
+            if record is not None and record.result is not None:
+                return None
+            if joined := self._attempt(own, record, others, donors):
+                self._lonely_polls = 0
+                return joined
+            self._messenger.pause()
+
+    def _attempt(
+        self, own: Own, record: Record | None, others: list[Lease], donors: list[Lease]
+    ) -> Joined | None:
+        usable = [x for x in record.checkpoints if x not in self._unusable] if record else []
+        stored = usable[-1] if usable and usable[-1].step > own.step else None
+        held = own.step if stored is None else stored.step
+        latest = max([held, *(x.step for x in others)])
+        # Prefer a peer that trains, unless another state is later by more than steps can be off.
+        if record and (good := [x for x in donors if x.step >= latest - self._tolerance(record)]):
+            return None if record.is_last else self._copy(own, record, good)
+        if held < latest:  # Another peer is about to resume the run, or to save its state.
+            return None
+        return (
+            self._revive(own, record, stored, donors)
+            if donors or self.is_deserted(record)
+            else None
+        )
+
+    def _tolerance(self, record: Record) -> int:
+        """Returns by how many steps the positions of two peers that keep up can differ."""
+        return (
+            2 * self._plan.local_steps * max(math.ceil(len(record.members) / self._plan.nodes), 1)
+        )
+
+    def _copy(self, own: Own, record: Record, donors: list[Lease]) -> Joined | None:
+        if own.digest is not None and own.digest in [x.digest for x in donors]:
+            self._learner.load_state(own.arrays)  # Peers that start together have nothing to copy.
+            self._observer.journal("matched")
+            return Joined(record.generation, 0, own.step, own.digest)
+        self._peer.random.shuffle(donors)
+        donor = min(
+            donors, key=lambda x: (x.peer in record.outliers, self._failures[x.peer], not x.address)
+        )
+        number = self._peer.random.getrandbits(52)
+        fetch = self._messenger.fetch(donor.peer, number, own.specs, STATE_SECONDS, is_state=True)
+        try:
+            header, arrays = fetch.read()
+        except MessageError as error:
+            self._failures[donor.peer] += 1
+            self._messenger.complain(donor.peer, "state", error)
+            return None
+        if self._peer.record is None or self._peer.record.generation != record.generation:
+            return None
+        self._replace(own, record, arrays)
+        self._observer.journal("joined", donor=donor.peer, number=number)
+        self._observer.note(f"joined at step {donor.step}, with the state of {donor.name}")
+        return Joined(record.generation, header.round, donor.step)
+
+    def _replace(self, own: Own, record: Record, arrays: Arrays) -> None:
+        self._learner.load_state(arrays)
+        if own.is_restored and own.origin != record.origin:
+            self._messenger.warn(
+                f"the model from restore= is not used, because the run {self._peer.options.run!r} "
+                f"has begun with another; to train it further, set {options.RUN} to a new name"
+            )
+
+    def _revive(
+        self, own: Own, record: Record | None, stored: Stored | None, donors: list[Lease]
+    ) -> Joined | None:
+        step, arrays, name = own.step, own.arrays, self._peer.options.run
+        if stored is not None:
+            try:
+                step, arrays = stored.step, self._messenger.download(stored, own.specs)
+            except MessageError as error:
+                if self._peer.record and stored in self._peer.record.checkpoints:
+                    self._unusable.append(stored)
+                    self._messenger.warn(
+                        f"the hub's checkpoint of step {stored.step} is unusable, because {error}"
+                    )
+                return None
+        elif own.is_restored and record and record.round and record.origin != own.origin:
+            raise ConfigError(
+                f"restore= would replace the run {name!r} on the hub, which is at step "
+                f"{record.step} with another model; set {options.RUN} to a new name, or remove "
+                "restore= to join that run"
+            )
+        after, block = record.generation if record else None, self._plan.first_block(step)
+        start = Revival(after, self._plan.steps, step, block, own.origin, tuple(self._unusable))
+        if (new := self._messenger.result(self._peer.call(Member.revive, start))) is None:
+            return None
+        if stored is None:
+            self._learner.load_state(arrays)
+        else:
+            self._replace(own, new, arrays)
+        self._observer.journal("revived", checkpoint=stored and stored.step)
+        if record is not None:
+            whose = "this peer's own state" if stored is None else "the hub's checkpoint"
+            self._explain(record, f"resuming at step {step} from {whose}", step, donors)
+        return Joined(new.generation, new.round, step, None if stored else own.digest)
+
+    def _explain(self, old: Record, resuming: str, step: int, donors: list[Lease]) -> None:
+        if donors:
+            self._messenger.warn(f"the other peers have only reached step {old.step}; {resuming}")
+        elif step < old.step - self._tolerance(old):
+            self._messenger.warn(
+                f"the run had reached step {old.step}, but no peer with that state answers; "
+                f"{resuming}. If such a peer returns, the run continues from its state"
+            )
+        else:
+            self._observer.note(f"no peer is left in the run; {resuming}")

@@ -1,0 +1,259 @@
+"""Sessions with a NATS server. This module decides which of the server's errors are permanent."""
+
+import asyncio
+import contextlib
+import ssl
+import urllib.request
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+import aiohttp
+import nats.errors
+from nats.aio.client import Client, Srv
+from nats.aio.msg import Msg
+from nats.aio.transport import WebSocketTransport
+from nats.js import api, errors
+
+from jaxdec.errors import ConfigError, HostsError
+from jaxdec.peers import certificates
+from jaxdec.peers.invitation import Invitation
+from jaxdec.peers.session import Contents, Handler, HubFullError, Message, Stream
+from jaxdec.peers.tasks import first_of, spawn
+
+T = TypeVar("T")
+
+CONNECT_SECONDS = 10
+_NETWORK_ERRORS = (nats.errors.Error, aiohttp.ClientError, OSError)
+# The server's error codes.
+_UNAVAILABLE = (10008, 10039, 10076)  # JetStream is starting, or has stopped on a full disk.
+_FULL = (10002, 10023, 10047)
+_WRONG_REVISION = (10071, 10164)
+
+
+class NatsDialer:
+    """Implements `Dialer`. It tries the invitation's addresses, the latest to work first."""
+
+    def __init__(self, invitation: Invitation):
+        self._invitation, self._urls = invitation, list(invitation.urls)
+        self.member, self.address = invitation.member, " or ".join(invitation.urls)
+
+    async def dial(self, is_bulk: bool) -> "NatsSession":
+        reason: Exception | None = None
+        for url in list(self._urls):
+            session = NatsSession(is_bulk)
+            try:
+                await session.connect(url, self._invitation)
+            except _NETWORK_ERRORS as error:
+                await session.close()
+                if "authorization violation" in str(error).lower():
+                    raise ConfigError(
+                        f"the hub at {url} refuses the invitation of {self.member!r}, which is "
+                        "wrong or was revoked; ask for a new one"
+                    ) from None
+                reason = reason or session.last_error or error
+                continue
+            self._urls.sort(key=url.__ne__)
+            return session
+        raise reason if isinstance(reason, ssl.SSLError) else ConnectionError(str(reason))
+
+
+class _Client(Client):
+    """Opens websockets through `HTTPS_PROXY`, for which the client library has no option."""
+
+    async def _connect_to_server(self, s: Srv) -> None:
+        proxy = urllib.request.getproxies().get("https")
+        if s.uri.scheme != "wss" or not proxy or urllib.request.proxy_bypass(s.uri.netloc):
+            return await super()._connect_to_server(s)
+        if self._transport is None:
+            self._transport = transport = WebSocketTransport()
+            await transport._client.close()
+            proxy = proxy if "://" in proxy else f"http://{proxy}"
+            transport._client = aiohttp.ClientSession(proxy=proxy)
+        await self._transport.connect_tls(s.uri, self.ssl_context, 0, CONNECT_SECONDS)
+        self._transport_encrypted = True
+        return None
+
+
+class NatsSession:
+    """Implements `Session`.
+
+    The client library could reconnect, but it takes minutes to notice a connection that a router
+    has dropped, and it retries a password that was revoked.
+
+    Attributes:
+      last_error: The latest error that belongs to no operation.
+    """
+
+    def __init__(self, is_bulk: bool):
+        self._client, self._is_bulk = _Client(), is_bulk
+        self._streams = self._client.jetstream(timeout=120 if is_bulk else 5)
+        self._troubled = asyncio.Event()
+        self.last_error: Exception | None = None
+
+    async def connect(self, url: str, invitation: Invitation) -> None:
+        """Connects to one of the invitation's addresses."""
+
+        async def on_error(error: Exception) -> None:
+            self.last_error = error
+            if self._refusal() is not None:
+                self._troubled.set()
+
+        async def on_close() -> None:
+            self._troubled.set()
+
+        await self._client.connect(
+            [url],
+            user=invitation.member,
+            password=invitation.password,
+            tls=certificates.client_context(invitation.certificate),
+            error_cb=on_error,
+            disconnected_cb=on_close,
+            allow_reconnect=False,
+            max_reconnect_attempts=1,
+            reconnect_time_wait=0,
+            connect_timeout=CONNECT_SECONDS,
+            ping_interval=8 if self._is_bulk else 2,
+            max_outstanding_pings=3,
+        )
+
+    @property
+    def is_connected(self) -> bool:
+        return self._client.is_connected
+
+    @property
+    def max_payload(self) -> int:
+        return self._client.max_payload
+
+    async def wait_closed(self) -> None:
+        # The library reports a lost connection only after TLS has closed, which can take 30 s.
+        while self.is_connected and self._refusal() is None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0.2):
+                    await self._troubled.wait()
+        if (refusal := self._refusal()) is not None:
+            raise refusal
+
+    async def close(self) -> None:
+        with contextlib.suppress(Exception):  # A client that never connected fails in many ways.
+            await asyncio.wait_for(self._client.close(), 1)
+        if isinstance(transport := self._client._transport, WebSocketTransport):
+            await transport._client.close()  # The library leaves it open after a failure.
+
+    def _refusal(self) -> HostsError | None:
+        """Returns an error if the server has said that this user may not do something."""
+        text = str(self._client.last_error or "").removeprefix("nats: ")
+        if "permissions violation" in text.lower() or "maximum" in text.lower():
+            return HostsError(f"the hub refuses this peer ({text}); ask its operator to allow that")
+        return None
+
+    async def _call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs a call of the library, and turns its errors into those that `Session` documents."""
+
+        async def interrupt() -> Any:
+            await self.wait_closed()
+            raise ConnectionError("the connection was closed")
+
+        try:
+            return await first_of(work, interrupt())
+        except nats.errors.MaxPayloadError:
+            raise HostsError(
+                f"the hub's max_payload={self.max_payload} is too small for this run's records; "
+                "ask its operator to raise it to the default of 1 MB"
+            ) from None
+        except errors.APIError as error:
+            text = error.description or ""
+            if error.err_code in _FULL or "no space left" in text or "quota exceeded" in text:
+                raise HubFullError(f"the hub's disk is full ({text})") from None
+            if text and error.err_code not in _UNAVAILABLE and "closed" not in text:
+                raise HostsError(f"the hub failed: {text}; check its log and its limits") from None
+            raise ConnectionError(text or "JetStream does not answer") from None
+        except _NETWORK_ERRORS as error:
+            raise self._refusal() or ConnectionError(str(error)) from None
+
+    async def _if_found(self, work: Coroutine[Any, Any, T]) -> T | None:
+        async def attempt() -> T | None:
+            with contextlib.suppress(errors.NotFoundError):
+                return await work
+            return None
+
+        return await self._call(attempt())
+
+    async def create(self, stream: Stream) -> None:
+        if await self._if_found(self._streams.stream_info(stream.name)) is None:
+            config = api.StreamConfig(
+                stream.name,
+                subjects=list(stream.subjects),
+                max_msgs_per_subject=1,
+                max_age=stream.lifetime,
+                duplicate_window=stream.lifetime or 0,
+                storage=api.StorageType.MEMORY if stream.lifetime else api.StorageType.FILE,
+                allow_direct=stream.is_bulk,
+            )
+            await self._call(self._streams.add_stream(config))
+
+    async def delete(self, stream: Stream) -> None:
+        await self._if_found(self._streams.delete_stream(stream.name))
+
+    async def write(
+        self, subject: str, content: bytes, after: int | None = None, unique: str | None = None
+    ) -> int | None:
+        conditions = {api.Header.EXPECTED_LAST_SUBJECT_SEQUENCE: after, api.Header.MSG_ID: unique}
+        headers = {name.value: str(x) for name, x in conditions.items() if x is not None}
+
+        async def publish() -> int | None:
+            try:
+                answer = await self._streams.publish(subject, content, headers=headers or None)
+            except errors.APIError as error:
+                if error.err_code in _WRONG_REVISION:
+                    return None
+                raise
+            return None if answer.duplicate else answer.seq
+
+        return await self._call(publish())
+
+    async def read(self, stream: Stream, subject: str, start: int | None = None) -> Message | None:
+        get = self._streams.get_msg(stream.name, start, subject, stream.is_bulk, next=bool(start))
+        found = await self._if_found(get)
+        return None if found is None else Message(found.data or b"", found.seq or 0)
+
+    async def inspect(self, stream: Stream, pattern: str | None = None) -> Contents:
+        if (found := await self._if_found(self._streams.stream_info(stream.name, pattern))) is None:
+            return Contents()
+        return Contents(sorted(found.state.subjects or ()), found.state.last_seq, found.state.bytes)
+
+    async def purge(self, stream: Stream, pattern: str) -> None:
+        await self._if_found(self._streams.purge_stream(stream.name, subject=pattern))
+
+    async def usage(self) -> tuple[int, int | None]:
+        # Add up the streams, because the account's figure in NATS 2.9 includes purged messages.
+        account, streams = await self._call(self._streams.account_info()), list[api.StreamInfo]()
+        while len(streams) < account.streams:
+            if not (page := await self._call(self._streams.streams_info(len(streams)))):
+                break
+            streams += page
+        used = sum(x.state.bytes for x in streams if x.config.storage != api.StorageType.MEMORY)
+        limit = account.limits.max_storage
+        return used, limit - account.storage if limit > 0 else None
+
+    async def subscribe(self, subject: str, handler: Handler) -> None:
+        async def answer(message: Msg) -> None:
+            if (content := await handler(message.data)) is not None:
+                with contextlib.suppress(nats.errors.Error):
+                    await message.respond(content)
+
+        async def on_message(message: Msg) -> None:
+            spawn(answer(message))
+
+        await self._call(self._client.subscribe(subject, cb=on_message))
+        await self._call(self._client.flush(CONNECT_SECONDS))
+
+    async def announce(self, subject: str) -> None:
+        await self._call(self._client.publish(subject))
+
+    async def request(self, subject: str, content: bytes, seconds: float) -> bytes | None:
+        async def ask() -> bytes | None:
+            with contextlib.suppress(nats.errors.NoRespondersError):
+                return (await self._client.request(subject, content, seconds)).data
+            return None
+
+        return await self._call(ask())

@@ -1,0 +1,83 @@
+"""Reads and deletes the runs on a hub, without taking part in one."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, TypeVar
+
+from jaxdec.errors import ConfigError, PeerTimeoutError, suggestion
+from jaxdec.peers import board, disk, ledger
+from jaxdec.peers.connection import Connection
+from jaxdec.peers.records import Lease, Record
+from jaxdec.peers.session import Dialer, HubFullError
+
+T = TypeVar("T")
+
+SECONDS = 60.0
+
+
+class Run(NamedTuple):
+    """A run on a hub. It has no record until its first peer is ready to train."""
+
+    name: str
+    record: Record | None
+    leases: list[Lease]
+    size: int  # The bytes of its checkpoints, final model and updates.
+    batch_size: int | None
+
+
+async def _connected(dialer: Dialer, work: Callable[[Connection, disk.Space], Awaitable[T]]) -> T:
+    await (connection := Connection(dialer)).open()
+    try:
+        async with asyncio.timeout(SECONDS):
+            if (space := await connection.run(disk.space_of)).is_full:
+                raise HubFullError(disk.FULL)
+            return await work(connection, space)
+    except TimeoutError:
+        raise PeerTimeoutError("the hub has stopped answering; check its log") from None
+    finally:
+        await connection.close()
+
+
+async def read(dialer: Dialer) -> tuple[list[Run], disk.Space]:
+    """Returns the runs on a hub, and its space.
+
+    Raises:
+      HostsError: The hub cannot be reached, or its disk is full.
+      ConfigError: It refuses the invitation, or a run is from a newer version.
+    """
+
+    async def read_run(run: board.Board) -> Run:
+        run.check_protocol((await run.read(int, "protocol"))[0])
+        (record, _), (terms, _) = await run.read(Record, "record"), await run.read(dict, "terms")
+        config = (terms or {}).get("config")
+        batch_size = config.get("batch_size") if isinstance(config, dict) else None
+        batch_size = batch_size if isinstance(batch_size, int) else None
+        return Run(run.run, record, await run.leases(), await run.size(), batch_size)
+
+    async def work(connection: Connection, space: disk.Space) -> tuple[list[Run], disk.Space]:
+        names = await board.run_names(connection)
+        return [await read_run(board.Board(connection, name)) for name in names], space
+
+    return await _connected(dialer, work)
+
+
+async def delete(dialer: Dialer, name: str) -> int:
+    """Deletes a run, and returns the bytes that it took.
+
+    Raises:
+      ConfigError: There is no such run, or it has peers.
+    """
+
+    async def work(connection: Connection, space: disk.Space) -> int:
+        if name not in (names := await board.run_names(connection)):
+            raise ConfigError(f"--delete={name!r} is no run on this hub; {suggestion(name, names)}")
+        run = board.Board(connection, name)
+        if peers := [lease.name for lease in await run.leases()]:
+            raise ConfigError(
+                f"--delete={name!r} is a run with live peers ({', '.join(peers)}); stop them first"
+            )
+        size = await run.size()
+        await ledger.delete_run(run)
+        return size
+
+    return await _connected(dialer, work)

@@ -1,0 +1,125 @@
+"""Moves a file in pieces, as many at once as the link bears. An outage repeats only those."""
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from jaxdec.peers import messages
+from jaxdec.peers.connection import Connection
+from jaxdec.peers.records import MessageError
+from jaxdec.peers.session import Stream
+from jaxdec.peers.tasks import cancel_all, now
+
+T = TypeVar("T")
+
+# The TCP connections that share a transfer. With long round trips, one connection fills neither a
+# fast link, because its buffers are limited, nor a link that loses packets.
+LANES = 4
+PIECE = 2**18  # The most bytes in one message through the hub. NATS allows 1 MiB by default.
+MIN_PIECE, MIN_PIECES = 2**14, 32  # A small model has smaller pieces, to show its progress.
+MAX_IN_FLIGHT = 64  # Pieces.
+LANE_BYTES = 2**15  # The least in flight per lane. Many connections would jam a very slow link.
+FIRST_BYTES = 2**17  # In flight when a transfer begins.
+QUEUE_SECONDS = 1.5  # The pieces in flight are what the link moves in this time.
+SLOW_SECONDS = 5.0  # If a piece takes longer, only one is in flight, so that pings get through.
+
+
+def piece_size(size: int, max_payload: int) -> int:
+    """Returns the bytes in each piece of a message that passes through the hub."""
+    return min(max(size // MIN_PIECES, MIN_PIECE), PIECE, max_payload // 2)
+
+
+async def pipelined(
+    move: Callable[[int, T], Coroutine[Any, Any, float]],
+    pieces: Sequence[T],
+    size: int,
+    max_lanes: int = LANES,
+) -> None:
+    """Moves as many pieces of `size` bytes at once as the link bears, each on the idlest lane.
+
+    `move(lane, piece)` returns the seconds that it took.
+    """
+    waiting, lanes = list(pieces)[::-1], dict[asyncio.Task[None], int]()
+    window = max(FIRST_BYTES / size, 1)
+
+    async def measured(lane: int, piece: T, queued: int) -> None:
+        nonlocal window
+        per_second = queued / max(await move(lane, piece), 1e-6)
+        least = 2 if per_second * SLOW_SECONDS > 1 else 1
+        window = min(window + 2, max(per_second * QUEUE_SECONDS, least), MAX_IN_FLIGHT)
+
+    try:
+        while waiting or lanes:
+            while waiting and len(lanes) < window:
+                used = range(min(max(int(window * size / LANE_BYTES), 1), max_lanes))
+                lane = min(used, key=list(lanes.values()).count)
+                lanes[asyncio.create_task(measured(lane, waiting.pop(), len(lanes) + 1))] = lane
+            await asyncio.wait(lanes, return_when=asyncio.FIRST_COMPLETED)
+            for task in [task for task in lanes if task.done()]:
+                task.result()
+                del lanes[task]
+    finally:
+        await cancel_all(lanes)
+
+
+class Pieces:
+    """Stores files on the hub and reads them. Piece i of a file has the subject `SUBJECT.i`.
+
+    Attributes:
+      sending: The connections over which this peer sends models.
+      fetching: Those for its downloads, whose requests would otherwise queue on a slow uplink.
+      sent: The number of bytes uploaded.
+      received: The number of bytes downloaded.
+    """
+
+    def __init__(self, sending: Sequence[Connection], fetching: Sequence[Connection]):
+        self.sending, self.fetching, self.sent, self.received = sending, fetching, 0, 0
+
+    def piece(self, size: int) -> int:
+        """Returns the bytes in each piece of a file of `size` bytes."""
+        return piece_size(size, self.sending[0].max_payload)
+
+    async def upload(
+        self, subject: str, path: str, give_way: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
+        """Stores a file. With `give_way`, it takes one lane, and awaits that before each piece.
+
+        Raises:
+          HubFullError: The hub has no space for it.
+        """
+        piece = self.piece(size := os.path.getsize(path))
+
+        async def put(lane: int, i: int) -> float:
+            started = now()
+            if give_way is not None:
+                await give_way()
+            content = os.pread(file.fileno(), piece, i * piece)
+            await self.sending[lane].run(lambda x: x.write(f"{subject}.{i}", content))
+            self.sent += len(content)
+            return now() - started
+
+        with open(path, "rb") as file:
+            await pipelined(put, range(-(-size // piece)), piece, 1 if give_way else LANES)
+
+    async def download(
+        self, stream: Stream, subject: str, size: int, path: str, piece: int | None = None
+    ) -> None:
+        """Writes a stored file of `size` bytes to `path`.
+
+        Raises:
+          MessageError: A piece is missing, or has another size.
+        """
+        piece = piece or self.piece(size)
+
+        async def get(lane: int, i: int) -> float:
+            started = now()
+            found = await self.fetching[lane].run(lambda x: x.read(stream, f"{subject}.{i}"))
+            if found is None or len(found.content) != min(piece, size - i * piece):
+                raise MessageError("a part of it is missing on the hub")
+            file.seek(i * piece)
+            self.received += file.write(found.content)
+            return now() - started
+
+        with messages.writing(path) as file:
+            await pipelined(get, range(-(-size // piece)), piece)

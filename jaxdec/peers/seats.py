@@ -1,0 +1,36 @@
+"""Gives each live peer a node index of its own, and a returning peer the one that it had."""
+
+import asyncio
+import itertools
+
+from jaxdec.peers.board import Board
+from jaxdec.peers.options import Options
+from jaxdec.peers.records import Seat
+
+SILENCE_SECONDS = 4.0  # A lease that is not renewed for this long is that of a crashed machine.
+
+
+async def take(board: Board, options: Options, peer: str) -> int:
+    """Returns the index that the options ask for, or the former one, or the lowest free one.
+
+    The caller must have a lease. A former index is given back only if no live peer has it, because
+    cloned machines have the same host name and workdir.
+    """
+    while True:
+        found, revision = await board.read(tuple[Seat, ...], "seats")
+        seats, leases = found or (), {x.peer: x for x in await board.leases() if x.peer != peer}
+        # A peer whose lease shows no index yet holds the one in its seat.
+        holders = {seat.node: seat.peer for seat in seats if seat.peer in leases}
+        holders |= {x.node: x.peer for x in leases.values() if x.has_node}
+        former = [seat.node for seat in seats if seat.place == (options.place or "")]
+        former = former if options.former_node is None else [options.former_node]
+        if options.node is None and former and all(node in holders for node in former):
+            await asyncio.sleep(SILENCE_SECONDS)
+            for node in former:
+                if await board.lease(holders[node]) in (None, leases[holders[node]]):
+                    del holders[node]
+        free = (node for node in itertools.chain(former, itertools.count()) if node not in holders)
+        node = next(free) if options.node is None else options.node
+        others = [seat for seat in seats if seat.node != node and seat.peer != peer]
+        if await board.write("seats", [*others, Seat(node, peer, options.place)], revision):
+            return node

@@ -1,0 +1,54 @@
+"""Helpers for asyncio. All times come from the event loop, so that a simulation can set them."""
+
+import asyncio
+import logging
+from collections.abc import Collection, Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+_running: set[asyncio.Task[Any]] = set()
+
+
+def now() -> float:
+    """Returns the seconds on the running event loop's clock."""
+    return asyncio.get_running_loop().time()
+
+
+def run(work: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, without the warning that the client library causes when TLS closes."""
+    logging.getLogger("asyncio").addFilter(lambda record: "eof_received" not in record.getMessage())
+    return asyncio.run(work)
+
+
+def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Starts a task, and keeps it from being garbage collected."""
+    _running.add(task := asyncio.create_task(work))
+    task.add_done_callback(_running.discard)
+    return task
+
+
+async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancels tasks, and waits until they have ended. Their errors are dropped."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def first_of(*works: Coroutine[Any, Any, T]) -> T:
+    """Returns or raises what the first of `works` to end does, and cancels the others."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task in done).result()
+    finally:
+        await cancel_all(tasks)
+
+
+async def all_of(*works: Coroutine[Any, Any, T]) -> list[T]:
+    """Returns the results of `works`. If one fails, it cancels the others and raises that error."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        await cancel_all(tasks)

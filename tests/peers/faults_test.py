@@ -1,0 +1,343 @@
+"""Faults in the simulation: random schedules, and single ones with their expected results."""
+
+import asyncio
+import dataclasses
+import functools
+import os
+import subprocess
+import zlib
+
+import numpy as np
+import pytest
+
+from jaxdec.errors import ConfigError
+from jaxdec.peers import disk, ledger, overview
+from jaxdec.peers.board import Board
+from jaxdec.peers.connection import Connection
+from jaxdec.peers.joining import Joiner
+from jaxdec.peers.session import HubFullError
+from jaxdec.peers.tasks import now, spawn
+from jaxdec.tools import status
+from tests.peers.simulation import clock
+from tests.peers.simulation.machine import WIDTH
+from tests.peers.simulation.memory_hub import Link
+from tests.peers.simulation.world import KINDS, World, simulate
+
+SCHEDULES, GROUPS = 200, 10
+MODEL = 8 * WIDTH  # Bytes. A state has three times as many.
+ENDLESS = 10**6
+kinds = pytest.mark.parametrize("kind", KINDS)
+
+
+@functools.cache
+def first_seed():
+    """Differs for each commit."""
+    here = os.path.dirname(__file__)
+    found = subprocess.run(["git", "rev-parse", "HEAD"], capture_output=True, cwd=here)
+    return zlib.crc32(found.stdout)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("group", range(GROUPS))
+def test_schedules_of_faults_break_no_invariant(group):
+    for seed in range(first_seed() + group, first_seed() + SCHEDULES, GROUPS):
+        simulate([*KINDS][seed // GROUPS % len(KINDS)], seed)
+
+
+def test_a_seed_repeats_its_schedule():
+    first, second = [], []
+    simulate("gossip", 3, first)
+    simulate("gossip", 3, second)
+    assert first == second
+    assert any(x[1] == "FAULT" for x in first)
+
+
+def simulated(test):
+    @functools.wraps(test)
+    def run(*args, **kwargs):
+        clock.run(test(*args, **kwargs))
+
+    return run
+
+
+def step_of(machine):
+    return machine.rounds.step if machine.events and machine.is_running else 0
+
+
+def said(machine, text):
+    return any(text in note for note in machine.notes)
+
+
+async def started(world, count, step=10, **traits):
+    machines = [world.add(**traits).start(min_peers=count) for _ in range(count)]
+    await world.until(lambda: min(map(step_of, machines)) >= step)
+    return machines
+
+
+async def shown(world):
+    (run,), _ = await overview.read(Link(world.hub))
+    return run, {x.name: status.state_of(run.record, x) for x in run.leases}
+
+
+async def _rollback(kind, stop):
+    async with World(kind, steps=ENDLESS, checkpoint_every=ENDLESS) as world:
+        stuck, worker = await started(world, 2)
+        stuck.hangs += 1
+        stuck.disturb(ENDLESS)
+        worker.step_seconds = 0.1
+        await world.until(lambda: step_of(worker) >= 100)
+        await stop(world, worker, 1)
+        await asyncio.sleep(6)
+        stuck.hangs = 0
+        await world.until(lambda: min(step_of(stuck), step_of(worker)) >= 140, 100)
+
+
+@kinds
+@pytest.mark.parametrize("stop", [World.leave, World.kill, World.crash])
+def test_a_stuck_peer_does_not_roll_the_run_back(kind, stop):
+    clock.run(_rollback(kind, stop))
+
+
+def test_the_invariants_notice_a_rollback(monkeypatch):
+    """Peers that trust any live lease copy the stuck peer's state."""
+
+    def poll(joiner, poll=Joiner.poll):
+        record, others, _ = poll(joiner)
+        return record, others, [x for x in others if x.is_current]
+
+    monkeypatch.setattr(Joiner, "poll", poll)
+    monkeypatch.setattr(Joiner, "_tolerance", lambda *_: ENDLESS)
+    with pytest.raises(AssertionError, match="replaced its state by one of step"):
+        clock.run(_rollback("gossip", World.kill))
+
+
+@simulated
+async def test_a_stuck_peer_holds_up_no_join_and_is_shown():
+    async with World(steps=ENDLESS) as world:
+        stuck, _ = await started(world, 2)
+        spawn(world.hang(stuck, 200))
+        for newcomer in [world.add().start() for _ in range(3)]:
+            await world.until(lambda: step_of(newcomer), 30)  # noqa: B023
+        await asyncio.sleep(15)
+        assert (await shown(world))[1]["m0"] == "behind"
+        await asyncio.sleep(50)
+        run, states = await shown(world)
+        assert (states["m0"], states["m1"]) == ("stuck", "training")
+        line = status.headline(run._replace(batch_size=2))
+        assert 3.5 <= float(line.split(" examples/s")[0].split()[-1]) <= 4  # Four peers at 1/s.
+        assert "days" in line
+
+
+@pytest.mark.parametrize(("step_seconds", "limit"), [(1, 60), (20, 200)])
+@simulated
+async def test_a_lone_peer_is_stuck_after_a_minute_or_ten_steps(step_seconds, limit):
+    async with World(steps=ENDLESS, checkpoint_every=ENDLESS) as world:
+        (alone,) = await started(world, 1, step=40, step_seconds=step_seconds)
+        hang = spawn(world.hang(alone, limit + 60))
+        await asyncio.sleep(limit - step_seconds - 2)
+        assert (await shown(world))[1] == {"m0": "training"}
+        await asyncio.sleep(step_seconds + 5)
+        assert (await shown(world))[1] == {"m0": "stuck"}
+        newcomer = world.add(step_seconds=5).start()
+        await world.until(lambda: said(newcomer, "warning: the run had reached step"), 30)
+        await hang
+        await world.until(lambda: step_of(newcomer) > 40, 100)
+        assert said(alone, "warning: the other peers have only reached step")
+
+
+@kinds
+@pytest.mark.parametrize("keeps_running", [False, True])
+@simulated
+async def test_a_run_continues_after_its_store_is_lost(kind, keeps_running):
+    async with World(kind, steps=200) as world:
+        (old,) = await started(world, 1, step=100)
+        away = spawn(world.sleep(old, 40) if keeps_running else world.leave(old, 40))
+        await asyncio.sleep(5)
+        await world.lose_store(old, 1)
+        fresh = world.add().start()
+        await away
+        await world.until(lambda: step_of(fresh) > 100, 30)
+        await world.ends()
+
+
+@simulated
+async def test_a_peer_that_wakes_in_the_last_round_does_not_supply_the_final_model():
+    async with World() as world:
+        stuck, worker = await started(world, 2, rate=MODEL / 4)
+        stuck.hangs += 1
+        stuck.disturb(ENDLESS)
+        await world.until(lambda: world.record.is_last)
+        worker.kill()
+        stuck.hangs = 0
+        await world.ends()
+        assert stuck.outcome[1][1].min() > 130
+
+
+@simulated
+async def test_a_download_and_an_upload_go_on_across_cuts():
+    async with World(steps=ENDLESS, checkpoint_every=ENDLESS) as world:
+        (first,) = await started(world, 1, step=30, rate=MODEL / 30)
+
+        async def cut_often(machine):
+            while True:
+                await asyncio.sleep(45 if machine is first else 9)
+                machine.link.cut()
+
+        first.leaves, began, cuts = True, now(), spawn(cut_often(first))
+        await world.ends()
+        assert now() > began + 90
+        second = world.add(rate=MODEL / 30).start()
+        more_cuts = spawn(cut_often(second))
+        await world.until(lambda: step_of(second) > 30, 200)
+        assert said(second, "from the hub's checkpoint")
+        assert said(second, "lost the connection")
+        cuts.cancel()
+        more_cuts.cancel()
+
+
+@simulated
+async def test_a_damaged_checkpoint_is_named_and_the_older_one_is_used():
+    async with World(steps=ENDLESS) as world:
+        (first,) = await started(world, 1, step=70)
+        first.kill()
+        older, newer = world.record.checkpoints
+        messages = world.hub.streams["OBJ_jaxdec_models_default"].messages
+        piece = messages[subject := f"$O.jaxdec_models_default.C.{newer.name}.1"]
+        messages[subject] = piece._replace(content=bytes(len(piece.content)))
+        second = world.add().start()
+        await world.until(lambda: said(second, f"resuming at step {older.step} from the hub"))
+        assert said(second, f"checkpoint of step {newer.step} is unusable, because it is damaged")
+
+
+@pytest.mark.parametrize(("models", "kept"), [(8, 2), (4, 1), (2, 0)])
+@simulated
+async def test_a_small_hub_keeps_fewer_checkpoints_and_warns(models, kept):
+    async with World(limit=disk.RESERVE + models * MODEL) as world:
+        (machine,) = await started(world, 1, step=130)
+        assert [x.step // 30 for x in world.record.checkpoints] == [3, 4][2 - kept :]
+        assert said(machine, "warning: the hub has room for") == (kept < 2)
+        await world.ends()
+        assert machine.outcome[0] == 140
+
+
+@simulated
+async def test_old_updates_are_kept_by_bytes():
+    async with World("sparse", limit=disk.RESERVE + 60 * MODEL, steps=400) as world:
+        machines, most = await started(world, 2), 0
+        while machines[0].is_running:
+            most = max(most, world.hub.streams["jaxdec_updates_default"].size)
+            await asyncio.sleep(1)
+        assert 13 * MODEL < most < 20 * MODEL
+        assert not any(said(x, "warning") for x in machines)
+
+
+@simulated
+async def test_a_run_whose_final_model_cannot_fit_is_refused_before_it_trains():
+    async with World(limit=disk.RESERVE + MODEL // 2) as world:
+        machine = world.add().start()
+        await world.ends()
+        assert isinstance(machine.outcome, ConfigError)
+        assert "for this run's final model" in str(machine.outcome)
+        assert (machine.events, (await overview.read(Link(world.hub)))[0]) == ([], [])
+
+
+@kinds
+@simulated
+async def test_a_full_disk_is_named_and_loses_nothing(kind):
+    async with World(kind) as world:
+        machines = await started(world, 2)
+        full = spawn(world.fill_disk(None, 100))
+        await world.until(lambda: all(said(x, f"warning: {disk.FULL}") for x in machines), 15)
+        with pytest.raises(HubFullError, match="disk is full"):
+            await shown(world)
+        await full
+        await world.ends()
+        assert len(world.batches) == 280
+
+
+@simulated
+async def test_a_deleted_run_frees_its_name_and_no_workdir_brings_it_back():
+    async with World(steps=ENDLESS) as world:
+        (old,) = await started(world, 1, step=50)
+        with pytest.raises(ConfigError, match=r"live peers \(m0\)"):
+            await overview.delete(Link(world.hub), "default")
+        old.leaves = True
+        await world.ends()
+        assert await overview.delete(Link(world.hub), "default") > 6 * MODEL
+        assert world.hub.used() < 100
+        (new,) = await started(world, 1, step=2)
+        old.start()
+        await world.until(lambda: not old.is_running)
+        assert "was deleted" in str(old.outcome)
+        assert step_of(new) < 20
+
+
+@pytest.mark.parametrize(("step", "outcome"), [(100, "restore= would replace"), (4, "is not used")])
+@simulated
+async def test_a_restored_state_neither_replaces_a_run_nor_vanishes_in_silence(step, outcome):
+    async with World(steps=ENDLESS) as world:
+        await started(world, 1, step=20)
+        other = world.add()
+        other.saved, other.is_restored = (step, [np.ones((3, 1, WIDTH)), np.full(1, step)]), True
+        other.start()
+        await world.until(lambda: said(other, outcome) or outcome in str(other.outcome), 30)
+
+
+@simulated
+async def test_cloned_machines_get_distinct_indices_and_a_crashed_one_gets_its_own_back():
+    async with World(steps=ENDLESS) as world:
+        clones = [world.add("clone").start(former_node=0) for _ in range(3)]
+        await world.until(lambda: all(map(step_of, clones)))
+        nodes = [x.peer.node for x in clones]
+        assert sorted(nodes) == [0, 1, 2]
+        clones[nodes.index(0)].kill()
+        await world.crash(last := clones[nodes.index(2)], 4)
+        await asyncio.sleep(10)
+        assert last.peer.node == 2
+
+
+@simulated
+async def test_peers_of_protocol_1_must_stop_before_their_run_continues():
+    async with World(steps=ENDLESS) as world:
+        (machine,) = await started(world, 1)
+        await (connection := Connection(Link(world.hub))).open()
+        board = Board(connection, "default")
+        old = dataclasses.replace((await board.leases())[0], name="old", protocol=1)
+        machine.kill()
+        await world.ends()
+        await board.write("protocol", 1)
+        await board.renew(old)
+        with pytest.raises(ConfigError, match=r"older jaxdec \(old\)"):
+            await ledger.Ledger(board, "id", print).register()
+        await asyncio.sleep(20)
+        await ledger.Ledger(board, "id", print).register()
+        assert (await board.read(int, "protocol"))[0] == 2
+
+
+@kinds
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("step", [0, 60, 137], ids=["always", "midway", "at the end"])
+@pytest.mark.parametrize("step_seconds", [0.9, 1.1], ids=["opens rounds", "follows"])
+@simulated
+async def test_updates_that_are_far_too_large_are_left_out(kind, count, step, step_seconds):
+    async with World(kind, nodes=count) as world:
+        wrong = world.add("wrong", step_seconds=step_seconds).start(min_peers=count)
+        healthy = [world.add().start(min_peers=count) for _ in range(count - 1)]
+        await world.until(lambda: step_of(healthy[0]) >= step - 3)
+        wrong.target = 1e4
+        await world.ends()
+        for machine in healthy:
+            np.testing.assert_allclose(machine.outcome[1][0], 1, atol=0.01)
+        assert any(said(x, "the updates of wrong") for x in healthy) or said(wrong, "of this peer")
+
+
+@kinds
+@pytest.mark.parametrize("count", [2, 4])
+@simulated
+async def test_a_newcomer_with_other_data_moves_a_model_that_has_converged(kind, count):
+    async with World(kind, nodes=count, steps=400) as world:
+        await started(world, count - 1, step=150)
+        world.add(target=-4.0).start()
+        await world.ends()
+        assert not any(said(x, "left out") for x in world.machines)
+        assert abs(world.machines[0].outcome[1][0].mean() - (1 - 5 / count)) < 0.2

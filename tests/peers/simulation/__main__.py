@@ -1,0 +1,24 @@
+import sys
+import time
+
+from tests.peers.simulation.world import simulate
+
+
+def main(kind, first, count="1"):
+    failures, seeds = 0, range(int(first), int(first) + int(count))
+    for seed in seeds:
+        try:
+            simulate(kind, seed, trace := [])
+        except Exception as error:
+            failures += 1
+            print(f"seed {seed}: {error!r}", flush=True)
+            if len(seeds) == 1:
+                raise
+        finally:
+            for seconds, *words in trace if len(seeds) == 1 else ():
+                print(f"{seconds:8.2f}", *words)
+    print(f"{failures} of {len(seeds)} schedules failed, in {time.process_time():.0f} CPU seconds")
+    return int(failures > 0)
+
+
+sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,276 @@
+"""A simulated machine: the real loop and side process, with a model that knows its own age."""
+
+import asyncio
+import dataclasses
+import hashlib
+import random
+
+import numpy as np
+
+from jaxdec.errors import ConfigError, HostsError
+from jaxdec.peers import events, sidecar
+from jaxdec.peers.member import Member
+from jaxdec.peers.messenger import LeavingError
+from jaxdec.peers.options import Options
+from jaxdec.peers.peer import Peer
+from jaxdec.peers.rounds import Rounds
+from jaxdec.peers.tasks import now
+from tests.peers.simulation.clock import Thread
+from tests.peers.simulation.memory_hub import Link
+
+WIDTH = 2500  # Values per fragment. A message then has two pieces.
+
+
+class Killed(BaseException):
+    pass
+
+
+class SimulatedPeer(Peer):
+    def __init__(self, options, machine):
+        super().__init__(options)
+        self._machine, self.random = machine, random.Random(machine.world.random.random())
+
+    def now(self):
+        return now()
+
+    def _start(self):
+        self._queue = asyncio.Queue()
+        self._task = asyncio.create_task(self._serve())
+
+    async def _serve(self):
+        member = Member(self.options, self._machine.link, self._folder, self._emit, self.random)
+        try:
+            await sidecar.serve(member, self._queue.get, self._emit, None)
+        except Exception as error:
+            self._emit(events.Failed(error))
+
+    def _emit(self, event):
+        self._receive(event)
+        if not isinstance(event, events.RoundTrip):
+            self._machine.thread.wake()
+
+    def _stop(self):
+        self._send(None)
+        self._machine.is_ending = True
+        while not self._task.done():
+            self._machine.thread.sleep(0.1)
+
+    def _send(self, call):
+        if call is not None and call.kwargs.get("phase") == "joining":
+            self._machine.begin_join()
+        self._queue.put_nowait(call)
+
+    def _sleep(self):
+        self._machine.thread.sleep(0.25, is_light=True)
+        self._machine.stall()
+
+
+class Model:
+    """Moves towards a target. Its age is the run's step up to which it was trained without a gap.
+
+    The rows of `x` are the parameters, the anchor and the error buffer, each with all fragments.
+    """
+
+    def __init__(self, machine):
+        self.machine, self.plan = machine, machine.world.plan
+        self.x, self.ages = np.zeros((3, self.plan.fragments, WIDTH)), np.zeros(self.plan.fragments)
+        self._pending, self._step = {}, 0
+
+    @property
+    def age(self):
+        return self.ages.min()
+
+    def warm_up(self):
+        self.machine.work(self.machine.step_seconds)
+        self.machine.disturb()
+
+    def train(self, node, index, step):
+        self.machine.trains(node, index)
+        self.x[0] += 0.05 * (self.machine.target - self.x[0])
+        self._step, is_current = step, step <= self.ages + self.machine.world.gap
+        self.ages = np.where(is_current, np.maximum(self.ages, step), self.ages)
+        self.machine.work(self.machine.step_seconds)
+
+    def metrics(self):
+        return {"loss": float(self.x[0, 0, 0])}
+
+    def update_size(self, fragment):
+        x, z, unsent = self.x[:, fragment]
+        return float(np.linalg.norm(unsent + z - x))
+
+    def start_exchange(self, round_, fragment):
+        x, z, unsent = self.x[:, fragment]
+        if not self.plan.is_sparse:
+            z[:], self._pending[fragment] = x, 0
+            return [z, self.ages[fragment], np.int64(self.machine.rounds._opened_at)]
+        self._pending[fragment] = z - x
+        update, unsent[:] = unsent + z - x, 0
+        return [np.r_[update, self.ages[fragment]].view(np.uint8)]
+
+    def settle(self, fragment):
+        self.x[0, fragment] += self._pending.pop(fragment)
+
+    def distance(self, fragment, own, theirs):
+        return float(np.linalg.norm(theirs[0] - own[0]))
+
+    def mix(self, fragment, own, theirs, weight):
+        self.machine.require(theirs[1], own[2], "mixed in a model")
+        self.x[:2, fragment] += weight * (theirs[0] - own[0])
+        if weight == 1:  # The steps that it has taken during the fetch are kept.
+            self.ages[fragment] = max(theirs[1], self._step)
+
+    def update_bytes(self, fragment):
+        return 8 * (WIDTH + 1)
+
+    def check_update(self, fragment, update): ...
+
+    def apply_updates(self, fragment, counted, returned):
+        if counted:
+            updates = np.array([each.view(float) for each in counted])
+            self.x[:2, fragment] -= updates[:, :-1].mean(0)
+            self.ages[fragment] = max(self.ages[fragment], *updates[:, -1])
+        if returned is not None:
+            self.x[2, fragment] += returned.view(float)[:-1]
+
+    def anchor_digest(self, fragment):
+        return hashlib.sha256(self.x[1, fragment]).hexdigest()[:16]
+
+    def state(self):
+        x = self.x.copy()
+        for fragment, correction in self._pending.items():
+            x[0, fragment] += correction
+        return [x, self.ages.copy()]
+
+    def load_state(self, arrays):
+        self.machine.require(arrays[1].min(), self.age, "replaced its state by one")
+        self.x, self.ages, self._pending = np.array(arrays[0]), np.array(arrays[1]), {}
+
+    def model(self):
+        return [self.state()[0][0], self.ages]
+
+
+class Machine:
+    """Runs a peer as `jaxdec.engines.peers.trainer` does, and is its observer.
+
+    Attributes:
+      outcome: Of its latest process: the final model, an error, or None while it runs.
+      saved: The step and the state of the checkpoint in its workdir.
+      calm_since: The time from which it has been running and online, and at full speed.
+    """
+
+    def __init__(self, world, name, step_seconds=1.0, target=1.0, has_workdir=True, **link):
+        self.world, self.name, self.step_seconds, self.target = world, name, step_seconds, target
+        self.link, self.has_workdir = Link(world.hub, **link), has_workdir
+        self.options = Options(name=name, place=name if has_workdir else None)
+        self.saved = self.outcome = self.model = self._goal = None
+        self.is_running = self.is_ending = self.leaves = self.is_restored = False
+        self.hangs = self.calm_since = 0
+        self.notes, self.events = [], []
+
+    def start(self, **options):
+        if not self.is_running:
+            self.options = dataclasses.replace(self.options, **options)
+            self.is_running, self.is_ending, self.leaves, self.outcome = True, False, False, None
+            self.model, self._goal, self.calm_since = Model(self), None, float("inf")
+            self.thread = Thread(self._main)
+        return self
+
+    def _main(self):
+        try:
+            with SimulatedPeer(self.options, self) as self.peer:
+                self._take_part()
+        except (Killed, LeavingError, ConfigError, HostsError) as error:
+            self.outcome = error
+        except Exception as error:
+            self.outcome = error
+            self.world.errors.append(error)
+        self.is_running = False
+        self.world.log(self.name, "has ended:", repr(self.outcome)[:80])
+
+    def _take_part(self):
+        step, state = self.saved or (0, self.model.state())
+        self.model.load_state(state)
+        if self.has_workdir:
+            known = {"run_id": self.peer.run_id, "former_node": self.peer.node}
+            self.options = dataclasses.replace(self.options, **known)
+        self.rounds = Rounds(self.peer, self.world.plan, self.model, self, step, self.is_restored)
+        try:
+            self.outcome = self.rounds.run()
+        except LeavingError:
+            if self.rounds.has_joined:
+                self.save(self.rounds.step)
+            self.rounds.leave()
+            raise
+        self.world.finished(self)
+
+    def kill(self):
+        if self.is_running and not self.is_ending:
+            self.is_ending = True
+            self.thread.interrupt(Killed())
+
+    def work(self, seconds):
+        self.thread.sleep(seconds)
+        self.stall()
+
+    def stall(self):
+        while self.hangs:
+            self.thread.sleep(1)
+
+    def disturb(self, seconds=0.0):
+        """Notes that others cannot rely on this machine for that long, and a little longer."""
+        if self.is_running and (self.calm_since < float("inf") or not seconds):
+            earlier = self.calm_since if self.calm_since < float("inf") else 0
+            self.calm_since = max(earlier, now() + seconds + 10)
+
+    def is_calm(self, since):
+        is_well = self.is_running and not (self.is_ending or self.leaves or self.hangs)
+        return is_well and not self.link.cuts and self.calm_since <= since
+
+    def require(self, age, least, what):
+        if age < least - self.world.gap:
+            self.world.errors.append(
+                AssertionError(f"{self.name} {what} of step {age:.0f}, where {least:.0f} was due")
+            )
+
+    def begin_join(self):
+        if self._goal is None:
+            ages = {x: x.model.age for x in self.world.machines if x.is_calm(now())}
+            self._goal = now(), ages, self.world.newest_checkpoint()
+
+    def trains(self, node, index):
+        batch = self.rounds.generation, node, index
+        if batch in self.world.batches:
+            self.world.errors.append(AssertionError(f"{self.name} trained on {batch} again"))
+        self.world.batches.add(batch)
+
+    def save(self, step):
+        self.require(self.model.age, step, "saved a model")
+        if self.has_workdir and step > (self.saved or [0])[0]:
+            self.saved = step, self.model.state()
+
+    def should_leave(self):
+        return self.leaves
+
+    def note(self, text):
+        self.notes.append(text)
+        self.world.log(self.name, text)
+
+    def warn(self, text):
+        self.note(f"warning: {text}")
+
+    def journal(self, event, **fields):
+        self.events.append((event, fields))
+        self.world.log(self.name, event, fields)
+        if event in ("joined", "revived", "matched"):
+            (began, ages, stored), self._goal = self._goal, None
+            reachable = [age for x, age in ages.items() if x.is_calm(began)]
+            stored = min(stored, self.world.newest_checkpoint())
+            self.require(self.model.age, max([stored, *reachable]), f"{event} with a state")
+
+    def log(self, entry): ...
+
+    def reached(self, step):
+        self.require(self.model.age, step, "evaluated a model")
+        if step // 20 > (self.saved or [0])[0] // 20:
+            self.save(step)
+        return False

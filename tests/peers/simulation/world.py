@@ -1,0 +1,219 @@
+"""A hub, its machines, the faults that a seed chooses, and the invariants."""
+
+import asyncio
+import contextlib
+import random
+
+from jaxdec.errors import PeerTimeoutError
+from jaxdec.peers import board, records
+from jaxdec.peers.messenger import LeavingError
+from jaxdec.peers.plan import Plan
+from jaxdec.peers.tasks import now, spawn
+from tests.peers.simulation import clock
+from tests.peers.simulation.machine import WIDTH, Killed, Machine
+from tests.peers.simulation.memory_hub import MemoryHub
+
+KINDS = {"gossip": {}, "sparse": {"is_sparse": True}}
+ENDS_WITHIN = 3000.0  # Virtual seconds. A run without faults takes about 150.
+
+
+class World(contextlib.AbstractAsyncContextManager):
+    """Checks the invariants on exit.
+
+    Attributes:
+      errors: The invariants that were broken, and unexpected exceptions.
+    """
+
+    def __init__(self, kind="gossip", seed=0, limit=None, **plan):
+        self.random, self.hub = random.Random(seed), MemoryHub(limit)
+        usual = dict(steps=140, nodes=2, node_batch_size=1, lengths=(4,), checkpoint_every=30)
+        self.plan = Plan(**usual | KINDS[kind] | plan)
+        self.machines, self.errors, self.trace = [], [], []
+        self.batches, self._results = set(), {}
+
+    @property
+    def gap(self):
+        """The steps by which a current model may seem older than the run: those of four rounds."""
+        return 4 * self.plan.local_steps * max(len(self.machines) / self.plan.nodes, 1)
+
+    def add(self, name=None, **traits):
+        self.machines.append(Machine(self, name or f"m{len(self.machines)}", **traits))
+        return self.machines[-1]
+
+    def log(self, *words):
+        self.trace.append((now(), *words))
+
+    @property
+    def record(self):
+        stored = self.hub.streams.get(board.RUNS.name)
+        found = stored and stored.messages.get("$KV.jaxdec_runs.default.record")
+        return records.parse(records.Record, found.content) if found else None
+
+    def newest_checkpoint(self):
+        return max((x.step for x in self.record.checkpoints), default=0) if self.record else 0
+
+    def finished(self, machine):
+        """Peers return one model, unless the hub has lost a finished run between their ends."""
+        step, (model, ages) = machine.outcome
+        machine.require(ages.min(), self.plan.steps, "returned a model")
+        if step != self.plan.steps:
+            self.errors.append(AssertionError(f"{machine.name} returned step {step}"))
+        if (
+            self._results.setdefault(machine.peer.record.generation, model.tobytes())
+            != model.tobytes()
+        ):
+            self.errors.append(AssertionError(f"{machine.name} returned another model"))
+
+    async def until(self, condition, seconds=ENDS_WITHIN):
+        deadline = now() + seconds
+        while not (self.errors or condition()):
+            assert now() < deadline, f"what was awaited did not happen within {seconds} s"
+            await asyncio.sleep(0.5)
+        if self.errors:
+            raise self.errors[0]
+
+    async def ends(self):
+        await self.until(lambda: not any(x.is_running for x in self.machines))
+
+    async def __aexit__(self, kind, error, traceback):
+        for machine in self.machines:
+            machine.hangs = 0
+            machine.kill()
+        while any(x.is_running for x in self.machines):
+            await asyncio.sleep(1)
+        if error is None and self.errors:
+            raise self.errors[0]
+
+    async def hang(self, machine, seconds):
+        """The training loop stops, while the side process renews its lease."""
+        machine.disturb(seconds)
+        machine.hangs += 1
+        await asyncio.sleep(seconds)
+        machine.hangs = max(machine.hangs - 1, 0)
+
+    async def cut(self, machine, seconds):
+        machine.disturb(seconds)
+        machine.link.cuts += 1
+        machine.link.cut()
+        await asyncio.sleep(seconds)
+        machine.link.cuts -= 1
+
+    async def blip(self, machine, seconds):
+        await self.cut(machine, 0.01)
+
+    async def sleep(self, machine, seconds):
+        await asyncio.gather(self.hang(machine, seconds), self.cut(machine, seconds))
+
+    async def slow(self, machine, seconds):
+        machine.disturb(seconds)
+        machine.link.rate /= 30
+        await asyncio.sleep(seconds)
+        machine.link.rate *= 30
+
+    async def kill(self, machine, seconds):
+        machine.kill()
+        await self._restart(machine, seconds)
+
+    async def crash(self, machine, seconds):
+        """Unlike a kill, it leaves the lease behind."""
+        await asyncio.gather(self.cut(machine, 3), self.kill(machine, seconds))
+
+    async def leave(self, machine, seconds):
+        machine.leaves = True
+        await self._restart(machine, seconds)
+
+    async def preempt_others(self, machine, seconds):
+        """All other machines are stopped while this one hangs or sleeps."""
+        pause = spawn(self.random.choice([self.hang, self.sleep])(machine, seconds))
+        await asyncio.sleep(seconds * self.random.uniform(0.3, 1))
+        stop, away = self.random.choice([self.leave, self.kill]), self.random.choice([2, 10, 60])
+        await asyncio.gather(pause, *(stop(x, away) for x in self.machines if x is not machine))
+
+    async def _restart(self, machine, seconds):
+        await asyncio.sleep(seconds)
+        await self.until(lambda: not (machine.is_running and (machine.leaves or machine.is_ending)))
+        machine.start(min_peers=1)
+
+    async def join(self, machine, seconds):
+        self.add(**self.traits()).start()
+
+    async def restart_hub(self, machine, seconds, loses_store=False):
+        for each in self.machines:
+            each.disturb(seconds / 4)
+        self.hub.stop(loses_store)
+        await asyncio.sleep(seconds / 4)
+        self.hub.is_up = True
+
+    async def lose_store(self, machine, seconds):
+        await self.restart_hub(machine, seconds, loses_store=True)
+
+    async def fill_disk(self, machine, seconds):
+        """As with `jaxdec hub`, the server is restarted when there is space again."""
+        for each in self.machines:
+            each.disturb(seconds)
+        self.hub.is_full = True
+        await asyncio.sleep(seconds)
+        self.hub.is_full = False
+        await self.restart_hub(machine, 2)
+
+    def traits(self):
+        draw = self.random
+        return dict(
+            step_seconds=draw.choice([1, 1, 1, 0.7, 2, 5]),
+            target=draw.uniform(0.5, 2),
+            has_workdir=draw.random() < 0.8,
+            latency=draw.choice([0.001, 0.02, 0.1]),
+            rate=8 * WIDTH * draw.choice([100, 2, 0.5]),
+        )
+
+
+FAULTS = [World.hang, World.preempt_others] * 2 + [
+    World.leave,
+    World.kill,
+    World.crash,
+    World.join,
+] * 2
+FAULTS += [World.cut, World.blip, World.sleep, World.slow]
+FAULTS += [World.restart_hub, World.lose_store, World.fill_disk]
+
+
+async def _schedule(world):
+    draw, faults = world.random, []
+    for _ in range(peers := draw.choice([1, 2, 2, 2, 3, 3, 4])):
+        world.add(**world.traits()).start(min_peers=draw.choice([1, peers]))
+    await world.until(lambda: world.record and world.record.round)
+    for _ in range(draw.randint(2, 7)):
+        await asyncio.sleep(draw.uniform(0, 35))
+        fault, machine = draw.choice(FAULTS), draw.choice(world.machines)
+        seconds = draw.choice([2, 10, 40, 70, 100]) * draw.uniform(0.5, 1.5)
+        world.log("FAULT", fault.__name__, machine.name, f"{seconds:.0f} s")
+        faults.append(spawn(fault(world, machine, seconds)))
+    await asyncio.gather(*faults)
+    await world.ends()
+    for machine in world.machines:  # A peer that starts during a long outage gives up.
+        if isinstance(machine.outcome, PeerTimeoutError | Killed | LeavingError):
+            machine.start(min_peers=1)
+    await world.ends()
+    for machine in world.machines:
+        assert isinstance(machine.outcome, tuple), f"{machine.name}: {machine.outcome!r}"
+
+
+def simulate(kind, seed, trace=None):
+    """Runs the schedule of a seed, and raises an error that says how to repeat it if it fails."""
+
+    async def main():
+        draw = random.Random(f"plan {seed}")
+        lengths = draw.choice([(4,), (4,), (2, 2)])
+        state = 3 * 8 * WIDTH * len(lengths)
+        limit = draw.choice([None, None, 2**18 + round(state * draw.uniform(4, 9))])
+        plan = dict(lengths=lengths, delay=draw.choice([0, 2, 4]), limit=limit)
+        async with World(kind, seed, **plan) as world:
+            world.trace = world.trace if trace is None else trace
+            world.log("PLAN", world.plan, limit)
+            await _schedule(world)
+
+    try:
+        clock.run(main())
+    except Exception as error:
+        error.add_note(f"repeat it with: python -m tests.peers.simulation {kind} {seed}")
+        raise
