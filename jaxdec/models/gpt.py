@@ -444,7 +444,9 @@ class Block(nnx.Module):
         activation = functools.partial(nnx.gelu, approximate=True) if self.uses_gelu else nnx.silu
         if self.gate is None:
             return self.down(activation(self.up(x_BxTxD)))
-        return self.down(activation(self.gate(x_BxTxD)) * self.up(x_BxTxD))
+        # Recomputing this product is cheaper than storing its three intermediate arrays.
+        gated = jax.checkpoint(lambda gate, up: activation(gate) * up, prevent_cse=False)
+        return self.down(gated(self.gate(x_BxTxD), self.up(x_BxTxD)))
 
 
 def qkv_order(heads: int, kv_heads: int, columns: int) -> np.ndarray:

@@ -1,5 +1,7 @@
 """Compares the memory that the compiler plans for a fine-tuning step with that of the device."""
 
+import contextlib
+import math
 import os
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -37,6 +39,15 @@ def peak(sizes: Buffers) -> int:
 def limit() -> int | None:
     """Returns the bytes that JAX may use on a device, or None if it has no limit, as on a CPU."""
     return (jax.local_devices()[0].memory_stats() or {}).get("bytes_limit")
+
+
+def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
+    """Makes the CPU the default device, if a copy of `tree` would nearly fill the usual one."""
+    stats = jax.local_devices()[0].memory_stats() or {}
+    free = stats.get("bytes_limit", math.inf) - stats.get("bytes_in_use", 0)
+    if _bytes(tree) <= MAX_GPU_FRACTION * free:
+        return contextlib.nullcontext()
+    return jax.default_device("cpu")
 
 
 def needed(run: "Run") -> int:

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from unittest import mock
 
 import jax
 import numpy as np
@@ -15,6 +16,7 @@ from jaxdec.models import blocks, from_pretrained, tensors
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training import device_memory
 from jaxdec.training.build import build
+from jaxdec.training.checkpointing import probes
 from tests import runs, tiny_llama
 from tests.engines.host_test import start
 from tests.peers.conftest import hub
@@ -147,6 +149,23 @@ def test_fit_checks_its_memory_too(available, remedy, monkeypatch):
     train, options = {"inputs": TOKENS, "labels": TOKENS}, dict(nodes=1, batch_size=2, steps=1)
     with pytest.raises(ConfigError, match=f"a step needs 10 GB on each device, .*{remedy}"):
         jaxdec.fit(model, jaxdec.make_loss(), train=train, optimizer=optax.sgd(1.0), **options)
+
+
+@pytest.mark.parametrize(("used", "device"), [(0, None), (700, "cpu")])
+def test_a_copy_that_does_not_fit_goes_to_the_cpu(used, device, monkeypatch):
+    gpu = mock.Mock(memory_stats=lambda: {"bytes_limit": 1000, "bytes_in_use": used})
+    monkeypatch.setattr(jax, "local_devices", lambda: [gpu])
+    with device_memory.room_for({"w": np.ones(100, "f")}):
+        assert jax.config.jax_default_device == device
+
+
+@pytest.mark.slow
+def test_peers_that_compute_in_different_dtypes_agree(fields):
+    def probe(dtype):
+        run = build(configured(fields | {"model.dtype": dtype, "data.context": 32}), abstract=True)
+        return probes.probe_loss(run.objective, run.abstract_batch(), probes.synthetic_batch(run))
+
+    assert not probes.differing(probe("float32"), probe("bfloat16"), moved=True)
 
 
 def test_the_dtype_auto_is_that_of_the_devices_to_compile_for(fields, monkeypatch):

@@ -361,7 +361,7 @@ def differing(old: Probe, new: Probe, moved: bool) -> list[str]:
     # Accelerators choose kernels by timing them, so their rounding varies between restarts.
     rounds_differently = moved or jax.default_backend() != "cpu"
     rtol = _OTHER_ENVIRONMENT if rounds_differently else _TOLERANCE
-    is_noisy = old["low_precision"] and rounds_differently
+    is_noisy = (old["low_precision"] or new["low_precision"]) and rounds_differently
     names = []
     for name, values in old["values"].items():
         if is_noisy and name.startswith("metric"):  # an accuracy can jump
