@@ -95,7 +95,8 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
         )
     if origin := run.origin:
         adapters = f"LoRA of rank {origin.lora_rank}" if origin.lora_rank else "no LoRA"
-        yield f"pretrained: {origin.name} at {origin.revision[:8]}, {adapters}"
+        dtypes = origin.dtype + (f" with {origin.quantize} weights" if origin.quantize else "")
+        yield f"pretrained: {origin.name} at {origin.revision[:8]}, {adapters}, {dtypes}"
     if report := getattr(run.dataset.train, "report", None):
         yield f"data: {report}"
     if advice := tuning_checks.repetition(run):
