@@ -29,6 +29,7 @@ COMMANDS = {
     ),
     "hub": Command("jaxdec.tools.hub", "main", "run the hub of peers that join and leave"),
     "status": Command("jaxdec.tools.status", "main", "show the runs and peers on a hub"),
+    "runs": Command("jaxdec.tools.runs", "main", "list the runs on a hub, or delete one"),
     "check": Command("jaxdec.tools.check", "start", "test a config on this machine or cluster"),
     "sweep": Command("jaxdec.tools.sweep", "main", "run a config's hyperparameter sweep"),
     "compare": Command("jaxdec.tools.compare.command", "main", "tabulate and plot existing runs"),
