@@ -97,6 +97,8 @@ class ChatTemplate:
           ValueError: The template rejects the conversation, or leaves out its last answer.
         """
         messages = [each if _is_plain(each) else self._adapted(each) for each in messages]
+        if any(self._quoted.search(str(each["content"])) for each in messages):
+            notes.add("with a begin or end token inside a message")
         try:
             rendering = _Rendering(self, messages, variables)
         except ValueError:
@@ -132,11 +134,21 @@ class ChatTemplate:
         return _Ending(ends[0], ends[1], last[len(ends[0]) :])
 
     @functools.cached_property
-    def ends(self) -> re.Pattern[str]:
-        """Matches whatever can end an answer."""
+    def end_texts(self) -> tuple[str, ...]:
+        """Whatever can end an answer."""
         endings = (self.ending.last, self.ending.inner)
         last_tokens = (x for each in endings for x in self._added.findall(each)[-1:] or [each])
-        return _any_of({*last_tokens, *self.end_tokens(), *self._stops})
+        return tuple(filter(None, {*last_tokens, *self.end_tokens(), *self._stops}))
+
+    @functools.cached_property
+    def ends(self) -> re.Pattern[str]:
+        """Matches any of `end_texts`."""
+        return _any_of(self.end_texts)
+
+    @functools.cached_property
+    def _quoted(self) -> re.Pattern[str]:
+        """Matches the tokens that reveal a message to which a template was applied already."""
+        return _any_of([self._special.get("bos_token"), *self.end_tokens(), *self._stops])
 
     @functools.cached_property
     def lacks_prompt(self) -> bool:
@@ -220,8 +232,8 @@ class _Rendering:
                 spans.append((start, end))
             if not (has_text or has_calls or lost):
                 notes.add("with an empty answer")
-        if spans and not self._template.ending.last:
-            notes.add("whose last answer the chat template gives no end token")
+        if not all(self.text.endswith(self._template.end_texts, *span) for span in spans):
+            notes.add("with an answer that the chat template gives no end token")
         for name, value in self._variables.items():
             if value is not None and value != [] and not self._uses(name):
                 notes.add(f'whose "{name}" the chat template leaves out')
@@ -341,9 +353,10 @@ class _Rendering:
 
     def _differs(self, i: int, message: Message) -> int:
         """Returns where the text would first differ if `message` replaced message `i`."""
-        return shared_length(
-            self.text, self._template.render(self._replaced(i, message), self._variables)
-        )
+        with contextlib.suppress(ValueError):
+            other = self._template.render(self._replaced(i, message), self._variables)
+            return shared_length(self.text, other)
+        return len(self.text)
 
     def _replaced(self, i: int, message: Message) -> Messages:
         return [*self._messages[:i], message, *self._messages[i + 1 :]]

@@ -1,9 +1,10 @@
 """Tokenizes text and conversations as transformers does, and finds the assistant's tokens."""
 
+import functools
 import hashlib
 import itertools
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -141,16 +142,48 @@ class ChatTokenizer:
 
     def encode(self, examples: Sequence[Rendered]) -> list[Tokens]:
         """Tokenizes examples, on all cores."""
-        encodings = self._tokenizer.encode_batch(
-            [each.text for each in examples], add_special_tokens=False
-        )
-        return list(map(self._tokens, examples, encodings))
+        found = dict(self._by_sizes(examples))
+        rest = {i: each for i, each in enumerate(examples) if i not in found}
+        texts = [each.text for each in rest.values()]
+        encodings = self._tokenizer.encode_batch(texts, add_special_tokens=False)
+        found.update(zip(rest, map(self._by_offsets, rest.values(), encodings), strict=True))
+        return [found[i] for i in range(len(examples))]
 
     def decode(self, ids: Sequence[int]) -> str:
         """Returns the text of some tokens, including special ones."""
         return self._tokenizer.decode(list(ids), skip_special_tokens=False)
 
-    def _tokens(self, example: Rendered, encoding: Any) -> Tokens:
+    def _by_sizes(self, examples: Sequence[Rendered]) -> Iterator[tuple[int, Tokens]]:
+        """Yields the index and tokens of the conversations whose bytes the tokens add up to.
+
+        Their positions then follow from their sizes, and tokenizing without offsets is much faster.
+        """
+        if self._sizes is None:
+            return
+        chats = {i: each for i, each in enumerate(examples) if not each.is_plain}
+        texts = [each.text for each in chats.values()]
+        encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
+        for (i, (text, spans, _)), encoding in zip(chats.items(), encodings, strict=True):
+            ids = np.array(encoding.ids, np.int32)
+            ends, learned = self._sizes[ids].cumsum(), np.zeros(len(ids), bool)
+            if len(ids) and ends[-1] == len(text.encode()):
+                for span in spans:
+                    start, end = (len(text[:x].encode()) for x in span)
+                    first, last = ends.searchsorted((start + 1, end))
+                    learned[first : last + 1] = start < end
+                yield i, Tokens(ids, learned)
+
+    @functools.cached_property
+    def _sizes(self) -> np.ndarray | None:
+        """The number of bytes of each token, if the tokenizer is byte-level."""
+        if type(self._tokenizer.decoder).__name__ != "ByteLevel":
+            return None
+        sizes, vocabulary = np.zeros(self.vocabulary, int), self._tokenizer.get_vocab()
+        sizes[list(vocabulary.values())] = list(map(len, vocabulary))
+        sizes[list(self.added)] = [len(text.encode()) for text in self.added.values()]
+        return sizes
+
+    def _by_offsets(self, example: Rendered, encoding: Any) -> Tokens:
         if example.is_plain:
             bare, encoding = encoding.ids, self._tokenizer.post_process(encoding)
         ids, learned = marked(encoding, example.spans)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdec import storage
-from jaxdec.data import huggingface, packing, record_files, tokenized
+from jaxdec.data import huggingface, packing, record_files, record_readers, tokenized
 from jaxdec.data.chat_tokenizer import ChatTokenizer, Tokens
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.record_forms import Forms
@@ -70,7 +70,7 @@ def load(
     tokenizer = ChatTokenizer(repository)
     forms = Forms(columns, has_template=bool(tokenizer.templates))
     reader = tokenized.Reader(tokenizer, forms, _variables(chat_template_kwargs), data_dir / NAME)
-    read = {path: reader.read(path) for path in dict.fromkeys(found.train + found.test)}
+    read, found = _read(reader, found)
     width = context or _default_context(
         repository, max(x.lengths.max(initial=2) for x in read.values())
     )
@@ -103,7 +103,34 @@ def load(
     )
     rows.report, rows.added_tokens = report, tokenizer.added
     rows.arguments = test_rows.arguments = repository, files, test_files, context
-    return Dataset(rows, test_rows, (width,), tokenizer.vocabulary)
+    # A tokenizer may have tokens that the model lacks, which is harmless until the data has them.
+    known = min(tokenizer.vocabulary, repository.json("config.json").get("vocab_size", np.inf))
+    used = max(int(file.ids.max(initial=0)) for file in read.values()) + 1
+    return Dataset(rows, test_rows, (width,), max(known, used))
+
+
+def _read(
+    reader: tokenized.Reader, found: record_files.Found
+) -> tuple[dict[pathlib.Path, tokenized.File], record_files.Found]:
+    """Reads the files, and moves those without records to the skipped ones."""
+    read, paths = {}, dict.fromkeys(found.train + found.test)
+    has_others = any(record_readers.kind(path) != "table" for path in found.train)
+    for path in paths:
+        try:
+            if len((file := reader.read(path)).keys) or file.notes:
+                read[path] = file
+        except record_readers.NoHeaderError:
+            if (
+                not has_others
+            ):  # Beside JSON or Parquet, a table may be a list of sources or scores.
+                raise
+    train, test = ([path for path in each if path in read] for each in found[:2])
+    if not train or (found.test and not test):
+        empty = _listed(found.test if train else found.train)
+        raise DataError(f"{empty} has no records; check data.files and data.test_files")
+    return read, record_files.Found(
+        train, test, [x for x in paths if x not in read] + found.skipped
+    )
 
 
 def _variables(given: str | Mapping[str, Any] | None) -> dict[str, Any]:

@@ -26,8 +26,15 @@ _ANSWERS = (
     *("completion", "output", "response", "solution", "answer"),
     *("target", "targets", "assistant"),
 )
+_PAIRS = (("source", "target"), ("human", "assistant"), ("human", "gpt"), ("user", "bot"))
 _CONTEXTS = ("input", "context")
 _SYSTEMS = ("system", "system_prompt")
+# If the user names one of these columns, the fields of a form that would come first are not used.
+_RIVALS = {
+    "prompt": ("messages", "instruction", "text"),
+    "completion": ("messages", "output", "text"),
+    "text": ("messages", "completion", "instruction"),
+}
 _LABELS = {"id", "idx", "index", "uuid", "source", "category", "metadata", "column 1"}
 _SWITCHES = ("train", "training", "loss")  # If false, they leave a message out of the loss.
 
@@ -97,6 +104,8 @@ class Forms:
         for name, x in fields.items():
             if name not in _LABELS and x not in ("", [], {}):
                 notes.add(f'with the unused field "{name}"')
+        if isinstance(converted, Text) and converted.prompt and not converted.completion:
+            notes.add("with an empty answer")
         is_media = isinstance(converted, Conversation) and any(
             message["content"] is None for message in converted.messages
         )
@@ -121,9 +130,7 @@ class Forms:
                 named[standard] = "\n\n".join(filter(None, parts))
             elif name in own:
                 named[standard] = own.pop(name)
-        # The user's choice also wins over the fields of a form that would otherwise come first.
-        rivals = {"messages", "text"} if named.keys() & {"prompt", "completion", "text"} else set()
-        rivals |= {"completion", "instruction"} if "text" in named else set()
+        rivals = {rival for name in named for rival in _RIVALS.get(name, ())}
         for name in own.keys() & (rivals | named.keys()):
             notes.add(f'with the unused field "{name}"')
             del own[name]
@@ -159,7 +166,9 @@ def _form(names: Collection[str]) -> tuple[str, ...] | None:
         if name in names:
             return (name,)
     prompts, answers = ([x for x in usual if x in names] for usual in (_PROMPTS, _ANSWERS))
-    return (prompts[0], answers[0]) if prompts and answers else None
+    if prompts and answers:
+        return prompts[0], answers[0]
+    return next((x for x in _PAIRS if all(name in names for name in x)), None)
 
 
 def _columns(given: str | Mapping[str, str]) -> dict[str, str]:
@@ -240,13 +249,17 @@ def _message(given: dict[str, Any], notes: set[str]) -> Message:
         if (hint := errors.suggestion(role.lower(), _ROLES)).startswith("did you mean"):
             raise ValueError(f"the role {role!r} is unknown; {hint}")
         notes.add(f'with the unusual role "{role}"')
+    if role == "user" and given.get("content") == "":
+        notes.add("with an empty question")
     if speaker == "function_call":
         given["function_call"] = given.pop("content", None)
     if calls := _decoded(given.pop("function_call", None)):
         calls = calls if isinstance(calls, list) else [calls]
         given["tool_calls"] = [{"type": "function", "function": each} for each in calls]
-    if "tool_calls" in given and (calls := _structure(given, "tool_calls", list)):
+    if "tool_calls" in given and (calls := _structure(dict(given), "tool_calls", list)):
         given = {"content": ""} | given | {"tool_calls": list(map(_call, calls))}
+    else:
+        given.pop("tool_calls", None)
     if "refusal" in given and not given.get("content"):
         given["content"] = given.pop("refusal")
     content = given.get("content")

@@ -34,6 +34,10 @@ _SEPARATORS = ",;\t|"
 _TITLE_ROWS = 50  # At most this many rows precede a table's header.
 
 
+class NoHeaderError(DataError):
+    """No row of a table has the names of a record's fields."""
+
+
 class Record(NamedTuple):
     """A record as its file has it."""
 
@@ -75,6 +79,8 @@ def read(path: pathlib.Path, is_record: IsRecord) -> Iterator[Record]:
         yield from _parquet(path) if head.startswith(b"PAR1") else _from_text(path, is_record)
     except OSError as error:
         raise DataError(f"{path} cannot be read ({error}); check the file") from error
+    except NoHeaderError:
+        raise
     except ValueError as error:
         raise DataError(str(error)) from error
 
@@ -213,7 +219,7 @@ def _header(path: pathlib.Path, text: str, is_record: IsRecord) -> tuple[str, in
             # A table of one column has no separator, and its text may have unquoted commas.
             return separator if len(names) > 1 else "\t", number, names
         widest = widest if len(widest) > 1 else list(filter(None, names))
-    raise ValueError(
+    raise NoHeaderError(
         f"{path} has no header that names a prompt and a completion (it begins with "
         f"{widest!r:.200}); add one, or set data.columns, as in 'Frage=prompt,Antwort=completion'"
     )

@@ -29,8 +29,10 @@ def compiled(source: str) -> Any:
         """Gives the sandbox's answers sooner, because a conversation is rendered several times."""
 
         def getattr(self, obj: Any, attribute: str) -> Any:
-            if type(obj) is dict and attribute not in _DICT_ATTRIBUTES and attribute in obj:
-                return obj[attribute]
+            if type(obj) is dict and attribute not in _DICT_ATTRIBUTES:
+                return (
+                    obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
+                )
             return super().getattr(obj, attribute)
 
         def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:

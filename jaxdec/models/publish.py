@@ -106,7 +106,7 @@ def _files(
             )
         yield from _adapter(model, family, repository.base or repository)
         return
-    yield from _in_files(_merged(model, family))
+    yield from _in_files(_merged(model, family, dtype))
     name = jnp.dtype(dtype or model.embed.embedding.dtype).name
     changed = {"architectures": [family.architecture], "dtype": name, "torch_dtype": name} | stops
     config.pop("transformers_weights", None)  # It names a file of the base model.
@@ -140,7 +140,9 @@ def _factors(model: Gpt, path: tuple[Any, ...]) -> list[tuple[np.ndarray, ...]]:
     ]
 
 
-def _merged(model: Gpt, family: families.Family) -> Iterator[tuple[str, np.ndarray]]:
+def _merged(
+    model: Gpt, family: families.Family, dtype: DTypeLike | None
+) -> Iterator[tuple[str, np.ndarray]]:
     """Yields the model's tensors, with the adapters added to their matrices."""
 
     def update(factors: list[tuple[np.ndarray, ...]], block: int, part: int) -> np.ndarray:
@@ -150,7 +152,12 @@ def _merged(model: Gpt, family: families.Family) -> Iterator[tuple[str, np.ndarr
     for path, link in tensors.links(family, model).items():
         factors = _factors(model, path)
         add = functools.partial(update, factors) if factors else None
-        yield from link.split(tensors.value_of(model, path), add)
+        value = tensors.value_of(model, path)
+        if factors and dtype is not None:  # The sum is then rounded only once, to `dtype`.
+            if not isinstance(value, Iterator):
+                value = np.asarray(value).reshape(-1, *value.shape[-2:])
+            value = (x.astype(np.float32) for x in value)
+        yield from link.split(value, add)
 
 
 def _in_files(named: Iterator[tuple[str, np.ndarray]]) -> Iterator[File]:

@@ -7,8 +7,10 @@ and counts what was cut or left out. It reads the model's tokenizer, but not its
 --records=3 sets the number of examples, which are evenly spaced over the training set.
 """
 
+import io
 import itertools
 import re
+import sys
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -52,6 +54,8 @@ def marked(example: Tokens, tokenizer: ChatTokenizer) -> Text:
 
 def main(_: Sequence[str]) -> None:
     """Runs `jaxdec preview`. Exits with 2 if the config or the data is invalid."""
+    if isinstance(sys.stdout, io.TextIOWrapper):  # Its encoding may lack the data's characters.
+        sys.stdout.reconfigure(errors="backslashreplace")
     config, console = command.CONFIG.value, screen()
     with command.failures():
         if config.data.name != conversations.NAME or config.task.file is not None:

@@ -19,36 +19,61 @@ from jaxdec.training.build import Run
 # 0.17 and 0.20 after instruction tuning.
 UNTRAINED_DISTANCE = 0.06
 MANY_PASSES = 10
-_CHUNK = 4096  # embeddings that are converted to float32 at a time
+_CHUNK = 4096  # rows that are copied at a time
 _SHOWN = 4
 
 
 def untrained_tokens(run: Run) -> list[str]:
-    """Returns the added tokens of the data whose embeddings are untrained and frozen."""
+    """Returns the added tokens of the data whose embeddings are untrained and frozen.
+
+    Raises:
+      ConfigError: The model has no embedding at all for a token.
+    """
     rows = packing.rows_of(run.dataset.train)
     if rows is None or run.origin is None:
         return []
     found: set[int] = set()
     frozen = by_name(run.model.frozen)
-    is_tied = getattr(run.task.model, "head", None) is None
-    added = np.array(sorted(rows.added_tokens), int)
-    columns = {"inputs": rows.tree["inputs"][rows.tree["segments"] > 0]}
-    columns["labels"] = rows.tree["labels"][rows.tree["labels"] >= 0]
-    tables = {"embed": [*columns]} if is_tied else {"embed": ["inputs"], "head": ["labels"]}
+    model: Any = run.task.model
+    columns = _used(rows)
+    size = model.embed.num_embeddings
+    if (last := max(ids.max() for ids in columns.values())) >= size:
+        raise ConfigError(
+            f"the data has the token {rows.added_tokens.get(last, last)}, but {run.origin.name} "
+            f"has only {size} embeddings; remove the token, or add its row with "
+            "resize_token_embeddings in transformers"
+        )
+    tables = (
+        {"embed": [*columns]} if model.head is None else {"embed": ["inputs"], "head": ["labels"]}
+    )
     for module, names in tables.items():
         name = f"{module}.embedding.value"
-        ids = added[np.any([np.isin(added, np.unique(columns[x])) for x in names], axis=0)]
+        ids = np.intersect1d([*rows.added_tokens], np.concatenate([columns[x] for x in names]))
         if name in frozen and len(ids):
             table: Any = frozen[name]
             if isinstance(table, jax.Array) and not table.is_fully_addressable:
                 table = by_name(nnx.state(pretrained.reopen(run.origin)))[name]
-            found.update(_untrained(np.asarray(table), ids))
+            found.update(_untrained(np.asarray(table), ids.astype(int)))
     return [rows.added_tokens[i] for i in sorted(found)]
+
+
+def _used(rows: packing.Rows) -> dict[str, np.ndarray]:
+    """Returns the distinct ids of the "inputs" and of the "labels"."""
+    found = {}
+    for name, is_real in (
+        ("inputs", rows.tree["segments"] > 0),
+        ("labels", rows.tree["labels"] >= 0),
+    ):
+        is_used = np.zeros(rows.tree[name].max() + 1, bool)
+        for start in range(0, len(rows), _CHUNK):
+            chunk = slice(start, start + _CHUNK)
+            is_used[rows.tree[name][chunk][is_real[chunk]]] = True
+        found[name] = np.flatnonzero(is_used)
+    return found
 
 
 def _untrained(table: np.ndarray, ids: np.ndarray) -> Iterator[int]:
     """Yields those of `ids` whose rows of an embedding table cannot be told from others or zero."""
-    ids = ids[ids < len(table)]
     sample = table[:: 1 + len(table) // _CHUNK].astype(np.float32)
     mean = sample.mean(axis=0)
     limit = UNTRAINED_DISTANCE**2 * np.median(np.square(sample - mean).sum(axis=1))

@@ -164,6 +164,12 @@ def test_what_a_template_leaves_out_is_noted(source, messages, variables, lost):
     assert END not in spans  # That would teach an empty answer.
 
 
+def test_an_answer_without_an_end_token_is_noted():
+    spans, notes = learned(template(end="\n"), TWO)
+    assert spans == [f"a\n{START}", "b"]  # The next turn's first token ends the first answer.
+    assert notes == {"with an answer that the chat template gives no end token"}
+
+
 def test_data_of_which_the_template_leaves_nothing_is_refused(tmp_path):
     with pytest.raises(data.DataError, match=r"1 whose tool calls .* use a model whose"):
         only({"messages": CALLED[:2]}, tmp_path, template())
@@ -203,6 +209,17 @@ def test_side_files_count_only_beside_a_config_of_the_older_kind(has_decoder, en
     tokenizer = ChatTokenizer(huggingface.resolve(folder))
     ids = tokenizer.plain("", "<word>").ids
     assert (tokenizer.decode(ids), ids[0] == 258) == (f"<word>{end}", not has_decoder)
+
+
+def test_sizes_and_offsets_give_the_same_mask(tmp_path):
+    """A normalizer that changes the text's length forces the slower way, by offsets."""
+    folder, core = tiny_llama.write(tmp_path), tiny_llama.tokenizer()
+    core.normalizer = tokenizers.normalizers.NFC()
+    core.save(str(tmp_path / "tokenizer.json"))
+    tokenizer = ChatTokenizer(huggingface.resolve(folder))
+    for letter in ("é", "e\u0301"):
+        ids, is_learned = tokenizer.chat([user(letter * 3), answer(f"🍎{letter}a")] * 2)
+        assert tokenizer.decode(ids[is_learned]) == f"🍎éa{END}" * 2
 
 
 @pytest.mark.parametrize("text", ["a", f"{START}a", f"{START}a{END}"])

@@ -106,3 +106,12 @@ def test_a_test_file_is_trained_on_only_if_it_is_named_alone(tmp_path):
         load(tmp_path / "te*")
     copy = write_records(tmp_path / "copy.jsonl", [chat("a", "0")])
     assert "1 test records that are also training" in load(a, test_files=copy).train.report
+
+
+def test_files_without_records_are_named(tmp_path):
+    write_records(tmp_path / "a.jsonl", [chat("a", str(i)) for i in range(3)])
+    (empty := tmp_path / "b.jsonl").touch()
+    (scores := tmp_path / "scores.csv").write_text("file,score\na.jsonl,1\n")
+    assert load(tmp_path).train.report.endswith(f"not read: {empty}, {scores}")
+    with pytest.raises(data.DataError, match=r"b.jsonl has no records"):
+        load(empty)

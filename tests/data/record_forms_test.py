@@ -105,7 +105,8 @@ def test_every_form_in_every_file_type_gives_the_same_tokens_and_mask(model, sys
     [
         ({"instruction": "a", "context": "b", "response": "c", "category": "qa"}, None),
         ({"x": "a", "y": "b", "z": "c", "text": "d"}, "x=prompt,y=prompt,z=completion"),
-        ({"x": "a\n\nb", "answer": "c"}, {"prompt": "x"}),
+        ({"x": "a\n\nb", "instruction": "d", "output": "c"}, {"prompt": "x"}),
+        ({"source": "a\n\nb", "target": "c"}, None),
         ({"messages": str(chat("a\n\nb", "c")["messages"])}, None),
         ({"conversations": {"from": ["human", "gpt"], "value": ["a\n\nb", "c"]}}, None),
         ({"prompt": [user("a\n\nb")], "completion": "c"}, None),
@@ -130,6 +131,8 @@ def test_an_answer_can_be_left_out_of_the_loss(switch, tmp_path):
         ({"messages": [user([{"type": "image_url"}]), answer("b")]}, "left out for a content part"),
         ({"messages": [{"role": "critic", "content": "a"}, answer("b")]}, "with the unusual role"),
         (chat("a", ""), "with an empty answer"),
+        (chat("", "a"), "with an empty question"),
+        (chat(f"{START}a", "b"), "with a begin or end token inside"),
         (
             {"system": "a", "messages": [{"role": "system", "content": "b"}, answer("c")]},
             "with a system message that replaces",

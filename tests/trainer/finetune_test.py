@@ -264,3 +264,32 @@ def test_many_passes_over_few_rows_get_advice(files):
     steps = 3 * len(run.dataset.train) // 4
     assert tuning_checks.repetition(run).endswith(f"take 3 passes with steps={steps}")
     assert tuning_checks.repetition(build.build(small(files, steps=steps))) is None
+
+
+def test_a_float32_export_of_bfloat16_weights_keeps_small_updates():
+    model = from_pretrained(tiny_llama.folder(), lora_rank=1, dtype="bfloat16")
+    nnx.update(model, jax.tree.map(lambda x: 0 * x + 0.001, nnx.state(model, nnx.LoRAParam)))
+    name = "model.layers.1.mlp.up_proj.weight"
+    found = dict(publish.files(model, "huggingface", "float32"))["model.safetensors"][name]
+    base = tiny_llama.weights()[name].astype("bfloat16").astype("float32")
+    np.testing.assert_allclose(found - base, 1e-6, atol=1e-7)
+
+
+def test_a_token_that_the_model_lacks_matters_only_if_the_data_has_it(files, tmp_path):
+    base = tiny_llama.write(tmp_path / "base")
+    (tmp_path / "base" / "added_tokens.json").write_text('{"<a>": 258, "<b>": 259, "<c>": 260}')
+    assert (
+        tuning_checks.untrained_tokens(build.build(small(files, **{"model.pretrained": base})))
+        == []
+    )
+    path = tiny_llama.write_records(tmp_path / "c.jsonl", [tiny_llama.chat("a", "<c>")])
+    data = jaxdec.data.load("conversations", files=path, test_files=path, pretrained=base)
+    with pytest.raises(ConfigError, match=r"has the token <c>, but .* only 260 embeddings"):
+        jaxdec.fit(
+            from_pretrained(base),
+            jaxdec.make_loss(),
+            train=data.train,
+            nodes=1,
+            batch_size=1,
+            steps=1,
+        )
