@@ -247,6 +247,10 @@ FIELDS: dict[str, tuple[object, str]] = {
     "outer.fragments": (1, "Number of groups of parameters that are exchanged in turn."),
     "outer.learning_rate": (float, "Outer learning rate η. It does not follow the schedule."),
     "outer.momentum": (float, "Outer momentum μ. For sparseloco, the decay of its error buffer."),
+    "outer.weights": (
+        str,
+        "How peers count in diloco's average: None or 'work' by their steps, or 'equal'.",
+    ),
     "outer.consensus_rate": (float, "Gossip step size α in (0, 1] (choco, deep_squeeze)."),
     "outer.compressor": (str, "'top_k', 'random_k' or 'int8' (choco, deep_squeeze)."),
     "outer.keep": (float, "Fraction of the entries that sparseloco, top_k and random_k send."),

@@ -354,7 +354,7 @@ def _with_function(settings: Settings, function: Callable[[int], Any]) -> Settin
 
 def resolve_outer(config: ConfigDict) -> OuterSettings:
     """Returns the outer optimizer that a config specifies."""
-    return OuterSettings(config.outer.name, _options(config.outer, "delay", "fragments"))
+    return OuterSettings(config.outer.name, _options(config.outer, "delay", "fragments", "weights"))
 
 
 def _options(group: ConfigDict, *omitted: str) -> dict[str, Any]:
