@@ -19,6 +19,7 @@ from jaxdec.data import huggingface
 from jaxdec.data.chat_tokenizer import ChatTokenizer
 from jaxdec.models import from_pretrained, publish
 from tests import ROOT, runs, tiny_llama
+from tests.data import chat_template_test
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
@@ -276,3 +277,14 @@ def test_the_notebook_runs(tmp_path, monkeypatch):
     sources = [cell.source for cell in cells if cell.cell_type == "code"][2:]
     exec("\n".join(sources).replace(SMOL, tiny_llama.folder()), {})
     assert (tmp_path / "tuned" / "model.safetensors").exists()
+
+
+@pytest.mark.parametrize("name", ["reasoning", "strict tools", "moving system", "end of text"])
+def test_templates_and_side_files_give_the_ids_of_transformers(name, tmp_path):
+    source, messages, _ = chat_template_test.CASES[name]
+    tiny_llama.write(tmp_path, template="{{ eos_token }}<word>" + source)
+    (tmp_path / "special_tokens_map.json").write_text('{"eos_token": "<eos>"}')
+    (tmp_path / "added_tokens.json").write_text('{"<word>": 258, "<eos>": 259}')
+    expected = transformers.AutoTokenizer.from_pretrained(tmp_path).apply_chat_template(messages)
+    ids, _ = ChatTokenizer(huggingface.resolve(tmp_path)).chat(messages)
+    assert ids.tolist() == expected["input_ids"]
