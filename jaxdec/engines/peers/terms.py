@@ -17,7 +17,7 @@ from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.peers import options, records
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
-from jaxdec.training import consistency
+from jaxdec.training import consistency, device_memory
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import probes
 from jaxdec.training.configuration import serialization
@@ -128,7 +128,8 @@ def _first_probe(run: Run, batch: dict[str, Any]) -> tuple[dict[str, Any], dict[
 def _probe(run: Run, batch: dict[str, Any]) -> dict[str, probes.Probe]:
     """Runs the loss and the optimizer on inputs that are made from shapes and a seed."""
     like = run.abstract_batch()
-    found = {probes.LOSS: probes.attempt(probes.probe_loss, run.objective, like, batch)}
+    with device_memory.room_for(run.model.frozen):  # The probe has weights of its own.
+        found = {probes.LOSS: probes.attempt(probes.probe_loss, run.objective, like, batch)}
     for name, algorithm in probes.optimizers(run).items():
         arguments = algorithm, run.model.params, run.settings.steps
         found[name] = probes.attempt(probes.probe_optimizer, *arguments)
