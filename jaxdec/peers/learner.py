@@ -5,6 +5,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from jaxdec.peers.dense import Codec
 from jaxdec.peers.records import Entry
 
 Arrays = Sequence[np.ndarray]
@@ -65,6 +66,28 @@ class SparseLearner(Learner, Protocol):
 
     def apply_updates(self, fragment: int, counted: Arrays, returned: np.ndarray | None) -> None:
         """Subtracts η times the mean of `counted` from x and z, and adds `returned` to e."""
+
+    def anchor_digest(self, fragment: int) -> str:
+        """Returns a hexadecimal hash of z."""
+
+
+class DenseLearner(Learner, Protocol):
+    """A learner for DiLoCo, with a buffer e of what it has not sent.
+
+    `start_exchange` returns the bytes of z − x + e in the format `codec`, and leaves z unchanged.
+    Its `mix` and `distance` are not used.
+    """
+
+    codec: Codec
+
+    def update_bytes(self, fragment: int) -> int:
+        """Returns the length of an update."""
+
+    def keep_unsent(self, fragment: int, is_counted: bool, is_returned: bool) -> None:
+        """Sets e to the latest update's rounding error, to that whole update, or else to 0."""
+
+    def apply_mean(self, fragment: int, mean: np.ndarray) -> None:
+        """Takes the outer step with the mean of the decoded updates, on both x and z."""
 
     def anchor_digest(self, fragment: int) -> str:
         """Returns a hexadecimal hash of z."""

@@ -55,10 +55,14 @@ def size(specs: Sequence[Spec]) -> int:
 
 
 @contextlib.contextmanager
-def writing(path: str) -> Iterator[BinaryIO]:
-    """Opens a temporary file for a message, and raises `CheckpointError` if its disk is full."""
+def writing(path: str, keeps: bool = False) -> Iterator[BinaryIO]:
+    """Opens a temporary file for a message. With `keeps`, what the file already holds stays.
+
+    Raises:
+      CheckpointError: Its disk is full.
+    """
     try:
-        with open(path, "wb") as file:
+        with open(path, "r+b") if keeps and os.path.exists(path) else open(path, "wb") as file:
             yield file
     except OSError as error:
         raise CheckpointError(

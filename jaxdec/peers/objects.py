@@ -18,7 +18,7 @@ from jaxdec.peers import disk, messages, records
 from jaxdec.peers.board import Board
 from jaxdec.peers.connection import FULL_SECONDS
 from jaxdec.peers.ledger import Ledger
-from jaxdec.peers.pieces import Pieces
+from jaxdec.peers.pieces import Pieces, parts_of
 from jaxdec.peers.records import MessageError, Record, Stored, Upload
 from jaxdec.peers.session import HubFullError
 from jaxdec.peers.tasks import now
@@ -61,8 +61,9 @@ class Objects:
             digest = await self._download_object(stored.name, size, path)
         else:
             _check_size(stored.size, size)
-            subject, digest = self._prefix + stored.name, stored.digest
-            await self._pieces.download(self._board.files, subject, size, path, stored.piece)
+            piece, digest = max(stored.piece, 1), stored.digest
+            parts = parts_of(self._prefix + stored.name, path, size, piece)
+            await self._pieces.fetch(self._board.files, parts, size, piece)
         if await _digest(path) != digest:
             raise MessageError("it is damaged")
 
@@ -153,9 +154,8 @@ class Objects:
 
         try:
             if await self._ledger.swap(begin):
-                await self._pieces.upload(
-                    self._prefix + stored.name, path, None if is_result else give_way
-                )
+                parts = parts_of(self._prefix + stored.name, path, stored.size, stored.piece)
+                await self._pieces.store(parts, stored.piece, None if is_result else give_way)
                 await self._ledger.swap(end)
         except HubFullError:
             await self._purge(stored.name)  # A hub without space would refuse the change of record.

@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from jaxdec.peers import messages
 from jaxdec.peers.connection import Connection
@@ -63,8 +63,21 @@ async def pipelined(
         await cancel_all(lanes)
 
 
+class Part(NamedTuple):
+    """The piece of a file that has the subject `SUBJECT.NUMBER` on the hub."""
+
+    subject: str
+    path: str
+    number: int
+
+
+def parts_of(subject: str, path: str, size: int, piece: int) -> list[Part]:
+    """Returns all pieces of a file of `size` bytes."""
+    return [Part(subject, path, i) for i in range(-(-size // piece))]
+
+
 class Pieces:
-    """Stores files on the hub and reads them. Piece i of a file has the subject `SUBJECT.i`.
+    """Stores pieces of files on the hub, and reads them.
 
     Attributes:
       sending: The connections over which this peer sends models.
@@ -80,46 +93,47 @@ class Pieces:
         """Returns the bytes in each piece of a file of `size` bytes."""
         return piece_size(size, self.sending[0].max_payload)
 
-    async def upload(
-        self, subject: str, path: str, give_way: Callable[[], Awaitable[None]] | None = None
+    async def store(
+        self,
+        parts: Sequence[Part],
+        piece: int,
+        give_way: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Stores a file. With `give_way`, it takes one lane, and awaits that before each piece.
+        """Uploads pieces. With `give_way`, it takes one lane, and awaits that before each piece.
 
         Raises:
-          HubFullError: The hub has no space for it.
+          HubFullError: The hub has no space for them.
         """
-        piece = self.piece(size := os.path.getsize(path))
 
-        async def put(lane: int, i: int) -> float:
+        async def put(lane: int, part: Part) -> float:
             started = now()
             if give_way is not None:
                 await give_way()
-            content = os.pread(file.fileno(), piece, i * piece)
-            await self.sending[lane].run(lambda x: x.write(f"{subject}.{i}", content))
+            with open(part.path, "rb", buffering=0) as file:
+                content = os.pread(file.fileno(), piece, part.number * piece)
+            await self.sending[lane].run(
+                lambda x: x.write(f"{part.subject}.{part.number}", content)
+            )
             self.sent += len(content)
             return now() - started
 
-        with open(path, "rb") as file:
-            await pipelined(put, range(-(-size // piece)), piece, 1 if give_way else LANES)
+        await pipelined(put, parts, piece, 1 if give_way else LANES)
 
-    async def download(
-        self, stream: Stream, subject: str, size: int, path: str, piece: int | None = None
-    ) -> None:
-        """Writes a stored file of `size` bytes to `path`.
+    async def fetch(self, stream: Stream, parts: Sequence[Part], size: int, piece: int) -> None:
+        """Downloads pieces to their places in files of `size` bytes.
 
         Raises:
           MessageError: A piece is missing, or has another size.
         """
-        piece = piece or self.piece(size)
 
-        async def get(lane: int, i: int) -> float:
-            started = now()
-            found = await self.fetching[lane].run(lambda x: x.read(stream, f"{subject}.{i}"))
-            if found is None or len(found.content) != min(piece, size - i * piece):
+        async def get(lane: int, part: Part) -> float:
+            started, subject = now(), f"{part.subject}.{part.number}"
+            found = await self.fetching[lane].run(lambda x: x.read(stream, subject))
+            if found is None or len(found.content) != min(piece, size - part.number * piece):
                 raise MessageError("a part of it is missing on the hub")
-            file.seek(i * piece)
-            self.received += file.write(found.content)
+            with messages.writing(part.path, keeps=True) as file:
+                file.seek(part.number * piece)
+                self.received += file.write(found.content)
             return now() - started
 
-        with messages.writing(path) as file:
-            await pipelined(get, range(-(-size // piece)), piece)
+        await pipelined(get, parts, piece)

@@ -164,22 +164,26 @@ class Seat:
 
 @dataclasses.dataclass(frozen=True)
 class Tally:
-    """The record of which sparse updates count in a round. The first one that is written holds.
+    """The record of which updates count in a round. The first one that is written holds.
 
     Attributes:
       peers: The peers whose updates all peers apply, in this order.
       digest: The hash of the anchor that most of them had before the round, if there are any.
       outliers: The peers whose updates were left out, because they were far larger than usual.
+      weights: For an exact average, the weight of each of `peers`.
+      owners: Those of them that compute a slice of it, or none if each peer computes all of it.
     """
 
     peers: tuple[PeerId, ...]
     digest: str | None
     outliers: tuple[PeerId, ...] = ()
+    weights: tuple[Count, ...] = ()
+    owners: tuple[PeerId, ...] = ()
 
 
 def encode(document: Any) -> bytes:
     """Returns the JSON text of a document of this module, or of anything that JSON can hold."""
-    return json.dumps(document, default=dataclasses.asdict, separators=(",", ":")).encode()
+    return json.dumps(document, default=vars, separators=(",", ":")).encode()
 
 
 def parse(kind: type[T], content: bytes) -> T:
@@ -199,7 +203,7 @@ def parse(kind: type[T], content: bytes) -> T:
 
 def plain(text: str) -> str:
     """Replaces the characters that could control a terminal."""
-    return "".join(x if x.isprintable() else "?" for x in text)
+    return text if text.isprintable() else "".join(x if x.isprintable() else "?" for x in text)
 
 
 @functools.cache
@@ -207,12 +211,17 @@ def _field_types(kind: type) -> dict[str, Any]:
     return typing.get_type_hints(kind, include_extras=True)
 
 
+@functools.cache
+def _origin_and_arguments(kind: Any) -> tuple[Any, tuple[Any, ...]]:
+    return typing.get_origin(kind), typing.get_args(kind)
+
+
 def convert(kind: Any, value: Any) -> Any:
     """Converts parsed JSON to the type `kind`, or raises `ValueError`.
 
     `dict` takes any dict. A field with a default may be missing, since earlier versions lack some.
     """
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin, arguments = _origin_and_arguments(kind)
     if origin in (types.UnionType, typing.Union):
         return None if value is None else convert(arguments[0], value)
     if origin is Annotated and type(value) is arguments[0]:

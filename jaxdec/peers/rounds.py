@@ -15,6 +15,7 @@ import numpy as np
 
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.peers import final_model, messages, options, outliers
+from jaxdec.peers.averages import Averages
 from jaxdec.peers.blocks import Blocks
 from jaxdec.peers.exchanges import Exchanges
 from jaxdec.peers.joining import Joiner, Own, digest_of
@@ -23,13 +24,12 @@ from jaxdec.peers.member import Member, Needs
 from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.messenger import POLL_SECONDS, Messenger
 from jaxdec.peers.peer import Peer
-from jaxdec.peers.plan import ROUND_TRIPS, Plan
+from jaxdec.peers.plan import PATIENCE_SECONDS, ROUND_TRIPS, Plan
 from jaxdec.peers.records import LAG, MessageError, Phase, Record
 from jaxdec.peers.updates import Updates
 
 T = TypeVar("T")
 
-PATIENCE_SECONDS = 10.0  # The shortest wait for a peer that is alive but has not finished a round.
 LEAVE_SECONDS = 60.0  # The last peer to leave gives up its upload after this long without progress.
 REPORT_SECONDS = 1.0
 
@@ -66,7 +66,7 @@ class Rounds:
         self.generation: int | None = None
         self._messenger = messenger = Messenger(peer, observer, plan.fragments, self._serve)
         self._joiner, self._sizes = Joiner(messenger, plan, learner, observer), outliers.Sizes()
-        kind: Any = Updates if plan.is_sparse else Exchanges
+        kind: Any = Averages if plan.is_exact else Updates if plan.is_sparse else Exchanges
         self._exchanges: Exchanges | Updates = kind(messenger, plan, learner, observer, self._sizes)
         self._blocks, self._position, self._entries = Blocks(peer, plan, 0), step, 0
         self._round = self._round_start = self._opened_at = 0

@@ -2,38 +2,51 @@
 
 The subjects of a round begin with its name, GENERATION-ROUND. An update is stored as `NAME.PEER.i`
 for each piece i. In the stream of tallies, it is then marked as complete by `NAME.PEER.MARK`, where
-MARK is the `Mark` in hexadecimal. The round's `Tally` is `NAME.all`.
+MARK is the `Mark` in hexadecimal. The round's `Tally` is `NAME.all`. For dense updates, `means`
+then gets their average.
 """
 
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import math
 import os
 import statistics
-from collections.abc import Callable, Collection
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
 
-from jaxdec.peers import disk, outliers, records
+from jaxdec.peers import disk, means, outliers, records
 from jaxdec.peers.board import Board
 from jaxdec.peers.connection import FULL_SECONDS
+from jaxdec.peers.dense import Codec
 from jaxdec.peers.ledger import Ledger
-from jaxdec.peers.pieces import Pieces
+from jaxdec.peers.pieces import Part, Pieces, parts_of
 from jaxdec.peers.records import MessageError, Tally
 from jaxdec.peers.session import HubFullError
 from jaxdec.peers.tasks import cancel_all, now
 
+LATE_SECONDS = 0.25  # A round stays open this much longer for a member that is not awaited.
+
 
 @dataclasses.dataclass(frozen=True)
 class Mark:
-    """What a peer declares about its update: the hash of its anchor, and the update's norm."""
+    """What a peer declares about its update.
+
+    Attributes:
+      digest: The hash of its anchor.
+      size: The update's norm.
+      weight: The update's weight in an exact average.
+      seconds: The time that the upload took.
+    """
 
     digest: str
     size: float
+    weight: records.Count = 1
+    seconds: float = 0.0
 
 
-@dataclasses.dataclass(frozen=True)
-class Sharing:
+class Sharing(NamedTuple):
     """What a peer's loop asks of its side process in a round of updates.
 
     Attributes:
@@ -43,9 +56,13 @@ class Sharing:
       needed: The rounds that it keeps however little space it has.
       size: The bytes of an update.
       folder: Holds a file for each peer's update, with that peer's name.
-      seconds: The peer closes the round after this long, if no other has.
+      patience: The peer closes the round after this long, if no other has.
+      seconds: It does so after this long if most updates are on the hub, and its own.
       mark: Describes the peer's own update in `folder`, or is None if it has none.
       members: The peer closes the round at once if all of their updates are on the hub.
+      awaited: It closes the round a little later if only other members' updates are missing.
+      codec: The format of dense updates, whose mean is wanted, or None for sparse ones.
+      nodes: The planned number of peers, among which that work is divided.
     """
 
     generation: int
@@ -54,9 +71,13 @@ class Sharing:
     needed: int
     size: int
     folder: str
-    seconds: float
+    patience: float
+    seconds: float = 0.0
     mark: Mark | None = None
     members: tuple[str, ...] = ()
+    awaited: tuple[str, ...] = ()
+    codec: Codec | None = None
+    nodes: int = 1
 
     @property
     def name(self) -> str:
@@ -80,79 +101,116 @@ class UpdateLog:
     def __init__(
         self, board: Board, ledger: Ledger, pieces: Pieces, peer: str, warn: Callable[[str], None]
     ):
-        self._stream, self._run = board.updates, board.connection.run
+        self._board, self._stream, self._run = board, board.updates, board.connection.run
         self._ledger, self._pieces, self._peer, self._warn = ledger, pieces, peer, warn
         self._prefix, self._tallies = self._stream.subjects[0].removesuffix(">"), board.tallies
         self._marks = self._tallies.subjects[0].removesuffix(">")
         self.budget = math.inf
 
     async def share(self, job: Sharing) -> Tally | None:
-        """Uploads this peer's update, if it has one, and downloads the others that count.
+        """Uploads this peer's update, if it has one, and gets the others or their mean.
 
-        Downloads begin as soon as an update is complete, before it is known whether it counts.
+        Downloads of whole updates begin before it is known whether they count.
 
         Returns:
           The round's tally, or None if the hub no longer has the round.
         """
         peer, began, tally = self._peer, now(), None
-        tasks: dict[str, asyncio.Task[Any]] = {}
+        tasks, tidying = dict[str, asyncio.Task[Any]](), list[asyncio.Task[None]]()
 
-        async def upload(mark: Mark) -> float:
-            await self._upload(job, mark)
-            return now() - began
-
-        def deadline(complete: Collection[str]) -> float:
+        def deadline(marks: dict[str, Mark]) -> float:
             if job.mark is None:
-                return job.seconds
-            if not tasks[peer].done():
+                return job.patience
+            if peer not in marks or not tasks[peer].done():
                 return math.inf
-            usual = max(job.seconds, 2 * tasks[peer].result())
-            return math.inf if peer not in complete else usual * bool({*job.members} - {*complete})
+            own, missing = tasks[peer].result(), {*job.members} - {*marks}
+            usual = max(job.seconds, 2 * own)
+            if len(missing) > sum(bool(x.weight) for x in marks.values()):
+                return max(usual, job.patience)  # One fast link must not shut out most of the work.
+            if missing & {*job.awaited}:
+                return usual
+            return min(usual, 1.1 * own + LATE_SECONDS) if missing else 0
 
         try:
             if job.mark is not None:
-                tasks[peer] = asyncio.create_task(upload(job.mark))
+                tasks[peer] = asyncio.create_task(self._upload(job, job.mark))
             while tally is None and self._is_kept(job):
                 marks, tally = await self._listed(job)
-                for other in sorted({*(tally.peers if tally else marks)} - {*tasks}):
+                if tally is None and (waited := now() - began) >= deadline(marks):
+                    tally = await self._close(job, marks)
+                    if tally is not None:
+                        tidying.append(asyncio.create_task(self._tidy(job)))
+                is_sliced = (
+                    tally.owners if tally else job.codec and not 0 < len(job.members) <= means.FEW
+                )
+                for other in (
+                    () if is_sliced else sorted({*(tally.peers if tally else marks)} - {*tasks})
+                ):
                     tasks[other] = asyncio.create_task(self._download(job, other))
-                if tally is None and (waited := now() - began) < deadline(marks):
+                if tally is None:
                     await asyncio.sleep(min(0.01 + waited / 8, 1))
-                elif tally is None and (tally := await self._close(job, marks)):
-                    await self._delete(f"{job.generation}-{job.round - job.kept}")
-                    await self._trim(job, self.budget)
-            for counted in tally.peers if tally else ():
+            if tally is None:
+                return None
+            if peer in tasks and peer not in tally.peers:
+                tasks[
+                    peer
+                ].cancel()  # The update is too late, and the uplink is needed for the next.
+            for counted in [x for x in tally.peers if not tally.owners or x == peer]:
                 await tasks[counted]
+            if job.codec is not None and tally.peers:
+                seconds = tasks[peer].result() if peer in tally.peers else job.patience
+                await self._average(job, job.codec, tally, seconds)
+            await asyncio.gather(*tidying)
             return tally
         except MessageError:
             return None
         finally:
-            await cancel_all(tasks.values())
+            await cancel_all([*tasks.values(), *tidying])
+
+    async def _average(self, job: Sharing, codec: Codec, tally: Tally, seconds: float) -> None:
+        where = self._peer, job.name, job.folder
+        found = means.Means(self._board, self._pieces, *where, codec, job.size, self._piece(job))
+        if not tally.owners:
+            return await found.compute(tally)
+        grace, with_room = (
+            max(means.GRACE_SECONDS, seconds),
+            functools.partial(self._with_room, job),
+        )
+        return await found.gather(tally, grace, lambda: self._is_kept(job), with_room)
+
+    def _piece(self, job: Sharing) -> int:
+        piece = self._pieces.piece(job.size)
+        return piece if job.codec is None else means.piece_of(job.codec, job.size, job.nodes, piece)
 
     def _is_kept(self, job: Sharing) -> bool:
         if (record := self._ledger.record) is None or record.result is not None:
             return False
         return record.generation == job.generation and record.round < job.round + job.kept
 
-    async def _upload(self, job: Sharing, mark: Mark) -> None:
-        subject = f"{self._prefix}{job.name}."
+    async def _with_room(self, job: Sharing, upload: Callable[[], Awaitable[None]]) -> None:
         while True:
-            try:
-                await self._pieces.upload(
-                    subject + self._peer, os.path.join(job.folder, self._peer)
-                )
-                break
-            except HubFullError:
-                if not await self._trim(job, 0):
-                    is_full = (await self._run(disk.space_of)).is_full
-                    self._warn(disk.FULL if is_full else disk.OVER_BUDGET)
-                    await asyncio.sleep(FULL_SECONDS)
+            with contextlib.suppress(HubFullError):
+                return await upload()
+            if not await self._trim(job, 0):
+                is_full = (await self._run(disk.space_of)).is_full
+                self._warn(disk.FULL if is_full else disk.OVER_BUDGET)
+                await asyncio.sleep(FULL_SECONDS)
+
+    def _parts(self, job: Sharing, peer: str) -> list[Part]:
+        subject, path = f"{self._prefix}{job.name}.{peer}", os.path.join(job.folder, peer)
+        return parts_of(subject, path, job.size, self._piece(job))
+
+    async def _upload(self, job: Sharing, mark: Mark) -> float:
+        """Stores and marks this peer's update, and returns the seconds that this took."""
+        began, parts = now(), self._parts(job, self._peer)
+        await self._with_room(job, lambda: self._pieces.store(parts, self._piece(job)))
+        mark = dataclasses.replace(mark, seconds=round(now() - began, 2))
         marker = f"{self._marks}{job.name}.{self._peer}.{records.encode(mark).hex()}"
         await self._run(lambda x: x.write(marker, b""))
+        return now() - began
 
     async def _download(self, job: Sharing, peer: str) -> None:
-        subject, path = f"{self._prefix}{job.name}.{peer}", os.path.join(job.folder, peer)
-        await self._pieces.download(self._stream, subject, job.size, path)
+        await self._pieces.fetch(self._stream, self._parts(job, peer), job.size, self._piece(job))
 
     async def _listed(self, job: Sharing) -> tuple[dict[str, Mark], Tally | None]:
         """Returns the mark of each peer whose update is complete, and the round's tally."""
@@ -175,11 +233,28 @@ class UpdateLog:
         sizes = [mark.size for mark in marks.values()]
         usual = outliers.usual_of(record.usual_update if record else 0, sizes, members)
         large = tuple(x for x in sorted(marks) if marks[x].size > outliers.limit(usual, members))
-        peers = tuple(x for x in sorted(marks) if x not in large)
+        peers = tuple(x for x in sorted(marks) if x not in large and marks[x].weight)
         digest = statistics.mode(marks[x].digest for x in peers) if peers else None
         tally, subject = Tally(peers, digest, large), f"{self._marks}{job.name}.all"
+        if job.codec is not None:
+            tally = dataclasses.replace(tally, weights=tuple(marks[x].weight for x in peers))
+        if job.codec is not None and len(peers) > means.FEW:
+            slow = 2 * statistics.median(marks[x].seconds for x in peers) + LATE_SECONDS
+            owners = tuple(x for x in peers if marks[x].seconds <= slow)
+            tally = dataclasses.replace(tally, owners=owners)
         is_first = await self._run(lambda x: x.write(subject, records.encode(tally), after=0))
         return tally if is_first else None
+
+    async def _tidy(self, job: Sharing) -> None:
+        """Deletes what no peer that keeps up needs any more, as far as the limits demand."""
+        oldest, closed = (f"{job.generation}-{job.round - x}" for x in (job.kept, job.needed))
+        await self._run(lambda x: x.purge(self._stream, f"{self._prefix}{oldest}.>"))
+        await self._run(lambda x: x.purge(self._tallies, f"{self._marks}{oldest}.>"))
+        slices = f"{self._marks}{closed}.slice.*"
+        if job.codec and (await self._run(lambda x: x.inspect(self._tallies, slices))).subjects:
+            # Keep only the mean, which is all that a peer needs to catch up.
+            await self._run(lambda x: x.purge(self._stream, f"{self._prefix}{closed}.*.*.*"))
+        await self._trim(job, self.budget)
 
     async def _trim(self, job: Sharing, budget: float) -> bool:
         """Deletes the oldest updates beyond `budget` bytes, and returns whether there were any.
@@ -192,8 +267,10 @@ class UpdateLog:
 
         if not await is_over():
             return False
-        listed = await self._run(lambda x: x.inspect(self._stream, f"{self._prefix}*.*.*.0"))
-        names = {x.removeprefix(self._prefix).partition(".")[0] for x in listed.subjects}
+        names = set[str]()
+        for first in (f"{self._prefix}*.*.*.0", f"{self._prefix}*.mean.*.*.0"):
+            listed = await self._run(lambda x: x.inspect(self._stream, first))  # noqa: B023
+            names |= {x.removeprefix(self._prefix).partition(".")[0] for x in listed.subjects}
         needed = {f"{job.generation}-{job.round + i}" for i in range(-job.needed, job.kept)}
         old = sorted(names - needed, key=lambda name: (len(name), name))
         for name in old:
@@ -201,7 +278,3 @@ class UpdateLog:
             if not await is_over():
                 break
         return bool(old)
-
-    async def _delete(self, name: str) -> None:
-        await self._run(lambda x: x.purge(self._stream, f"{self._prefix}{name}.>"))
-        await self._run(lambda x: x.purge(self._tallies, f"{self._marks}{name}.>"))

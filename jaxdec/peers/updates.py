@@ -13,13 +13,12 @@ from jaxdec.peers.learner import Observer, SparseLearner
 from jaxdec.peers.member import Member
 from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.messenger import Messenger
-from jaxdec.peers.plan import Plan
+from jaxdec.peers.plan import PATIENCE_SECONDS, Plan
 from jaxdec.peers.records import MessageError, Record, Tally
 from jaxdec.peers.update_log import Mark, Sharing
 
 KEPT_UPDATES, MIN_KEPT = 1024, 16  # The hub keeps about this many updates, and this many cycles.
 GRACE_SECONDS = 0.5  # Beyond two steps, the least that a round stays open for a missing member.
-WATCH_SECONDS = 10.0  # A peer without an update leaves it to others this long to close a round.
 AHEAD = 4  # The rounds that are downloaded at once to catch up.
 
 
@@ -55,7 +54,7 @@ class Updates:
         self._learner, self._observer = learner, observer
         self._kept = max(KEPT_UPDATES // plan.nodes, MIN_KEPT) * plan.fragments
         self._running = collections.deque[_Round]()
-        self._applied = self._missed = 0
+        self._applied, self._missed, self._patience = 0, 0, PATIENCE_SECONDS
         self._clock = 0.0, 0  # The time outside waits, and the steps taken by then.
         self.stale, self.is_lost = set[int](), False
 
@@ -63,7 +62,7 @@ class Updates:
     def hub_bytes(self) -> int:
         """The bytes of the updates that the hub has to hold at once."""
         plan = self._plan
-        cycle = sum(messages.size(self._specs(fragment)) for fragment in range(plan.fragments))
+        cycle = sum(self._size(fragment) for fragment in range(plan.fragments))
         return plan.nodes * cycle * (plan.open_rounds + 1) // plan.fragments
 
     def complete(self, round_: int) -> int:
@@ -86,7 +85,7 @@ class Updates:
             started = self._applied + len(self._running)
             ahead = min(self._applied + max(AHEAD, self._plan.fragments), record.round - 1)
             for round_ in range(started + 1, ahead + 1):
-                self._running.append(self._share(record, round_, 0, WATCH_SECONDS))
+                self._running.append(self._watch(record, round_, 0))
             if self._applied >= last:
                 break
             self._messenger.result(self._running[0].call)
@@ -96,18 +95,23 @@ class Updates:
     def start(self, record: Record, taken: int, patience: float) -> None:
         """Encodes and shares the update of the record's round, if this peer is in time for it."""
         peer, plan, due = self._messenger.peer, self._plan, taken + self._plan.delay
+        self._patience = patience
         before, self._clock = (
             self._clock,
             (self._messenger.peer.now() - self._messenger.waited, taken),
         )
         is_open = peer.record is not None and peer.record.round <= record.round + 1
         if not (peer.id in record.members and is_open):
-            self._running.append(self._share(record, record.round, due, WATCH_SECONDS))
+            self._running.append(self._watch(record, record.round, due))
             return
         # Wait for a missing member as long as that delays nobody, or else briefly.
         step_seconds = (self._clock[0] - before[0]) / max(taken - before[1], 1)
         seconds = max(0.75 * plan.delay * step_seconds, 2 * step_seconds + GRACE_SECONDS)
-        self._running.append(self._share(record, record.round, due, seconds, has_update=True))
+        job = self._write(
+            self._new_job(record, record.round)._replace(seconds=seconds), record, taken
+        )
+        self._observer.journal("encoded", round=job.round, fragment=plan.fragment(job.round))
+        self._running.append(_Round(job, peer.call(Member.share, job), due))
 
     def apply(self, record: Record, taken: float) -> None:
         """Applies the rounds that are due after `taken` steps, and have arrived."""
@@ -127,58 +131,65 @@ class Updates:
     def _specs(self, fragment: int) -> list[Spec]:
         return [Spec((self._learner.update_bytes(fragment),), np.dtype(np.uint8))]
 
-    def _share(
-        self, record: Record, round_: int, due: int, seconds: float, has_update: bool = False
-    ) -> _Round:
-        messenger, fragment = self._messenger, self._plan.fragment(round_)
-        os.mkdir(folder := messenger.peer.new_file())
-        size = messages.size(self._specs(fragment))
-        kept = self._kept, self._plan.open_rounds
-        job = Sharing(record.generation, round_, *kept, size, folder, seconds)
-        if has_update:
-            path, _ = messenger.write(
-                Header(round_), self._learner.start_exchange(round_, fragment)
-            )
-            os.rename(path, os.path.join(folder, messenger.peer.id))
-            self._observer.journal("encoded", round=round_, fragment=fragment)
-            mark = Mark(self._learner.anchor_digest(fragment), self._sizes.latest)
-            job = dataclasses.replace(job, mark=mark, members=record.members)
-        return _Round(job, messenger.peer.call(Member.share, job), due)
+    def _size(self, fragment: int) -> int:
+        return messages.size(self._specs(fragment))
+
+    def _new_job(self, record: Record, round_: int) -> Sharing:
+        os.mkdir(folder := self._messenger.peer.new_file())
+        kept, size = (self._kept, self._plan.open_rounds), self._size(self._plan.fragment(round_))
+        return Sharing(record.generation, round_, *kept, size, folder, self._patience)
+
+    def _watch(self, record: Record, round_: int, due: int) -> _Round:
+        """Starts to get a round for which this peer has no update."""
+        job = self._new_job(record, round_)
+        return _Round(job, self._messenger.peer.call(Member.share, job), due)
+
+    def _mark(self, fragment: int, weight: int = 1) -> Mark:
+        return Mark(self._learner.anchor_digest(fragment), self._sizes.latest, weight)
+
+    def _write(self, job: Sharing, record: Record, taken: int) -> Sharing:
+        """Writes this peer's update to the job's folder, and returns the job that shares it."""
+        fragment = self._plan.fragment(job.round)
+        update = self._learner.start_exchange(job.round, fragment)
+        messages.write(os.path.join(job.folder, self._messenger.peer.id), Header(job.round), update)
+        return job._replace(
+            mark=self._mark(fragment), members=record.members, awaited=record.members
+        )
 
     def _apply_next(self) -> None:
         done = self._running.popleft()
-        job, own = done.job, self._messenger.peer.id
+        job, fragment = done.job, self._plan.fragment(done.job.round)
         try:
             if (tally := done.call.result()) is None:
                 self._lose("this peer has missed more rounds than the hub keeps")
                 return
-            fragment = self._plan.fragment(job.round)
             digest = job.mark.digest if job.mark else self._learner.anchor_digest(fragment)
             if tally.digest not in (None, digest):
                 self._lose("this peer's anchor differs from that of the others")
                 return
-            counted = {peer: x for peer in tally.peers if (x := self._read(job, peer)) is not None}
-            returned = None
-            if job.mark is not None:
-                self._learner.settle(fragment)
-                is_late = own not in (*tally.peers, *tally.outliers)
-                returned = self._read(job, own) if is_late else None
-                self._sizes.largest = self._sizes.latest
-                self._missed = 0 if returned is None else self._missed + 1
-            self._learner.apply_updates(fragment, [*counted.values()], returned)
+            used = self._use(job, tally)
         finally:
             done.remove_files()
-        self._applied = job.round
-        self._observer.journal(
-            "applied", round=job.round, fragment=fragment, peers=[*counted], digest=digest
-        )
+        self._applied, self._sizes.largest = job.round, self._sizes.latest
+        self._observer.journal("applied", round=job.round, fragment=fragment, digest=digest, **used)
         for peer in tally.outliers:
             self._messenger.leave_out(peer)
+
+    def _use(self, job: Sharing, tally: Tally) -> dict[str, object]:
+        """Applies a round's updates, and returns what the journal says about them."""
+        fragment, own, returned = self._plan.fragment(job.round), self._messenger.peer.id, None
+        counted = {peer: x for peer in tally.peers if (x := self._read(job, peer)) is not None}
+        if job.mark is not None:
+            self._learner.settle(fragment)
+            returned = None if own in (*tally.peers, *tally.outliers) else self._read(job, own)
+            self._missed = 0 if returned is None else self._missed + 1
+        self._learner.apply_updates(fragment, [*counted.values()], returned)
         if self._missed == 3:
             self._messenger.say_once(
                 "this peer's updates reach the hub too late to count, and are kept for later "
                 "rounds; if that goes on, the run needs a longer delay"
             )
+        return {"peers": [*counted]}
 
     def _read(self, job: Sharing, peer: str) -> np.ndarray | None:
         """Returns a peer's update, or None if it is unusable, which all peers then find."""

@@ -38,6 +38,7 @@ from tests.wheel_test import install, python, wheel  # noqa: F401
 
 RATE, DECAY, KEEP = 0.8, 0.5, 0.7
 SPARSE = {"name": "sparseloco", "learning_rate": RATE, "momentum": DECAY, "keep": KEEP}
+EXACT = {"name": "diloco", "learning_rate": RATE, "momentum": DECAY}
 
 
 def count(folder, event):
@@ -48,11 +49,11 @@ def members(folder):
     return [x["members"] for x in journal(folder) if x["event"] == "round"][-1]
 
 
-def replayed(folder, shared):
+def replayed(folder, shared, is_exact):
     """Repeats a peer's journal in float64, and yields whenever it needs another peer's result."""
     data = Arrays({"x": program.X, "y": program.Y}, "train")
     parts = split("iid", data.groups, program.NODES, 0)
-    groups, pending = [np.array([0, 1, 1, 1.0]), np.array([1, 0, 0, 0.0])], {}
+    groups, pending, late = [np.array([0, 1, 1, 1.0]), np.array([1, 0, 0, 0.0])], {}, {}
     x, z, outer, mu, nu, t = (*np.zeros((5, 4)), 0)  # The entries are b and w.
 
     def wait_for(*key):
@@ -88,6 +89,19 @@ def replayed(folder, shared):
                 )
                 x, z = x + delta, z + delta
                 outer = outer * (1 - groups[e["fragment"]] * (e["weight"] == 1))
+            case "encoded" if is_exact:
+                pending[e["fragment"]] = groups[e["fragment"]] * (z - x)
+                shared["sent", me, now] = pending[e["fragment"]] + late.pop(e["fragment"], 0)
+            case "applied" if is_exact:
+                x, updates, group = x + pending.pop(e["fragment"], 0), [], groups[e["fragment"]]
+                for peer in e["peers"]:
+                    updates.append((yield from wait_for("sent", peer, e["round"])))
+                if updates:
+                    mean = np.average(updates, axis=0, weights=e["weights"])
+                    outer = np.where(group, DECAY * outer + mean, outer)
+                    x, z = (each - group * RATE * (mean + DECAY * outer) for each in (x, z))
+                if e["is_returned"]:
+                    late[e["fragment"]] = shared["sent", me, e["round"]]
             case "encoded":  # `outer` is the error buffer, and each fragment is one array.
                 own = groups[e["fragment"]] > 0
                 outer, sent = np.where(own, DECAY * outer + z - x, outer), np.zeros(4)
@@ -107,6 +121,7 @@ def replayed(folder, shared):
                 shared[key] = x + sum(pending.values()), z, outer, mu, nu, t
             case "joined":
                 (x, z, outer, mu, nu, t), pending = (yield from wait_for("copied", e["number"])), {}
+                late.clear()
             case "revived" if e["checkpoint"] is not None:
                 x, z, outer, mu, nu, t = yield from wait_for("saved", e["checkpoint"])
             case "evaluated":
@@ -118,9 +133,9 @@ def replayed(folder, shared):
                 shared["final",] = np.mean(models, axis=0)
 
 
-def replay(folders):
+def replay(folders, is_exact=False):
     shared = {}
-    peers = [replayed(folder, shared) for folder in folders]
+    peers = [replayed(folder, shared, is_exact) for folder in folders]
     while peers:
         before = len(shared), len(peers)
         peers = [each for each in peers if next(each, "done") != "done"]
@@ -260,6 +275,61 @@ def test_sparse_peers_match_a_replay_and_keep_equal_anchors(internet):
     assert len(common := first.keys() & second.keys()) >= 5
     assert all(first[round_] == second[round_] for round_ in common)  # With the anchors' hashes.
     assert count(folders[1], "joined") == 1
+
+
+@pytest.mark.slow
+def test_an_exact_average_matches_a_replay_through_a_join_and_a_kill(hub, tmp_path):
+    options = json.dumps(dict(steps=300_000, eval_every=12, outer=EXACT, topology="complete"))
+    folders, processes = [tmp_path / str(i) for i in range(4)], []
+    variables = os.environ | {"JAXDEC_HUB": hub.options().hub, "JAXDEC_MIN_PEERS": "3"}
+
+    def until_counted(condition, *running):
+        before = len(journal(folders[3]))
+        until(lambda: sum(map(condition, journal(folders[3])[before:])) > 2, *running)
+
+    for folder in folders:
+        if folder == folders[3]:
+            until(lambda: count(folders[0], "applied") > 2, *processes)
+        command = [sys.executable, "-m", program.__name__, str(folder), options]
+        processes.append(hub.stack.enter_context(Process(command, env=variables)))
+        hub.stack.enter_context(processes[-1].log)
+        hub.stack.callback(processes[-1].kill)
+    until_counted(lambda x: bool(x.get("owners")), *processes)
+    processes[0].kill()
+    until_counted(lambda x: len(x.get("members", ())) == 3, *processes[1:])
+    (tmp_path / "stop").touch()
+    for process in processes[1:]:
+        process.finish()
+
+    expected = replay(folders, is_exact=True)
+    for folder in folders[1:]:
+        np.testing.assert_allclose(
+            flat(np.load(folder / "final.npz")), expected["final",], atol=1e-5
+        )
+    assert count(folders[3], "joined") == 1
+
+
+@pytest.mark.slow
+def test_a_lone_peer_with_an_exact_average_matches_the_simulation(tmp_path, monkeypatch, undrawn):
+    """It has two devices, an empty array and a mask. Then it rounds, resumes and is restored."""
+    monkeypatch.delenv("JAXDEC_HUB", raising=False)
+    model = program.MODEL | {"mask": np.float32([0, -np.inf]), "empty": np.zeros(0, "f")}
+    options = dict(model=model, outer=EXACT, topology="complete", delay=2, steps=23, eval_every=8)
+    one = options | dict(nodes=1, mesh={"data": 2})
+    found, simulated = (program.fit(engine=x, **one).model for x in ("peers", "spmd"))
+    jax.tree.map(lambda *x: np.testing.assert_allclose(*x, atol=1e-5), found, simulated)
+    rounded = flat(program.fit(wire_dtype="int8", **one).model)
+    assert 1e-6 < np.abs(rounded - flat(found)).max() < 5e-3
+
+    options |= dict(wire_dtype="int8", outer=EXACT | {"weights": "equal"}, steps=60)
+    stop = [lambda _: signal.raise_signal(signal.SIGTERM)]
+    with pytest.raises(TrainingInterruptedError):
+        program.fit(workdir=tmp_path, callbacks=stop, **options)
+    result = program.fit(workdir=tmp_path, **options)
+    assert result.summary["local_steps_taken"] == 2 * (60 - 6)
+    further = program.fit(engine="spmd", restore=tmp_path, **options | dict(steps=66))
+    for each in (result, further):
+        np.testing.assert_allclose(flat(each.model), [1, 1, -2, 0.5], atol=0.5)
 
 
 @pytest.mark.slow
@@ -473,7 +543,9 @@ def test_launched_peers_with_private_classes_learn_them_all(hub, tmp_path):
     ("options", "message"),
     [
         (dict(local_steps=None), "set config.local_steps"),
-        (dict(outer="diloco"), "use 'nesterov', 'local_sgd' or 'sparseloco'"),
+        (dict(outer="noloco"), "use 'nesterov', 'local_sgd', 'diloco' or 'sparseloco'"),
+        (dict(outer="diloco"), "use the topology 'complete'"),
+        (dict(weights="equal"), "outer.weights='equal' with config.outer.name='nesterov'"),
         (dict(topology="ring"), "topology.name='ring' is not supported.*'one_peer_exponential'"),
     ],
 )
@@ -481,6 +553,7 @@ def test_what_needs_fixed_members_is_refused(options, message):
     config = jaxdec.default_config()
     config.engine, config.local_steps = "peers", options.get("local_steps", 5)
     config.outer.name = options.get("outer", "nesterov")
+    config.outer.weights = options.get("weights")
     config.topology.name = options.get("topology", config.topology.name)
     with pytest.raises(ConfigError, match=message):
         validate(config)

@@ -278,7 +278,10 @@ async def test_a_restored_state_neither_replaces_a_run_nor_vanishes_in_silence(s
     async with World(steps=ENDLESS) as world:
         await started(world, 1, step=20)
         other = world.add()
-        other.saved, other.is_restored = (step, [np.ones((3, 1, WIDTH)), np.full(1, step)]), True
+        other.saved, other.is_restored = (
+            (step, [np.ones((3, 1, WIDTH)), *np.full((2, 1), step)]),
+            True,
+        )
         other.start()
         await world.until(lambda: said(other, outcome) or outcome in str(other.outcome), 30)
 

@@ -22,6 +22,7 @@ from jaxdec.engines.peers import schedules
 from jaxdec.gossip import Gossip, wire
 from jaxdec.models.adapters.base import is_key
 from jaxdec.peers import messages
+from jaxdec.peers.joining import digest_of
 from jaxdec.peers.learner import Arrays
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.topology import isolated
@@ -136,7 +137,7 @@ class Replica:
         jax.block_until_ready(self._dispatch(zeros, 0))
 
     def _try_exchange(self, fragment: int) -> None:
-        message = _in_file(self.start_exchange(0, fragment))
+        message = in_file(self.start_exchange(0, fragment))
         self.settle(fragment)
         self.distance(fragment, message, message)
         self.mix(fragment, message, message, 0.5)
@@ -195,7 +196,7 @@ class Replica:
 
     def _set_aside(self, fragment: int, correction: Iterable[jax.Array]) -> None:
         """Keeps v − x₀ until `settle` in a file, since it would take the memory of one model."""
-        self._corrections[fragment] = _in_file(correction)
+        self._corrections[fragment] = in_file(correction)
 
     def settle(self, fragment: int) -> None:
         correction = self._corrections.pop(fragment)
@@ -203,6 +204,9 @@ class Replica:
 
     def update_size(self, fragment: int) -> float:
         return math.sqrt(sum(float(_update_squares(x, z)) for x, z in self._arrays(fragment)))
+
+    def anchor_digest(self, fragment: int) -> str:
+        return digest_of(jax.tree.leaves(self._fragments[fragment].anchor))[:16]
 
     def distance(self, fragment: int, own: Arrays, theirs: Arrays) -> float:
         squares = sum(
@@ -302,7 +306,7 @@ class Replica:
         )
 
 
-def _in_file(arrays: Iterable[jax.Array]) -> Arrays:
+def in_file(arrays: Iterable[Any]) -> Arrays:
     """Returns copies that are mapped from a temporary file."""
     with as_checkpoint_error("writing to TMPDIR"), tempfile.NamedTemporaryFile() as file:
         specs = messages.write(file.name, messages.Header(0), arrays)

@@ -15,7 +15,6 @@ from jaxdec.algorithms import outer
 from jaxdec.algorithms.local_updates import FragmentState
 from jaxdec.engines.peers.replica import Replica, add_in_place
 from jaxdec.gossip.sparse import Codec
-from jaxdec.peers.joining import digest_of
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
 from jaxdec.training import infinite_entries
@@ -46,9 +45,6 @@ class SparseReplica(Replica):
     def check_update(self, fragment: int, update: np.ndarray) -> None:
         if not self._codec.is_finite(self._fragments[fragment].anchor, update):
             raise MessageError("it has values that are not finite")
-
-    def anchor_digest(self, fragment: int) -> str:
-        return digest_of(jax.tree.leaves(self._fragments[fragment].anchor))[:16]
 
     def update_size(self, fragment: int) -> float:
         """Includes the error buffer, from which a large update is sent for many rounds."""

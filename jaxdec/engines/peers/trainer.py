@@ -15,6 +15,7 @@ from jaxdec import storage
 from jaxdec.distributed import launchers
 from jaxdec.engines.peers import membership, schedules
 from jaxdec.engines.peers.batches import batches_of
+from jaxdec.engines.peers.dense_replica import DenseReplica
 from jaxdec.engines.peers.outputs import Outputs
 from jaxdec.engines.peers.replica import ALONE, Replica
 from jaxdec.engines.peers.sparse_replica import SparseReplica
@@ -96,7 +97,7 @@ def _take_part(
     run, start = context.run, int(context.state.step)
     _introduce(context, peer)
     plan = _plan(run)
-    kind = SparseReplica if plan.is_sparse else Replica
+    kind = DenseReplica if plan.is_exact else SparseReplica if plan.is_sparse else Replica
     replica = kind(run, context.state, peer.id, batches_of(run, start))
     outputs = Outputs(context, replica, peer, stack)
     rounds = Rounds(peer, plan, replica, outputs, start, is_restored)
@@ -154,5 +155,7 @@ def _plan(run: Run) -> Plan:
         settings.sync.delay,
         settings.log_every,
         settings.checkpoint_every,
-        settings.outer.name == "sparseloco",
+        is_sparse=settings.outer.name == "sparseloco",
+        is_exact=settings.outer.name == "diloco",
+        counts_work=run.config.outer.weights != "equal",
     )

@@ -357,6 +357,11 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
             f"steps, but config.algorithm.name={settings.algorithm.name!r} communicates; use a "
             f"plain optax transform, or one of {', '.join(algorithms.LOCAL)}"
         )
+    if outer.weights not in (None, *(("work", "equal") if outer.name == "diloco" else ())):
+        raise ConfigError(
+            f"config.outer.weights={outer.weights!r} with config.outer.name={outer.name!r} is not "
+            "supported; it can be 'work' or 'equal' with 'diloco', and must otherwise be None"
+        )
     if not 0 <= (outer.learning_rate or 0) < float("inf"):
         raise ConfigError(
             f"config.outer.learning_rate={outer.learning_rate} must be 0 or more, and finite"
@@ -434,12 +439,12 @@ def _check_peers(config: ConfigDict, settings: Settings) -> None:
             f"{named} exchanges models in rounds; set config.local_steps to the steps in a round, "
             "such as 30"
         )
-    if config.outer.name not in ("nesterov", "local_sgd", "sparseloco"):
+    if config.outer.name not in ("nesterov", "local_sgd", "diloco", "sparseloco"):
         raise ConfigError(
             f"config.outer.name={config.outer.name!r} is not supported by {named}, whose members "
-            "change; use 'nesterov', 'local_sgd' or 'sparseloco'"
+            "change; use 'nesterov', 'local_sgd', 'diloco' or 'sparseloco'"
         )
-    if config.outer.name == "sparseloco":  # It checks that the graph is complete.
+    if config.outer.name in ("diloco", "sparseloco"):  # They check that the graph is complete.
         return
     default = default_config().topology
     for field, value in config.topology.items():

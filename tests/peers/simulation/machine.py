@@ -9,6 +9,7 @@ import numpy as np
 
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.peers import events, sidecar
+from jaxdec.peers.dense import Codec
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.options import Options
@@ -74,7 +75,8 @@ class Model:
     def __init__(self, machine):
         self.machine, self.plan = machine, machine.world.plan
         self.x, self.ages = np.zeros((3, self.plan.fragments, WIDTH)), np.zeros(self.plan.fragments)
-        self._pending, self._step = {}, 0
+        self._pending, self._wanted, self._step = {}, {}, 0
+        self.codec, self.anchor_ages = Codec("float64"), np.zeros(self.plan.fragments)
 
     @property
     def age(self):
@@ -100,11 +102,14 @@ class Model:
 
     def start_exchange(self, round_, fragment):
         x, z, unsent = self.x[:, fragment]
-        if not self.plan.is_sparse:
+        if not (self.plan.is_sparse or self.plan.is_exact):
             z[:], self._pending[fragment] = x, 0
             return [z, self.ages[fragment], np.int64(self.machine.rounds._opened_at)]
         self._pending[fragment] = z - x
         update, unsent[:] = unsent + z - x, 0
+        if self.plan.is_exact:  # The age travels as the difference from that of the anchor.
+            self._wanted[fragment], gain = update, self.ages[fragment] - self.anchor_ages[fragment]
+            return [self.codec.encode(np.r_[update, gain])]
         return [np.r_[update, self.ages[fragment]].view(np.uint8)]
 
     def settle(self, fragment):
@@ -120,7 +125,17 @@ class Model:
             self.ages[fragment] = max(theirs[1], self._step)
 
     def update_bytes(self, fragment):
-        return 8 * (WIDTH + 1)
+        return (
+            self.codec.encode(np.zeros(WIDTH + 1)).size if self.plan.is_exact else 8 * (WIDTH + 1)
+        )
+
+    def keep_unsent(self, fragment, is_counted, is_returned):
+        self.x[2, fragment] = self._wanted.pop(fragment) * is_returned
+
+    def apply_mean(self, fragment, mean):
+        self.x[:2, fragment] -= mean[:WIDTH]
+        self.anchor_ages[fragment] += mean[WIDTH]
+        self.ages[fragment] = max(self.ages[fragment], self.anchor_ages[fragment])
 
     def check_update(self, fragment, update): ...
 
@@ -139,11 +154,11 @@ class Model:
         x = self.x.copy()
         for fragment, correction in self._pending.items():
             x[0, fragment] += correction
-        return [x, self.ages.copy()]
+        return [x, self.ages.copy(), self.anchor_ages.copy()]
 
     def load_state(self, arrays):
         self.machine.require(arrays[1].min(), self.age, "replaced its state by one")
-        self.x, self.ages, self._pending = np.array(arrays[0]), np.array(arrays[1]), {}
+        (self.x, self.ages, self.anchor_ages), self._pending = map(np.array, arrays), {}
 
     def model(self):
         return [self.state()[0][0], self.ages]
@@ -261,6 +276,13 @@ class Machine:
     def journal(self, event, **fields):
         self.events.append((event, fields))
         self.world.log(self.name, event, fields)
+        if event == "applied":
+            anchor = self.model.anchor_digest(fields["fragment"])
+            if (
+                self.world.anchors.setdefault((self.rounds.generation, fields["round"]), anchor)
+                != anchor
+            ):
+                self.world.errors.append(AssertionError(f"{self.name} has another anchor"))
         if event in ("joined", "revived", "matched"):
             (began, ages, stored), self._goal = self._goal, None
             reachable = [age for x, age in ages.items() if x.is_calm(began)]

@@ -13,7 +13,7 @@ from tests.peers.simulation import clock
 from tests.peers.simulation.machine import WIDTH, Killed, Machine
 from tests.peers.simulation.memory_hub import MemoryHub
 
-KINDS = {"gossip": {}, "sparse": {"is_sparse": True}}
+KINDS = {"gossip": {}, "sparse": {"is_sparse": True}, "exact": {"is_exact": True}}
 ENDS_WITHIN = 3000.0  # Virtual seconds. A run without faults takes about 150.
 
 
@@ -29,7 +29,7 @@ class World(contextlib.AbstractAsyncContextManager):
         usual = dict(steps=140, nodes=2, node_batch_size=1, lengths=(4,), checkpoint_every=30)
         self.plan = Plan(**usual | KINDS[kind] | plan)
         self.machines, self.errors, self.trace = [], [], []
-        self.batches, self._results = set(), {}
+        self.batches, self.anchors, self._results = set(), {}, {}
 
     @property
     def gap(self):
@@ -179,11 +179,13 @@ FAULTS += [World.restart_hub, World.lose_store, World.fill_disk]
 
 async def _schedule(world):
     draw, faults = world.random, []
-    for _ in range(peers := draw.choice([1, 2, 2, 2, 3, 3, 4])):
+    for _ in range(
+        peers := draw.choice([1, 2, 2, 3, 4, 5] if world.plan.is_exact else [1, 2, 2, 2, 3, 3, 4])
+    ):
         world.add(**world.traits()).start(min_peers=draw.choice([1, peers]))
     await world.until(lambda: world.record and world.record.round)
     for _ in range(draw.randint(2, 7)):
-        await asyncio.sleep(draw.uniform(0, 35))
+        await asyncio.sleep(draw.uniform(0, 28))
         fault, machine = draw.choice(FAULTS), draw.choice(world.machines)
         seconds = draw.choice([2, 10, 40, 70, 100]) * draw.uniform(0.5, 1.5)
         world.log("FAULT", fault.__name__, machine.name, f"{seconds:.0f} s")
@@ -205,8 +207,8 @@ def simulate(kind, seed, trace=None):
         draw = random.Random(f"plan {seed}")
         lengths = draw.choice([(4,), (4,), (2, 2)])
         state = 3 * 8 * WIDTH * len(lengths)
-        limit = draw.choice([None, None, 2**18 + round(state * draw.uniform(4, 9))])
-        plan = dict(lengths=lengths, delay=draw.choice([0, 2, 4]), limit=limit)
+        limit = draw.choice([None, None, 2**18 + round(state * draw.uniform(5, 12))])
+        plan = dict(steps=100, lengths=lengths, delay=draw.choice([0, 2, 4]), limit=limit)
         async with World(kind, seed, **plan) as world:
             world.trace = world.trace if trace is None else trace
             world.log("PLAN", world.plan, limit)

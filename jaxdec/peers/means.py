@@ -1,0 +1,174 @@
+"""The exact average of a round's updates, of which each peer computes one slice.
+
+An owner downloads its slice of every update that counts, and uploads their weighted mean as
+`NAME.mean.PEER.i`. It then writes its name to `NAME.slice.INDEX` in the stream of tallies, where
+the first one holds. So substitutes can compute a slice that is missing, and two writers' pieces
+never mix. A peer uploads 1 + 1/n updates and downloads two, for any number n of peers.
+"""
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+import numpy as np
+
+from jaxdec.peers import messages, records
+from jaxdec.peers.board import Board
+from jaxdec.peers.dense import Codec
+from jaxdec.peers.pieces import Part, Pieces
+from jaxdec.peers.records import MessageError, Tally
+from jaxdec.peers.tasks import all_of, cancel_all, now
+
+MEAN = "mean"  # The file with the decoded mean, in the round's folder.
+FEW = 3  # So few peers download each other's whole updates, which is as cheap and quicker.
+GRACE_SECONDS = 2.0  # The least time that an owner, and then each substitute, has for a slice.
+SUBSTITUTES = 3  # After this many turns, every peer computes a missing slice.
+MIN_PIECE = 2**12
+
+
+def piece_of(codec: Codec, size: int, nodes: int, most: int) -> int:
+    """Returns the bytes in a piece of an update: whole blocks, and a piece for each of `nodes`."""
+    block = codec.block.itemsize
+    return max(min(max(size // nodes, MIN_PIECE), most) // block, 1) * block
+
+
+class Means:
+    """Gets the mean of one round.
+
+    Args:
+      board: The run's documents.
+      pieces: Moves the updates.
+      peer: This peer's name.
+      name: The round's name.
+      folder: Holds a file for each peer's update, with that peer's name.
+      codec: The format of the updates.
+      size: Their bytes.
+      piece: The bytes in each of their pieces.
+    """
+
+    def __init__(
+        self,
+        board: Board,
+        pieces: Pieces,
+        peer: str,
+        name: str,
+        folder: str,
+        codec: Codec,
+        size: int,
+        piece: int,
+    ):
+        self._board, self._pieces, self._peer, self._folder = board, pieces, peer, folder
+        self._codec, self._size, self._piece = codec, size, piece
+        self._prefix = board.updates.subjects[0].replace(">", f"{name}.")
+        self._slices = board.tallies.subjects[0].replace(">", f"{name}.slice.")
+        self._all = range(-(-size // piece))
+
+    async def compute(self, tally: Tally) -> None:
+        """Writes the mean of whole updates that are in the folder."""
+        await self._write(self._mean(tally, i) for i in self._all)
+
+    async def gather(
+        self,
+        tally: Tally,
+        grace: float,
+        is_kept: Callable[[], bool],
+        with_room: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
+    ) -> None:
+        """Computes this peer's slices, downloads the others, and writes their mean.
+
+        Args:
+          tally: The round's tally, which names the owners.
+          grace: The seconds after which a missing slice goes to the next substitute.
+          is_kept: Returns whether the hub still keeps the round.
+          with_room: Repeats an upload until the hub has room for it.
+
+        Raises:
+          MessageError: The hub no longer has the round.
+        """
+        run, stream = self._board.connection.run, self._board.tallies
+        count, began = min(len(tally.owners), len(self._all)), now()
+        slices = [self._all[s::count] for s in range(count)]
+        own, downloads = dict[int, asyncio.Task[None]](), list[asyncio.Task[None]]()
+        missing, rounded = list(range(count)), self._path("rounded")
+        try:
+            while missing:
+                for s in missing:
+                    if s not in own and now() >= began + self._turn(tally, s) * grace:
+                        own[s] = asyncio.create_task(self._provide(tally, s, slices[s], with_room))
+                await asyncio.sleep(min(0.01 + (now() - began) / 8, 1))
+                for task in [x for x in (*own.values(), *downloads) if x.done()]:
+                    task.result()
+                if not is_kept():
+                    raise MessageError("the round is too old")
+                listed = (await run(lambda x: x.inspect(stream, self._slices + "*"))).subjects
+                ready = [s for s in missing if f"{self._slices}{s}" in listed]
+                missing = [s for s in missing if s not in ready]
+                await cancel_all([own.pop(s) for s in ready if s in own])
+                if ready:
+                    fetch = self._fetch({s: slices[s] for s in ready}, rounded)
+                    downloads.append(asyncio.create_task(fetch))
+            for task in downloads:
+                await task
+        finally:
+            await cancel_all([*own.values(), *downloads])
+        await self._write(self._codec.decode(self._read(rounded, i)) for i in self._all)
+
+    def _turn(self, tally: Tally, index: int) -> int:
+        """Returns how many peers have a turn at a slice before this one."""
+        if self._peer not in tally.owners:
+            return SUBSTITUTES
+        return min((tally.owners.index(self._peer) - index) % len(tally.owners), SUBSTITUTES)
+
+    async def _provide(
+        self,
+        tally: Tally,
+        index: int,
+        pieces: range,
+        with_room: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
+    ) -> None:
+        others = [peer for peer in tally.peers if peer != self._peer]
+        parts = [Part(self._prefix + peer, self._path(peer), i) for i in pieces for peer in others]
+        await self._pieces.fetch(self._board.updates, parts, self._size, self._piece)
+        path, subject = self._path(f"slice{index}"), f"{self._prefix}mean.{self._peer}"
+        with messages.writing(path) as file:
+            for i in pieces:
+                file.seek(i * self._piece)
+                file.write(self._codec.encode(self._mean(tally, i)).data)
+                await asyncio.sleep(0)
+        parts = [Part(subject, path, i) for i in pieces]
+        await with_room(lambda: self._pieces.store(parts, self._piece))
+        writer = records.encode(self._peer)
+        await self._board.connection.run(lambda x: x.write(f"{self._slices}{index}", writer, 0))
+
+    async def _fetch(self, slices: dict[int, range], path: str) -> None:
+        async def parts_of(index: int) -> list[Part]:
+            subject = f"{self._slices}{index}"
+            found = await self._board.connection.run(lambda x: x.read(self._board.tallies, subject))
+            writer: Any = records.parse(records.PeerId, found.content if found else b"")  # type: ignore[arg-type]
+            return [Part(f"{self._prefix}mean.{writer}", path, i) for i in slices[index]]
+
+        parts = [part for each in await all_of(*map(parts_of, slices)) for part in each]
+        await self._pieces.fetch(self._board.updates, parts, self._size, self._piece)
+
+    def _mean(self, tally: Tally, i: int) -> np.ndarray:
+        """Returns the weighted mean of one piece. Its terms are added in the tally's order."""
+        total, whole = np.zeros((), self._codec.wide), sum(tally.weights)
+        with np.errstate(invalid="ignore", over="ignore"):
+            for peer, weight in zip(tally.peers, tally.weights, strict=True):
+                values = self._codec.decode(self._read(self._path(peer), i))
+                total = total + self._codec.wide.type(weight / whole) * values
+        return total
+
+    def _path(self, name: str) -> str:
+        return os.path.join(self._folder, name)
+
+    def _read(self, path: str, i: int) -> bytes:
+        with open(path, "rb", buffering=0) as file:
+            return os.pread(file.fileno(), self._piece, i * self._piece)
+
+    async def _write(self, pieces: Iterable[np.ndarray]) -> None:
+        with messages.writing(self._path(MEAN)) as file:
+            for values in pieces:
+                file.write(values.data)
+                await asyncio.sleep(0)  # Other tasks renew the lease meanwhile.

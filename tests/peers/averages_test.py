@@ -1,0 +1,153 @@
+"""The exact average, in the simulation."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from jaxdec.peers import dense, means
+from tests.peers.faults_test import ENDLESS, MODEL, said, shown, simulated, started, step_of
+from tests.peers.simulation.world import World
+
+
+def applied(machine):
+    return [fields for event, fields in machine.events if event == "applied"]
+
+
+@pytest.mark.parametrize(
+    ("wire", "error"),
+    [("int8", 0.5 / 127), ("bfloat16", 2**-8), ("float16", 2**-11), ("float32", 0)],
+)
+def test_each_block_is_rounded_to_the_nearest_value(wire, error):
+    x = np.random.default_rng(0).uniform(-1, 1, 700).astype("f") * np.repeat([0, 1, 64], 256)[:700]
+    codec = dense.Codec(wire)
+    message, size = codec.encode(x), codec.block.itemsize
+    blocks = [codec.decode(message[i : i + size]) for i in range(0, message.size, size)]
+    for block, start, largest in zip(blocks, (0, 256, 512), (0, 1, 64), strict=True):
+        wanted = x[start : start + 256]
+        assert np.abs(block[: len(wanted)] - wanted).max() <= error * largest * 1.001
+    assert not np.isfinite(codec.decode(codec.encode(np.float32([1, np.inf])))).all()
+
+
+def replay(machines):
+    """Returns the anchor after each round, from the peers' steps and the rounds' weights alone."""
+    sent, anchors, copies = {}, {1: 0.0}, {}
+
+    def course(machine):
+        x = z = unsent = pending = 0.0
+        for event, e in machine.events:
+            if event == "step":
+                x += 0.05 * (machine.target - x)
+            elif event == "encoded":
+                pending, sent[machine.peer.id, e["round"]] = z - x, z - x + unsent
+            elif event == "applied":
+                keys = [(peer, e["round"]) for peer in e["peers"]]
+                while not all(key in sent for key in keys):
+                    yield
+                mean = np.average([sent[key] for key in keys], weights=e["weights"]) if keys else 0
+                x, z, pending = x + pending - mean, z - mean, 0.0
+                unsent = sent.get((machine.peer.id, e["round"]), unsent) * e["is_returned"]
+                anchors[e["round"]] = z
+            elif event == "copied":
+                copies[e["number"]] = x + pending, z, unsent
+            elif event == "joined":
+                while e["number"] not in copies:
+                    yield
+                x, z, unsent = copies[e["number"]]
+
+    running = list(map(course, machines))
+    for _ in range(10**4):
+        running = [each for each in running if next(each, "done") != "done"]
+    assert not running
+    return anchors
+
+
+@simulated
+async def test_a_replay_gives_the_anchor_through_a_join_a_kill_and_a_missing_slice(monkeypatch):
+    provide, withheld = means.Means._provide, []
+
+    async def forget(self, *arguments):
+        if self._peer != machines[0].peer.id:
+            return await provide(self, *arguments)
+        return withheld.append(arguments)
+
+    monkeypatch.setattr(means.Means, "_provide", forget)
+    async with World("exact", nodes=5, delay=3, steps=ENDLESS) as world:
+        traits = [dict(target=i + 1.0, step_seconds=1 + i // 4, latency=0.02) for i in range(5)]
+        machines = [world.add(**each).start(min_peers=5) for each in traits]
+        await world.until(lambda: step_of(machines[0]) > 12)
+        machines.append(world.add(target=-3.0).start())
+        await world.until(lambda: step_of(machines[-1]) > 28)
+        machines[1].kill()
+        await world.until(lambda: step_of(machines[-1]) > 44)
+        last = applied(machines[-1])[-1]
+        np.testing.assert_allclose(
+            machines[-1].model.x[1], replay(machines)[last["round"]], rtol=1e-10
+        )
+        assert withheld
+        assert len(last["owners"]) == 5
+        assert len({weight for x in applied(machines[0]) for weight in x["weights"]}) > 1
+
+
+@pytest.mark.parametrize("counts_work", [True, False])
+@simulated
+async def test_a_slow_peer_counts_by_its_work_or_equally(counts_work):
+    """The slow peer's target is 9 and the others' 1. It takes a third as many steps."""
+    async with World(
+        "exact", nodes=4, lengths=(6,), delay=6, steps=600, counts_work=counts_work
+    ) as world:
+        world.add(target=9.0, step_seconds=3).start(min_peers=4)
+        fast = [world.add().start(min_peers=4) for _ in range(3)]
+        await world.until(lambda: step_of(fast[0]) > 400)
+        weights = sorted(applied(fast[0])[-1]["weights"])
+        assert weights == ([2, 6, 6, 6] if counts_work else [1, 1, 1, 1])
+        # In a round, k steps move a peer by 1 − 0.95^k of its distance from its target.
+        pulls = np.array(weights) * (1 - 0.95 ** np.array([2, 6, 6, 6]))
+        assert fast[0].model.x[1].mean() == pytest.approx(
+            np.average([9, 1, 1, 1], weights=pulls), 0.15
+        )
+
+
+@simulated
+async def test_a_slow_uplink_owns_no_slice_and_delays_nobody():
+    async with World("exact", nodes=5, lengths=(8,), delay=6, steps=ENDLESS) as world:
+        slow = world.add(rate=MODEL / 20).start(min_peers=5)
+        fast = [world.add(rate=MODEL / 2, latency=0.05).start(min_peers=5) for _ in range(4)]
+        await world.until(lambda: step_of(fast[0]) > 40)
+        before = fast[0].rounds.seconds
+        await world.until(lambda: step_of(fast[0]) > 140)
+        seconds, waited = np.subtract(fast[0].rounds.seconds, before)
+        assert waited < 0.03 * seconds
+        assert not any(slow.peer.id in x["owners"] for x in applied(fast[0]))
+        assert said(slow, "too late to count, and are dropped")
+
+
+@simulated
+async def test_one_fast_link_does_not_shut_out_the_others():
+    async with World("exact", nodes=4, steps=ENDLESS) as world:
+        fast = world.add().start(min_peers=4)
+        for _ in range(3):
+            world.add(rate=MODEL / 5).start(min_peers=4)
+        await world.until(lambda: len(applied(fast)) > 10)
+        assert min(len(x["peers"]) for x in applied(fast)) >= 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("count", [4, 16])
+@simulated
+async def test_traffic_does_not_grow_with_the_group(count):
+    plan = dict(nodes=count, lengths=(8,), delay=6, steps=ENDLESS, checkpoint_every=ENDLESS)
+    async with World("exact", **plan) as world:
+        machines = await started(world, count, step=96)
+        await asyncio.sleep(3)
+        run, _ = await shown(world)
+        size = sum(x == "encoded" for x, _ in machines[0].events) * machines[0].model.update_bytes(
+            0
+        )
+        sent, received = (
+            np.array([getattr(x, k) for x in run.leases]) / size for k in ("sent", "received")
+        )
+        assert 1 < sent.mean() <= 1.01 + 1 / count
+        assert sent.max() <= 1.41
+        assert received.mean() <= 2
+        assert world.hub.used() < size * (1 + count / 2)  # Of old rounds, only the mean is kept.
