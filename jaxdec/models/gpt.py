@@ -431,10 +431,10 @@ class Block(nnx.Module):
         )
         if self.query_norm is not None and self.key_norm is not None:
             q, k = self.query_norm(q).astype(self.dtype), self.key_norm(k).astype(self.dtype)
-        if frequencies is None and self.rope_base is not None:
-            frequencies = _frequencies(q.shape[-1] // 2, self.rope_base, self.rope_scaling)
         if frequencies is not None:
             q, k = (_rotate(x, frequencies, positions) for x in (q, k))
+        elif self.rope_base is not None:
+            q, k = (rotate(x, self.rope_base, positions, self.rope_scaling) for x in (q, k))
         if self.query_scale is not None:
             q *= self.query_scale
         attended = self.attend(q, k, v, key, positions, window)
