@@ -4,7 +4,7 @@ import contextlib
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jax
 from ml_collections import ConfigDict
@@ -13,8 +13,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.step import make_gradient
 
-if TYPE_CHECKING:
-    from jaxdec.training.build import Run
+Run = Any  # `build.Run`, whose module imports this one.
 
 # JAX's default for XLA_PYTHON_CLIENT_MEM_FRACTION, and a value that still leaves room for NCCL.
 DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
@@ -50,7 +49,7 @@ def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
     return jax.default_device("cpu")
 
 
-def needed(run: "Run") -> int:
+def needed(run: Run) -> int:
     """Returns the bytes on each device for a training step of `run`, whose weights may be shapes.
 
     If the engine's step is several programs, the figure is that of a node's gradient and optimizer
@@ -68,7 +67,7 @@ def needed(run: "Run") -> int:
     return (peak(buffers(compiled)) + _bytes(state)) // settings.mesh.devices_per_node
 
 
-def check(run: "Run", outline: Callable[[ConfigDict], "Run"] | None = None) -> None:
+def check(run: Run, outline: Callable[[ConfigDict], Run] | None = None) -> None:
     """Raises a `ConfigError` if a step of `run` does not fit on its device.
 
     Args:
@@ -111,7 +110,7 @@ def check(run: "Run", outline: Callable[[ConfigDict], "Run"] | None = None) -> N
     )
 
 
-def _savings(run: "Run") -> Iterator[dict[str, Any]]:
+def _savings(run: Run) -> Iterator[dict[str, Any]]:
     """Yields changes to the config that save memory, beginning with those that cost the least."""
     config, origin = run.config, run.origin
     assert origin is not None
