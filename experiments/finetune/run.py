@@ -19,7 +19,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from configs import default
-from experiments.finetune import pairs, speed
+from experiments.finetune import memory, pairs, quantized, speed
 from experiments.study import markdown, read_lines, report, write_lines
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.configuration import factories
@@ -100,7 +100,7 @@ def translate(folder: pathlib.Path, method: str) -> list[list[str]]:
 
 
 def tables() -> dict[str, str]:
-    """Returns the README's tables from results.jsonl and speed.jsonl."""
+    """Returns the README's tables from the files of results."""
     lines = {line["method"]: line for line in read_lines(HERE)}
     tokens, base = sum(lines["before"]["tokens"]), np.array(lines["all-reduce"]["mean model"])
 
@@ -127,7 +127,7 @@ def tables() -> dict[str, str]:
             [[*each[0][:2], *(x[2].replace("|", "\\|") for x in each)] for each in shown],
         ),
     }
-    return found | (speed.tables() if (HERE / "speed.jsonl").exists() else {})
+    return found | memory.tables() | quantized.tables() | speed.tables()
 
 
 def main() -> None:
