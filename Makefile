@@ -43,10 +43,10 @@ test-slow: $(BIN)/.dev
 
 # The slow tests that fit into CI: jobs on several hosts, faults, resuming, agreement of the
 # execution modes, the manual and the notebooks.
-JOBS = tests/compat/engines_test.py tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
+JOBS = tests/compat tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
 	tests/peers tests/trainer/finetune_test.py \
 	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
-	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py tests/compat/per_node_test.py \
+	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py \
 	tests/algorithms/algorithms_test.py::test_execution_modes_agree_in_float32 \
 	tests/trainer/train_test.py::test_any_algorithm_topology_and_partition_runs \
 	tests/trainer/train_test.py::test_a_mesh_of_any_shape_is_the_same_run \
@@ -60,6 +60,7 @@ test-jobs: $(BIN)/.dev
 # one test of each engine on separate hosts.
 INTERNALS = tests/xla tests/nodes_test.py tests/gossip/stack_inspection_test.py \
 	tests/models/cudnn_test.py tests/engines/stages_test.py tests/gossip/sparse_test.py \
+	tests/gossip/slices_test.py \
 	tests/trainer/fit_local_steps_test.py::test_sparse_updates_of_a_sharded_model_match_the_reference
 ENGINES = tests/distributed/script_test.py::test_sigterm_to_the_mpi_launch_script_saves \
 	'tests/engines/disks_test.py::test_a_run_resumes_after_a_kill_in_the_middle_of_a_save[async]'

@@ -15,6 +15,9 @@ class Averages(Updates):
     """Takes the place of `Exchanges` for DiLoCo. Rounds open and close as with sparse updates."""
 
     _learner: DenseLearner  # type: ignore[assignment]
+    _sent_at: dict[int, int]  # For each fragment, the steps taken before its latest update.
+    _carried: set[int]  # The fragments whose next update includes a late one.
+    _late: set[str]  # The members whose latest update did not count.
 
     def forget(self, round_: int, taken: int) -> None:
         super().forget(round_, taken)

@@ -43,21 +43,23 @@ class Sizes:
     Attributes:
       latest: The size of the latest update.
       largest: The largest one since the peer's model was last close to that of another peer.
-      usual: The largest median of five consecutive ones, each scaled to a round of full length.
+      scaled: The latest size for a round of full length, or 0 if the peer took no step in it.
+      usual: The largest median of five consecutive values of `scaled`.
     """
 
     def __init__(self) -> None:
         self._fragments: dict[int, float] = {}
         self._recent = collections.deque[float](maxlen=5)
-        self.latest = self.largest = self.usual = 0.0
+        self.latest = self.largest = self.scaled = self.usual = 0.0
 
     def add(self, fragment: int, size: float, share: float = 1.0) -> None:
         """Records a fragment's update, for which the peer has taken `share` of the full steps."""
         self._fragments[fragment] = size if size < _LARGEST else _LARGEST
         self.latest = min(math.hypot(*self._fragments.values()), _LARGEST)
         self.largest = max(self.largest, self.latest)
+        self.scaled = min(self.latest / min(share, 1), _LARGEST) if share > 0 else 0.0
         if share > 0:
-            self._recent.append(min(self.latest / min(share, 1), _LARGEST))
+            self._recent.append(self.scaled)
             self.usual = max(self.usual, statistics.median_low(self._recent))
 
     def forget(self) -> None:

@@ -36,12 +36,14 @@ class Mark:
     Attributes:
       digest: The hash of its anchor.
       size: The update's norm.
+      scaled: The norm that it would have after a round of full length.
       weight: The update's weight in an exact average.
       seconds: The time that the upload took.
     """
 
     digest: str
     size: float
+    scaled: float
     weight: records.Count = 1
     seconds: float = 0.0
 
@@ -230,7 +232,7 @@ class UpdateLog:
         """Records which of these updates count. Returns None if another peer was first."""
         record = self._ledger.record
         members = max(len(record.members) if record else 0, len(marks))
-        sizes = [mark.size for mark in marks.values()]
+        sizes = [mark.scaled for mark in marks.values()]
         usual = outliers.usual_of(record.usual_update if record else 0, sizes, members)
         large = tuple(x for x in sorted(marks) if marks[x].size > outliers.limit(usual, members))
         peers = tuple(x for x in sorted(marks) if x not in large and marks[x].weight)

@@ -145,7 +145,8 @@ class Updates:
         return _Round(job, self._messenger.peer.call(Member.share, job), due)
 
     def _mark(self, fragment: int, weight: int = 1) -> Mark:
-        return Mark(self._learner.anchor_digest(fragment), self._sizes.latest, weight)
+        digest = self._learner.anchor_digest(fragment)
+        return Mark(digest, self._sizes.latest, self._sizes.scaled, weight)
 
     def _write(self, job: Sharing, record: Record, taken: int) -> Sharing:
         """Writes this peer's update to the job's folder, and returns the job that shares it."""

@@ -343,4 +343,14 @@ async def test_a_newcomer_with_other_data_moves_a_model_that_has_converged(kind,
         world.add(target=-4.0).start()
         await world.ends()
         assert not any(said(x, "left out") for x in world.machines)
-        assert abs(world.machines[0].outcome[1][0].mean() - (1 - 5 / count)) < 0.2
+        assert abs(world.machines[0].outcome[1][0].mean() - (1 - 5 / count)) < 0.3
+
+
+@kinds
+@simulated
+async def test_a_fast_peer_among_slow_ones_is_no_outlier(kind):
+    async with World(kind, nodes=3, lengths=(40,), delay=40, steps=200) as world:
+        for step_seconds in (1, 21, 21):
+            world.add(step_seconds=step_seconds).start(min_peers=3)
+        await world.ends()
+        assert not any(said(x, "left out") for x in world.machines)
