@@ -255,7 +255,7 @@ def _local_steps(setting):
         outer["keep"] = reference.KEEP
     names = ("local_steps", "delay", "fragments")
     # The arrays are too small to be rounded, but the state has their rounding errors.
-    wire = {"wire_dtype": "int8"} if setting.outer == "diloco" else {}
+    wire = {"wire_dtype": "int8"} if setting.outer == "diloco" and setting.nodes > 1 else {}
     return {name: getattr(setting, name) for name in names} | {"outer": outer} | wire
 
 
@@ -441,13 +441,13 @@ def test_a_run_keeps_its_meaning(life):
     phases=[hypothesis.Phase.generate],
 )
 @hypothesis.given(life=lives(), algorithm=st.sampled_from(["optax", "injected"]))
-@pytest.mark.parametrize("outer", ["local_sgd", "sparseloco"])
+@pytest.mark.parametrize("outer", ["local_sgd", "sparseloco", "diloco"])
 def test_a_lone_peer_keeps_its_meaning(life, algorithm, outer):
     """Fails, resumes and is restored between blocks, since a peer repeats a block that it began."""
     life = life._replace(algorithm=algorithm, stops_early=False)
     fixed = dict(nodes=1, graph="one_peer_exponential", lift="simulate", participation=1.0)
     fixed |= dict(local_steps=3, outer=outer, eval_every=3, checkpoint_every=3)
-    fixed |= dict(graph="complete", delay=0, fragments=1) if outer == "sparseloco" else {}
+    fixed |= dict(graph="complete", delay=0, fragments=1) if outer != "local_sgd" else {}
     first = dataclasses.replace(life.calls[0].setting, **fixed)
     changed = dataclasses.replace(first, rate=0.05)
     state = reference.State(_problem(life), first)
@@ -464,7 +464,7 @@ def test_a_lone_peer_keeps_its_meaning(life, algorithm, outer):
             (changed, None, 13, dict(steps=13, workdir=root / "b", restore=root / "a")),
         ]:
             state = state.continued(setting)
-            while state.step < end - bool(interruption and outer == "sparseloco"):
+            while state.step < end - bool(interruption and outer != "local_sgd"):
                 state.advance(lambda _: np.eye(1), 0.0)
             if state.step < end:  # A peer saves before its outer step.
                 with mock.patch.object(state, "_exchange"):
