@@ -1,6 +1,7 @@
 """All-reduce and DiLoCo with messages in any wire format.
 
-jaxdec's own global averages always send float32, which would flatter the other methods.
+jaxdec's `allreduce` always sends float32, which would flatter the other methods. Unlike jaxdec's
+`diloco`, this one drops its rounding errors.
 """
 
 import jax

@@ -21,7 +21,8 @@ def suggested(nodes: int, every: int, delay: int = 0) -> tuple[float, float]:
     """Returns η and μ for an exact average (`diloco`).
 
     The momentum grows with the group, whose mean update is less noisy, and falls with the delay.
-    The rule is fitted to the tuning runs of experiments/worth, and is stable for every delay.
+    The values are stable for every delay. They are close to the best that experiments/worth found
+    for 4 and 16 nodes with a short delay, and are an extrapolation elsewhere.
 
     Args:
       nodes: The number of nodes.

@@ -14,6 +14,9 @@ from experiments import logistic
 from experiments import study as studies
 from experiments.slow_links import baselines, losses, setting, simulation
 from experiments.throughput import simulated
+from experiments.worth import search
+from experiments.worth import setting as worth_setting
+from experiments.worth import simulation as worth_simulation
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.tools import sweep
 from tests import runs
@@ -128,6 +131,40 @@ def test_the_simulation_of_slow_links_trains_as_the_recipe_does(tmp_path, monkey
     (found,) = simulation.curve(losses.tuned("sparse", 4, "home"), 1, False, 1)
     result = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")
     assert found == pytest.approx(result["eval/loss"], rel=1e-4)
+
+
+@pytest.mark.slow
+def test_the_simulation_of_worth_trains_as_a_config_does(tmp_path, monkeypatch):
+    """The two round to int8 with different random numbers."""
+    monkeypatch.setenv("TFDS_DATA_DIR", str(tmp_path))
+    monkeypatch.setattr(worth_setting, "STEPS", 40)
+    assert runs.call("data", "prepare", "stdlib").returncode == 0
+    own = worth_setting.Setting(0.01, 0.8, 0.05, every=16, outer_momentum=0.5)
+    found = worth_simulation.final_loss(worth_setting.Cell("exact", 4, "fast"), own, 1, False)
+    config = slow_links.get_config("sparse")
+    config.steps, config.seed, config.schedule.warmup_steps = 40, 1, 2
+    config.local_steps, config.wire_dtype = 16, "int8"
+    config.algorithm.update(name="muon_adamw", learning_rate=0.01, momentum=0.8)
+    config.outer.update(name="diloco", momentum=0.5, delay=14, fragments=1)
+    result = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")
+    assert found == pytest.approx(result["eval/loss"], rel=1e-3)
+
+
+def test_the_search_for_worth_descends_and_repeats_no_run(tmp_path, monkeypatch):
+    cell, trained = worth_setting.Cell("single", 1), []
+
+    def final_loss(cell, own, seed, is_tuning):
+        trained.append((own, seed))
+        return 1 + abs(own.rate - 0.01)
+
+    monkeypatch.setattr(worth_simulation, "final_loss", final_loss)
+    monkeypatch.setattr(search, "keep_compiled", lambda: None)
+    monkeypatch.setattr(search, "HERE", tmp_path)
+    for trials, is_reported in ((3, False), (6, True), (6, True)):
+        monkeypatch.setattr(search, "PLAN", [(cell, trials, is_reported)])
+        search.main()
+    assert len(trained) == len(set(trained)) == 6 + 3
+    assert [(own.rate, seed) for own, seed in trained[-3:]] == [(0.01, 1), (0.01, 2), (0.01, 3)]
 
 
 def test_asynchronous_workers_shrink_the_gradient():

@@ -90,10 +90,10 @@ def test_the_plan_sends_sparse_updates_to_every_other_node(tmp_path):
 @pytest.mark.parametrize(
     ("nodes", "seconds", "engine", "best", "steps"),
     [
-        (4, 0.1, "host", "DiLoCo", "6 with DiLoCo, 1 with sparse updates, 1 with gossip"),
-        (4, 0.1, "peers", "sparse updates", "1 with sparse updates, 1 with gossip"),
-        (4, 0.001, "host", "sparse updates", "511 with DiLoCo, 15 with sparse updates, 87 with"),
-        (32, 0.001, "host", "gossip", "659 with DiLoCo, 151 with sparse updates, 87 with"),
+        (4, 0.1, "host", "DiLoCo", "2 with DiLoCo, 1 with sparse updates, 1 with gossip"),
+        (4, 0.1, "peers", "DiLoCo", "2 with DiLoCo, 1 with sparse updates, 1 with gossip"),
+        (4, 0.001, "host", "sparse updates", "130 with DiLoCo, 15 with sparse updates, 87 with"),
+        (32, 0.001, "host", "gossip", "168 with DiLoCo, 151 with sparse updates, 87 with"),
     ],
 )
 def test_the_plan_advises_a_method(nodes, seconds, engine, best, steps, tmp_path):
@@ -106,6 +106,7 @@ def test_the_plan_advises_a_method(nodes, seconds, engine, best, steps, tmp_path
     assert f"try {best} (" in text
     assert f"takes are {steps}" in text
     assert "from 19 nodes on" in text
+    assert ("no faster than one machine" in text) == (best == "gossip")
 
 
 def test_a_comparison_waits_for_each_exchange():

@@ -2,6 +2,7 @@
 
 The rule follows from experiments/slow_links. With few local steps, DiLoCo had the lowest loss. If
 the link demands more, sparse updates were best while they needed clearly fewer steps than gossip.
+The warning about long exchanges follows from experiments/worth.
 """
 
 import math
@@ -10,8 +11,9 @@ from jaxdec.tools.runtime.options import Load
 from jaxdec.tools.runtime.profile import Profile
 
 SHORT = 16  # Fewer local steps than this count as equal.
+LONG = 40  # With more local steps, four nodes were worth less than two machines.
 SETTINGS = {
-    "DiLoCo": "outer.name=diloco, topology.name=complete",
+    "DiLoCo": "outer.name=diloco, topology.name=complete, wire_dtype=int8",
     "gossip": "outer.name=nesterov, topology.name=one_peer_exponential, wire_dtype=int8",
     "sparse updates": "outer.name=sparseloco, topology.name=complete",
 }
@@ -20,9 +22,11 @@ SETTINGS = {
 def transfer_steps(profile: Profile, load: Load, nodes: int) -> dict[str, int]:
     """Returns the steps that one exchange of each method takes, in the order of preference."""
     int8, sparse = load.packed
-    models = {"DiLoCo": 2 - 2 / nodes, "sparse updates": (nodes - 1) * sparse, "gossip": int8}
-    if load.uses_hub:
-        del models["DiLoCo"]
+    models = {
+        "DiLoCo": (2 - 2 / nodes) * int8,
+        "sparse updates": (nodes - 1) * sparse,
+        "gossip": int8,
+    }
     steps = profile.between.seconds(profile.model.bytes) / (profile.compute.mean + profile.update)
     return {name: math.ceil(count * steps) for name, count in models.items()}
 
@@ -33,8 +37,12 @@ def method(profile: Profile, load: Load, nodes: int) -> str:
     best = min(steps, key=lambda name: max(steps[name], SHORT))
     listed = ", ".join(f"{count} with {name}" for name, count in steps.items())
     int8, sparse = load.packed
+    warning = (
+        " With so long an exchange, a group gains little. With AdamW, it may be no faster than one "
+        "machine with algorithm.name=muon_adamw."
+    )
     return (
         f"{nodes} nodes: for the lowest loss, try {best} ({SETTINGS[best]}). The steps that an "
         f"exchange takes are {listed}. Gossip needs fewer than sparse updates from "
-        f"{math.floor(int8 / sparse) + 2} nodes on."
+        f"{math.floor(int8 / sparse) + 2} nodes on.{warning if steps[best] >= LONG else ''}"
     )
