@@ -9,7 +9,6 @@ never mix. A peer uploads 1 + 1/n updates and downloads two, for any number n of
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
 
 import numpy as np
 
@@ -145,7 +144,7 @@ class Means:
         async def parts_of(index: int) -> list[Part]:
             subject = f"{self._slices}{index}"
             found = await self._board.connection.run(lambda x: x.read(self._board.tallies, subject))
-            writer: Any = records.parse(records.PeerId, found.content if found else b"")  # type: ignore[arg-type]
+            writer = records.parse(records.PeerId, found.content if found else b"")
             return [Part(f"{self._prefix}mean.{writer}", path, i) for i in slices[index]]
 
         parts = [part for each in await all_of(*map(parts_of, slices)) for part in each]
