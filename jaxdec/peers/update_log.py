@@ -23,7 +23,7 @@ from jaxdec.peers.dense import Codec
 from jaxdec.peers.ledger import Ledger
 from jaxdec.peers.pieces import Part, Pieces, parts_of
 from jaxdec.peers.records import MessageError, Tally
-from jaxdec.peers.session import HubFullError
+from jaxdec.peers.session import HubFullError, Session
 from jaxdec.peers.tasks import cancel_all, now
 
 LATE_SECONDS = 0.25  # A round stays open this much longer for a member that is not awaited.
@@ -244,8 +244,14 @@ class UpdateLog:
             slow = 2 * statistics.median(marks[x].seconds for x in peers) + LATE_SECONDS
             owners = tuple(x for x in peers if marks[x].seconds <= slow)
             tally = dataclasses.replace(tally, owners=owners)
-        is_first = await self._run(lambda x: x.write(subject, records.encode(tally), after=0))
-        return tally if is_first else None
+
+        async def write(session: Session) -> int | None:
+            # Check the record first: on a hub that has lost its store, closed rounds look open.
+            if self._ledger.is_fresh and self._is_kept(job):
+                return await session.write(subject, records.encode(tally), after=0)
+            return None
+
+        return tally if await self._run(write) else None
 
     async def _tidy(self, job: Sharing) -> None:
         """Deletes what no peer that keeps up needs any more, as far as the limits demand."""

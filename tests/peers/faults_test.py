@@ -44,6 +44,10 @@ def test_schedules_of_faults_break_no_invariant(group):
         simulate([*KINDS][seed // GROUPS % len(KINDS)], seed)
 
 
+def test_no_round_is_closed_again_on_a_hub_that_has_lost_its_store():
+    simulate("exact", 10092)
+
+
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)
