@@ -110,6 +110,9 @@ class Updates:
         job = self._write(
             self._new_job(record, record.round)._replace(seconds=seconds), record, taken
         )
+        if job.mark is not None and taken == before[1] and plan.is_sparse:
+            # An update without a step must not close the round ahead of those that have work.
+            job = job._replace(mark=dataclasses.replace(job.mark, weight=0))
         self._observer.journal("encoded", round=job.round, fragment=plan.fragment(job.round))
         self._running.append(_Round(job, peer.call(Member.share, job), due))
 

@@ -48,6 +48,10 @@ def test_no_round_is_closed_again_on_a_hub_that_has_lost_its_store():
     simulate("exact", 10092)
 
 
+def test_a_peer_that_takes_no_steps_does_not_shut_out_the_others():
+    simulate("sparse", 4152729138)
+
+
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)
