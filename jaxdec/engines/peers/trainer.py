@@ -80,6 +80,12 @@ def connected(config: ConfigDict, folder: storage.Path | None) -> Iterator[Proce
             time.sleep(0.2)
 
 
+def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+    """Trains a run as the table of engines calls it. `connected` has chosen the workdir."""
+    del folder
+    return train(run, callbacks)
+
+
 def train(run: Run, callbacks: Sequence[Callback]) -> Store:
     """Takes part in a run until it ends, and returns this peer's store."""
     assert isinstance(run.processes, PeerProcess)
