@@ -136,8 +136,8 @@ class NatsSession:
     async def close(self) -> None:
         with contextlib.suppress(Exception):  # A client that never connected fails in many ways.
             await asyncio.wait_for(self._client.close(), 1)
-        if isinstance(transport := self._client._transport, WebSocketTransport):
-            await transport._client.close()  # The library leaves it open after a failure.
+        if isinstance(transport := self._client._transport, WebSocketTransport) and transport:
+            await transport._client.close()  # The library can leave it open after a failure.
 
     def _refusal(self) -> HostsError | None:
         """Returns an error if the server has said that this user may not do something."""
