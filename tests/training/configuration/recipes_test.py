@@ -48,7 +48,10 @@ LARGE = {
     ("trans_de_en",),
 }
 # The arguments of `Gpt` that only the config of a published model sets.
-FROM_PRETRAINED = ("biases", "head_size", "norm_epsilon", "qk_norm", "rope_scaling")
+FROM_PRETRAINED = (
+    *("biases", "head_size", "layer_kinds", "norm_epsilon"),
+    *("qk_norm", "rope_scaling", "score_divisor"),
+)
 PARAMETERS = {
     ("cifar10", "resnet20"): 269_722,
     ("cifar10", "vgg16"): 14_728_266,
