@@ -3,7 +3,7 @@
 import contextlib
 import gc
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from ml_collections import ConfigDict
@@ -37,7 +37,7 @@ def fit(
     participation: float = 1.0,
     weight_nodes: str = "equal",
     algorithm: str | Mapping[str, object] | None = None,
-    local_steps: int | None = None,
+    local_steps: int | Literal["auto"] | None = None,
     outer: Optimizer | str | Mapping[str, object] | None = None,
     delay: int = 0,
     fragments: int = 1,
@@ -93,6 +93,8 @@ def fit(
         nodes, without gossip.
       local_steps: The number of steps that each node takes between model exchanges, for slow
         networks. If set, `optimizer` runs without communication, and `outer` combines the nodes.
+        With "auto", peers measure their steps and links to choose it, `delay`, `fragments` and the
+        outer rate and momentum, unless those are given. Other engines take 16 steps.
       outer: With `local_steps`, the optimizer that combines the nodes' models at each exchange.
         Pass it in any form that `optimizer` accepts, or as a dict with "name" and hyperparameters.
         Defaults to "nesterov". See `algorithms.outer`.
@@ -170,7 +172,9 @@ def fit(
         )
         folder = None if workdir is None else storage.path(workdir)
         with engines.connected(request.config, folder) as processes:
-            result = engines.train(request.build(processes), folder, request.callbacks).result()
+            run = request.build(processes, folder)
+            result = engines.train(run, folder, request.callbacks).result()
+    del run
     release_memory()
     return result
 
@@ -197,7 +201,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     """
     folder = storage.path(folder)
     run = frozen.restored(consistency.build_alike(config, folder=folder), folder)
-    config = run.config if run.origin else config  # It has the model's revision.
+    config = run.config  # It has the model's revision, and numbers in place of "auto".
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
     if theirs != config.nodes and not config.elastic:
         raise ConfigError(

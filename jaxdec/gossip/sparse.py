@@ -100,7 +100,11 @@ class Codec:
         return message, jax.tree.unflatten(structure, [rest for _, rest in pairs])
 
     def add(
-        self, tree: PyTree, messages: jax.Array | Sequence[Any], scale: ArrayLike = 1.0
+        self,
+        tree: PyTree,
+        messages: jax.Array | Sequence[Any],
+        scale: ArrayLike = 1.0,
+        weights: ArrayLike | None = None,
     ) -> PyTree:
         """Decodes messages, and adds `scale` times their mean to a pytree.
 
@@ -112,6 +116,8 @@ class Codec:
             bits are interchangeable.
           messages: A matrix with one message per row, or a sequence of uint8 vectors or `bytes`.
           scale: The factor of the mean.
+          weights: For each message, the fraction of a whole message as which it counts. An entry's
+            weighted sum is divided by the sum of its weights, or by 1 if that is larger.
 
         Returns:
           The sum, in the dtypes of `tree`.
@@ -123,7 +129,7 @@ class Codec:
         stacked = _stacked(messages, self.message_bytes(tree))
         ends = list(itertools.accumulate(each.chunks * each.chunk_bytes for each in layouts))
         pieces = jnp.split(stacked, ends[:-1], axis=1)
-        add = functools.partial(_add_to_array, scale=scale)
+        add = functools.partial(_add_to_array, scale=scale, weights=weights)
         return jax.tree.unflatten(structure, map(add, leaves, layouts, pieces))
 
     def is_finite(self, like: PyTree, message: np.ndarray) -> bool:
@@ -179,12 +185,14 @@ def _encode_array(x: jax.Array, layout: _Layout) -> tuple[jax.Array, jax.Array]:
 
 
 @functools.partial(jax.jit, static_argnums=1)
-def _add_to_array(x: jax.Array, layout: _Layout, messages: jax.Array, scale: Any) -> jax.Array:
+def _add_to_array(
+    x: jax.Array, layout: _Layout, messages: jax.Array, scale: Any, weights: Any
+) -> jax.Array:
     if not x.size:
         return x
 
     def add(chunk: jax.Array, messages: jax.Array) -> tuple[jax.Array, jax.Array]:
-        step = jnp.asarray(scale, layout.dtype) * _mean_chunk(messages, layout)
+        step = jnp.asarray(scale, layout.dtype) * _mean_chunk(messages, layout, weights)
         return (chunk.astype(layout.dtype) + step).astype(chunk.dtype), messages
 
     by_chunk = messages.reshape(-1, layout.chunks, layout.chunk_bytes).swapaxes(0, 1)
@@ -210,19 +218,22 @@ def _encode_chunk(x: jax.Array, kept: int) -> tuple[jax.Array, jax.Array]:
     return x.at[positions].add(-values, mode="drop"), message
 
 
-def _mean_chunk(messages: jax.Array, layout: _Layout) -> jax.Array:
+def _mean_chunk(messages: jax.Array, layout: _Layout, weights: ArrayLike | None) -> jax.Array:
     """Averages one chunk, given its bytes in each message."""
 
-    def add(sums: tuple[jax.Array, jax.Array], message: jax.Array) -> tuple[Any, None]:
+    def add(sums: tuple[jax.Array, jax.Array], row: Any) -> tuple[Any, None]:
+        message, weight = row
         magnitudes, packed = jnp.split(message, [2 * layout.dtype.itemsize])
         codes = _unpack(packed, layout.kept)
         positions, values = _entries(codes, wire.from_bytes(magnitudes, layout.dtype))
         total, senders = (each.at[positions] for each in sums)
-        return (total.add(values, mode="drop"), senders.add(1, mode="drop")), None
+        values, count = (values, 1) if weight is None else (weight * values, weight)
+        return (total.add(values, mode="drop"), senders.add(count, mode="drop")), None
 
     # One scatter for all messages would add in an arbitrary order on GPUs.
     zeros = jnp.zeros(layout.length, layout.dtype)
-    (total, senders), _ = lax.scan(add, (zeros, zeros), messages)
+    weights = None if weights is None else jnp.asarray(weights, layout.dtype)
+    (total, senders), _ = lax.scan(add, (zeros, zeros), (messages, weights))
     return total / jnp.maximum(senders, 1)
 
 

@@ -1,6 +1,8 @@
 """A peer's part in an exact average: it shares its dense update, and applies each round's mean."""
 
 import os
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
@@ -12,63 +14,78 @@ from jaxdec.peers.updates import Updates
 
 
 class Averages(Updates):
-    """Takes the place of `Exchanges` for DiLoCo. Rounds open and close as with sparse updates."""
+    """Takes the place of `Exchanges` for DiLoCo. Rounds open and close as with sparse updates.
+
+    The last round exchanges all fragments, so that it leaves every peer with the final parameters.
+    """
 
     _learner: DenseLearner  # type: ignore[assignment]
-    _sent_at: dict[int, int]  # For each fragment, the steps taken before its latest update.
-    _carried: set[int]  # The fragments whose next update includes a late one.
-    _late: set[str]  # The members whose latest update did not count.
+
+    def __init__(self, *arguments: Any):
+        super().__init__(*arguments)
+        self._carried = set[int]()  # The fragments whose next update includes a late one.
+        self._late = set[str]()  # The members whose latest update did not count.
 
     def forget(self, round_: int, taken: int) -> None:
         super().forget(round_, taken)
-        self._sent_at = dict.fromkeys(range(self._plan.fragments), taken)
-        self._carried, self._late = set[int](), set[str]()
+        self._carried, self._late = set(), set()
 
     def _size(self, fragment: int) -> int:
         return self._learner.update_bytes(fragment)
 
+    def _fragments(self, record: Record, round_: int) -> Sequence[int]:
+        is_last = round_ == record.final_round
+        return range(self._plan.fragments) if is_last else super()._fragments(record, round_)
+
     def _new_job(self, record: Record, round_: int) -> Sharing:
         job = super()._new_job(record, round_)
-        return job._replace(codec=self._learner.codec, nodes=self._plan.nodes)
+        is_last = round_ == record.final_round
+        return job._replace(codec=self._learner.codec, nodes=self._plan.nodes, is_last=is_last)
 
-    def _write(self, job: Sharing, record: Record, taken: int) -> Sharing:
-        fragment = self._plan.fragment(job.round)
-        steps, self._sent_at[fragment] = taken - self._sent_at[fragment], taken
+    def _write(self, job: Sharing, fragments: Sequence[int]) -> Sharing:
         with messages.writing(os.path.join(job.folder, self._messenger.peer.id)) as file:
-            for message in self._learner.start_exchange(job.round, fragment):
-                file.write(message.data)
-        weight = steps if self._plan.counts_work else min(steps, 1)
-        job = job._replace(mark=self._mark(fragment, weight), members=record.members)
+            for fragment in fragments:
+                for message in self._learner.start_exchange(job.round, fragment):
+                    file.write(message.data)
         if self._plan.counts_work:  # A member that was late last time must not delay every round.
-            return job._replace(awaited=tuple(x for x in record.members if x not in self._late))
+            return job._replace(awaited=tuple(x for x in job.members if x not in self._late))
         # Wait for slow members, whose own data is the reason for equal weights.
-        return job._replace(awaited=record.members, seconds=max(job.seconds, job.patience))
+        return job._replace(seconds=max(job.seconds, job.patience))
 
-    def _use(self, job: Sharing, tally: Tally) -> dict[str, object]:
-        fragment, own, mean = self._plan.fragment(job.round), self._messenger.peer.id, None
-        if tally.peers and job.size:
-            mean = np.memmap(os.path.join(job.folder, means.MEAN), self._learner.codec.wide, "r")
-            if not np.isfinite(mean).all():
-                self._messenger.warn(
-                    "skipped a round whose mean is not finite; try another wire_dtype"
-                )
-                mean = None
-        is_returned = False
+    def _use(self, job: Sharing, fragments: Sequence[int], tally: Tally) -> list[dict[str, object]]:
+        codec, mean, start, used = self._learner.codec, self._mean(job, tally), 0, []
         if job.mark is not None:
-            self._late = {*job.members} - {*tally.peers}
-            is_late = job.mark.weight > 0 and own not in (*tally.peers, *tally.outliers)
-            is_returned = is_late and fragment not in self._carried
-            if is_late and not is_returned:
-                self._messenger.warn(
-                    "this peer's updates reach the hub too late to count, and are dropped; if that "
-                    "goes on, the run needs a longer delay"
-                )
-            self._carried = self._carried - {fragment} | ({fragment} if is_returned else set())
-            self._learner.settle(fragment)
-            self._learner.keep_unsent(
-                fragment, is_counted=own in tally.peers, is_returned=is_returned
+            self._late = {*self._late, *job.members} - {*tally.peers}
+        fields: dict[str, object] = {"peers": () if mean is None else tally.peers}
+        fields |= {"weights": tally.weights, "owners": tally.owners, "is_last": job.is_last}
+        for fragment in fragments:
+            is_returned = job.mark is not None and self._settle(fragment, job.mark.weight, tally)
+            if mean is not None:
+                self._learner.apply_mean(fragment, mean[start:], job.is_last)
+            start += codec.entries(self._size(fragment))
+            used.append(fields | {"is_returned": is_returned})
+        return used
+
+    def _mean(self, job: Sharing, tally: Tally) -> np.ndarray | None:
+        if not (tally.peers and job.size):
+            return None
+        mean = np.memmap(os.path.join(job.folder, means.MEAN), self._learner.codec.wide, "r")
+        if np.isfinite(mean).all():
+            return mean
+        self._messenger.warn("skipped a round whose mean is not finite; try another wire_dtype")
+        return None
+
+    def _settle(self, fragment: int, weight: int, tally: Tally) -> bool:
+        """Takes back this peer's own update, and returns whether it is added to the next one."""
+        own = self._messenger.peer.id
+        is_late = weight > 0 and own not in (*tally.peers, *tally.outliers)
+        is_returned = is_late and fragment not in self._carried
+        if is_late and not is_returned:
+            self._messenger.warn(
+                "this peer's updates reach the hub too late to count, and are dropped; if that "
+                "goes on, the run needs a longer delay"
             )
-        if mean is not None:
-            self._learner.apply_mean(fragment, mean)
-        weights = {"peers": tally.peers if mean is not None else (), "weights": tally.weights}
-        return weights | {"owners": tally.owners, "is_returned": is_returned}
+        self._carried = self._carried - {fragment} | ({fragment} if is_returned else set())
+        self._learner.settle(fragment)
+        self._learner.keep_unsent(fragment, is_counted=own in tally.peers, is_returned=is_returned)
+        return is_returned

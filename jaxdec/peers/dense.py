@@ -35,6 +35,10 @@ class Codec:
         values = "values", getattr(ml_dtypes, self.wire, self.wire), (BLOCK,)
         return np.dtype([("scale", "<f4"), values] if self.wire == "int8" else [values])
 
+    def entries(self, size: int) -> int:
+        """Returns the number of values in a message of `size` bytes."""
+        return size // self.block.itemsize * BLOCK
+
     def encode(self, x: np.ndarray) -> np.ndarray:
         """Returns the bytes of a flat array, which is padded with zeros to whole blocks."""
         rows = np.pad(x.astype(self.wide, copy=False), (0, -x.size % BLOCK)).reshape(-1, BLOCK)

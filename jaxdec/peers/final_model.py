@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from jaxdec.peers import messages, outliers
-from jaxdec.peers.learner import Arrays, Learner
+from jaxdec.peers.learner import Arrays
 from jaxdec.peers.messenger import Fetch, Messenger
 from jaxdec.peers.records import MessageError, Record
 
@@ -14,19 +14,20 @@ GRACE_SECONDS = 3.0
 
 
 def mean(
-    messenger: Messenger, record: Record, learner: Learner, patience: float, largest_update: float
+    messenger: Messenger, record: Record, offered: Arrays, patience: float, largest_update: float
 ) -> tuple[Arrays, list[str]]:
-    """Returns the mean model of the last round's members, and the members that it includes.
+    """Returns the mean of what the last round's members offer, and the members that it includes.
 
     Once it has most models, it waits for the others only as long again, and `GRACE_SECONDS` more.
     Models with far larger updates than usual, this peer's too, count only if there are no others.
     """
     now, own = messenger.peer.now, messenger.peer.id
-    total, used, heard = [np.array(x) for x in learner.model()], [own], 1
+    total, used, heard = [np.array(x) for x in offered], [own], 1
     limit = outliers.limit(record.usual_update, len(record.members))
     large = [own] if largest_update > limit else []
     specs = [messages.spec_of(x) for x in total]
-    waiting, running = [x for x in record.members if x != own], dict[str, Fetch]()
+    members = record.members if any(map(_is_averaged, total)) else ()
+    waiting, running = [x for x in members if x != own], dict[str, Fetch]()
     began, deadline = now(), math.inf
     while (waiting or running) and now() < deadline:
         while waiting and len(running) < AT_ONCE:
@@ -56,9 +57,13 @@ def mean(
     return total, used
 
 
+def _is_averaged(x: np.ndarray) -> bool:
+    return x.dtype.kind not in "iub"  # Counters and keys are kept.
+
+
 def _add(mean: Arrays, model: Arrays, count: int) -> None:
-    """Turns the mean of `count` − 1 models into that of `count`. Counters and keys are kept."""
+    """Turns the mean of `count` − 1 models into that of `count`."""
     for ours, other in zip(mean, model, strict=True):
-        if ours.dtype.kind not in "iub":
+        if _is_averaged(ours):
             with np.errstate(invalid="ignore"):  # ∞ − ∞ in a mask.
                 ours += np.where(other == ours, 0, (other - ours) / count).astype(ours.dtype)

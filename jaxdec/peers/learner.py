@@ -64,8 +64,10 @@ class SparseLearner(Learner, Protocol):
     def check_update(self, fragment: int, update: np.ndarray) -> None:
         """Raises `MessageError` unless an update's values are finite."""
 
-    def apply_updates(self, fragment: int, counted: Arrays, returned: np.ndarray | None) -> None:
-        """Subtracts η times the mean of `counted` from x and z, and adds `returned` to e."""
+    def apply_updates(
+        self, fragment: int, counted: Arrays, weights: Sequence[int], returned: np.ndarray | None
+    ) -> None:
+        """Subtracts η times the weighted mean of `counted` from x and z. Adds `returned` to e."""
 
     def anchor_digest(self, fragment: int) -> str:
         """Returns a hexadecimal hash of z."""
@@ -86,8 +88,14 @@ class DenseLearner(Learner, Protocol):
     def keep_unsent(self, fragment: int, is_counted: bool, is_returned: bool) -> None:
         """Sets e to the latest update's rounding error, to that whole update, or else to 0."""
 
-    def apply_mean(self, fragment: int, mean: np.ndarray) -> None:
-        """Takes the outer step with the mean of the decoded updates, on both x and z."""
+    def apply_mean(self, fragment: int, mean: np.ndarray, is_last: bool) -> None:
+        """Takes the outer step on both x and z. `mean` begins with the fragment's mean update.
+
+        The last round subtracts just that, so the run ends with the mean model, as on any engine.
+        """
+
+    def statistics(self) -> Iterable[Any]:
+        """Returns the arrays at the end of `model` that are not parameters."""
 
     def anchor_digest(self, fragment: int) -> str:
         """Returns a hexadecimal hash of z."""

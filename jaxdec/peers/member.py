@@ -13,15 +13,25 @@ from typing import Any, NamedTuple, TypedDict, Unpack
 from rich.filesize import decimal
 
 from jaxdec.errors import ConfigError, HostsError, PeerTimeoutError
-from jaxdec.peers import PROTOCOL, disk, events, invitation, outliers, seats
+from jaxdec.peers import PROTOCOL, disk, events, invitation, links, outliers, seats
 from jaxdec.peers.board import TURN_SECONDS, Board
 from jaxdec.peers.connection import Connection
 from jaxdec.peers.ledger import Ledger
 from jaxdec.peers.objects import KEPT_CHECKPOINTS, OVERHEAD, Objects
 from jaxdec.peers.options import Options
 from jaxdec.peers.pieces import Pieces
-from jaxdec.peers.records import Entry, Lease, MessageError, Phase, Record, Stored, Tally, Upload
-from jaxdec.peers.session import Dialer, Session
+from jaxdec.peers.records import (
+    Entry,
+    Lease,
+    MessageError,
+    Phase,
+    Record,
+    Speed,
+    Stored,
+    Tally,
+    Upload,
+)
+from jaxdec.peers.session import Dialer, HubFullError, Session
 from jaxdec.peers.shelf import Key, Shelf
 from jaxdec.peers.tasks import all_of, first_of, now
 from jaxdec.peers.transfers import FetchError, Transfers
@@ -48,6 +58,7 @@ class Report(TypedDict, total=False):
     waiting: float
     usual_update: float
     largest_update: float
+    speed: Speed
 
 
 class Needs(NamedTuple):
@@ -230,7 +241,7 @@ class Member:
             self._shelf.clear()
         self._has_trained |= new.round > 0
         is_same = (old.phase, old.round, old.generation) == (new.phase, new.round, new.generation)
-        if was_stuck or not is_same:
+        if was_stuck or not is_same or old.speed != new.speed:
             self._is_urgent.set()
 
     async def traffic(self) -> int:
@@ -240,6 +251,19 @@ class Member:
     async def terms(self, proposed: dict[str, Any] | None = None) -> dict[str, Any] | None:
         """Returns what the run's peers must have in common. The first proposal holds."""
         return await self._ledger.terms(proposed)
+
+    async def measure(self, own: Speed, size: int) -> Speed | None:
+        """Adds the link's fields to a speed, or returns None if the hub does not keep the probe."""
+        path, round_trip = os.path.join(self._folder, "probe"), min(self._round_trips)
+        try:
+            up, down = await links.rates(
+                self._board, self._pieces, self._id, path, size, round_trip
+            )
+        except (HubFullError, MessageError):
+            return None
+        finally:
+            self._pieces.sent = self._pieces.received = 0  # They count models.
+        return dataclasses.replace(own, uplink=up, downlink=down, round_trip=round_trip)
 
     async def reserve(self, needs: Needs) -> None:
         """Compares the run's needs with the hub's space, and warns of checkpoints that do not fit.
@@ -415,8 +439,12 @@ class Member:
     async def upload(self, path: str, step: int, is_result: bool) -> bool:
         """Uploads a checkpoint or the final model, and deletes the file. See `Objects.save`."""
         upload = Upload(f"{step}-{self._new_name()}", self._id, self._lease.generation)
+
+        def is_busy() -> bool:
+            return self._is_sending or self._updates.uploads > 0
+
         try:
-            return await self._objects.save(upload, path, step, is_result, lambda: self._is_sending)
+            return await self._objects.save(upload, path, step, is_result, is_busy)
         finally:
             os.remove(path)
 

@@ -6,6 +6,7 @@ import math
 from jaxdec.peers.records import LAG
 
 MAX_ENTRIES = 1000  # Of a run's history, which every joiner reads.
+MIN_ROUNDS = 20  # With local_steps="auto", a run exchanges its whole model at least this often.
 PATIENCE_SECONDS = 10.0  # The shortest wait for a peer that is alive but has not finished a round.
 ROUND_TRIPS = 8  # To the hub, from asking for the next round until all peers know of it.
 
@@ -27,7 +28,7 @@ class Plan:
       checkpoint_every: The run's steps between two checkpoints on the hub.
       is_sparse: Whether all peers apply all peers' sparse updates, instead of averaging models.
       is_exact: Whether all peers apply the mean of all peers' dense updates.
-      counts_work: Whether a peer's weight in that mean is its number of steps, instead of 1.
+      counts_work: Whether a peer's weight in either mean is its number of steps, instead of 1.
 
     >>> plan = Plan(steps=25, nodes=2, node_batch_size=8, lengths=(10,))
     >>> [(plan.node(block), plan.batches(block)) for block in (1, 2, 5, 6)]

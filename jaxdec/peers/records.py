@@ -32,6 +32,17 @@ class MessageError(ValueError):
 
 
 @dataclasses.dataclass(frozen=True)
+class Speed:
+    """What a peer has measured for `local_steps="auto"`. Its link's fields are 0 until then."""
+
+    step_seconds: float
+    exchange_seconds: float  # To encode and apply an exchange of the whole model.
+    uplink: float = 0.0  # Bytes per second.
+    downlink: float = 0.0
+    round_trip: float = 0.0
+
+
+@dataclasses.dataclass(frozen=True)
 class Lease:
     """What a peer says about itself. The hub deletes a lease that is not renewed."""
 
@@ -53,6 +64,7 @@ class Lease:
     step: Count = 0  # The run's step at which its model was last current.
     usual_update: float = 0.0  # See `outliers.Sizes`.
     largest_update: float = 0.0
+    speed: Speed | None = None
     has_node: bool = True  # Whether `node` is final.
     renewals: Count = 0
     protocol: Count = 1
@@ -170,8 +182,8 @@ class Tally:
       peers: The peers whose updates all peers apply, in this order.
       digest: The hash of the anchor that most of them had before the round, if there are any.
       outliers: The peers whose updates were left out, because they were far larger than usual.
-      weights: For an exact average, the weight of each of `peers`.
-      owners: Those of them that compute a slice of it, or none if each peer computes all of it.
+      weights: The weight of each of `peers`.
+      owners: The peers that compute a slice of an exact average, or none if each computes all.
     """
 
     peers: tuple[PeerId, ...]

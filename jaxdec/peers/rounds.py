@@ -9,7 +9,7 @@ import math
 import os
 import statistics
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
@@ -19,7 +19,7 @@ from jaxdec.peers.averages import Averages
 from jaxdec.peers.blocks import Blocks
 from jaxdec.peers.exchanges import Exchanges
 from jaxdec.peers.joining import Joiner, Own, digest_of
-from jaxdec.peers.learner import Arrays, Learner, Observer
+from jaxdec.peers.learner import Arrays, DenseLearner, Learner, Observer
 from jaxdec.peers.member import Member, Needs
 from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.messenger import POLL_SECONDS, Messenger
@@ -290,8 +290,16 @@ class Rounds:
             for fragment in range(self._plan.fragments):
                 self._sizes.add(fragment, self._learner.update_size(fragment), share=0)
             header = Header(record.round, self._sizes.largest)
-            path, _ = self._messenger.write(header, self._learner.model())
+            path, _ = self._messenger.write(header, self._unshared())
             self._messenger.offer(record.round, path)
+        if self._plan.is_exact:
+            self._exchanges.start(record, self.taken, self._patience)
+
+    def _unshared(self) -> Arrays:
+        """Returns the arrays at the end of the model that differ between peers after all rounds."""
+        if self._plan.is_exact:
+            return [*cast(DenseLearner, self._learner).statistics()]
+        return [*self._learner.model()]
 
     def _advance(self, record: Record) -> bool:
         """Takes a step or tries to open the next round. Returns False if there is nothing to do."""
@@ -393,15 +401,23 @@ class Rounds:
             if not donors and self._joiner.is_deserted(record):
                 self.generation = None
 
+    def _store_final_model(self, record: Record) -> None:
+        messenger, patience, largest = self._messenger, self._patience, self._sizes.largest
+        if isinstance(self._exchanges, Averages):
+            self._exchanges.conclude()
+            if self._exchanges.is_lost:
+                return
+        mean, used = final_model.mean(messenger, record, self._unshared(), patience, largest)
+        self._observer.journal("averaged", round=record.round, members=used)
+        model = [*self._learner.model()]
+        path, _ = messenger.write(Header(record.round), [*model[: len(model) - len(mean)], *mean])
+        messenger.result(self._peer.call(Member.upload, path, record.step, is_result=True))
+
     def _finish(self, record: Record) -> None:
         """Averages the members' models if this peer opened the last round, or else waits."""
         peer, messenger = self._peer, self._messenger
         if record.opener == peer.id:
-            patience, largest = self._patience, self._sizes.largest
-            mean, used = final_model.mean(messenger, record, self._learner, patience, largest)
-            self._observer.journal("averaged", round=record.round, members=used)
-            path, _ = messenger.write(Header(record.round), mean)
-            messenger.result(peer.call(Member.upload, path, record.step, is_result=True))
+            self._store_final_model(record)
             return
         messenger.pause()
         if self.phase == "behind":

@@ -37,7 +37,7 @@ class Mark:
       digest: The hash of its anchor.
       size: The update's norm.
       scaled: The norm that it would have after a round of full length.
-      weight: The update's weight in an exact average.
+      weight: The update's weight in the mean, or 0 if the peer has taken no step for it.
       seconds: The time that the upload took.
     """
 
@@ -65,6 +65,7 @@ class Sharing(NamedTuple):
       awaited: It closes the round a little later if only other members' updates are missing.
       codec: The format of dense updates, whose mean is wanted, or None for sparse ones.
       nodes: The planned number of peers, among which that work is divided.
+      is_last: Whether their mean gives the final model.
     """
 
     generation: int
@@ -80,6 +81,7 @@ class Sharing(NamedTuple):
     awaited: tuple[str, ...] = ()
     codec: Codec | None = None
     nodes: int = 1
+    is_last: bool = False
 
     @property
     def name(self) -> str:
@@ -98,6 +100,7 @@ class UpdateLog:
 
     Attributes:
       budget: The bytes beyond which the updates of old rounds are deleted.
+      uploads: The number of updates and slices that this peer is uploading.
     """
 
     def __init__(
@@ -107,7 +110,7 @@ class UpdateLog:
         self._ledger, self._pieces, self._peer, self._warn = ledger, pieces, peer, warn
         self._prefix, self._tallies = self._stream.subjects[0].removesuffix(">"), board.tallies
         self._marks = self._tallies.subjects[0].removesuffix(">")
-        self.budget = math.inf
+        self.budget, self.uploads = math.inf, 0
 
     async def share(self, job: Sharing) -> Tally | None:
         """Uploads this peer's update, if it has one, and gets the others or their mean.
@@ -154,9 +157,7 @@ class UpdateLog:
             if tally is None:
                 return None
             if peer in tasks and peer not in tally.peers:
-                tasks[
-                    peer
-                ].cancel()  # The update is too late, and the uplink is needed for the next.
+                tasks[peer].cancel()  # It is too late, and the next update needs the uplink.
             for counted in [x for x in tally.peers if not tally.owners or x == peer]:
                 await tasks[counted]
             if job.codec is not None and tally.peers:
@@ -174,10 +175,8 @@ class UpdateLog:
         found = means.Means(self._board, self._pieces, *where, codec, job.size, self._piece(job))
         if not tally.owners:
             return await found.compute(tally)
-        grace, with_room = (
-            max(means.GRACE_SECONDS, seconds),
-            functools.partial(self._with_room, job),
-        )
+        grace = max(means.GRACE_SECONDS, seconds)
+        with_room = functools.partial(self._with_room, job)
         return await found.gather(tally, grace, lambda: self._is_kept(job), with_room)
 
     def _piece(self, job: Sharing) -> int:
@@ -191,8 +190,12 @@ class UpdateLog:
 
     async def _with_room(self, job: Sharing, upload: Callable[[], Awaitable[None]]) -> None:
         while True:
-            with contextlib.suppress(HubFullError):
-                return await upload()
+            self.uploads += 1
+            try:
+                with contextlib.suppress(HubFullError):
+                    return await upload()
+            finally:
+                self.uploads -= 1
             if not await self._trim(job, 0):
                 is_full = (await self._run(disk.space_of)).is_full
                 self._warn(disk.FULL if is_full else disk.OVER_BUDGET)
@@ -237,9 +240,8 @@ class UpdateLog:
         large = tuple(x for x in sorted(marks) if marks[x].size > outliers.limit(usual, members))
         peers = tuple(x for x in sorted(marks) if x not in large and marks[x].weight)
         digest = statistics.mode(marks[x].digest for x in peers) if peers else None
-        tally, subject = Tally(peers, digest, large), f"{self._marks}{job.name}.all"
-        if job.codec is not None:
-            tally = dataclasses.replace(tally, weights=tuple(marks[x].weight for x in peers))
+        tally = Tally(peers, digest, large, tuple(marks[x].weight for x in peers))
+        subject = f"{self._marks}{job.name}.all"
         if job.codec is not None and len(peers) > means.FEW:
             slow = 2 * statistics.median(marks[x].seconds for x in peers) + LATE_SECONDS
             owners = tuple(x for x in peers if marks[x].seconds <= slow)

@@ -2,8 +2,10 @@
 
 import collections
 import dataclasses
+import hashlib
 import os
 import shutil
+from collections.abc import Sequence
 from concurrent.futures import Future
 
 import numpy as np
@@ -27,6 +29,7 @@ class _Round:
     """A round whose updates are not yet applied."""
 
     job: Sharing
+    fragments: Sequence[int]
     call: Future[Tally | None]
     due: int  # The number of own steps after which it is applied.
 
@@ -56,6 +59,7 @@ class Updates:
         self._running = collections.deque[_Round]()
         self._applied, self._missed, self._patience = 0, 0, PATIENCE_SECONDS
         self._clock = 0.0, 0  # The time outside waits, and the steps taken by then.
+        self._sent_at = [0] * plan.fragments  # The steps taken before each one's latest update.
         self.stale, self.is_lost = set[int](), False
 
     @property
@@ -74,47 +78,58 @@ class Updates:
         while self._running:
             dropped = self._running.pop()
             dropped.call.add_done_callback(dropped.remove_files)
-        self._applied, self.is_lost = round_, False
+        self._applied, self.is_lost, self._sent_at = round_, False, [taken] * self._plan.fragments
         self._clock = self._messenger.peer.now() - self._messenger.waited, taken
 
     def prepare(self, record: Record, missed: int, taken: int) -> None:
         """Applies the rounds that must precede the outer step of the record's, or the average."""
         self._applied = max(self._applied, 1)  # Round 1 has no updates.
-        last = record.round - (1 if record.is_last else self._plan.fragments)
+        newest = record.final_round or record.round
+        last = newest - (1 if record.is_last else self._plan.fragments)
         while not self.is_lost:
             started = self._applied + len(self._running)
-            ahead = min(self._applied + max(AHEAD, self._plan.fragments), record.round - 1)
+            ahead = min(self._applied + max(AHEAD, self._plan.fragments), newest - 1)
             for round_ in range(started + 1, ahead + 1):
                 self._running.append(self._watch(record, round_, 0))
             if self._applied >= last:
                 break
-            self._messenger.result(self._running[0].call)
             self._apply_next()
         self.apply(record, taken)
 
     def start(self, record: Record, taken: int, patience: float) -> None:
         """Encodes and shares the update of the record's round, if this peer is in time for it."""
-        peer, plan, due = self._messenger.peer, self._plan, taken + self._plan.delay
-        self._patience = patience
-        before, self._clock = (
-            self._clock,
-            (self._messenger.peer.now() - self._messenger.waited, taken),
-        )
+        peer, plan, round_ = self._messenger.peer, self._plan, record.final_round or record.round
+        if round_ <= self._applied + len(self._running):  # The last round has only a new opener.
+            return
+        self._patience, due = patience, taken + plan.delay
+        before, self._clock = self._clock, (peer.now() - self._messenger.waited, taken)
         is_open = peer.record is not None and peer.record.round <= record.round + 1
         if not (peer.id in record.members and is_open):
-            self._running.append(self._watch(record, record.round, due))
+            self._running.append(self._watch(record, round_, due))
             return
         # Wait for a missing member as long as that delays nobody, or else briefly.
         step_seconds = (self._clock[0] - before[0]) / max(taken - before[1], 1)
         seconds = max(0.75 * plan.delay * step_seconds, 2 * step_seconds + GRACE_SECONDS)
-        job = self._write(
-            self._new_job(record, record.round)._replace(seconds=seconds), record, taken
+        fragments = self._fragments(record, round_)
+        steps = taken - min(self._sent_at[x] for x in fragments)
+        # An update without a step has no weight, so it cannot close the round ahead of real work.
+        weight, digest = steps if plan.counts_work else min(steps, 1), self._digest(fragments)
+        job = self._new_job(record, round_)._replace(
+            seconds=seconds,
+            mark=Mark(digest, self._sizes.latest, self._sizes.scaled, weight),
+            members=record.members,
+            awaited=record.members,
         )
-        if job.mark is not None and taken == before[1] and plan.is_sparse:
-            # An update without a step must not close the round ahead of those that have work.
-            job = job._replace(mark=dataclasses.replace(job.mark, weight=0))
-        self._observer.journal("encoded", round=job.round, fragment=plan.fragment(job.round))
-        self._running.append(_Round(job, peer.call(Member.share, job), due))
+        job = self._write(job, fragments)
+        for fragment in fragments:
+            self._sent_at[fragment] = taken
+            self._observer.journal("encoded", round=round_, fragment=fragment)
+        self._running.append(_Round(job, fragments, peer.call(Member.share, job), due))
+
+    def conclude(self) -> None:
+        """Waits for all running rounds, and applies them."""
+        while self._running and not self.is_lost:
+            self._apply_next()
 
     def apply(self, record: Record, taken: float) -> None:
         """Applies the rounds that are due after `taken` steps, and have arrived."""
@@ -137,63 +152,70 @@ class Updates:
     def _size(self, fragment: int) -> int:
         return messages.size(self._specs(fragment))
 
+    def _fragments(self, record: Record, round_: int) -> Sequence[int]:
+        """Returns the fragments that a round exchanges."""
+        return [self._plan.fragment(round_)]
+
+    def _digest(self, fragments: Sequence[int]) -> str:
+        digests = "".join(map(self._learner.anchor_digest, fragments))
+        return hashlib.sha256(digests.encode()).hexdigest()[:16]
+
     def _new_job(self, record: Record, round_: int) -> Sharing:
         os.mkdir(folder := self._messenger.peer.new_file())
-        kept, size = (self._kept, self._plan.open_rounds), self._size(self._plan.fragment(round_))
+        kept = self._kept, self._plan.open_rounds
+        size = sum(map(self._size, self._fragments(record, round_)))
         return Sharing(record.generation, round_, *kept, size, folder, self._patience)
 
     def _watch(self, record: Record, round_: int, due: int) -> _Round:
         """Starts to get a round for which this peer has no update."""
-        job = self._new_job(record, round_)
-        return _Round(job, self._messenger.peer.call(Member.share, job), due)
+        job, fragments = self._new_job(record, round_), self._fragments(record, round_)
+        return _Round(job, fragments, self._messenger.peer.call(Member.share, job), due)
 
-    def _mark(self, fragment: int, weight: int = 1) -> Mark:
-        digest = self._learner.anchor_digest(fragment)
-        return Mark(digest, self._sizes.latest, self._sizes.scaled, weight)
-
-    def _write(self, job: Sharing, record: Record, taken: int) -> Sharing:
+    def _write(self, job: Sharing, fragments: Sequence[int]) -> Sharing:
         """Writes this peer's update to the job's folder, and returns the job that shares it."""
-        fragment = self._plan.fragment(job.round)
-        update = self._learner.start_exchange(job.round, fragment)
+        update = self._learner.start_exchange(job.round, fragments[0])
         messages.write(os.path.join(job.folder, self._messenger.peer.id), Header(job.round), update)
-        return job._replace(
-            mark=self._mark(fragment), members=record.members, awaited=record.members
-        )
+        return job
 
     def _apply_next(self) -> None:
-        done = self._running.popleft()
-        job, fragment = done.job, self._plan.fragment(done.job.round)
+        """Waits for the oldest running round, and applies it."""
+        tally, done = self._messenger.result(self._running[0].call), self._running.popleft()
+        job = done.job
         try:
-            if (tally := done.call.result()) is None:
+            if tally is None:
                 self._lose("this peer has missed more rounds than the hub keeps")
                 return
-            digest = job.mark.digest if job.mark else self._learner.anchor_digest(fragment)
+            digest = job.mark.digest if job.mark else self._digest(done.fragments)
             if tally.digest not in (None, digest):
                 self._lose("this peer's anchor differs from that of the others")
                 return
-            used = self._use(job, tally)
+            used = self._use(job, done.fragments, tally)
         finally:
             done.remove_files()
         self._applied, self._sizes.largest = job.round, self._sizes.latest
-        self._observer.journal("applied", round=job.round, fragment=fragment, digest=digest, **used)
+        for fragment, fields in zip(done.fragments, used, strict=True):
+            self._observer.journal(
+                "applied", round=job.round, fragment=fragment, digest=digest, **fields
+            )
         for peer in tally.outliers:
             self._messenger.leave_out(peer)
 
-    def _use(self, job: Sharing, tally: Tally) -> dict[str, object]:
-        """Applies a round's updates, and returns what the journal says about them."""
-        fragment, own, returned = self._plan.fragment(job.round), self._messenger.peer.id, None
+    def _use(self, job: Sharing, fragments: Sequence[int], tally: Tally) -> list[dict[str, object]]:
+        """Applies a round's updates, and returns what the journal says about each fragment."""
+        (fragment,), own, returned = fragments, self._messenger.peer.id, None
         counted = {peer: x for peer in tally.peers if (x := self._read(job, peer)) is not None}
+        weights = [x for peer, x in zip(tally.peers, tally.weights, strict=True) if peer in counted]
         if job.mark is not None:
             self._learner.settle(fragment)
             returned = None if own in (*tally.peers, *tally.outliers) else self._read(job, own)
-            self._missed = 0 if returned is None else self._missed + 1
-        self._learner.apply_updates(fragment, [*counted.values()], returned)
+            self._missed = 0 if returned is None else self._missed + bool(job.mark.weight)
+        self._learner.apply_updates(fragment, [*counted.values()], weights, returned)
         if self._missed == 3:
             self._messenger.say_once(
                 "this peer's updates reach the hub too late to count, and are kept for later "
                 "rounds; if that goes on, the run needs a longer delay"
             )
-        return {"peers": [*counted]}
+        return [{"peers": [*counted], "weights": weights}]
 
     def _read(self, job: Sharing, peer: str) -> np.ndarray | None:
         """Returns a peer's update, or None if it is unusable, which all peers then find."""
@@ -208,4 +230,5 @@ class Updates:
 
     def _lose(self, reason: str) -> None:
         self.is_lost = True
-        self._observer.note(f"{reason}, so it copies the run's state again")
+        if (record := self._messenger.peer.record) is None or record.result is None:
+            self._observer.note(f"{reason}, so it copies the run's state again")

@@ -21,7 +21,7 @@ from jaxdec.distributed import hosts, startup
 from jaxdec.distributed.world import World
 from jaxdec.errors import EXIT_CODES, ConfigError, exit_code
 from jaxdec.tools import usage
-from jaxdec.training.configuration import recipes, serialization
+from jaxdec.training.configuration import defaults, recipes, serialization
 from jaxdec.training.tasks import task
 from jaxdec.xla import platforms
 
@@ -34,6 +34,7 @@ SERVICE_PORT = flags.DEFINE_integer("service_port", None, "Port of JAX's service
 TIMEOUT = flags.DEFINE_integer("connect_timeout", 300, "Seconds to wait for the other processes.")
 
 UNSET = re.compile(r"--?config\.([\w.]+)=None")
+AUTOMATIC = re.compile(r"--?config\.local_steps=auto")
 
 
 def start(
@@ -57,14 +58,19 @@ def parse(
 ) -> list[str]:
     """Parses the flags, and exits with a one-line error if they are invalid.
 
-    In addition to the syntax of ml_collections, `--config.field=None` unsets a field.
+    In addition to the syntax of ml_collections, `--config.field=None` unsets a field, and the
+    integer `local_steps` can be `auto`.
     """
     if {"--help", "-help", "-h"} & set(argv):
         usage.show(doc)
         sys.exit(0)
     try:
         unset = [found[1] for arg in argv if (found := UNSET.fullmatch(arg))]
-        named = [_with_name(arg) for arg in argv if not UNSET.fullmatch(arg)]
+        named = [
+            _with_name(arg)
+            for arg in argv
+            if not (UNSET.fullmatch(arg) or AUTOMATIC.fullmatch(arg))
+        ]
         rest = flags.FLAGS(_with_file(named))
         if CONFIG.value is not None:
             serialization.complete_file(CONFIG.value)  # Raises if the file could not be loaded.
@@ -72,6 +78,8 @@ def parse(
             task.record_file(CONFIG.value, path.partition(":")[0])
             for field in unset:
                 _unset(CONFIG.value, field)
+            if any(map(AUTOMATIC.fullmatch, argv)):
+                CONFIG.value.local_steps = defaults.AUTO
     except (AttributeError, KeyError) as error:  # ml_collections raises these for unknown fields.
         text = str(error).replace("\\n", "; ").replace("\\", "").replace("'", "").strip('"')
         _fail(f"config has no field {text}")

@@ -18,7 +18,7 @@ import scipy.sparse
 from ml_collections import ConfigDict
 from numpy.typing import ArrayLike
 
-from jaxdec import algorithms, errors, topology
+from jaxdec import algorithms, errors, storage, topology
 from jaxdec import topology as topologies
 from jaxdec.algorithms import table
 from jaxdec.data.shards import Shards
@@ -62,10 +62,11 @@ class Request:
     outer: Factory | None = None
     graphs: Callable[[int], Any] | None = None  # The topology, if it is a function of the step.
 
-    def build(self, processes: Processes) -> Run:
-        """Builds the training run that these `fit` arguments describe, on all processes."""
+    def build(self, processes: Processes, folder: storage.Path | None = None) -> Run:
+        """Builds the run that these arguments describe for a workdir, on all processes."""
         batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
-        config = elastic.fit_to_job(self.config, processes) if self.config.elastic else self.config
+        config = consistency.with_saved_rounds(self.config, folder, processes)
+        config = elastic.fit_to_job(config, processes) if config.elastic else config
         if self.epochs is not None:
             config.steps = steps_for(self.epochs, self.task.train, batch_size, config, processes)
         make = functools.partial(

@@ -569,7 +569,7 @@ def build(
         settings, placement.platform, specs, pure.bytes, scans_layers=has_stacked(pure.params)
     )
     run = Run(
-        config=config,
+        config=settings.config,
         settings=settings,
         task=task,
         objective=made,

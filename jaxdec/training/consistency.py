@@ -22,9 +22,9 @@ from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.errors import ConfigError
 from jaxdec.training.build import Run, build
-from jaxdec.training.checkpointing import probes, stored
+from jaxdec.training.checkpointing import probes, stored, workdir
 from jaxdec.training.checkpointing.base_model import pinned
-from jaxdec.training.configuration import elastic, serialization
+from jaxdec.training.configuration import automatic, elastic, serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.tasks import task
@@ -125,6 +125,22 @@ def _unlike(everyone: Sequence[dict[str, Any]]) -> list[str]:
     return found
 
 
+def with_saved_rounds(
+    config: ConfigDict, folder: storage.Path | None, processes: Processes
+) -> ConfigDict:
+    """Returns a config in which `local_steps="auto"` keeps what it chose for a workdir's run."""
+    if folder is None or not automatic.is_open(config):
+        return config
+
+    def read() -> dict[str, Any] | None:
+        if workdir.read_if_exists(folder / "config.json") is None:
+            return None
+        saved = workdir.read_config(folder, f"--workdir={folder}")
+        return {name: saved[name] for name in ("local_steps", "outer")}
+
+    return automatic.as_saved(config, processes.on_first(read, ConfigError))
+
+
 def build_alike(
     config: ConfigDict, processes: Processes = JAX_PROCESSES, folder: storage.Path | None = None
 ) -> Run:
@@ -136,7 +152,7 @@ def build_alike(
     Raises:
       ConfigError: The config is invalid on some process, or differs between processes.
     """
-    config = elastic.fit_to_job(config, processes)
+    config = elastic.fit_to_job(with_saved_rounds(config, folder, processes), processes)
     return built(config, lambda: build(pinned(config, folder), processes=processes), processes)
 
 

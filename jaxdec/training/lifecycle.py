@@ -89,9 +89,11 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
         + ("" if folder is None else f" → {folder}")
     )
     if sync := settings.sync:
+        chosen = {} if settings.open_config is None else settings.outer.options
         yield (
             f"{sync.every} local steps per exchange: outer optimizer {settings.outer.name}, "
             f"delay={sync.delay}, fragments={sync.fragments}"
+            + "".join(f", {name}={value}" for name, value in chosen.items())
         )
     if origin := run.origin:
         adapters = f"LoRA of rank {origin.lora_rank}" if origin.lora_rank else "no LoRA"

@@ -1,5 +1,7 @@
 """engine="peers", with a real server on loopback and on emulated hosts."""
 
+import dataclasses
+import itertools
 import json
 import os
 import shutil
@@ -21,9 +23,10 @@ from experiments.peers.trial import journal
 from jaxdec.data import split
 from jaxdec.data.dataset import NodeBatches
 from jaxdec.data.indexed import Arrays
-from jaxdec.engines.peers import schedules
+from jaxdec.engines.peers import schedules, tuning
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.peers import invitation
+from jaxdec.peers.records import Speed
 from jaxdec.training.configuration.validate import validate
 from tests import runs
 from tests.cluster import HOME, Process, until
@@ -91,17 +94,19 @@ def replayed(folder, shared, is_exact):
                 outer = outer * (1 - groups[e["fragment"]] * (e["weight"] == 1))
             case "encoded" if is_exact:
                 pending[e["fragment"]] = groups[e["fragment"]] * (z - x)
-                shared["sent", me, now] = pending[e["fragment"]] + late.pop(e["fragment"], 0)
+                update = pending[e["fragment"]] + late.pop(e["fragment"], 0)
+                shared["sent", me, e["round"], e["fragment"]] = update
             case "applied" if is_exact:
                 x, updates, group = x + pending.pop(e["fragment"], 0), [], groups[e["fragment"]]
                 for peer in e["peers"]:
-                    updates.append((yield from wait_for("sent", peer, e["round"])))
+                    updates.append((yield from wait_for("sent", peer, e["round"], e["fragment"])))
                 if updates:
                     mean = np.average(updates, axis=0, weights=e["weights"])
                     outer = np.where(group, DECAY * outer + mean, outer)
-                    x, z = (each - group * RATE * (mean + DECAY * outer) for each in (x, z))
+                    change = mean if e["is_last"] else group * RATE * (mean + DECAY * outer)
+                    x, z = x - change, z - change
                 if e["is_returned"]:
-                    late[e["fragment"]] = shared["sent", me, e["round"]]
+                    late[e["fragment"]] = shared["sent", me, e["round"], e["fragment"]]
             case "encoded":  # `outer` is the error buffer, and each fragment is one array.
                 own = groups[e["fragment"]] > 0
                 outer, sent = np.where(own, DECAY * outer + z - x, outer), np.zeros(4)
@@ -112,7 +117,10 @@ def replayed(folder, shared, is_exact):
                 x, updates = x + pending.pop(e["fragment"], 0), [np.zeros(4)]
                 for peer in e["peers"]:
                     updates.append((yield from wait_for("sent", peer, e["round"])))
-                delta = -RATE * sum(updates) / np.maximum(np.count_nonzero(updates, axis=0), 1)
+                weights = np.array([0, *e["weights"]]) / max(e["weights"], default=1)
+                delta = (
+                    -RATE * (weights @ updates) / np.maximum(weights @ np.not_equal(updates, 0), 1)
+                )
                 x, z = x + delta, z + delta
                 if me not in e["peers"]:
                     outer = outer + shared.get(("sent", me, e["round"]), 0)
@@ -126,6 +134,8 @@ def replayed(folder, shared, is_exact):
                 x, z, outer, mu, nu, t = yield from wait_for("saved", e["checkpoint"])
             case "evaluated":
                 shared["evaluated", folder, e["step"]] = x
+            case "averaged" if is_exact:
+                shared["final",] = z
             case "averaged":
                 models = []
                 for member in e["members"]:
@@ -226,7 +236,8 @@ def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
 @pytest.mark.slow
 def test_sparse_peers_match_a_replay_and_keep_equal_anchors(internet):
     """One peer joins, is late for a while, and outlives a restart of the hub and the other peer."""
-    options = dict(steps=30_000, eval_every=6, outer=SPARSE, topology="complete")
+    outer = SPARSE | {"weights": "work"}
+    options = dict(steps=30_000, eval_every=6, outer=outer, topology="complete")
     homes = [internet.home(2, 20) for _ in range(2)]
     folders = [home.host.path(f"{HOME}/run") for home in homes]
     variables = {"JAXDEC_HUB": internet.start_hub(), "JAX_ENABLE_X64": "1"}
@@ -330,6 +341,57 @@ def test_a_lone_peer_with_an_exact_average_matches_the_simulation(tmp_path, monk
     further = program.fit(engine="spmd", restore=tmp_path, **options | dict(steps=66))
     for each in (result, further):
         np.testing.assert_allclose(flat(each.model), [1, 1, -2, 0.5], atol=0.5)
+
+
+@pytest.mark.slow
+def test_automatic_local_steps_are_chosen_once_and_kept(
+    hub, tmp_path, monkeypatch, capsys, undrawn
+):
+    """The second peer takes them from the hub, and the first resumes without that hub."""
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+    options = dict(outer={"name": "diloco", "momentum": 0.25}, topology="complete", nodes=1)
+    options |= dict(steps=100, eval_every=50, local_steps="auto", delay=0, fragments=1)
+    speed = Speed(1.0, 0.0, uplink=1000.0, downlink=1000.0, round_trip=0.1)
+
+    def survey_once(*arguments, survey=tuning.survey.speeds):
+        monkeypatch.setattr(tuning.survey, "speeds", None)
+        assert all(dataclasses.astuple(*survey(*arguments)))
+        return [speed]
+
+    monkeypatch.setattr(tuning.survey, "speeds", survey_once)
+    stop = [lambda _: signal.raise_signal(signal.SIGTERM)]
+    with pytest.raises(TrainingInterruptedError):
+        program.fit(workdir=tmp_path / "a", callbacks=stop, **options)
+    chosen = "3 local steps per exchange: outer optimizer diloco, delay=3, fragments=1"
+    assert f"{chosen}, learning_rate=1.0, momentum=0.25" in (out := capsys.readouterr().out)
+    assert "per hour" in out
+    batches = ({"x": program.X[:8], "y": program.Y[:8]} for _ in itertools.count())
+    assert program.fit(train=batches, **options).summary["local_steps_taken"] < 60
+    assert chosen in capsys.readouterr().out
+
+    monkeypatch.delenv("JAXDEC_HUB")
+    resumed = program.fit(workdir=tmp_path / "a", **options)
+    assert chosen in capsys.readouterr().out
+    np.testing.assert_array_equal(
+        flat(jaxdec.load(tmp_path / "a", program.MODEL).model), flat(resumed.model)
+    )
+
+
+@pytest.mark.slow
+def test_measuring_the_steps_leaves_the_model_and_a_restored_state_alone(
+    tmp_path, monkeypatch, undrawn
+):
+    monkeypatch.delenv("JAXDEC_HUB", raising=False)
+    options = dict(outer="diloco", topology="complete", nodes=1, steps=40, wire_dtype="int8")
+    program.fit(engine="spmd", workdir=tmp_path / "a", **options)
+    batch = {"x": program.X[:8], "y": program.Y[:8]}
+    options |= dict(restore=tmp_path / "a", steps=80, delay=1, fragments=1, local_steps="auto")
+    found = program.fit(train=itertools.repeat(batch), workdir=tmp_path / "b", **options)
+    saved = json.loads((tmp_path / "b" / "config.json").read_text())
+    fields = {name: saved["outer"][name] for name in ("name", "learning_rate", "momentum")}
+    given = options | dict(local_steps=saved["local_steps"], outer=fields)
+    expected = program.fit(train=itertools.repeat(batch), **given)
+    np.testing.assert_allclose(flat(found.model), flat(expected.model), atol=1e-5)
 
 
 @pytest.mark.slow

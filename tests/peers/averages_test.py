@@ -110,7 +110,8 @@ async def test_a_slow_peer_counts_by_its_work_or_equally(counts_work):
 
 @simulated
 async def test_a_slow_uplink_owns_no_slice_and_delays_nobody():
-    async with World("exact", nodes=5, lengths=(8,), delay=6, steps=ENDLESS) as world:
+    plan = dict(nodes=5, lengths=(8,), delay=6, steps=ENDLESS, checkpoint_every=ENDLESS)
+    async with World("exact", **plan) as world:
         slow = world.add(rate=MODEL / 20).start(min_peers=5)
         fast = [world.add(rate=MODEL / 2, latency=0.05).start(min_peers=5) for _ in range(4)]
         await world.until(lambda: step_of(fast[0]) > 40)
@@ -120,6 +121,18 @@ async def test_a_slow_uplink_owns_no_slice_and_delays_nobody():
         assert waited < 0.03 * seconds
         assert not any(slow.peer.id in x["owners"] for x in applied(fast[0]))
         assert said(slow, "too late to count, and are dropped")
+
+
+@simulated
+async def test_the_last_round_averages_all_fragments_in_slices():
+    """The run ends in the middle of a round. The peers' targets differ, and so do their models."""
+    async with World("exact", nodes=4, lengths=(3, 3), delay=2, steps=8) as world:
+        machines = [world.add(target=i + 1.0).start(min_peers=4) for i in range(4)]
+        await world.ends()
+    opener = max(machines, key=lambda x: len(applied(x)))
+    assert [x["fragment"] for x in applied(opener)[-2:]] == [0, 1]
+    np.testing.assert_allclose(opener.outcome[1][0], 2.5 * (1 - 0.95**8), rtol=1e-12)
+    assert len(applied(opener)[-1]["owners"]) == 4
 
 
 @simulated

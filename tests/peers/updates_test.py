@@ -36,7 +36,7 @@ class Sparse(Toy):
     def settle(self, fragment):
         self.x[0] += self.pending
 
-    def apply_updates(self, fragment, counted, returned):
+    def apply_updates(self, fragment, counted, weights, returned):
         if counted:
             self.x[:2] -= np.mean([each.view(float) for each in counted], axis=0)
         if returned is not None:

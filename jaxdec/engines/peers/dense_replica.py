@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec.algorithms import outer
-from jaxdec.engines.peers.replica import Replica, add_in_place, in_file
+from jaxdec.engines.peers.replica import Replica, add_in_place, in_file, raw
 from jaxdec.gossip import wire
 from jaxdec.peers import dense
 from jaxdec.peers.learner import Arrays
@@ -46,10 +46,11 @@ class DenseReplica(Replica):
                 self._fragments[i] = fragment._replace(outer=fragment.outer[:-1])
                 jax.tree.map(lambda x: x.delete(), fragment.outer[-1])
 
-    def _try_exchange(self, fragment: int) -> None:
+    def _try_exchange(self, fragment: int) -> int:
         mean = self.codec.decode(b"".join(x.tobytes() for x in self.start_exchange(0, fragment)))
         self.settle(fragment)
-        self.apply_mean(fragment, mean)
+        self.apply_mean(fragment, mean, is_last=False)
+        return self.update_bytes(fragment)
 
     def load_state(self, arrays: Arrays) -> None:
         self._unsent, self._wanted = {}, {}
@@ -77,7 +78,7 @@ class DenseReplica(Replica):
             errors = (x - codec.decode(codec.encode(x))[: x.size] for x in wanted)
             self._unsent[fragment] = in_file(errors)
 
-    def apply_mean(self, fragment: int, mean: np.ndarray) -> None:
+    def apply_mean(self, fragment: int, mean: np.ndarray, is_last: bool) -> None:
         trace, *rest = self._fragments[fragment].outer
         momenta, structure = jax.tree.flatten(trace.trace)
         start = 0
@@ -87,13 +88,16 @@ class DenseReplica(Replica):
             old = self._flat(z)
             d, start = mean[start : start + old.size], start + _padded(z)
             m = self._momentum * self._flat(momenta[k]) + d
-            new = self._shaped(old - self._rate * (d + self._momentum * m), z)
+            new = self._shaped(old - (d if is_last else self._rate * (d + self._momentum * m)), z)
             momenta[k] = self._placed(jnp.asarray(self._shaped(m, momenta[k])))
             return add_in_place(x, new - np.asarray(z)), jnp.asarray(new)
 
         self._change(fragment, step)
         state = (trace._replace(trace=jax.tree.unflatten(structure, momenta)), *rest)
         self._fragments[fragment] = self._fragments[fragment]._replace(outer=state)
+
+    def statistics(self) -> Iterator[jax.Array]:
+        return raw(self.current.statistics)
 
     def checkpoint(self, step: int) -> TrainState:
         """Returns the state as if the updates that are on their way had not been sent."""

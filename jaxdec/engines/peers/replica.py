@@ -129,18 +129,26 @@ class Replica:
         return correction, new._replace(snapshot=None)
 
     def warm_up(self) -> None:
-        for fragment in range(len(self._fragments)):
-            self.update_size(fragment)
-            self._try_exchange(fragment)
+        self.try_exchanges()
         self._begin("steps")
         zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._run.abstract_batch())
         jax.block_until_ready(self._dispatch(zeros, 0))
 
-    def _try_exchange(self, fragment: int) -> None:
+    def try_exchanges(self) -> int:
+        """Exchanges the whole model with itself, and returns the bytes of the messages."""
+        size = 0
+        for fragment in range(len(self._fragments)):
+            self.update_size(fragment)
+            size += self._try_exchange(fragment)
+        jax.block_until_ready(self.current)
+        return size
+
+    def _try_exchange(self, fragment: int) -> int:
         message = in_file(self.start_exchange(0, fragment))
         self.settle(fragment)
         self.distance(fragment, message, message)
         self.mix(fragment, message, message, 0.5)
+        return sum(x.nbytes for x in message)
 
     def _dispatch(self, batch: data.Batch, step: int) -> dict[str, jax.Array]:
         placement, seed = self._run.placement, np.uint32((self._identity + self._taken) % 2**32)
@@ -269,7 +277,7 @@ class Replica:
 
     def state(self) -> Iterator[jax.Array]:
         state = self._settled()
-        return _raw((state.params, state.statistics, state.opt_state))
+        return raw((state.params, state.statistics, state.opt_state))
 
     def load_state(self, arrays: Arrays) -> None:
         self._corrections.clear()
@@ -279,7 +287,7 @@ class Replica:
         self._adopt(TrainState(old.step, *new))
 
     def model(self) -> Iterator[jax.Array]:
-        return _raw((self._settled().params, self.current.statistics))
+        return raw((self._settled().params, self.current.statistics))
 
     def load_model(self, arrays: Arrays) -> None:
         """Makes a model that `model` has returned the parameters, the anchor and the statistics."""
@@ -322,7 +330,8 @@ def _without_momentum(state: optax.OptState) -> optax.OptState:
     )
 
 
-def _raw(tree: PyTree) -> Iterator[jax.Array]:
+def raw(tree: PyTree) -> Iterator[jax.Array]:
+    """Yields the arrays of a tree, with the data of a PRNG key in its place."""
     return (jax.random.key_data(x) if is_key(x) else x for x in jax.tree.leaves(tree))
 
 

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import inspect
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -34,10 +34,11 @@ class SparseReplica(Replica):
         _, self._rate, self._decay, keep = given.args
         self._codec, self._sent = Codec(keep), dict[int, np.ndarray]()
 
-    def _try_exchange(self, fragment: int) -> None:
+    def _try_exchange(self, fragment: int) -> int:
         (update,) = map(np.asarray, self.start_exchange(0, fragment))
         self.settle(fragment)
-        self.apply_updates(fragment, [update], update)
+        self.apply_updates(fragment, [update], [1], update)
+        return update.size
 
     def update_bytes(self, fragment: int) -> int:
         return self._codec.message_bytes(self._fragments[fragment].anchor)
@@ -73,9 +74,11 @@ class SparseReplica(Replica):
         self._sent[fragment] = np.concatenate(pieces)
         return iter([self._sent[fragment]])
 
-    def apply_updates(self, fragment: int, counted: Arrays, returned: np.ndarray | None) -> None:
+    def apply_updates(
+        self, fragment: int, counted: Arrays, weights: Sequence[int], returned: np.ndarray | None
+    ) -> None:
         if counted:
-            steps = self._decoded(fragment, counted, -self._rate)
+            steps = self._decoded(fragment, counted, weights, -self._rate)
             self._change(fragment, lambda _, *xz: _add(next(steps), *xz))
         if returned is not None:
             self._fragments[fragment] = self._returned(fragment, returned, add_in_place)
@@ -102,18 +105,21 @@ class SparseReplica(Replica):
         self, fragment: int, update: np.ndarray, add: Callable[..., Any]
     ) -> FragmentState:
         """Returns a fragment's state with `update` back in the error buffer."""
-        sums = map(add, self._unsent(fragment), self._decoded(fragment, [update], 1.0))
+        sums = map(add, self._unsent(fragment), self._decoded(fragment, [update], [1], 1.0))
         return self._with_unsent(fragment, sums)
 
-    def _decoded(self, fragment: int, updates: Arrays, scale: float) -> Iterator[jax.Array]:
+    def _decoded(
+        self, fragment: int, updates: Arrays, weights: Sequence[int], scale: float
+    ) -> Iterator[jax.Array]:
         """Yields `scale` times the mean of `updates`, for each array of a fragment."""
         # Empty updates fill up the rows, so that a change of the members compiles nothing.
         count, start = len(updates) + -len(updates) % self._run.settings.nodes, 0
+        shares = np.pad(np.divide(weights, max(weights)), (0, count - len(updates)))
         for like in self._unsent(fragment):
             rows = np.zeros((count, size := self._codec.message_bytes(like)), np.uint8)
             rows[: len(updates)] = [each[start : start + size] for each in updates]
             start += size
-            yield _decode(self._codec, like, rows, scale)
+            yield _decode(self._codec, like, rows, scale, shares)
 
 
 @jax.jit
@@ -128,8 +134,8 @@ def _encode(codec: Codec, decay: float, unsent: jax.Array, z: jax.Array, x: jax.
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _decode(codec: Codec, like: jax.Array, updates: jax.Array, scale: float) -> jax.Array:
-    return codec.add(jnp.zeros_like(like), updates, scale)
+def _decode(codec: Codec, like: jax.Array, updates: jax.Array, scale: float, weights: Any) -> Any:
+    return codec.add(jnp.zeros_like(like), updates, scale, weights)
 
 
 def _add(step: jax.Array, *arrays: jax.Array) -> list[jax.Array]:

@@ -1,6 +1,7 @@
 """The workdir of one peer. Its checkpoints hold that peer's node only."""
 
 import contextlib
+import functools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -50,7 +51,8 @@ class PeerStore(Store):
     def _check_terms(self) -> None:
         console = console_for(self.run.processes)
         if self._peer is not None:
-            terms.check(self.run, self._peer, lambda text: console.print(text, soft_wrap=True))
+            note = functools.partial(console.print, soft_wrap=True)
+            self.run = terms.check(self.run, self._peer, note)
 
     def start(self, note: Note) -> Start:
         run = self.run

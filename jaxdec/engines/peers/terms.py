@@ -9,9 +9,11 @@ from typing import Any
 
 import jax
 import numpy as np
+from ml_collections import ConfigDict
 
 from jaxdec.data import digests
 from jaxdec.data.normalize import columns
+from jaxdec.engines.peers import tuning
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.peers import options, records
@@ -20,7 +22,7 @@ from jaxdec.peers.peer import Peer
 from jaxdec.training import consistency, device_memory
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import probes
-from jaxdec.training.configuration import serialization
+from jaxdec.training.configuration import automatic, serialization
 from jaxdec.training.configuration.factories import differences
 
 # The config fields that all peers share. Data, devices, evaluations and logs are a peer's own.
@@ -33,19 +35,30 @@ _SHORT = 8  # The tokens in a row of the batch on which losses are compared.
 _MAX_ENTRIES = 2**26  # Of a column of the first peer's batch, unless this peer's own has more.
 
 
-def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
+def check(run: Run, peer: Peer, note: Callable[[str], None]) -> Run:
     """Compares this peer with the first peer of the run, or makes it the first.
+
+    Returns:
+      The run. With `local_steps="auto"`, it has the exchanges that the first peer has chosen.
 
     Raises:
       ConfigError: They differ.
     """
-    ours, batch = _describe(run), probes.synthetic_batch(run)
-    found: dict[str, probes.Probe] = {}
+    given, batch = run.settings.open_config, probes.synthetic_batch(run)
+    if given is not None and peer.result(peer.call(Member.terms)) is None:
+        run = tuning.measured(run, given, peer, note)
+    ours, found = _describe(run), dict[str, probes.Probe]()
     if (theirs := peer.result(peer.call(Member.terms))) is None:
         batch, found = _first_probe(run, batch)
         proposed = ours | {"batch": batch, "probes": found}
         theirs = peer.result(peer.call(Member.terms, proposed)) or proposed
     try:
+        if given is not None:
+            config = automatic.as_saved(given, serialization.read(theirs["config"]))
+            ours |= _described_config(config)
+            if not _config_changes(theirs, ours) and theirs["model"] == ours["model"]:
+                run = tuning.with_config(run, config)
+                ours |= _described_optimizer(run)
         changes = _changes(theirs, ours)
         if not changes and not _is_usable(theirs["batch"], batch):
             changes = ["the columns or shapes of a batch"]
@@ -63,19 +76,30 @@ def check(run: Run, peer: Peer, note: Callable[[str], None]) -> None:
             f"the run {peer.options.run!r} on the hub and this peer differ in {listed}{more}; use "
             f"the same script as its peers, or start another run with {options.RUN}=NAME{further}"
         )
+    return run
+
+
+def _shapes(tree: Any) -> dict[str, str]:
+    return {name: f"{x.dtype}{list(x.shape)}" for name, x in by_name(tree).items()}
+
+
+def _described_config(config: ConfigDict) -> dict[str, Any]:
+    fields = serialization.fields_of(config)
+    return {"config": {name: fields[name] for name in SHARED}}
+
+
+def _described_optimizer(run: Run) -> dict[str, Any]:
+    state = " ".join(_shapes(run.abstract_state().opt_state).values())
+    return {"optimizer": hashlib.sha256(state.encode()).hexdigest()}
 
 
 def _describe(run: Run) -> dict[str, Any]:
-    def shapes(tree: Any) -> dict[str, str]:
-        return {name: f"{x.dtype}{list(x.shape)}" for name, x in by_name(tree).items()}
-
-    model, fields = run.model, serialization.fields_of(run.config)
-    state = " ".join(shapes(run.abstract_state().opt_state).values())
+    model = run.model
     frozen = {name: x for name, x in by_name(model.frozen).items() if not is_key(x)}
     described = {
-        "config": {name: fields[name] for name in SHARED},
-        "model": shapes(model.params) | shapes(model.statistics),
-        "optimizer": hashlib.sha256(state.encode()).hexdigest(),
+        **_described_config(run.config),
+        **_described_optimizer(run),
+        "model": _shapes(model.params) | _shapes(model.statistics),
         "frozen": {name: digests.digest(np.asarray(x).reshape(-1)) for name, x in frozen.items()},
         "software": [
             *map(importlib.metadata.version, ("jax", "flax", "optax")),
@@ -85,9 +109,13 @@ def _describe(run: Run) -> dict[str, Any]:
     return json.loads(json.dumps(described))
 
 
-def _changes(theirs: dict[str, Any], ours: dict[str, Any]) -> list[str]:
+def _config_changes(theirs: dict[str, Any], ours: dict[str, Any]) -> list[str]:
     config = serialization.read(theirs["config"])  # With the fields that were added since.
-    if found := differences({name: config[name] for name in SHARED}, ours["config"]):
+    return differences({name: config[name] for name in SHARED}, ours["config"])
+
+
+def _changes(theirs: dict[str, Any], ours: dict[str, Any]) -> list[str]:
+    if found := _config_changes(theirs, ours):
         return found
     if found := differences(theirs["model"], ours["model"]):
         return [f"the model's {each}" for each in found]

@@ -8,17 +8,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
-import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.distributed import launchers
-from jaxdec.engines.peers import membership, schedules
+from jaxdec.engines.peers import kinds, membership, schedules
 from jaxdec.engines.peers.batches import batches_of
-from jaxdec.engines.peers.dense_replica import DenseReplica
 from jaxdec.engines.peers.outputs import Outputs
-from jaxdec.engines.peers.replica import ALONE, Replica
-from jaxdec.engines.peers.sparse_replica import SparseReplica
+from jaxdec.engines.peers.replica import ALONE
 from jaxdec.engines.peers.store import PeerStore
 from jaxdec.errors import (
     CheckpointError,
@@ -31,7 +28,6 @@ from jaxdec.peers import options
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
-from jaxdec.peers.plan import Plan
 from jaxdec.peers.rounds import Rounds
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
@@ -102,11 +98,9 @@ def _take_part(
 ) -> dict[str, Any]:
     run, start = context.run, int(context.state.step)
     _introduce(context, peer)
-    plan = _plan(run)
-    kind = DenseReplica if plan.is_exact else SparseReplica if plan.is_sparse else Replica
-    replica = kind(run, context.state, peer.id, batches_of(run, start))
+    replica = kinds.replica(run, context.state, peer.id, batches_of(run, start))
     outputs = Outputs(context, replica, peer, stack)
-    rounds = Rounds(peer, plan, replica, outputs, start, is_restored)
+    rounds = Rounds(peer, kinds.plan(run), replica, outputs, start, is_restored)
     try:
         step, model = rounds.run()
     except (LeavingError, CheckpointError, ConfigError, DataError, HostsError, OSError) as error:
@@ -148,20 +142,3 @@ def _introduce(context: RunContext, peer: Peer) -> None:
                 f"warning: the optimizer's {', '.join(unknown)} counts this peer's own steps, so a "
                 "schedule in it does not follow the run; use optax.scale_by_schedule instead"
             )
-
-
-def _plan(run: Run) -> Plan:
-    settings = run.settings
-    assert settings.sync is not None
-    return Plan(
-        settings.steps,
-        settings.nodes,
-        settings.node_batch_size,
-        tuple(np.diff(settings.sync.offsets, prepend=-1).tolist()),
-        settings.sync.delay,
-        settings.log_every,
-        settings.checkpoint_every,
-        is_sparse=settings.outer.name == "sparseloco",
-        is_exact=settings.outer.name == "diloco",
-        counts_work=run.config.outer.weights != "equal",
-    )

@@ -1,6 +1,8 @@
 """The default value and the help text of every config field."""
 
-from ml_collections import ConfigDict
+from typing import Any
+
+from ml_collections import ConfigDict, FieldReference
 from ml_collections.config_dict import placeholder
 
 # Overrides for the Adam variants that sweeps and studies compare.
@@ -10,6 +12,27 @@ ALLREDUCE_ADAM = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
 ADAMS = (ACCUMULATED_ADAM, DECENTRALIZED_ADAM, ALLREDUCE_ADAM)
 
 MAX_EVAL_BATCH = 1000
+
+
+class Automatic(int):
+    """The value of `local_steps` that is written "auto". See `automatic`.
+
+    It is an integer, so that the field keeps its type and other fields can be computed from it.
+    """
+
+    def __repr__(self) -> str:
+        return "auto"
+
+
+AUTO = Automatic(16)
+
+
+class _LocalSteps(FieldReference):
+    """An optional integer field that also accepts "auto"."""
+
+    def set(self, value: Any, type_safe: bool = True) -> None:
+        super().set(AUTO if isinstance(value, str) and value == "auto" else value, type_safe)
+
 
 # Dotted name: (default, help for `jaxdec train --help`). A type in place of the default declares an
 # optional field of that type, which defaults to None. `ConfigDict` declares a group of fields.
@@ -232,7 +255,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     "local_steps": (
         int,
         "Steps between exchanges. If set, the algorithm runs without communication, and the outer "
-        "optimizer combines the nodes. None gossips in every step.",
+        "optimizer combines the nodes. None gossips in every step. With 'auto', peers measure "
+        f"their steps and links, and other engines take {AUTO:d}.",
     ),
     "outer": (
         ConfigDict,
@@ -249,7 +273,12 @@ FIELDS: dict[str, tuple[object, str]] = {
     "outer.momentum": (float, "Outer momentum μ. For sparseloco, the decay of its error buffer."),
     "outer.weights": (
         str,
-        "How peers count in diloco's average: None or 'work' by their steps, or 'equal'.",
+        "How peers count in the mean: 'work' by their steps (diloco's default), or 'equal' "
+        "(sparseloco's).",
+    ),
+    "outer.hub_gb_per_hour": (
+        float,
+        "With local_steps='auto', the most gigabytes of exchanges that the hub sends per hour.",
     ),
     "outer.consensus_rate": (float, "Gossip step size α in (0, 1] (choco, deep_squeeze)."),
     "outer.compressor": (str, "'top_k', 'random_k' or 'int8' (choco, deep_squeeze)."),
@@ -451,6 +480,8 @@ def default_config() -> ConfigDict:
         parent = config[group] if group else config
         if default is ConfigDict:
             parent[name] = {}
+        elif path == "local_steps":
+            parent[name] = _LocalSteps(None, int)
         else:
             parent[name] = placeholder(default) if isinstance(default, type) else default
     return config

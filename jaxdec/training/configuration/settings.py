@@ -17,7 +17,7 @@ from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology, changing
-from jaxdec.training.configuration import factories
+from jaxdec.training.configuration import automatic, factories
 from jaxdec.xla import passes
 
 
@@ -180,6 +180,7 @@ class Settings:
     weight_nodes: str
     # The graphs of a topology function. If `graph_is_data`, `topology` only stands in for them.
     graphs: changing.Changing | None = None
+    open_config: ConfigDict | None = None  # The config as given, if it has local_steps="auto".
     is_one_node: bool = False  # Whether this process holds only its own node.
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
@@ -299,7 +300,9 @@ def resolve(
         return _with_function(resolve(config), topology)
     topology = factories.make_topology(config) if topology is None else topology
     mesh, algorithm, workers = resolve_mesh(config), config.algorithm, config.asynchronous
+    open_config = config if automatic.is_open(config) else None
     with factories.as_config_error():
+        config = automatic.settled(config)
         schedule = factories.make_schedule(config)
         every, outer = config.local_steps, config.outer
         sync = None if every is None else SyncSchedule(every, outer.delay, outer.fragments)
@@ -314,6 +317,7 @@ def resolve(
         asynchronous=AsyncSettings(workers.mode, workers.schedule, workers.slow_factor),
         sync=sync,
         config=config,
+        open_config=open_config,
         unit_schedule=factories.make_schedule(config, peak=1.0),
         model_name=config.model.name if config.task.file is None else None,
         node_batch_size=config.batch_size // config.nodes,
@@ -354,7 +358,8 @@ def _with_function(settings: Settings, function: Callable[[int], Any]) -> Settin
 
 def resolve_outer(config: ConfigDict) -> OuterSettings:
     """Returns the outer optimizer that a config specifies."""
-    return OuterSettings(config.outer.name, _options(config.outer, "delay", "fragments", "weights"))
+    exchanges = "delay", "fragments", "weights", "hub_gb_per_hour"
+    return OuterSettings(config.outer.name, _options(config.outer, *exchanges))
 
 
 def _options(group: ConfigDict, *omitted: str) -> dict[str, Any]:

@@ -8,12 +8,13 @@ import random
 import numpy as np
 
 from jaxdec.errors import ConfigError, HostsError
-from jaxdec.peers import events, sidecar
+from jaxdec.peers import events, pacing, sidecar, survey
 from jaxdec.peers.dense import Codec
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.options import Options
 from jaxdec.peers.peer import Peer
+from jaxdec.peers.records import Speed
 from jaxdec.peers.rounds import Rounds
 from jaxdec.peers.tasks import now
 from tests.peers.simulation.clock import Thread
@@ -132,17 +133,17 @@ class Model:
     def keep_unsent(self, fragment, is_counted, is_returned):
         self.x[2, fragment] = self._wanted.pop(fragment) * is_returned
 
-    def apply_mean(self, fragment, mean):
+    def apply_mean(self, fragment, mean, is_last):
         self.x[:2, fragment] -= mean[:WIDTH]
         self.anchor_ages[fragment] += mean[WIDTH]
         self.ages[fragment] = max(self.ages[fragment], self.anchor_ages[fragment])
 
     def check_update(self, fragment, update): ...
 
-    def apply_updates(self, fragment, counted, returned):
+    def apply_updates(self, fragment, counted, weights, returned):
         if counted:
             updates = np.array([each.view(float) for each in counted])
-            self.x[:2, fragment] -= updates[:, :-1].mean(0)
+            self.x[:2, fragment] -= np.average(updates[:, :-1], 0, weights)
             self.ages[fragment] = max(self.ages[fragment], *updates[:, -1])
         if returned is not None:
             self.x[2, fragment] += returned.view(float)[:-1]
@@ -163,6 +164,9 @@ class Model:
     def model(self):
         return [self.state()[0][0], self.ages]
 
+    def statistics(self):
+        return [self.ages]
+
 
 class Machine:
     """Runs a peer as `jaxdec.engines.peers.trainer` does, and is its observer.
@@ -177,7 +181,7 @@ class Machine:
         self.world, self.name, self.step_seconds, self.target = world, name, step_seconds, target
         self.link, self.has_workdir = Link(world.hub, **link), has_workdir
         self.options = Options(name=name, place=name if has_workdir else None)
-        self.saved = self.outcome = self.model = self._goal = None
+        self.saved = self.outcome = self.model = self._goal = self.speeds = self.pace = None
         self.is_running = self.is_ending = self.leaves = self.is_restored = False
         self.hangs = self.calm_since = 0
         self.notes, self.events = [], []
@@ -202,7 +206,20 @@ class Machine:
         self.is_running = False
         self.world.log(self.name, "has ended:", repr(self.outcome)[:80])
 
+    def _measure(self):
+        """Agrees on the exchanges, as with local_steps="auto". The run keeps its plan's."""
+        own, plan, proposed = Speed(self.step_seconds, 0.0), self.world.plan, None
+        size = plan.fragments * self.model.update_bytes(0)
+        if speeds := survey.speeds(self.peer, own, size, self.note):
+            shares = [1 / (count + 1) for count in range(plan.fragments)]
+            work = pacing.Work(self.world.kind, plan.nodes, plan.steps, size, shares)
+            self.speeds, proposed = speeds, {"seen": True}
+            self.pace = pacing.choose(work, pacing.typical(speeds), fragments=plan.fragments)
+        self.peer.result(self.peer.call(Member.terms, proposed))
+
     def _take_part(self):
+        if self.world.measures:
+            self._measure()
         step, state = self.saved or (0, self.model.state())
         self.model.load_state(state)
         if self.has_workdir:
@@ -278,10 +295,8 @@ class Machine:
         self.world.log(self.name, event, fields)
         if event == "applied":
             anchor = self.model.anchor_digest(fields["fragment"])
-            if (
-                self.world.anchors.setdefault((self.rounds.generation, fields["round"]), anchor)
-                != anchor
-            ):
+            key = self.rounds.generation, fields["round"], fields["fragment"]
+            if self.world.anchors.setdefault(key, anchor) != anchor:
                 self.world.errors.append(AssertionError(f"{self.name} has another anchor"))
         if event in ("joined", "revived", "matched"):
             (began, ages, stored), self._goal = self._goal, None

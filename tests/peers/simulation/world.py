@@ -24,7 +24,8 @@ class World(contextlib.AbstractAsyncContextManager):
       errors: The invariants that were broken, and unexpected exceptions.
     """
 
-    def __init__(self, kind="gossip", seed=0, limit=None, **plan):
+    def __init__(self, kind="gossip", seed=0, limit=None, measures=False, **plan):
+        self.kind, self.measures = kind, measures
         self.random, self.hub = random.Random(seed), MemoryHub(limit)
         usual = dict(steps=140, nodes=2, node_batch_size=1, lengths=(4,), checkpoint_every=30)
         self.plan = Plan(**usual | KINDS[kind] | plan)
@@ -209,7 +210,7 @@ def simulate(kind, seed, trace=None):
         state = 3 * 8 * WIDTH * len(lengths)
         limit = draw.choice([None, None, 2**18 + round(state * draw.uniform(5, 12))])
         plan = dict(steps=100, lengths=lengths, delay=draw.choice([0, 2, 4]), limit=limit)
-        async with World(kind, seed, **plan) as world:
+        async with World(kind, seed, measures=seed % 5 == 0, **plan) as world:
             world.trace = world.trace if trace is None else trace
             world.log("PLAN", world.plan, limit)
             await _schedule(world)

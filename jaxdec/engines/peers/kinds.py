@@ -1,0 +1,48 @@
+"""The three ways in which peers average, and what each needs of a run's settings."""
+
+from collections.abc import Callable
+
+import numpy as np
+
+from jaxdec import data
+from jaxdec.engines.peers.dense_replica import DenseReplica
+from jaxdec.engines.peers.replica import Replica
+from jaxdec.engines.peers.sparse_replica import SparseReplica
+from jaxdec.peers.pacing import Kind
+from jaxdec.peers.plan import Plan
+from jaxdec.training.build import Run
+from jaxdec.training.configuration.settings import Settings
+from jaxdec.training.state import TrainState
+
+_KINDS: dict[str, Kind] = {"diloco": "exact", "sparseloco": "sparse"}
+_REPLICAS = {"gossip": Replica, "exact": DenseReplica, "sparse": SparseReplica}
+
+
+def of(settings: Settings) -> Kind:
+    """Returns how the peers of a run average."""
+    return _KINDS.get(settings.outer.name, "gossip")
+
+
+def replica(
+    run: Run, state: TrainState, identity: str, batches: Callable[[int, int], data.Batch]
+) -> Replica:
+    """Returns a peer's learner. See `Replica` for the arguments."""
+    return _REPLICAS[of(run.settings)](run, state, identity, batches)
+
+
+def plan(run: Run) -> Plan:
+    """Returns the numbers on which the peers of a run agree."""
+    settings, kind, weights = run.settings, of(run.settings), run.config.outer.weights
+    assert settings.sync is not None
+    return Plan(
+        settings.steps,
+        settings.nodes,
+        settings.node_batch_size,
+        tuple(np.diff(settings.sync.offsets, prepend=-1).tolist()),
+        settings.sync.delay,
+        settings.log_every,
+        settings.checkpoint_every,
+        is_sparse=kind == "sparse",
+        is_exact=kind == "exact",
+        counts_work=kind == "exact" if weights is None else weights == "work",
+    )

@@ -1,0 +1,89 @@
+"""Chooses the exchanges of a run with `local_steps="auto"`, from its peers' measured speeds."""
+
+import dataclasses
+import math
+import statistics
+import time
+from collections.abc import Callable
+
+import jax
+import numpy as np
+from ml_collections import ConfigDict
+from rich.filesize import decimal
+
+from jaxdec.algorithms.local_updates import SyncSchedule
+from jaxdec.engines.peers import kinds
+from jaxdec.engines.peers.batches import batches_of
+from jaxdec.engines.peers.outputs import warn
+from jaxdec.peers import pacing, survey
+from jaxdec.peers.peer import Peer
+from jaxdec.peers.plan import MIN_ROUNDS
+from jaxdec.peers.records import Speed
+from jaxdec.training.build import Run
+from jaxdec.training.configuration import automatic
+from jaxdec.training.configuration.settings import resolve
+
+TIMED_STEPS = 3
+
+
+def with_config(run: Run, config: ConfigDict) -> Run:
+    """Returns a run with the exchanges and the outer optimizer of `config`."""
+    new = resolve(config)
+    settings = dataclasses.replace(run.settings, config=config, sync=new.sync, outer=new.outer)
+    algorithm = dataclasses.replace(run.algorithm, settings=settings, sync=new.sync)
+    changed = {"settings": settings, "algorithm": algorithm, "phases": settings.phases}
+    return dataclasses.replace(run, config=config, **changed)  # type: ignore[arg-type]
+
+
+def measured(run: Run, given: ConfigDict, peer: Peer, note: Callable[[str], None]) -> Run:
+    """Returns the run with the exchanges that suit the peers that are present.
+
+    `given` is the config with "auto". The run is unchanged if another peer has been quicker.
+    """
+    own, size = _time(run, peer)
+    if not (speeds := survey.speeds(peer, own, size, note)):
+        return run
+    speed, outer, settings = pacing.typical(speeds), given.outer, run.settings
+    peers, shares = max(settings.nodes, len(speeds)), _shares(run, outer.fragments)
+    work = pacing.Work(kinds.of(settings), peers, settings.steps, size, shares)
+    limit = 1e9 * (outer.hub_gb_per_hour or math.inf)
+    pace = pacing.choose(work, speed, limit, outer.delay, outer.fragments)
+    note(
+        f"a step takes {speed.step_seconds:.3g} s, and the link moves {decimal(int(speed.uplink))}"
+        f"/s up and {decimal(int(speed.downlink))}/s down; for a group of {peers}, the hub sends "
+        f"about {decimal(int(pace.hub_bytes_per_hour))} per hour (see outer.hub_gb_per_hour)"
+    )
+    if pace.local_steps < pace.needed:
+        warn(
+            f"exchanges need {pace.needed} local steps, but a run of {settings.steps} steps can "
+            f"take only {pace.local_steps}, so the peers will wait; one machine may finish sooner"
+        )
+    elif pace.local_steps * MIN_ROUNDS > max(settings.steps, MIN_ROUNDS):
+        warn(
+            f"with {pace.local_steps} local steps, the run has fewer than {MIN_ROUNDS} "
+            "rounds; raise outer.hub_gb_per_hour, or lower the delay or the fragments"
+        )
+    return with_config(run, automatic.with_rounds(given, *pace[:3]))
+
+
+def _time(run: Run, peer: Peer) -> tuple[Speed, int]:
+    """Times steps and an exchange on a copy of the model. Also returns a message's size."""
+    replica = kinds.replica(run, run.initial_state(), peer.id, batches_of(run, 0))
+    replica.warm_up()
+    began, size = time.monotonic(), replica.try_exchanges()
+    exchange_seconds, ends = time.monotonic() - began, []
+    for step in range(TIMED_STEPS + 2):  # A call waits for the step before, as in training.
+        replica.train(0, step % run.settings.steps, 0)
+        ends.append(time.monotonic())
+    return Speed(max(statistics.median(np.diff(ends[1:]).tolist()), 1e-6), exchange_seconds), size
+
+
+def _shares(run: Run, given: int) -> list[float]:
+    """Returns the largest fragment's share of the model, with 1, 2, ... fragments."""
+    params, shares = run.model.params, []
+    sizes = np.array([x.size for x in jax.tree.leaves(params)])
+    for count in range(1, min(max(pacing.MAX_FRAGMENTS, given), len(sizes)) + 1):
+        owners = SyncSchedule(count, 0, count).assign(params)
+        totals = np.bincount([owners[i] for i in range(len(sizes))], sizes)
+        shares.append(float(totals.max() / max(sizes.sum(), 1)))
+    return shares

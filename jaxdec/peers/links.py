@@ -1,0 +1,45 @@
+"""Measures a peer's link to the hub, by uploading random bytes and downloading them again."""
+
+import os
+
+from jaxdec.peers import messages
+from jaxdec.peers.board import Board
+from jaxdec.peers.pieces import Pieces, parts_of
+from jaxdec.peers.tasks import now
+
+FIRST_BYTES, MOST_BYTES = 2**16, 2**25
+LONG_SECONDS = 2.0  # An upload of this duration shows the link's rate.
+
+
+async def rates(
+    board: Board, pieces: Pieces, peer: str, path: str, size: int, round_trip: float
+) -> tuple[float, float]:
+    """Returns the bytes per second up and down for messages of `size` bytes. `path` is a new file.
+
+    Raises:
+      MessageError: Another peer has started the run, which deletes what was uploaded.
+      HubFullError: The hub has no space for it.
+    """
+
+    def rate(began: float) -> float:
+        seconds = max(now() - began, 1e-6)
+        return amount / max(seconds - round_trip, seconds / 2)
+
+    subject = board.updates.subjects[0].replace(">", f"probe.{peer}")
+    amount, most = FIRST_BYTES, min(size, MOST_BYTES)
+    try:
+        while True:
+            with messages.writing(path) as file:
+                file.write(os.urandom(amount))
+            parts, began = parts_of(subject, path, amount, piece := pieces.piece(amount)), now()
+            await pieces.store(parts, piece)
+            uplink = rate(began)
+            if amount >= most or now() > began + LONG_SECONDS:
+                break
+            amount = min(4 * amount, most)
+        began = now()
+        await pieces.fetch(board.updates, parts, amount, piece)
+        return uplink, rate(began)
+    finally:
+        os.remove(path)
+        await board.connection.run(lambda x: x.purge(board.updates, f"{subject}.*"))

@@ -1,0 +1,120 @@
+"""Chooses the fewest local steps, the fragments and the delay with which peers keep computing."""
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from jaxdec.peers.means import FEW
+from jaxdec.peers.pieces import FIRST_BYTES, QUEUE_SECONDS
+from jaxdec.peers.plan import MIN_ROUNDS, ROUND_TRIPS
+from jaxdec.peers.records import Speed
+
+MAX_FRAGMENTS = 8
+LINK_SHARE = 0.85  # Exchanges leave the rest of a link for a joiner's copy and for checkpoints.
+OVERHEAD = 0.05  # The share of its time that a peer may spend on encoding and applying exchanges.
+HOP_TRIPS = 5  # The round trips that it takes to announce, find and request an upload.
+POLLING = 1.125  # A peer notices an upload an eighth of its duration late.
+
+Kind = Literal["gossip", "exact", "sparse"]
+
+
+class Work(NamedTuple):
+    """What a run exchanges.
+
+    Attributes:
+      kind: How it averages.
+      peers: The number of peers.
+      steps: The run's steps.
+      size: The bytes of a message for the whole model.
+      shares: The largest fragment's share of that, with 1, 2, ... fragments.
+    """
+
+    kind: Kind
+    peers: int
+    steps: int
+    size: int
+    shares: Sequence[float]
+
+    @property
+    def is_sliced(self) -> bool:
+        return self.kind == "exact" and self.peers > FEW
+
+    @property
+    def traffic(self) -> tuple[float, float]:
+        """The bytes that a peer uploads and downloads to exchange the whole model."""
+        if self.is_sliced:
+            return (1 + 1 / self.peers) * self.size, 2 * self.size
+        partners = min(self.peers - 1, 1) if self.kind == "gossip" else self.peers - 1
+        return self.size, partners * self.size
+
+
+class Pace(NamedTuple):
+    """The chosen exchanges.
+
+    Attributes:
+      local_steps: The steps between two exchanges of a fragment.
+      delay: The steps that an exchange may take.
+      fragments: The number of fragments.
+      needed: The local steps that the links need. A short run takes fewer, and then peers wait.
+      hub_bytes_per_hour: What the hub sends for exchanges, unless gossip takes direct connections.
+    """
+
+    local_steps: int
+    delay: int
+    fragments: int
+    needed: int
+    hub_bytes_per_hour: float
+
+
+def typical(speeds: Sequence[Speed]) -> Speed:
+    """Returns the step of the fastest peer, which ends the rounds, and a link that most have."""
+    return Speed(
+        min(x.step_seconds for x in speeds),
+        statistics.median_high(x.exchange_seconds for x in speeds),
+        statistics.median_low(x.uplink for x in speeds),
+        statistics.median_low(x.downlink for x in speeds),
+        statistics.median_high(x.round_trip for x in speeds),
+    )
+
+
+def choose(
+    work: Work, speed: Speed, limit: float = math.inf, delay: int = 0, fragments: int = 1
+) -> Pace:
+    """Chooses the exchanges for which the hub sends at most `limit` bytes per hour.
+
+    A `delay` above 0 and `fragments` above 1 are kept.
+
+    >>> work = Work("exact", peers=8, steps=960, size=8000, shares=(1, 0.5, 0.34, 0.25, 0.2))
+    >>> choose(work, Speed(1.0, 0.01, uplink=1000, downlink=5000, round_trip=0.1))[:3]
+    (11, 6, 5)
+    """
+    step, (sent, received) = speed.step_seconds, work.traffic
+    up, down = sent / speed.uplink, received / speed.downlink
+    opening = 2 * ROUND_TRIPS * speed.round_trip  # The shortest round that hides its own opening.
+    hops = (1 + work.is_sliced) * HOP_TRIPS * speed.round_trip
+
+    def steps(seconds: float) -> int:
+        return max(math.ceil(seconds / step), 1)
+
+    def delay_with(count: int) -> int:
+        share, queued = work.shares[count - 1], 0.0
+        if work.is_sliced and count > 1:  # A slice can wait behind the next fragment's upload.
+            in_flight = max(QUEUE_SECONDS, FIRST_BYTES / speed.uplink)
+            queued = min(share * work.size / speed.uplink, in_flight + share * up / work.peers)
+        return steps(POLLING * share * (up + down) + queued + hops)
+
+    def every_with(count: int) -> int:
+        busy = steps(max(max(up, down) / LINK_SHARE, speed.exchange_seconds / OVERHEAD))
+        return max(busy, affordable, count * steps(opening), delay_with(count))
+
+    affordable = steps(3600 * work.peers * received / limit)
+    counts = [fragments] if fragments > 1 else range(1, len(work.shares) + 1)
+    longest = max(work.steps // MIN_ROUNDS, affordable, delay, fragments)
+    needed = min(map(every_with, counts))
+    every = max(min(needed, longest), delay)
+    # Fragments shorten the delay, as long as they need no more steps.
+    fitting = [x for x in counts if every_with(x) <= max(every, needed) and x <= every]
+    count = min(fitting or counts[:1], key=delay_with)
+    per_hour = 3600 * work.peers * received / (max(every, needed) * step)
+    return Pace(every, delay or min(delay_with(count), every), count, needed, per_hour)

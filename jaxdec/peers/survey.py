@@ -1,0 +1,55 @@
+"""Collects the speeds of the peers that are present before a run has settings."""
+
+import math
+from collections.abc import Callable
+
+from jaxdec.peers.member import Member
+from jaxdec.peers.messenger import POLL_SECONDS
+from jaxdec.peers.peer import Peer
+from jaxdec.peers.plan import PATIENCE_SECONDS
+from jaxdec.peers.records import Speed
+
+
+def speeds(peer: Peer, own: Speed, size: int, note: Callable[[str], None]) -> list[Speed]:
+    """Measures the link while the other peers measure theirs, and returns all peers' speeds.
+
+    Args:
+      peer: The connection to the run.
+      own: This peer's speed, without that of its link.
+      size: The bytes of a message.
+      note: Shows a message.
+
+    Returns:
+      The speeds, or none if another peer has fixed the run's settings meanwhile.
+    """
+    least = peer.options.min_peers
+    if least > 1:
+        note(f"the links are measured when {least} peers are ready")
+    while _gather(peer, own, least, lambda _: True):
+        if (measured := peer.result(peer.call(Member.measure, own, size))) is not None:
+            return _gather(peer, measured, 1, lambda x: x.uplink > 0 and x.downlink > 0)
+        while peer.notes:
+            note(peer.notes.popleft().text)
+        _pause(peer)
+    return []
+
+
+def _gather(peer: Peer, own: Speed, least: int, is_ready: Callable[[Speed], bool]) -> list[Speed]:
+    """Waits until `least` peers are ready, and then for the others, but not for long."""
+    peer.call(Member.report, speed=own)
+    deadline = math.inf
+    while peer.result(peer.call(Member.terms)) is None:
+        others = peer.result(peer.call(Member.others))
+        ready = [own, *(x.speed for x in others if x.speed and is_ready(x.speed))]
+        if len(ready) >= least:
+            deadline = min(deadline, peer.now() + PATIENCE_SECONDS)
+            if len(ready) > len(others) or peer.now() > deadline:
+                return ready
+        _pause(peer)
+    return []
+
+
+def _pause(peer: Peer) -> None:
+    until = peer.now() + POLL_SECONDS
+    while peer.now() < until:
+        peer.wait()
