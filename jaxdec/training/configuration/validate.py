@@ -357,10 +357,11 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
             f"steps, but config.algorithm.name={settings.algorithm.name!r} communicates; use a "
             f"plain optax transform, or one of {', '.join(algorithms.LOCAL)}"
         )
-    if outer.weights not in (None, *(("work", "equal") if outer.name == "diloco" else ())):
+    is_weighted = outer.name in ("diloco", "sparseloco")
+    if outer.weights not in (None, *(("work", "equal") if is_weighted else ())):
         raise ConfigError(
             f"config.outer.weights={outer.weights!r} with config.outer.name={outer.name!r} is not "
-            "supported; it can be 'work' or 'equal' with 'diloco', and must otherwise be None"
+            "supported; it can be 'work' or 'equal' with 'diloco' or 'sparseloco', and else None"
         )
     if not 0 <= (outer.learning_rate or 0) < float("inf"):
         raise ConfigError(
@@ -437,7 +438,7 @@ def _check_peers(config: ConfigDict, settings: Settings) -> None:
     if settings.sync is None:
         raise ConfigError(
             f"{named} exchanges models in rounds; set config.local_steps to the steps in a round, "
-            "such as 30"
+            "such as 30, or to 'auto'"
         )
     if config.outer.name not in ("nesterov", "local_sgd", "diloco", "sparseloco"):
         raise ConfigError(
