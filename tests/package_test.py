@@ -24,11 +24,14 @@ def test_importing_the_package_alone_imports_no_jax():
 def test_an_engine_is_imported_when_it_is_chosen():
     code = """
 import sys
-from jaxdec import default_config, engines
+import contextlib
+from jaxdec import engines
+from jaxdec.distributed import engine_table
 from jaxdec.training import build
 def loaded(): return sorted(x for x in sys.modules if x.startswith("jaxdec.engines."))
 print(loaded())
-engines.find(default_config(), None)
+with contextlib.suppress(TypeError):  # It has no run to train.
+    engine_table.row("spmd").train()
 print(loaded())
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -9,6 +9,7 @@ from typing import Any
 
 # Current "module:Class": {old member: current member, or "module:function" of an adapter}.
 MEMBERS: dict[str, dict[str, str]] = {
+    "distributed.engine_table:Engine": {"module": "_compat.engines:module"},
     "distributed.world:World": {
         "alike": "_compat.mpi:alike",
         "comm": "_compat.mpi:comm",
@@ -45,7 +46,6 @@ PARAMETERS: dict[str, dict[str, str]] = {
     "distributed.transport:chunks": {"room": "capacity"},
     "distributed.world:World.__init__": {"tolerates": "survives_failures"},
     "distributed.world:World.gather": {"said": "value"},
-    "engines:find": {"config": "settings"},
     "engines.asynchronous.build:compile_ahead": {"taker": "gradient_fn"},
     "engines.asynchronous.build:make_worker": {"taker": "gradient_fn"},
     "engines.asynchronous.build:pairwise_average": {"config": "settings"},

@@ -1,7 +1,13 @@
-"""What each engine is, and what it supports. Validation and the manual's table come from here."""
+"""Each engine's way to connect, validate and train, and the features that it supports.
 
+The rows name their functions, which belong to higher layers and are imported on first use.
+"""
+
+import contextlib
 import enum
-from typing import NamedTuple
+import pkgutil
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from jaxdec import errors
 
@@ -22,27 +28,73 @@ class Feature(enum.Enum):
     OWN_TEST_SETS = "a test set for each node"
 
 
+def _lazy(path: str) -> Callable[..., Any]:
+    """Returns a function that calls the one at "module:name" in this package."""
+    return lambda *arguments: pkgutil.resolve_name(f"jaxdec.{path}")(*arguments)
+
+
+class Connection(NamedTuple):
+    """A way for the processes of a job to find each other.
+
+    Attributes:
+      launch: Starts them on this machine, for `jaxdec launch`, and returns the job's exit code.
+      join: Connects this process to its job, for `startup.connect`.
+      connected: Provides the processes of one run, for `engines.connected`.
+    """
+
+    launch: Callable[..., int]
+    join: Callable[..., contextlib.AbstractContextManager[Any]]
+    connected: Callable[..., contextlib.AbstractContextManager[Any]]
+
+
+JAX = Connection(
+    _lazy("tools.launch.command:launch_with_jax"),
+    _lazy("distributed.startup:join_with_jax"),
+    _lazy("engines:connected_in_job"),
+)
+MPI = Connection(
+    _lazy("tools.launch.command:launch_with_mpi"),
+    _lazy("distributed.startup:join_with_mpi"),
+    _lazy("engines:connected_in_job"),
+)
+HUB = Connection(
+    _lazy("tools.launch.command:launch_peers"),
+    _lazy("distributed.startup:stay_alone"),
+    _lazy("engines:connected_to_hub"),
+)
+
+
 class Engine(NamedTuple):
     """A way to run the nodes of a job.
 
     Attributes:
-      module: The module in `jaxdec.engines` with its training loop.
-      uses_mpi: Whether processes connect through MPI.
+      connection: How its processes find each other.
+      validate: Takes a config and its settings, and raises a `ConfigError` if it cannot run them.
+      train: Takes a run, its workdir and its callbacks, trains it, and returns its store.
       is_synchronous: Whether all nodes take the same steps.
       features: What it supports.
-      uses_hub: Whether processes meet at a hub, and may join and leave.
     """
 
-    module: str
-    uses_mpi: bool
+    connection: Connection
+    validate: Callable[..., None]
+    train: Callable[..., Any]
     is_synchronous: bool
     features: frozenset[Feature]
-    uses_hub: bool = False
+
+    @property
+    def uses_mpi(self) -> bool:
+        """Whether processes connect through MPI."""
+        return self.connection is MPI
+
+    @property
+    def uses_hub(self) -> bool:
+        """Whether processes meet at a hub, and may join and leave."""
+        return self.connection is HUB
 
     @property
     def is_one_program(self) -> bool:
         """Whether one XLA program runs all nodes, and they communicate in the compiled step."""
-        return not (self.uses_mpi or self.uses_hub)
+        return self.connection is JAX
 
     @property
     def has_workers(self) -> bool:
@@ -58,22 +110,35 @@ class Engine(NamedTuple):
 DEFAULT = "spmd"
 _ALL = frozenset(Feature)
 TABLE = {
-    "spmd": Engine("spmd", False, True, _ALL - {Feature.WIRE_COMPRESSION}),
+    "spmd": Engine(
+        JAX,
+        _lazy("training.configuration.validate:check_spmd"),
+        _lazy("engines.spmd:train_run"),
+        is_synchronous=True,
+        features=_ALL - {Feature.WIRE_COMPRESSION},
+    ),
     "host": Engine(
-        "host.trainer",
-        True,
-        True,
-        _ALL
+        MPI,
+        _lazy("training.configuration.validate:check_host"),
+        _lazy("engines.host.trainer:train_run"),
+        is_synchronous=True,
+        features=_ALL
         - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC}
         - {Feature.NODE_MASSES},
     ),
-    "async": Engine("asynchronous.trainer", True, False, frozenset()),
+    "async": Engine(
+        MPI,
+        _lazy("training.configuration.validate:check_asynchronous"),
+        _lazy("engines.asynchronous.trainer:train_run"),
+        is_synchronous=False,
+        features=frozenset(),
+    ),
     "peers": Engine(
-        "peers.trainer",
-        False,
-        False,
-        frozenset({Feature.LOCAL_STEPS, Feature.SHARED_ITERATOR, Feature.LINE_SEARCH}),
-        uses_hub=True,
+        HUB,
+        _lazy("training.configuration.validate:check_peers"),
+        _lazy("engines.peers.trainer:train_run"),
+        is_synchronous=False,
+        features=frozenset({Feature.LOCAL_STEPS, Feature.SHARED_ITERATOR, Feature.LINE_SEARCH}),
     ),
 }
 

@@ -41,22 +41,38 @@ def connect(
       HostsError: The processes could not be connected.
     """
     given = launchers.with_variables(given, os.environ)
-    if given.processes == 1 or engine_table.row(engine).uses_hub:
-        yield None
-    elif engine_table.row(engine).uses_mpi:
-        ask_launcher_for_mpi(engine)
-        launchers.check_mpirun(given, os.environ, engine)
-        with world.connect(os.environ, gpus, timeout) as found:
-            yield found
-    else:
-        if given.coordinator is None and launchers.lacks_coordinator(os.environ):
-            address = world.choose_coordinator(os.environ, timeout)
-            given = dataclasses.replace(given, coordinator=address)
-        job = launchers.find(given, os.environ)
-        if job is None and platforms.may_be_tpu_pod():
-            _connect_tpu_pod(timeout)
-        with hosts.connect(job, timeout, watchdog_seconds, (TrainingInterruptedError,)):
-            yield None
+    join = stay_alone if given.processes == 1 else engine_table.row(engine).connection.join
+    with join(engine, given, timeout, watchdog_seconds, gpus) as found:
+        yield found
+
+
+def stay_alone(*_: object) -> contextlib.AbstractContextManager[None]:
+    """Connects nothing, for the only process of a job or for a peer."""
+    return contextlib.nullcontext()
+
+
+def join_with_mpi(
+    engine: str, given: Job, timeout: float, watchdog_seconds: float, gpus: int | None
+) -> contextlib.AbstractContextManager[world.World | None]:
+    """Connects through MPI. The arguments are those of `connect`."""
+    del watchdog_seconds
+    ask_launcher_for_mpi(engine)
+    launchers.check_mpirun(given, os.environ, engine)
+    return world.connect(os.environ, gpus, timeout)
+
+
+def join_with_jax(
+    engine: str, given: Job, timeout: float, watchdog_seconds: float, gpus: int | None
+) -> contextlib.AbstractContextManager[None]:
+    """Connects through `jax.distributed`. The arguments are those of `connect`."""
+    del engine, gpus
+    if given.coordinator is None and launchers.lacks_coordinator(os.environ):
+        address = world.choose_coordinator(os.environ, timeout)
+        given = dataclasses.replace(given, coordinator=address)
+    job = launchers.find(given, os.environ)
+    if job is None and platforms.may_be_tpu_pod():
+        _connect_tpu_pod(timeout)
+    return hosts.connect(job, timeout, watchdog_seconds, (TrainingInterruptedError,))
 
 
 def ask_launcher_for_mpi(engine: str) -> None:

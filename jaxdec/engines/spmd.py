@@ -1,12 +1,28 @@
 """Synchronous training in which one compiled step updates all nodes."""
 
+from collections.abc import Sequence
+
 import jax
 
+from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import TrainingInterruptedError
+from jaxdec.training.build import Run
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.lifecycle import start_run
 from jaxdec.training.reporting.reporter import Reporter
 from jaxdec.training.run_context import RunContext
+from jaxdec.training.store import Store
+
+
+def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+    """Trains a run unless it has finished, and returns its store."""
+    store = Store(run, folder)
+    with start_run(store, callbacks) as context:
+        if context is not None:
+            store.measured = train(context, None)
+    return store
 
 
 def train(session: RunContext, world: World | None) -> dict[str, float]:

@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 
+from jaxdec import storage
 from jaxdec.distributed.world import World
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, processes, runner, shardings, thread_endpoint
@@ -16,11 +17,27 @@ from jaxdec.engines.asynchronous.worker import (
     Cuts,
     Tickets,
 )
+from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.topology import pairs as graph
+from jaxdec.training.build import Run
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.lifecycle import start_run
 from jaxdec.training.run_context import RunContext
+from jaxdec.training.store import Store
 
 # Seconds that a neighbour may take to answer.
 DEADLINE = 60.0
+
+
+def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+    """Trains a run with MPI processes or threads unless it has finished, and returns its store."""
+    if world := getattr(run.processes, "world", None):
+        return mpi.train(run, folder, callbacks, train, world)
+    store = Store(run, folder)
+    with start_run(store, callbacks) as context:
+        if context is not None:
+            store.measured = train(context)
+    return store
 
 
 def train(session: RunContext, world: World | None = None) -> dict[str, Any] | None:

@@ -2,22 +2,48 @@
 
 import contextlib
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
 
+from jaxdec import storage
 from jaxdec.distributed.world import World
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.nodes import BucketedNode, Node, StagedNode
 from jaxdec.engines.host.reports import Reports
+from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.engines.mpi.checkpoints import NodeCheckpoints
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.node import host_state, take_model
-from jaxdec.errors import PeerTimeoutError
+from jaxdec.errors import ConfigError, PeerTimeoutError
 from jaxdec.training.build import Run
+from jaxdec.training.callbacks import Callback
 from jaxdec.training.reporting.reporter import Reporter
 from jaxdec.training.run_context import RunContext
+from jaxdec.training.store import Store
+
+
+def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+    """Trains this process's node unless the run has finished, and returns its store."""
+    world = require_world(getattr(run.processes, "world", None), run.settings.nodes)
+    return mpi.train(run, folder, callbacks, train, world)
+
+
+def require_world(world: World | None, nodes: int) -> World:
+    """Returns the job's MPI processes, or raises a `ConfigError` that says how to start them."""
+    if world is not None:
+        return world
+    if nodes == 1:
+        raise ConfigError(
+            "config.engine='host' needs at least two nodes, but config.nodes=1; "
+            "set config.engine='spmd'"
+        )
+    raise ConfigError(
+        f"config.engine='host' needs one process per node; start it with mpirun -n {nodes} jaxdec "
+        f"train ... or jaxdec launch --processes={nodes} ... (a script must also call "
+        "jaxdec.initialize(engine='host')), or set config.engine='spmd'"
+    )
 
 
 def train(session: RunContext, world: World) -> dict[str, Any]:

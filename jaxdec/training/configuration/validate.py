@@ -143,21 +143,17 @@ def validate(
         )
     settings = resolve(config, graphs)
     _check_masses(settings)
+    _check_features(config, settings)
+    settings.traits.validate(config, settings)
     _check_mesh(config, settings, devices, abstract)
-    _check_size(settings)
-    if settings.traits.uses_hub:
-        _check_peers(config, settings)
+    with factories.as_config_error():
+        _ = settings.phases  # Refuses a number of local steps that is too large to compile.
     _check_local_steps(config, settings)
     _check_options(settings)
     _check_unbalanced_graph(settings)
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
-    _check_engine(config, settings)
-    if settings.traits.is_synchronous_mpi:
-        _check_host(config, settings)
-    if settings.traits.has_workers:
-        _check_asynchronous(config, settings)
-    elif settings.traits.is_synchronous:
+    if settings.traits.is_synchronous:
         _check_stability(config, settings)  # This is slow for many nodes, so it comes last.
     return settings, builtin
 
@@ -320,16 +316,6 @@ def _check_masses(settings: Settings) -> None:
             raise ConfigError(f"{named} cannot be combined with {what}; {remedy}, or use {other}")
 
 
-def _check_size(settings: Settings) -> None:
-    """Refuses a graph or a number of local steps that is too large to compile."""
-    topology = (settings.mesh.local > 1 and settings.topology.outer) or settings.topology
-    permuted = [topology.rounds[t] for t in topology.distinct_phases if not topology.is_mean(t)]
-    with factories.as_config_error():
-        if settings.algorithm.gossips and settings.traits.is_one_program:
-            check_neighbours(topology.name, max(map(len, permuted), default=0))
-        _ = settings.phases
-
-
 def _check_options(settings: Settings) -> None:
     """Validates the gossip, optimizer and XLA options by trying to build objects from them."""
     gossip = communication.make_gossip(settings)
@@ -350,7 +336,6 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
                 )
         return
     named = f"config.local_steps={config.local_steps}"
-    engine_table.require(settings.engine, Feature.LOCAL_STEPS, named, "set it to None")
     if settings.algorithm.name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
         raise ConfigError(
             f"{named} needs an inner optimizer that works without communication to take the local "
@@ -418,7 +403,24 @@ def check_choice(field: str, value: Any, choices: Collection[str]) -> None:
         )
 
 
-def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
+def check_spmd(config: ConfigDict, settings: Settings) -> None:
+    """Raises a `ConfigError` unless one compiled program can run all nodes."""
+    del config
+    if settings.lift == "simulate" and jax.process_count() > 1:
+        raise ConfigError(
+            "config.lift='simulate' needs a single process, but this job has "
+            f"{jax.process_count()}; set config.lift='mesh', or start one process"
+        )
+    topology = (settings.mesh.local > 1 and settings.topology.outer) or settings.topology
+    permuted = [topology.rounds[t] for t in topology.distinct_phases if not topology.is_mean(t)]
+    if settings.algorithm.gossips:
+        with factories.as_config_error():
+            check_neighbours(topology.name, max(map(len, permuted), default=0))
+
+
+def check_asynchronous(config: ConfigDict, settings: Settings) -> None:
+    """Raises a `ConfigError` unless the nodes can be workers that average in pairs."""
+    _check_mpi(settings)
     shared, here = settings.mesh.data, jax.local_device_count()
     if shared > here:
         raise ConfigError(
@@ -433,8 +435,15 @@ def _check_asynchronous(config: ConfigDict, settings: Settings) -> None:
         )
 
 
-def _check_peers(config: ConfigDict, settings: Settings) -> None:
+def check_peers(config: ConfigDict, settings: Settings) -> None:
+    """Raises a `ConfigError` unless the nodes can join and leave between rounds."""
     named = f"config.engine={settings.engine!r}"
+    if jax.process_count() > 1:
+        raise ConfigError(
+            f"{named} needs independent processes, but jax.distributed connects "
+            f"{jax.process_count()}; pass --engine={settings.engine} to jaxdec launch, or "
+            f"engine={settings.engine!r} to jaxdec.initialize"
+        )
     if settings.sync is None:
         raise ConfigError(
             f"{named} exchanges models in rounds; set config.local_steps to the steps in a round, "
@@ -457,7 +466,9 @@ def _check_peers(config: ConfigDict, settings: Settings) -> None:
             )
 
 
-def _check_host(config: ConfigDict, settings: Settings) -> None:
+def check_host(config: ConfigDict, settings: Settings) -> None:
+    """Raises a `ConfigError` unless each node can be an MPI process that keeps in step."""
+    _check_mpi(settings)
     field = "algorithm" if settings.sync is None else "outer"
     if config.elastic and config[field].name in algorithms.having(depends_on_members=True):
         raise ConfigError(
@@ -486,9 +497,11 @@ def _check_host(config: ConfigDict, settings: Settings) -> None:
         )
 
 
-def _check_engine(config: ConfigDict, settings: Settings) -> None:
+def _check_features(config: ConfigDict, settings: Settings) -> None:
     require, name = functools.partial(engine_table.require, settings.engine), config.algorithm.name
-    if name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
+    if settings.sync is not None:
+        require(Feature.LOCAL_STEPS, f"config.local_steps={config.local_steps}", "set it to None")
+    elif name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
         remedy = f"use one of {', '.join(algorithms.LOCAL)}"
         require(Feature.ANY_ALGORITHM, f"config.algorithm.name={name!r}", remedy)
     for field, value, unused, feature in (
@@ -499,7 +512,10 @@ def _check_engine(config: ConfigDict, settings: Settings) -> None:
     ):
         if value != unused:
             require(feature, f"config.{field}={value!r}", f"set it to {unused}")
-    if settings.traits.uses_mpi and jax.process_count() > 1:
+
+
+def _check_mpi(settings: Settings) -> None:
+    if jax.process_count() > 1:
         raise ConfigError(
             f"config.engine={settings.engine!r} needs MPI, but this job has {jax.process_count()} "
             "processes connected by jax.distributed; start it with mpirun, or set "
@@ -508,17 +524,6 @@ def _check_engine(config: ConfigDict, settings: Settings) -> None:
 
 
 def _check_processes(settings: Settings) -> None:
-    if settings.traits.uses_hub:
-        raise ConfigError(
-            f"config.engine={settings.engine!r} needs independent processes, but jax.distributed "
-            f"connects {jax.process_count()}; pass --engine={settings.engine} to jaxdec launch, or "
-            f"engine={settings.engine!r} to jaxdec.initialize"
-        )
-    if settings.traits.is_one_program and settings.lift == "simulate":
-        raise ConfigError(
-            "config.lift='simulate' needs a single process, but this job has "
-            f"{jax.process_count()}; set config.lift='mesh', or start one process"
-        )
     each = collections.Counter(device.process_index for device in jax.devices())
     if len(set(each.values())) > 1:
         raise ConfigError(
