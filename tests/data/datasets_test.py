@@ -9,7 +9,6 @@ import shutil
 import struct
 import sys
 import sysconfig
-import time
 
 import jax
 import numpy as np
@@ -127,10 +126,9 @@ def sources(tmp_path):
 
 @pytest.mark.parametrize("name", PREPARED)
 def test_a_missing_set_is_named_at_once_with_what_prepares_it(name, tmp_path):
-    start = time.perf_counter()
     with pytest.raises(ValueError, match="is not prepared in") as error:
         data.load(name, tmp_path)
-    assert time.perf_counter() - start < 2
+    assert not list(tmp_path.iterdir())
     assert f"data.name={name!r}" in str(error.value)
     assert f"jaxdec data prepare {name} --data_dir={tmp_path}" in str(error.value)
 

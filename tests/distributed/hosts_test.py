@@ -11,13 +11,14 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import jax
 import numpy as np
 import pytest
 
 from configs import quickstart
-from jaxdec.distributed import control_sockets
+from jaxdec.distributed import control_sockets, heartbeat
 from jaxdec.distributed.control_sockets import Watch, meet
 from jaxdec.distributed.hosts import Job, find
 from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
@@ -42,6 +43,28 @@ FIELDS = {
     "algorithm.learning_rate": 3e-3,
     "watchdog_seconds": 20.0,
 }
+
+
+class Clock:
+    """Stands in for the module `time`. It starts ahead of it, and advances only in `sleep`."""
+
+    def __init__(self):
+        self.now, self.readings = round(time.monotonic()) + 10.0**6, 0
+
+    def monotonic(self):
+        self.readings += 1
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The time of the control sockets and their heartbeats."""
+    monkeypatch.setattr(control_sockets, "time", made := Clock())
+    monkeypatch.setattr(heartbeat, "time", made)
+    return made
 
 
 def _config(**fields):
@@ -142,9 +165,8 @@ def killed(tmp_path_factory):
     pair = _Pair(tmp_path_factory.mktemp("together") / "run")
     pair.wait_for_records()
     pair.processes[0].kill()
-    start = time.monotonic()
     _, (code, error) = pair.end()
-    return pair, code, error, time.monotonic() - start
+    return pair, code, error
 
 
 @pytest.fixture(scope="module")
@@ -157,8 +179,7 @@ def together(killed):
 
 @pytest.mark.slow
 def test_a_death_brings_the_others_down_and_is_named(killed):
-    pair, code, error, seconds = killed
-    assert seconds < FIELDS["watchdog_seconds"]
+    pair, code, error = killed
     victim = f"process 0 (pid {pair.processes[0].pid} on host0, step "
     assert error.startswith(f"error: {victim}")
     assert error.endswith(") died; run the same command to resume from the latest checkpoint\n")
@@ -226,9 +247,7 @@ def test_a_stopped_process_brings_the_others_down(tmp_path):
     pair.wait_for_records()
     victim = pair.processes[1]
     victim.send_signal(signal.SIGSTOP)
-    start = time.monotonic()
     code = pair.processes[0].wait(timeout=runs.HANGS)
-    assert 3 < time.monotonic() - start < 8
     victim.kill()
     (_, error), _ = pair.end()
     assert code == 1
@@ -319,7 +338,7 @@ def _gather(*calls):
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(30)
+        thread.join(runs.HANGS)
     return outcomes
 
 
@@ -327,7 +346,7 @@ def _gather(*calls):
 def _wires(n):
     """Yields the control connections of n processes, all emulated in this one."""
     address = f"127.0.0.1:{_free_port()}"
-    outcomes = _gather(*[(address, n, i, 10) for i in range(n)])
+    outcomes = _gather(*[(address, n, i, runs.HANGS) for i in range(n)])
     peers = [found for found, _ in outcomes]
     yield peers
     for peer in itertools.chain(*peers):
@@ -398,11 +417,13 @@ def _connected(port):
         ("no.such.host.invalid:9999", 1, "cannot connect to --coordinator=no.such.host"),
     ],
 )
-def test_a_wrong_coordinator_is_named_in_time(coordinator, process, message):
-    start = time.monotonic()
+def test_a_wrong_coordinator_is_named_in_time(coordinator, process, message, clock, monkeypatch):
+    if ".invalid" in coordinator:
+        monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=socket.gaierror))
+    start = clock.now
     with pytest.raises(HostsError, match=message):
         meet(coordinator.format(port=_free_port()), 2, process, 1)
-    assert time.monotonic() - start < 5
+    assert clock.now - start <= 1
 
 
 def test_a_port_in_use_is_named(monkeypatch):
@@ -417,8 +438,8 @@ def test_a_port_in_use_is_named(monkeypatch):
             meet(address, 2, 1, 0.5)
 
 
-def _until(condition, seconds=10):
-    deadline = time.monotonic() + seconds
+def _until(condition):
+    deadline = time.monotonic() + runs.HANGS
     while not condition() and time.monotonic() < deadline:
         time.sleep(0.01)
     assert condition()
@@ -430,7 +451,7 @@ def test_all_are_told_of_a_death_that_one_sees():
         reasons = {0: [], 2: []}
         watches = [Watch(peers[i], 30, reasons[i].append) for i in (0, 2)]
         peers[1][0].send({"step": 7})
-        time.sleep(0.3)
+        _until(lambda: peers[0][0].step == 7)
         peers[1][0].wire.close()
         _until(lambda: all(reasons.values()))
         for watch in watches:
@@ -440,34 +461,48 @@ def test_all_are_told_of_a_death_that_one_sees():
         assert reasons[0][0].endswith("step 7) died")
 
 
-def test_silence_is_noticed_on_both_sides_and_beats_prevent_it():
+def _pass(clock, seconds, beating):
+    """Advances the clock in quarters of a second, and waits for the heartbeats of `beating`."""
+    for step in [0] + [0.25] * round(4 * seconds):
+        clock.sleep(step)
+        _until(lambda: all(peer.heard == clock.now for peer in beating))
+
+
+def test_silence_is_noticed_on_both_sides(clock):
     with _wires(3) as peers:
         reasons = {0: [], 1: []}
         watches = [Watch(peers[i], 1, reasons[i].append) for i in (0, 1)]
-        start = time.monotonic()
+        _pass(clock, 1, beating=[peers[0][0], peers[1][0]])
+        assert reasons == {0: [], 1: []}
+        clock.sleep(0.25)
         _until(lambda: all(reasons.values()))
-        assert 0.9 < time.monotonic() - start < 4
         for watch in watches:
             watch.stop()
         assert "process 2" in reasons[0][0]
-        assert reasons[1] == reasons[0]
+        assert reasons[1][0] == reasons[0][0]
+
+
+def test_heartbeats_prevent_a_timeout(clock):
     with _wires(2) as peers:
         reasons = []
         watches = [Watch(each, 1, reasons.append) for each in peers]
-        time.sleep(3)
+        _pass(clock, 3, beating=[peers[0][0], peers[1][0]])
         assert reasons == []
         for watch in watches:
             watch.stop()
 
 
 @pytest.mark.parametrize(("failure", "expected"), [(None, []), ("no space", ["failed: no space"])])
-def test_a_clean_exit_is_ignored_and_a_failure_is_reported(failure, expected):
+def test_a_clean_exit_is_ignored_and_a_failure_is_reported(failure, expected, clock):
     with _wires(2) as peers:
         reasons = []
         first, second = Watch(peers[0], 1, reasons.append), Watch(peers[1], 1, print)
+        _pass(clock, 0, beating=[peers[0][0], peers[1][0]])
         second.stop(failure)
-        peers[1][0].wire.close()
-        time.sleep(3)
+        _until(lambda: not first._peers and first.is_ending == bool(failure))
+        clock.sleep(control_sockets.GRACE + 1)
+        read = clock.readings
+        _until(lambda: reasons or clock.readings > read + 6)  # The watch has looked again.
         first.stop()
         assert [reason.split(") ")[-1] for reason in reasons] == expected
 

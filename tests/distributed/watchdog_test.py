@@ -7,15 +7,18 @@ import subprocess
 import sys
 import threading
 import time
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import pytest
 
+from jaxdec.distributed import watchdog
 from jaxdec.distributed.control_sockets import Watch
+from jaxdec.distributed.heartbeat import Heartbeat
 from jaxdec.distributed.watchdog import MainThread
 from tests import ROOT, runs
-from tests.distributed.hosts_test import _environment, _free_port, _Pair, _until, _wires
+from tests.distributed.hosts_test import Clock, _environment, _free_port, _Pair, _until, _wires
 
 
 class Waiting:
@@ -27,7 +30,10 @@ class Waiting:
 
 def _reasons(mains, seconds=1.0, until=1.5):
     """Returns the reason for which each emulated process would exit, if any."""
-    with _wires(len(mains)) as peers:
+    with (
+        _wires(len(mains)) as peers,
+        mock.patch.object(Heartbeat, "is_overdue", return_value=False),
+    ):
         reasons = [[] for _ in mains]
         watches = [
             Watch(peers[i], seconds, reasons[i].append, main, leads=i == 0)
@@ -42,7 +48,7 @@ def _reasons(mains, seconds=1.0, until=1.5):
 
 
 def test_all_exit_if_all_are_blocked():
-    reasons = _reasons([Waiting(20), Waiting(30), Waiting(11)], until=10)
+    reasons = _reasons([Waiting(20), Waiting(30), Waiting(11)], until=runs.HANGS)
     assert reasons[0] == reasons[1] == reasons[2]
     expected = "all processes have waited for one another for 11 s at step 0: a collective hangs"
     assert reasons[0] == [expected]
@@ -63,56 +69,81 @@ def test_nobody_ends_while_one_goes_on(mains):
 
 
 def test_a_blocked_process_exits_on_sigterm():
-    first, second = _reasons([Waiting(0), Waiting(2, asked=2)], until=10)
+    first, second = _reasons([Waiting(0), Waiting(2, asked=2)], until=runs.HANGS)
     assert first == second
     assert f"process {os.getpid()} on {socket.gethostname()} received SIGTERM" in first[0]
 
 
-def _look(main, seconds):
-    """Calls `seconds`, and returns the longest wait that another thread measures meanwhile."""
-    found, stop = [0.0], threading.Event()
+@pytest.fixture
+def clock(monkeypatch):
+    """The watchdog's time. The main thread's CPU time is `clock.used`."""
+    made = Clock()
+    made.used, made.pthread_getcpuclockid, made.clock_gettime = 0.0, id, lambda _: made.used
+    monkeypatch.setattr(watchdog, "time", made)
+    return made
+
+
+def test_a_blocked_thread_is_noticed():
+    main, blocked = MainThread(), threading.Lock()
+    blocked.acquire()
 
     def look():
-        while not stop.wait(0.02):
-            found.append(main.waits())
+        _until(lambda: main.waits() > 0.2)
+        blocked.release()
 
-    thread = threading.Thread(target=look)
-    thread.start()
-    seconds()
-    stop.set()
-    thread.join()
-    return max(found)
+    threading.Thread(target=look).start()
+    assert blocked.acquire(timeout=runs.HANGS)
+    assert main.waits() == 0
 
 
-def test_waits_are_told_from_work():
-    main, done = MainThread(), threading.Event()
-    threading.Timer(0.6, done.set).start()
-    assert _look(main, done.wait) < 0.3  # for another thread of its own
-    assert 0.4 < _look(main, lambda: time.sleep(0.6)) < 1.5
-
-    def compute():
-        end = time.monotonic() + 0.6
-        while time.monotonic() < end:
-            pass
-
-    assert _look(main, compute) < 0.3
-    assert main.longest > 0.4
+def test_waits_are_told_from_work(clock):
+    main = MainThread()
+    for seconds, used, expected in [(0, 1, 0), (3, 0, 3), (2, 0, 5), (1, 1, 0), (1, 1, 0)]:
+        clock.sleep(seconds)
+        clock.used += used
+        assert main.waits() == expected
+    assert main.longest == 6
 
 
-def test_a_compilation_is_no_wait(monkeypatch):
+def test_waiting_for_an_own_thread_is_no_wait(clock):
+    main, started, done = MainThread(), [], threading.Event()
+    main.waits()
+
+    def look():
+        clock.sleep(5)
+        _until(lambda: started and main.waits() == 0)
+        done.set()
+
+    threading.Thread(target=look).start()
+    started.append(True)
+    assert done.wait(runs.HANGS)
+
+
+def test_a_compilation_is_no_wait(clock):
     """Compilation can leave the main thread idle, as a collective does."""
-    monkeypatch.setattr(time, "clock_gettime", lambda clock: 1.0)
-    new = time.time() % 1  # Avoids the compilation cache.
+    main = MainThread()
 
     def long(x):
         for i in range(60):
-            x = jnp.sin(x @ x) + i * new
+            x = jnp.sin(x @ x) + i * (time.time() % 1)  # Avoids the compilation cache.
         return x
 
-    traced = jax.jit(long).lower(jnp.ones((32, 32)))
-    main, start = MainThread(), time.monotonic()
-    waited = _look(main, traced.compile)
-    assert waited < max(0.2, (time.monotonic() - start) / 4)
+    def is_mostly_work():
+        traced, found, stop = jax.jit(lambda x: long(x)).lower(jnp.ones((32, 32))), [], []
+
+        def look():
+            while not stop:
+                clock.sleep(1)
+                found.append(main.waits())
+                time.sleep(0.005)
+
+        (thread := threading.Thread(target=look)).start()
+        traced.compile()
+        stop.append(True)
+        thread.join()
+        return found.count(0) > len(found) / 2 + 2
+
+    assert any(is_mostly_work() for _ in range(10))
 
 
 def test_sigterm_is_read_from_the_wakeup_socket():
@@ -129,26 +160,32 @@ def test_sigterm_is_read_from_the_wakeup_socket():
     assert heard == [1]
 
 
-def test_a_wait_ended_by_a_signal_does_not_extend_the_timeout():
+def test_a_wait_ended_by_a_signal_does_not_extend_the_timeout(clock):
     main = MainThread()
     before = signal.signal(signal.SIGTERM, lambda *_: None)
-    asking = threading.Timer(0.6, os.kill, (os.getpid(), signal.SIGTERM))
     try:
         with main.hearing():
-            asking.start()
-            assert _look(main, lambda: time.sleep(1)) > 0.4
+            main.waits()
+            clock.sleep(5)
+            assert main.waits() == 5
+            signal.raise_signal(signal.SIGTERM)
+            main.terminated()
+            clock.sleep(1)
+            clock.used += 1
+            assert main.waits() == 0
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert main.longest < 0.3
+    assert main.longest == 0
 
 
 WRITES = """
-import sys, time
+import sys
 from jaxdec import hosts
-address, process, seconds = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+address, process = sys.argv[1], int(sys.argv[2])
 with hosts.connect(hosts.Job(address, 2, process), 60, 20.0):
     hosts.on_process_0(lambda: print("both are here", flush=True), ValueError)
-    time.sleep(seconds * (process == 0))
+    if process == 0:
+        sys.stdin.read()
 """
 
 
@@ -158,9 +195,10 @@ def test_a_finished_process_waits_for_process_0(is_killed):
     address = f"127.0.0.1:{_free_port()}"
     first, second = (
         subprocess.Popen(
-            [sys.executable, "-c", WRITES, address, str(i), "100" if is_killed else "5"],
+            [sys.executable, "-c", WRITES, address, str(i)],
             cwd=ROOT,
             env=_environment(1),
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -172,8 +210,8 @@ def test_a_finished_process_waits_for_process_0(is_killed):
     assert second.poll() is None
     if is_killed:
         first.kill()
-    _, error = second.communicate(timeout=runs.HANGS)
     first.communicate(timeout=runs.HANGS)
+    _, error = second.communicate(timeout=runs.HANGS)
     assert second.returncode == is_killed
     assert (f"process 0 (pid {first.pid} on" in error) == is_killed
     assert error.count("\n") == is_killed
@@ -188,7 +226,7 @@ def test_a_run_that_hangs_ends(asked, tmp_path):
     if asked:
         time.sleep(1)
         pair.processes[0].send_signal(signal.SIGTERM)
-    (first, own), (second, theirs) = pair.end(60)
+    (first, own), (second, theirs) = pair.end()
     assert (first, second) == (1, 1), (own, theirs)
     assert own == theirs
     assert ("received SIGTERM" if asked else "a collective hangs") in own

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import time
+import types
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +18,7 @@ import jaxdec
 from configs import quickstart
 from jaxdec import models
 from jaxdec.engines import node
-from jaxdec.engines.asynchronous import build, runner, shardings, trace
+from jaxdec.engines.asynchronous import build, runner, shardings, trace, trainer
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Event, Events
 from jaxdec.engines.asynchronous.worker import Cuts, Tickets
@@ -29,6 +30,7 @@ from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration.validate import validate
 from jaxdec.training.reporting.metrics import RunLog
 from tests import runs
+from tests.distributed.hosts_test import _until
 from tests.engines.asynchronous_test import _replicas, _sums, _workers
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -306,16 +308,36 @@ def test_a_slow_worker_takes_fewer_gradients_and_batch_statistics_stay_with_work
     tmp_path, capsys, monkeypatch
 ):
     monkeypatch.setitem(models.NAMES, "small_norm", runs.SmallNorm)
+    tickets = Tickets(STEPS * WORKERS)
+    monkeypatch.setattr(trainer, "Tickets", lambda total, first: tickets)
+
+    def hold(factor):
+        """Slows a worker by the others' gradients instead of by the clock."""
+
+        def wait(seconds):
+            until = min(tickets.applied + factor - 1, STEPS * WORKERS - 1)
+            _until(lambda: tickets.applied >= until)
+
+        return wait
+
+    monkeypatch.setattr(build, "_slow", hold)
     fields = {"model.name": "small_norm", "model.hidden": None}
     config = _config(**fields, **{"asynchronous.slow_factor": 100.0, "asynchronous.mode": "strict"})
     summary = train_and_evaluate(config, tmp_path)
     slow, *others = summary["steps_per_second_workers"]
-    assert slow < 0.3 * min(others)
+    assert slow < 0.05 * sum(others)
     assert summary["eval/accuracy"] > 0.8
     assert _replay(tmp_path, capsys)[0] == 0
     scores = evaluate_checkpoint(config, tmp_path)
     assert scores["step"] == STEPS
     assert scores["eval/loss"] == pytest.approx(summary["eval/loss"])
+
+
+def test_a_slow_worker_sleeps_for_the_rest_of_its_time(monkeypatch):
+    slept = []
+    monkeypatch.setattr(build, "time", types.SimpleNamespace(sleep=slept.append))
+    build._slow(4.0)(0.5)
+    assert slept == [1.5]
 
 
 @pytest.mark.parametrize(("schedule", "step"), [("global", 3), ("local", 0)])

@@ -21,6 +21,8 @@ from jaxdec.engines.asynchronous.worker import Cuts, Tickets, Worker
 from jaxdec.errors import NotFiniteError, PeerLostError
 from jaxdec.tools import replay
 from jaxdec.topology import pairs as graph
+from tests import runs
+from tests.distributed.hosts_test import _until
 
 WIDTH = 8
 
@@ -238,7 +240,7 @@ def test_a_gradient_during_an_exchange_is_kept_in_delta_mode_and_waits_in_strict
         own = replica.snapshot(0)
         applying = threading.Thread(target=replica.apply, args=(grads, (), 0))
         applying.start()
-        applying.join(timeout=0.5)
+        applying.join(timeout=0.5 if mode == "strict" else runs.HANGS)
         assert applying.is_alive() == (mode == "strict")
         replica.average(0, own, other.snapshot(0).params)
         applying.join()
@@ -261,20 +263,20 @@ def test_a_neighbour_that_is_not_finite_is_refused():
     replica.apply(jax.tree.map(jnp.zeros_like, _params(0)), (), 0)  # nothing waits for the exchange
 
 
-def test_a_slow_worker_takes_fewer_gradients_and_delays_nobody():
-    """One worker, active or passive, takes 20 ms per gradient, and the others 1 ms."""
-    for slow in (0, 1):
-        taken = []
-        workers = _workers(
-            _replicas(4, optax.sgd(0.1)),
-            jaxdec.topology.ring(4),
-            hold=lambda worker, slow=slow: time.sleep(0.02 if worker == slow else 0.001),
-            taken=taken,
-        )
-        _run(workers, 300)
-        counts = np.bincount([each.worker for each in taken], minlength=4)
-        assert counts.sum() == 300
-        assert counts[slow] < 0.6 * min(np.delete(counts, slow))
+@pytest.mark.parametrize("slow", [0, 1], ids=["active", "passive"])
+def test_a_slow_worker_takes_fewer_gradients_and_delays_nobody(slow):
+    """One worker's first gradient takes until the others have applied all the remaining ones."""
+    taken, began = [], threading.Event()
+
+    def hold(worker):
+        if worker == slow:
+            began.set()
+            _until(lambda: len(taken) == 299)
+        assert began.wait(runs.HANGS)
+
+    _run(_workers(_replicas(4, optax.sgd(0.1)), jaxdec.topology.ring(4), hold, taken), 300)
+    assert [each.worker == slow for each in taken] == [False] * 299 + [True]
+    assert taken[-1].staleness == 299
 
 
 def test_an_error_of_one_worker_stops_all():

@@ -162,7 +162,7 @@ def test_a_lost_process_ends_the_run_and_says_so(tmp_path, start):
     running = start(2, *trainer(tmp_path, "--config.steps=1000000"))
     wait_for_records(tmp_path, 3)
     os.kill(process_of(tmp_path, 1), signal.SIGKILL)
-    out, err = running.communicate(timeout=30)
+    out, err = running.communicate(timeout=runs.HANGS)
     assert running.returncode != 0, out + err
     assert "worker 1 is lost (its process has died) and the run cannot continue" in err, out + err
 

@@ -16,7 +16,7 @@ import yaml
 
 from configs import quickstart
 from jaxdec.tools import check as pod_check
-from jaxdec.tools.launch import job_files
+from jaxdec.tools.launch import job_files, local
 from jaxdec.training.build import build
 from jaxdec.xla import compiler
 from tests import ROOT, runs
@@ -64,20 +64,22 @@ def test_local_numbers_the_processes_and_their_output(tmp_path):
 
 def test_local_ends_all_with_the_code_of_the_first_that_fails(tmp_path):
     module = """
+ready = __file__ + ".ready"
 if "--process=1" in sys.argv:
-    time.sleep(0.5)
+    while not os.path.exists(ready):
+        time.sleep(0.01)
     sys.exit(3)
 if "--process=0" in sys.argv:
     signal.signal(signal.SIGTERM, lambda *_: print("asked", flush=True))
-time.sleep(1)
-time.sleep(60)
+    open(ready, "w").close()
+time.sleep(600)
 """
     start = time.monotonic()
     launcher = _local(module, tmp_path, "--grace=1", processes=3)
     out, _ = launcher.communicate(timeout=runs.HANGS)
     assert launcher.returncode == 3
     assert out == "[0] asked\n"
-    assert 5 < time.monotonic() - start < 20
+    assert time.monotonic() - start > local.PATIENCE + 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

@@ -118,7 +118,7 @@ def test_a_run_killed_anywhere_ends_the_same(at, uninterrupted, tmp_path, monkey
 def test_sigkill_of_the_process(uninterrupted, tmp_path):
     process = subprocess.Popen(_command(tmp_path), cwd=ROOT, stdout=subprocess.DEVNULL)
     checkpoints = tmp_path / "checkpoints"
-    deadline = time.monotonic() + 50
+    deadline = time.monotonic() + runs.HANGS
     while not list(checkpoints.glob("[0-9]*")) and time.monotonic() < deadline:
         time.sleep(0.01)
     process.kill()
