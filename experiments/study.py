@@ -3,6 +3,8 @@
 import dataclasses
 import json
 import pathlib
+import subprocess
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -150,6 +152,19 @@ class Results:
 def read_lines(folder: pathlib.Path, name: str = "results.jsonl") -> list[dict[str, Any]]:
     """Reads a study's results from a JSON Lines file."""
     return [json.loads(line) for line in (folder / name).read_text().splitlines()]
+
+
+def in_new_process(module: str, *arguments: object) -> Any:
+    """Runs a module in a process that has cached nothing, and returns the JSON that it prints."""
+    return json.loads(subprocess.check_output([sys.executable, "-m", module, *map(str, arguments)]))
+
+
+def measure_or_run(measure: Callable[..., Any], main: Callable[[], None]) -> None:
+    """Prints `measure` of the arguments from `in_new_process`, or without any calls `main`."""
+    if sys.argv[1:]:
+        print(json.dumps(measure(*sys.argv[1:])))
+    else:
+        main()
 
 
 def write_lines(

@@ -3,9 +3,9 @@
 Run: python -m experiments.startup.run   (about two CPU minutes)
 """
 
+import functools
 import json
 import pathlib
-import subprocess
 import sys
 import tempfile
 import time
@@ -77,10 +77,8 @@ def with_fit(arrays: int) -> dict[str, float]:
     raise AssertionError("the run ended before its second batch")
 
 
-def measured(kind: str, arrays: int) -> dict[str, float]:
-    """Measures in a new process, in which nothing is cached."""
-    command = [sys.executable, "-m", "experiments.startup.run", kind, str(arrays)]
-    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+def measure(kind: str, arrays: str) -> dict[str, float]:
+    return {"plain": plain, "fit": with_fit}[kind](int(arrays))
 
 
 def tables() -> dict[str, str]:
@@ -94,13 +92,11 @@ def tables() -> dict[str, str]:
 
 
 def main() -> None:
+    measured = functools.partial(study.in_new_process, "experiments.startup.run")
     lines = [{"arrays": n} | measured("plain", n) | measured("fit", n) for n in ARRAYS]
     study.write_lines(FOLDER, lines)
     study.report(FOLDER, tables())
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 1:
-        main()
-    else:
-        print(json.dumps({"plain": plain, "fit": with_fit}[sys.argv[1]](int(sys.argv[2]))))
+    study.measure_or_run(measure, main)

@@ -9,8 +9,6 @@ import pathlib
 import pydoc_data.topics
 import random
 import resource
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -70,8 +68,8 @@ def with_jaxdec(path: pathlib.Path) -> Callable[[], int]:
     return run
 
 
-def measure(start: str, path: pathlib.Path) -> dict[str, float]:
-    run = (with_transformers if start == "transformers" else with_jaxdec)(path)
+def measure(start: str, path: str) -> dict[str, float]:
+    run = (with_transformers if start == "transformers" else with_jaxdec)(pathlib.Path(path))
     before, peak = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     learned = run()
     rise = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - peak
@@ -93,8 +91,8 @@ def main() -> None:
     for count in COUNTS:
         with tempfile.TemporaryDirectory() as folder:
             write(path := pathlib.Path(folder, "chats.jsonl"), count)
-            command = [sys.executable, "-m", "experiments.tokenization.run"]
-            found = {x: json.loads(subprocess.check_output([*command, x, path])) for x in STARTS}
+            module = "experiments.tokenization.run"
+            found = {start: study.in_new_process(module, start, path) for start in STARTS}
         assert len({each["learned"] for each in found.values()}) == 1, found
         lines.append({"count": count} | found)
     study.write_lines(FOLDER, lines)
@@ -102,7 +100,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 1:
-        main()
-    else:
-        print(json.dumps(measure(sys.argv[1], pathlib.Path(sys.argv[2]))))
+    study.measure_or_run(measure, main)

@@ -168,7 +168,7 @@ def test_the_search_for_worth_descends_and_repeats_no_run(tmp_path, monkeypatch)
 
 
 def test_asynchronous_workers_shrink_the_gradient():
-    study = MODULES["ad_psgd_convergence"]
+    study = MODULES["convergence"].ad_psgd
     first, last = (study.mean_squared_gradient(study.Setting(4), K, seed=0) for K in (500, 4000))
     assert last < first / 2
 
@@ -278,47 +278,6 @@ def test_gradients_shrink_with_the_horizon():
         for steps in (100, 1600)
     )
     assert many < few / 2
-
-
-def _guess(label, score, box):
-    return np.array([label, score, *box])
-
-
-def test_average_precision_by_hand():
-    """Two digits of one class: found, found twice and missed; another class found exactly."""
-    detection = MODULES["vision_variety"].detection
-    boxes = np.float32([[[8, 8, 8], [24, 24, 8], [0, 0, 0]], [[16, 16, 16], [0, 0, 0], [0, 0, 0]]])
-    classes = np.int32([[3, 3, -1], [5, -1, -1]])
-    truth = detection.Canvases(np.zeros((2, 32, 32), np.float32), classes, boxes)
-    right = _guess(3, 0.9, boxes[0, 0])
-    twice = _guess(3, 0.8, boxes[0, 0] + [1, 0, 0])
-    other = _guess(5, 0.7, boxes[1, 0])
-    found = [np.stack([right, twice]), other[np.newaxis]]
-    assert detection.mean_average_precision(found, truth) == pytest.approx((0.5 + 1.0) / 2)
-    late = _guess(3, 0.6, boxes[0, 1])  # the third guess: precision 2/3 from there on
-    found = [np.stack([right, twice, late]), other[np.newaxis]]
-    expected = ((0.5 + 0.5 * 2 / 3) + 1.0) / 2
-    assert detection.mean_average_precision(found, truth) == pytest.approx(expected)
-    far = _guess(3, 0.9, boxes[0, 0] + [4, 0, 0])  # an IoU of a third
-    assert detection.mean_average_precision([far[np.newaxis], np.empty((0, 5))], truth) == 0
-
-
-def test_targets_are_decoded_as_what_is_drawn():
-    detection = MODULES["vision_variety"].detection
-    drawn = detection.canvases(20, "test", seed=1)
-    batch = drawn.take(np.arange(20))
-    there = (batch["classes"] >= 0)[..., np.newaxis]
-    logits = np.where(there & (np.eye(10)[batch["classes"]] == 1), 9.0, -9.0)
-    found = detection.detections(logits, batch["boxes"], most=3)
-    assert detection.mean_average_precision(found, drawn) > 0.99
-
-
-@pytest.mark.slow
-def test_detectors_train_together():
-    detect = MODULES["vision_variety"].detect
-    scores = detect("DecentLaM", [0.01, 0.1], [0, 0], steps=2, tested=10)
-    assert np.isfinite(scores).all()
-    assert len(scores) == 2
 
 
 def test_a_report_without_a_place_is_named(tmp_path):

@@ -1,30 +1,13 @@
-"""Measures the convergence rate of AD-PSGD in the total number of gradients.
-
-Run: python -m experiments.ad_psgd_convergence.run   (about ten minutes on one core)
-
-Writes results.jsonl and gradient.png, and updates the README's table.
-"""
+"""Runs AD-PSGD for K gradients in total, in simulated time."""
 
 import itertools
-import pathlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from matplotlib.figure import Figure
-from rich.progress import track
 
 from experiments import logistic
-from experiments.study import (
-    log_slope,
-    markdown,
-    mean_and_error,
-    plot_means,
-    read_lines,
-    report,
-    write_lines,
-)
 from jaxdec import topology as topologies
 from jaxdec.engines.asynchronous.replica import Model, Replica
 from jaxdec.tools.runtime.compute import Compute
@@ -33,9 +16,6 @@ from jaxdec.tools.simulator.ad_psgd import AdPsgd, Cluster
 from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
 from jaxdec.topology import pairs as graph
 
-HERE = pathlib.Path(__file__).parent
-HORIZONS = (1000, 4000, 16_000, 64_000)
-SEEDS = range(3)
 SCALE = 0.3  # γ = SCALE · n / √K: the mean model moves by γ/n
 LOOKS = 500  # Evaluations of the mean model per run.
 
@@ -93,49 +73,7 @@ def mean_squared_gradient(setting: Setting, total: int, seed: int) -> float:
     return float(np.mean(found))
 
 
-def lines() -> Iterator[dict[str, Any]]:
-    for name, total, seed in itertools.product(SETTINGS, HORIZONS, SEEDS):
+def lines(horizons: Sequence[int], seeds: Sequence[int]) -> Iterator[dict[str, Any]]:
+    for name, total, seed in itertools.product(SETTINGS, horizons, seeds):
         found = mean_squared_gradient(SETTINGS[name], total, seed)
         yield {"setting": name, "gradients": total, "seed": seed, "gradient": found}
-
-
-def _found(name: str) -> list[np.ndarray]:
-    own = [x for x in read_lines(HERE) if x["setting"] == name]
-    return [np.array([x["gradient"] for x in own if x["gradients"] == K]) for K in HORIZONS]
-
-
-def tables() -> dict[str, str]:
-    """Returns the README's table from results.jsonl."""
-    rows = []
-    for name in SETTINGS:
-        values = _found(name)
-        slopes = [log_slope(HORIZONS, of_seed) for of_seed in zip(*values, strict=True)]
-        rows.append([name, *(f"{1e3 * v.mean():.3f}" for v in values), mean_and_error(slopes)])
-    header = ["setting", *(f"K = {K:,}" for K in HORIZONS), "slope in K"]
-    return {"gradient": markdown(header, rows)}
-
-
-def plot() -> Figure:
-    """Plots the mean of ‖∇f(x̄)‖² against K, with 1/√K for reference."""
-    figure = Figure(figsize=(6.4, 4.2), layout="constrained")
-    axes = figure.add_subplot()
-    for name in SETTINGS:
-        plot_means(axes, HORIZONS, _found(name), label=name)
-    guide = 0.03 * (HORIZONS[0] / np.array(HORIZONS)) ** 0.5
-    axes.plot(HORIZONS, guide, "k:", label="1/√K")
-    axes.set(xscale="log", yscale="log", xlabel="K, gradients of all workers")
-    axes.set_ylabel("mean ‖∇f(x̄)‖² over the run")
-    axes.grid(alpha=0.3)
-    axes.legend(fontsize="small")
-    return figure
-
-
-def main() -> None:
-    found = list(track(lines(), "runs", total=len(SETTINGS) * len(HORIZONS) * len(SEEDS)))
-    write_lines(HERE, found)
-    report(HERE, tables())
-    plot().savefig(HERE / "gradient.png", dpi=130)
-
-
-if __name__ == "__main__":
-    main()
