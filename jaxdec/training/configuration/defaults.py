@@ -226,6 +226,7 @@ FIELDS: dict[str, tuple[object, str]] = {
         str,
         "Regular expression for the paths of embeddings and the output layer (muon_adamw).",
     ),
+    "algorithm.adam_scale": (float, "Adam's learning rate as a multiple of Muon's (muon_adamw)."),
     "algorithm.mu": (float, "Decay μ of the momentum estimate (qg_dmsgd)."),
     "algorithm.nesterov": (bool, "Use Nesterov momentum (decentlam)."),
     "algorithm.lars": (bool, "Use layer-wise adaptive learning rates, LARS (decentlam)."),
@@ -286,10 +287,10 @@ FIELDS: dict[str, tuple[object, str]] = {
     "schedule": (ConfigDict, "The learning rate schedule."),
     "schedule.name": (
         "constant",
-        "Shape after the warm-up: 'constant', 'cosine', 'inverse_sqrt' or 'steps'.",
+        "Shape after the warm-up: 'constant', 'cosine', 'linear', 'inverse_sqrt' or 'steps'.",
     ),
     "schedule.warmup_steps": (0, "Length of the linear warm-up from zero."),
-    "schedule.end": (0.0, "Final learning rate of 'cosine', as a fraction of the peak."),
+    "schedule.end": (0.0, "Final rate of 'cosine' and 'linear', as a fraction of the peak."),
     "schedule.boundaries": ((), "Steps at which 'steps' divides the learning rate by 10."),
     "data": (
         ConfigDict,
