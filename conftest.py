@@ -16,6 +16,8 @@ os.environ["JAX_PLATFORMS"] = "cpu"
 import jax
 import pytest
 
+from tests import seeds
+
 # XLA's older emitters compile twice as fast. Newer versions abort on this flag, so try it first.
 EMITTERS, FLAGS = "--xla_cpu_use_fusion_emitters=false", os.environ.get("XLA_FLAGS", "")
 if EMITTERS not in FLAGS:
@@ -46,6 +48,36 @@ collect_ignore = [
     "tests/interop",  # They need PyTorch, and are run by `make test-interop`.
     "tests/workdirs",  # Their config files share one module name.
 ]
+
+
+# All workers of one session must collect the same tests, also if a commit is made meanwhile.
+os.environ[seeds.VARIABLE] = str(seeds.commit_seed())
+
+
+def pytest_addoption(parser):
+    """Adds `--rotate`."""
+    parser.addoption(
+        "--rotate",
+        type=int,
+        metavar="N",
+        help="run one in N of the selected tests; the commit's seed chooses which",
+    )
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    """Keeps this commit's share of the tests that the other options have selected."""
+    if shares := config.getoption("rotate"):
+        turn = seeds.commit_seed() % shares
+        config.hook.pytest_deselected(items=[x for i, x in enumerate(items) if i % shares != turn])
+        items[:] = items[turn::shares]
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Prints the seed."""
+    terminalreporter.line(
+        f"{seeds.VARIABLE}={seeds.commit_seed()} repeats these random examples and this share"
+    )
 
 
 @pytest.fixture(autouse=True)

@@ -6,6 +6,8 @@ Each row of an array is a node, and each column is one trained number of the mod
 import collections
 import copy
 import dataclasses
+import math
+from typing import NamedTuple
 
 import numpy as np
 
@@ -15,6 +17,15 @@ from tests.local_steps_reference import _outer_step, sparse_bytes
 MOMENTUM, OUTER_RATE, OUTER_MOMENTUM, DECAY, CONSENSUS_RATE = 0.5, 0.7, 0.25, 0.1, 0.5
 TEST_TARGET, PATIENCE, MIN_DELTA = 0.5, 3, 1e-3
 KEEP = 0.2  # With more, equally spaced entries would tie, and rounding would decide.
+# What float32 may change, and the distance from a tie at which it cannot change a decision.
+TOLERANCE, MARGIN = 1e-4, 2e-4
+# For each wire format, its bytes per number and its step relative to the largest number.
+WIRES = {None: (4, 0), "bfloat16": (2, 2**-8), "float16": (2, 2**-11), "int8": (1, 1 / 127)}
+DRIFT = 10  # The steps by which rounding may have moved a node.
+
+
+class UndecidedError(Exception):
+    """Rounding errors would decide how the run continues, so no result is the right one."""
 
 
 def _relay_sgd(s, t, X, G, W, lr, *, momentum):
@@ -64,6 +75,12 @@ class Setting:
     eval_every: int
     checkpoint_every: int
     participation: float = 1.0
+    wire_dtype: str | None = None
+
+    @property
+    def rounds_updates(self):
+        """Whether DiLoCo averages updates in a wire format. All nodes then share one momentum."""
+        return bool(self.local_steps and self.outer == "diloco" and self.wire_dtype)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -73,8 +90,19 @@ class Problem:
     algorithm: str
     initial: np.ndarray
     uses: np.ndarray
-    arrays: np.ndarray  # The size of the array that each column belongs to. All sizes differ.
+    arrays: np.ndarray  # The index of the array that each column belongs to.
     decayed: np.ndarray  # Whether the masked outer optimizer decays each column.
+    is_quadratic = True
+
+    def loss(self, x, target):
+        return (self.uses * (x - target) ** 2).sum() / 2
+
+    def gradient(self, x, target):
+        return self.uses * (x - target)
+
+    def sizes(self, columns=slice(None)):
+        """Returns the size of each array that has some of these columns, by its index."""
+        return collections.Counter(self.arrays[columns])
 
 
 def targets(nodes, shift):
@@ -83,11 +111,19 @@ def targets(nodes, shift):
 
 
 class State:
-    """The nodes after `step` steps, which is also what a checkpoint holds."""
+    """The nodes after `step` steps, which is also what a checkpoint holds.
+
+    Messages are not rounded here. Gossip preserves the mean of rounded models, so with a quadratic
+    loss only the single nodes differ from this model, until some of them count more than others.
+
+    Attributes:
+      drift: A bound on how far wire formats have moved the nodes.
+      mean_drift: The same for the mean model.
+    """
 
     def __init__(self, problem, setting):
         self.problem, self.setting = problem, setting
-        self.step = self.restarted = self.sent = 0
+        self.step = self.restarted = self.sent = self.drift = self.mean_drift = 0
         self.x = np.tile(problem.initial, (setting.nodes, 1))
         self.inner = collections.defaultdict(float)
         self._start_outer(self.x)
@@ -102,7 +138,7 @@ class State:
         return (weights * self.x).sum(axis=0) / weights.sum()
 
     def test_loss(self):
-        return (self.problem.uses * (self.mean() - TEST_TARGET) ** 2).sum() / 2
+        return self.problem.loss(self.mean(), TEST_TARGET)
 
     def continued(self, new):
         """Returns the state from which a run with the setting `new` starts."""
@@ -117,6 +153,8 @@ class State:
             return mean(x) if is_mean else x[np.arange(n) * old.nodes // n]
 
         is_mean = n != old.nodes and new.restore_rule == "mean"
+        if n != old.nodes and not is_mean:
+            state.mean_drift = self.drift
         state.x = np.tile(self.mean(), (n, 1)) if is_mean else resized(self.x)
         state.inner.update({k: resized(x) for k, x in self.inner.items() if type(x) is np.ndarray})
         if n != old.nodes:
@@ -127,13 +165,16 @@ class State:
         if n != old.nodes or (is_new_graph and self.problem.algorithm in ("sgp", "relay_sgd")):
             state.restarted = self.step
             state.inner.pop("w", None)
-        if old.local_steps is None or old.outer != new.outer:
+        is_kept = old.outer == new.outer or {old.outer, new.outer} == {"diloco", "nesterov"}
+        if old.local_steps is None or not is_kept:
             anchor = self.x if old.local_steps is None else self.outer["anchor"]
             state._start_outer(anchor.mean(axis=0))
         else:
             state.outer = {name: resized(x) for name, x in self.outer.items()}
             if new.outer == "sparseloco" and n != old.nodes:
                 state.outer["buffer"] = mean(self.outer["buffer"])
+            if new.rounds_updates and not old.rounds_updates:
+                state.outer |= {name: mean(self.outer[name]) for name in ("anchor", "buffer")}
             if not old.delay:
                 state.outer["snapshot"] = state.outer["anchor"].copy()
         return state
@@ -142,7 +183,7 @@ class State:
         """Takes a step. `matrix(t)` is the mixing matrix of round t."""
         setting, t, absent = self.setting, self.step, ~self._present()[:, None]
         x, inner, outer = copy.deepcopy((self.x, self.inner, self.outer))
-        gradient = self.problem.uses * (self.x - targets(setting.nodes, shift)[:, None])
+        gradient = np.array([*map(self.problem.gradient, self.x, targets(setting.nodes, shift))])
         rate = setting.rate / (1 + 0.1 * t * setting.rate_decays)
         step, models, options = ALGORITHMS[self.problem.algorithm]
         if self.problem.algorithm == "choco":
@@ -151,14 +192,18 @@ class State:
         self.x = step(
             self.inner, t - self.restarted, self.x, gradient, self._mixing(W), rate, **options
         )
+        is_directed = setting.graph == "directed"
         if setting.local_steps is None:
-            self._send(W, models * self.x.shape[1] + (setting.graph == "directed"))
+            self._send(W, [*self.problem.sizes().values()] * models + [1] * is_directed)
         else:
             self._exchange(matrix)
         if absent.any():
             self.x = np.where(absent, x, self.x)
             for new, old in ((self.inner, inner), (self.outer, outer)):
                 new.update({name: np.where(absent, old[name], new[name]) for name in new})
+        is_sparse = setting.local_steps and setting.outer == "sparseloco"
+        if absent.any() or is_directed or is_sparse or not self.problem.is_quadratic:
+            self.mean_drift = self.drift
         self.step += 1
 
     def _present(self):
@@ -197,32 +242,75 @@ class State:
         name, z, buffer = self.setting.outer, self.outer["anchor"], self.outer["buffer"]
         if name == "masked":
             return W @ (sent - DECAY * (self.problem.decayed * z)[:, part]), 0
+        if name == "sparseloco":
+            self._check_largest(OUTER_MOMENTUM * buffer[:, part] + z[:, part] - sent, part)
         name = "nesterov" if name == "diloco" else name
         options = OUTER_RATE, OUTER_MOMENTUM, KEEP, self.problem.arrays[part]
         z, buffer = _outer_step(name, W, sent, z[:, part], buffer[:, part], *options)
+        if self.setting.rounds_updates:
+            return z, W @ buffer
         return z, 0 if buffer is None else buffer
+
+    def _check_largest(self, updates, part):
+        """Requires a gap between the entries that SparseLoCo sends and the others, or zero."""
+        for index, size in self.problem.sizes(part).items():
+            found = -np.sort(-abs(updates[:, self.problem.arrays[part] == index]))
+            found, kept = np.pad(found, [(0, 0), (0, 1)]), max(1, round(KEEP * size))
+            if self.drift or (found[:, kept - 1] - found[:, kept]).min() < MARGIN / 10:
+                raise UndecidedError
 
     def _fragments(self):
         """Gives each array, largest first, to the fragment that is smallest so far."""
         parts = np.zeros((self.setting.fragments, self.x.shape[1]), bool)
-        for size in sorted(set(self.problem.arrays), reverse=True):
-            parts[parts.sum(axis=1).argmin()] |= self.problem.arrays == size
+        for index, _ in self.problem.sizes().most_common():
+            parts[parts.sum(axis=1).argmin()] |= self.problem.arrays == index
         return parts
 
     def _send_fragment(self, W, part):
+        sizes = self.problem.sizes(part).values()
         if self.setting.outer == "sparseloco":
-            sizes = set(self.problem.arrays[part])
             self.sent += (len(W) - 1) * sum(sparse_bytes(size, KEEP) for size in sizes)
         else:
-            self._send(W, part.sum())
+            self._send(W, sizes)
 
-    def _send(self, W, numbers):
+    def _send(self, W, sizes):
         n, setting = len(W), self.setting
         senders = self._present() | (setting.lift == "mesh")  # A mesh sends to absent nodes too.
         links = (W if setting.participation == 1 else W + W.T) * (1 - np.eye(n))
         messages = np.count_nonzero(links[np.ix_(senders, senders)])
         messages = 2 * (senders.sum() - 1) if setting.graph == "complete" else messages
-        self.sent += 4 * numbers * messages / n
+        for size in sizes:
+            self.sent += self._bytes(size) * messages / n
+            if not setting.rounds_updates or self._is_sliced(size):
+                step = WIRES[setting.wire_dtype][1] * abs(self.x).max()
+                self.drift = max(self.drift, DRIFT * step)
+
+    def _is_sliced(self, size):
+        """Whether a global average sends slices in the wire format, instead of summing floats."""
+        setting = self.setting
+        return setting.wire_dtype and setting.participation == 1 and size >= 16 * setting.nodes
+
+    def _bytes(self, size):
+        """Returns the bytes of an array on the wire. Every 256 numbers in int8 have a scale."""
+        wire, slices = self.setting.wire_dtype, 1
+        if self.setting.graph == "complete":
+            wire, slices = (wire, self.setting.nodes) if self._is_sliced(size) else (None, 1)
+        size = math.ceil(size / slices)
+        return slices * (WIRES[wire][0] * size + 4 * math.ceil(size / 256) * (wire == "int8"))
+
+
+class Evaluation(NamedTuple):
+    loss: float
+    mean: np.ndarray
+    sent: float  # Bytes.
+    drift: float  # Of the mean.
+
+
+def _is_below(loss, other, drift):
+    """Compares two losses, unless rounding errors could change the answer."""
+    if other < np.inf and (drift or abs(loss - other) < MARGIN * (1 + loss)):
+        raise UndecidedError
+    return loss < other
 
 
 class Workdir:
@@ -231,7 +319,7 @@ class Workdir:
     Attributes:
       source: The workdir that the run starts from, if any.
       checkpoint: The newest saved state, if any.
-      evaluations: For each evaluated step, the test loss, the mean model and the bytes sent.
+      evaluations: The `Evaluation` of each evaluated step.
       kept: The last step whose evaluation the callbacks have seen.
     """
 
@@ -243,7 +331,7 @@ class Workdir:
     def best(self, until=np.inf):
         """Returns the step with the lowest test loss that the callbacks have seen, or None."""
         steps = [step for step in self.evaluations if step <= min(until, self.kept)]
-        return min(steps, key=lambda step: self.evaluations[step][0], default=None)
+        return min(steps, key=lambda step: self.evaluations[step].loss, default=None)
 
     def train(self, setting, matrix, shift, interruption, at, keeps_best):
         """Trains until the end, or until `interruption` happens at step `at`."""
@@ -280,18 +368,23 @@ class Workdir:
         self.kept = state.step
         inherits = self.source and not self.checkpoint and keeps_best
         if inherits and (step := self.source.best(until=state.step)):
-            self.evaluations[step] = self.source.evaluations[step]
+            self.evaluations[step] = best = self.source.evaluations[step]
+            for t, other in self.source.evaluations.items():
+                if t != step and t <= min(state.step, self.source.kept):
+                    _is_below(best.loss, other.loss, best.drift + other.drift)
         return state
 
     def _is_due(self, step, every):
         return step % every == 0 or step == self.steps
 
     def _evaluate(self, state):
-        self.evaluations[state.step] = state.test_loss(), state.mean(), state.sent
+        found = Evaluation(state.test_loss(), state.mean(), state.sent, state.mean_drift)
+        self.evaluations[state.step] = found
 
     def _runs_callbacks(self, state):
         """Returns whether early stopping ends the run."""
         self.kept, lowest, waited = state.step, np.inf, 0
-        for _, (loss, *_) in sorted(self.evaluations.items()):
-            lowest, waited = (loss, 0) if loss < lowest - MIN_DELTA else (lowest, waited + 1)
-        return self.stops_early and waited >= PATIENCE
+        for _, (loss, *_) in sorted(self.evaluations.items()) if self.stops_early else ():
+            is_better = _is_below(loss, lowest - MIN_DELTA, state.mean_drift)
+            lowest, waited = (loss, 0) if is_better else (lowest, waited + 1)
+        return waited >= PATIENCE

@@ -1,21 +1,21 @@
 """Random runs are interrupted, resumed, resized, restored, exported and loaded, and match NumPy.
 
-For a longer search: JAXDEC_SEQUENCES=300 pytest tests/trainer/run_life_test.py
+Each commit draws other runs. A test's name ends with its seed, and JAXDEC_SEED=seed repeats it.
+The draws do not come from Hypothesis, whose examples also depend on the imported modules.
+For a longer search: JAXDEC_SEQUENCES=100 pytest tests/trainer/run_life_test.py
 """
 
 import contextlib
+import copy
 import dataclasses
+import functools
 import itertools
 import os
-import pathlib
+import random
 import signal
-import tempfile
-import types
-import warnings
 from typing import NamedTuple
 from unittest import mock
 
-import hypothesis
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -23,15 +23,25 @@ import optax
 import pytest
 from flax import nnx
 from flax.traverse_util import unflatten_dict
-from hypothesis import strategies as st
+from jax.flatten_util import ravel_pytree
 from safetensors.numpy import load_file
 
 import jaxdec
+from jaxdec.algorithms import outer_rates
 from jaxdec.errors import TrainingInterruptedError
+from jaxdec.models import from_pretrained
 from jaxdec.tools.export import export
 from jaxdec.training.reporting.reporter import Reporter
 from tests import run_life_reference as reference
-from tests.run_life_reference import Setting
+from tests import tiny_llama
+from tests.run_life_reference import TOLERANCE, Setting
+from tests.seeds import commit_seed
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("undrawn"),
+    pytest.mark.filterwarnings("ignore:the run ends at step"),
+]
 
 KERNEL, FROZEN, TIED = ("dense", "kernel"), ("frozen", "value"), ("kernel_again",)
 SHAPES = {
@@ -58,7 +68,7 @@ CHOICES = {
     "rate": (0.1, 0.03),
     "rate_decays": (False, True),
     "local_steps": (2, 3, None),
-    "outer": ("masked", "gasloc", "noloco", "masked", "nesterov", "local_sgd", "sparseloco"),
+    "outer": ("masked", "gasloc", "noloco", "diloco", "nesterov", "local_sgd", "sparseloco"),
     "delay": (0, 1, 2),
     "fragments": (2, 1),
     "restore_rule": ("nearest", "mean"),
@@ -66,15 +76,175 @@ CHOICES = {
     "eval_every": (1, 2, 3),
     "checkpoint_every": (2, 3, 5),
     "participation": (0.7, 1.0),
+    "wire_dtype": (None, None, None, "bfloat16", "float16", "int8"),
 }
 
 
+def _initial(path):
+    shape = SHAPES[path]
+    values = np.linspace(-0.2, 0.3, int(np.prod(shape)), dtype=np.float32)
+    values[: int(path == ("mask",))] = -np.inf
+    return values.reshape(shape)
+
+
+def _array(tree, path):
+    for key in path:
+        tree = tree[key]
+    return tree[...]
+
+
 class Model(NamedTuple):
+    """A few awkward arrays with a quadratic loss."""
+
     paths: tuple[tuple[str, ...], ...]
     is_nnx: bool
     has_frozen: bool
     is_tied: bool  # The kernel of an NNX model has a second name.
     counts: bool  # The loss assigns to the variable "calls" of an NNX model, which counts steps.
+    format = None
+
+    @classmethod
+    def draw(cls, rng):
+        others = rng.sample(list(SHAPES)[1:], rng.randint(1, 4))
+        is_nnx, has_frozen, is_tied, counts = rng.choices([False, True], k=4)
+        return cls((KERNEL, *others), is_nnx, has_frozen, is_nnx and is_tied, is_nnx and counts)
+
+    @property
+    def frozen(self):
+        return {FROZEN: np.float32([2, 3])} if self.has_frozen else {}
+
+    def build(self):
+        arrays = {path: _initial(path) for path in self.paths} | self.frozen
+        tree = unflatten_dict(jax.tree.map(jnp.asarray, arrays))
+        if not self.is_nnx:
+            return tree
+
+        def module(x):
+            return nnx.Dict({k: module(x[k]) for k in x}) if isinstance(x, dict) else nnx.Param(x)
+
+        built = module(tree)
+        if self.is_tied:
+            built[TIED[0]] = built["dense"]["kernel"]
+        if self.counts:
+            built["calls"] = nnx.Param(jnp.zeros(()))
+        return built
+
+    def arguments(self):
+        """Returns what `fit` needs to know about the model."""
+
+        def loss(tree, batch):
+            scale = _array(tree, FROZEN).sum() / 5 if self.has_frozen else 1
+            if self.counts:
+                tree["calls"][...] += 1
+            errors = (_array(tree, x) - batch.mean() for x in (*self.paths, *[TIED] * self.is_tied))
+            return scale * sum((jnp.where(jnp.isinf(x), 0, x) ** 2).sum() for x in errors) / 2
+
+        return (self.build(), loss), {"trainable": lambda path, _: path[0] != FROZEN[0]}
+
+    def columns(self, tree):
+        return np.concatenate([np.ravel(_array(tree, path)) for path in self.paths])
+
+    def problem(self, algorithm):
+        def by_column(f):
+            return np.concatenate([np.full(_initial(path).size, f(path)) for path in self.paths])
+
+        initial = np.concatenate([_initial(path).ravel() for path in self.paths]).astype(float)
+        uses = by_column(lambda path: 1 + (self.is_tied and path == KERNEL))
+        return reference.Problem(
+            algorithm,
+            np.nan_to_num(initial, neginf=0),
+            uses=uses * np.isfinite(initial),
+            arrays=by_column(self.paths.index),
+            decayed=by_column(lambda path: path[0] in DECAYED),
+        )
+
+    def check_export(self, path, trained):
+        """Checks that the export at `path` holds the model `trained`."""
+        tensors = load_file(path)
+        paths = (*self.paths, *self.frozen, *[("calls",)] * self.counts)
+        assert tensors.keys() == {".".join(each) for each in paths}, "the exported names"
+        for each in self.paths:
+            assert tensors[".".join(each)].shape == SHAPES[each]
+            _assert_close(tensors[".".join(each)], _array(trained, each), "the exported model")
+        for each, array in self.frozen.items():
+            np.testing.assert_array_equal(tensors[".".join(each)], array)
+
+
+def _text_loss(model, batch):
+    """The loss on one row of tokens, which the batch's value selects."""
+    row = (jnp.arange(9) * jnp.round(2 * jnp.mean(batch) + 7).astype(int))[jnp.newaxis]
+    return jaxdec.make_loss()(model, {"inputs": row[:, :-1], "labels": row[:, 1:]}, None, False)[0]
+
+
+@functools.cache
+def _plain_gradient(rank, quantize):
+    """Returns the adapters, and a function of them and a target that gives loss and gradient."""
+    model = from_pretrained(tiny_llama.folder(), lora_rank=rank, quantize=quantize)
+    graph, adapters, frozen = nnx.split(model, nnx.LoRAParam, ...)
+    unravel = ravel_pytree(adapters)[1]
+
+    def loss(x, target):
+        return _text_loss(nnx.merge(graph, unravel(x), frozen, copy=True), target)
+
+    return jax.tree.leaves(adapters), jax.jit(jax.value_and_grad(loss))
+
+
+@dataclasses.dataclass(frozen=True)
+class TextProblem(reference.Problem):
+    """Takes its gradients from a plain call of the language model."""
+
+    model: "Pretrained"
+    is_quadratic = False
+
+    def _evaluate(self, x, target):
+        function = _plain_gradient(self.model.rank, self.model.quantize)[1]
+        return function(np.float32(x), np.float32(target))
+
+    def loss(self, x, target):
+        return float(self._evaluate(x, target)[0])
+
+    def gradient(self, x, target):
+        return np.float64(self._evaluate(x, target)[1])
+
+
+class Pretrained(NamedTuple):
+    """A tiny published language model, which is fine-tuned with LoRA."""
+
+    rank: int
+    quantize: str | None
+    remat: bool
+    lazy: bool
+    format: str  # Of the export.
+    counts = False
+
+    @classmethod
+    def draw(cls, rng):
+        flags = False, True
+        choices = (1, 2), (None, "int8", "nf4"), flags, flags, ("huggingface", "peft")
+        return cls(*map(rng.choice, choices))
+
+    def build(self, name=None, lazy=False):
+        options = dict(lora_rank=self.rank, quantize=self.quantize, remat=self.remat, lazy=lazy)
+        return from_pretrained(name or tiny_llama.folder(), **options)
+
+    def arguments(self):
+        return (self.build(lazy=self.lazy), _text_loss), {}
+
+    def columns(self, model):
+        return np.concatenate([*map(np.ravel, jax.tree.leaves(nnx.state(model, nnx.LoRAParam)))])
+
+    def problem(self, algorithm):
+        arrays = _plain_gradient(self.rank, self.quantize)[0]
+        initial = np.concatenate([*map(np.ravel, arrays)]).astype(float)
+        index = np.repeat(np.arange(len(arrays)), [x.size for x in arrays])
+        return TextProblem(algorithm, initial, np.ones_like(initial), index, 0 * initial, self)
+
+    def check_export(self, path, trained):
+        if self.format == "peft":
+            _assert_close(self.columns(self.build(path)), self.columns(trained), "the adapters")
+        else:
+            expected = self.problem(None).loss(self.columns(trained), 1.0)
+            _assert_close(jax.jit(_text_loss)(from_pretrained(path), 1.0), expected, "the export")
 
 
 class Call(NamedTuple):
@@ -90,7 +260,7 @@ class Call(NamedTuple):
 
 
 class Life(NamedTuple):
-    model: Model
+    model: Model | Pretrained
     algorithm: str
     is_wrapped: bool  # In a function of the gossip if built in, and otherwise in a chain.
     has_iterator: bool
@@ -99,105 +269,58 @@ class Life(NamedTuple):
     calls: list[Call]
 
 
-@st.composite
-def lives(draw):
-    others = st.lists(st.sampled_from(list(SHAPES)[1:]), min_size=1, max_size=4, unique=True)
-    is_nnx, has_frozen, is_tied, counts = draw(st.tuples(*[st.booleans()] * 4))
-    model = Model(
-        (KERNEL, *draw(others)), is_nnx, has_frozen, is_nnx and is_tied, is_nnx and counts
-    )
-    is_optax = draw(st.booleans())
-    names = list(reference.ALGORITHMS)
-    algorithm = draw(st.sampled_from(names[:2] if is_optax else names[2:]))
+def _allowed(setting, algorithm):
+    """Changes the settings that `fit` would refuse in this combination."""
+    outer = setting.local_steps and setting.outer
+    if outer in ("sparseloco", "diloco"):
+        setting = dataclasses.replace(setting, graph="complete", participation=1.0)
+    if outer == "sparseloco" or algorithm in ("choco", "relay_sgd") or setting.graph == "directed":
+        setting = dataclasses.replace(setting, wire_dtype=None)
+    return setting
+
+
+def _draw_life(rng, model):
+    flip = functools.partial(rng.choice, [False, True])
+    is_optax, names = rng.random() < 0.6, list(reference.ALGORITHMS)
+    algorithm = rng.choice(names[:2] if is_optax else names[2:])
     choices = CHOICES | {"graph": GRAPHS.get(algorithm, ANY_GRAPH)}
     if not is_optax:
         choices |= {"local_steps": (None,), "rate_decays": (False,)}
     if not is_optax or model.counts:  # The reference has no rule for their absent nodes.
         choices |= {"participation": (1.0,)}
-    setting = Setting(**{name: draw(st.sampled_from(x)) for name, x in choices.items()})
+    if is_text := isinstance(model, Pretrained):
+        # Rounding errors would grow at a large rate, and decide what SparseLoCo sends.
+        choices |= {"rate": (0.03, 0.01), "outer": CHOICES["outer"][:-1]}
+    setting = Setting(**{name: rng.choice(x) for name, x in choices.items()})
     calls = []
-    for index in range(draw(st.integers(2, 4))):
-        restores = index > 0 and (calls[-1].interruption is None or draw(st.booleans()))
+    for index in range(2 if is_text else rng.randint(2, 4)):
+        restores = index > 0 and (calls[-1].interruption is None or flip())
         if restores:
-            fields = ["nodes", "graph", "rate", "lift"]
+            fields = ["nodes", "graph", "rate", "lift", "wire_dtype"]
             fields += ["rate_decays", "local_steps"] if is_optax else []
             fields += ["participation"] if len(choices["participation"]) > 1 else []
             fields += ["outer", "outer", "delay", "fragments"] if setting.local_steps else []
         else:  # A mesh takes its size from the devices, and a matrix has a fixed one.
             is_elastic = setting.lift == "simulate" and setting.graph != "directed"
-            fields = ["nodes"] if index and is_elastic and draw(st.booleans()) else []
+            fields = ["nodes"] if index and is_elastic and flip() else []
         if fields:
-            name = draw(st.sampled_from(fields))
-            value = draw(st.sampled_from([x for x in choices[name] if x != getattr(setting, name)]))
+            name = rng.choice(fields)
+            value = rng.choice([x for x in choices[name] if x != getattr(setting, name)])
             setting = dataclasses.replace(setting, **{name: value})
-        if setting.local_steps and setting.outer == "sparseloco":
-            setting = dataclasses.replace(setting, graph="complete", participation=1.0)
-        interruption = draw(st.sampled_from([None, None, "kill", "kill", "sigterm", "error"]))
-        options = draw(
-            st.fixed_dictionaries(
-                {}, optional={"disable_passes": st.just("all"), "deterministic": st.just(True)}
-            )
-        )
-        steps, after = draw(st.integers(5, 12)), draw(st.integers(1, 10))
-        shift = draw(st.sampled_from([0.0, -1.0, 1.0]))
+        setting = _allowed(setting, algorithm)
+        interruption = rng.choice([None, None, "kill", "kill", "sigterm", "error"])
+        options = {k: v for k, v in (("disable_passes", "all"), ("deterministic", True)) if flip()}
+        steps, after, shift = rng.randint(5, 12), rng.randint(1, 10), rng.choice([0.0, -1.0, 1.0])
         calls.append(Call(restores, setting, steps, interruption, after, shift, options))
-    is_wrapped, has_iterator, stops_early = draw(st.tuples(*[st.booleans()] * 3))
-    keeps_best = draw(st.sampled_from([True, True, False]))
-    return Life(model, algorithm, is_wrapped, has_iterator, keeps_best, stops_early, calls)
+    return Life(model, algorithm, flip(), flip(), rng.random() < 2 / 3, flip(), calls)
 
 
-def _initial(path):
-    shape = SHAPES[path]
-    values = np.linspace(-0.2, 0.3, int(np.prod(shape)), dtype=np.float32)
-    values[: int(path == ("mask",))] = -np.inf
-    return values.reshape(shape)
-
-
-def _frozen(model):
-    return {FROZEN: np.float32([2, 3])} if model.has_frozen else {}
-
-
-def _build(model):
-    arrays = {path: _initial(path) for path in model.paths} | _frozen(model)
-    tree = unflatten_dict(jax.tree.map(jnp.asarray, arrays))
-    if not model.is_nnx:
-        return tree
-
-    def module(x):
-        return nnx.Dict({k: module(x[k]) for k in x}) if isinstance(x, dict) else nnx.Param(x)
-
-    built = module(tree)
-    if model.is_tied:
-        built[TIED[0]] = built["dense"]["kernel"]
-    if model.counts:
-        built["calls"] = nnx.Param(jnp.zeros(()))
-    return built
-
-
-def _array(tree, path):
-    for key in path:
-        tree = tree[key]
-    return tree[...]
-
-
-def _columns(model, tree):
-    return np.concatenate([np.ravel(_array(tree, path)) for path in model.paths])
-
-
-def _problem(life):
-    model = life.model
-
-    def by_column(f):
-        return np.concatenate([np.full(_initial(path).size, f(path)) for path in model.paths])
-
-    initial = _columns(model, _build(model)).astype(float)
-    return reference.Problem(
-        life.algorithm,
-        np.nan_to_num(initial, neginf=0),
-        uses=by_column(lambda path: 1 + (model.is_tied and path == KERNEL)) * np.isfinite(initial),
-        arrays=by_column(lambda path: _initial(path).size),
-        decayed=by_column(lambda path: path[0] in DECAYED),
-    )
+def _first_decided(draw, predict):
+    """Returns the first draw whose result does not hinge on rounding errors, and that result."""
+    while True:
+        with contextlib.suppress(reference.UndecidedError):
+            print(drawn := draw())
+            return drawn, list(predict(drawn))
 
 
 def _matrices(setting):
@@ -254,9 +377,7 @@ def _local_steps(setting):
     if setting.outer == "sparseloco":
         outer["keep"] = reference.KEEP
     names = ("local_steps", "delay", "fragments")
-    # The arrays are too small to be rounded, but the state has their rounding errors.
-    wire = {"wire_dtype": "int8"} if setting.outer == "diloco" and setting.nodes > 1 else {}
-    return {name: getattr(setting, name) for name in names} | {"outer": outer} | wire
+    return {name: getattr(setting, name) for name in names} | {"outer": outer}
 
 
 class KilledError(BaseException):
@@ -265,15 +386,8 @@ class KilledError(BaseException):
 
 def _fit(life, call, at, **fields):
     """Calls `fit`, and returns its result, or None if it was interrupted at step `at`."""
-    model, setting, advance = life.model, call.setting, Reporter.advance
-    paths = [*model.paths, *[TIED] * model.is_tied]
-
-    def loss(tree, batch):
-        scale = _array(tree, FROZEN).sum() / 5 if model.has_frozen else 1
-        if model.counts:
-            tree["calls"][...] += 1
-        errors = (_array(tree, path) - batch.mean() for path in paths)
-        return scale * sum((jnp.where(jnp.isinf(x), 0, x) ** 2).sum() for x in errors) / 2
+    setting, advance = call.setting, Reporter.advance
+    model_and_loss, options = life.model.arguments()
 
     def interrupt(reporter):
         advance(reporter)
@@ -297,11 +411,10 @@ def _fit(life, call, at, **fields):
         contextlib.suppress(KilledError, TrainingInterruptedError, ZeroDivisionError),
     ):
         return jaxdec.fit(
-            _build(model),
-            loss,
+            *model_and_loss,
             train=train,
             test=np.full(4, reference.TEST_TARGET, np.float32),
-            trainable=lambda path, _: path[0] != FROZEN[0],
+            wire_dtype=setting.wire_dtype,
             topology=_topology(setting),
             batch_size=BATCH,
             elastic=setting.lift == "simulate",
@@ -312,81 +425,94 @@ def _fit(life, call, at, **fields):
             ],
             verbose=False,
             **{name: getattr(setting, name) for name in names},
-            **_optimizer(life, setting) | _local_steps(setting) | call.options | fields,
+            **_optimizer(life, setting) | _local_steps(setting) | call.options | options | fields,
         )
     return None
 
 
-def _assert_close(found, expected, what):
-    np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4, err_msg=what)
+def _assert_close(found, expected, what, drift=0.0):
+    np.testing.assert_allclose(found, expected, TOLERANCE, TOLERANCE + drift, err_msg=what)
 
 
-def _assert_model(found, state, expected, what):
-    _assert_close(found, np.where(state.problem.uses == 0, -np.inf, expected), what)
+def _assert_model(found, state, expected, what, drift):
+    _assert_close(found, np.where(state.problem.uses == 0, -np.inf, expected), what, drift)
+
+
+def _check_mean(model, result, state):
+    mean = model.columns(result.model)
+    _assert_model(mean, state, state.mean(), "the mean model", state.mean_drift)
+    assert not model.counts or result.model["calls"][...] == pytest.approx(state.step), "calls"
 
 
 def _check(life, result, expected):
     model, state = life.model, expected.checkpoint
-    assert not model.counts or result.model["calls"][...] == pytest.approx(state.step), "calls"
     assert result.summary["steps"] == state.step
-    nodes = [_columns(model, result.node(i)) for i in range(len(state.x))]
-    _assert_model(nodes, state, state.x, "the nodes' models")
-    _assert_model(_columns(model, result.model), state, state.mean(), "the mean model")
-    assert list(result.history.get("eval/loss", [])) == sorted(expected.evaluations)
-    for step, (loss, _, sent) in expected.evaluations.items():
-        _assert_close(result.history["eval/loss"][step], loss, "the test loss")
+    nodes = [model.columns(result.node(i)) for i in range(len(state.x))]
+    _assert_model(nodes, state, state.x, "the nodes' models", state.drift)
+    _check_mean(model, result, state)
+    losses = result.history.get("eval/loss", {})
+    assert list(losses) == sorted(expected.evaluations)
+    for step, evaluation in expected.evaluations.items():
+        if not evaluation.drift:
+            _assert_close(losses[step], evaluation.loss, "the test loss")
         if life.algorithm != "choco":  # Its messages also have indices.
             found = result.history["bytes_sent_per_node"][step]
-            assert found == pytest.approx(sent, abs=2), "the bytes sent"
-    best = expected.best() if life.keeps_best else None
-    assert (result.best is None) == (best is None), "whether there is a best model"
-    if best is not None:
-        loss, mean, _ = expected.evaluations[result.best.summary["steps"]]
-        lowest = expected.evaluations[best][0]
+            assert found == pytest.approx(evaluation.sent, abs=2), "the bytes sent"
+    has_best = life.keeps_best and expected.best() is not None
+    assert (result.best is not None) == has_best, "whether there is a best model"
+    if has_best:
+        best, step = model.columns(result.best.model), result.best.summary["steps"]
+        _, mean, _, drift = expected.evaluations[step]
+        _assert_model(best, state, mean, "the best model", drift)
+        loss = state.problem.loss(np.nan_to_num(best, neginf=0), reference.TEST_TARGET)
+        lowest = min(losses[t] for t in losses if t <= expected.kept)
         _assert_close([result.best.summary["eval/loss"], loss], [lowest] * 2, "the best loss")
-        _assert_model(_columns(model, result.best.model), state, mean, "the best model")
 
 
-def _check_export(model, write, path, expected):
-    write(path)
-    tensors, frozen = load_file(path), _frozen(model)
-    names = {".".join(each) for each in (*model.paths, *frozen, *[("calls",)] * model.counts)}
-    assert tensors.keys() == names, "the exported names"
-    assert [tensors[".".join(x)].shape for x in model.paths] == [SHAPES[x] for x in model.paths]
-    trained = np.concatenate([tensors[".".join(each)].ravel() for each in model.paths])
-    _assert_model(trained, expected.checkpoint, expected.checkpoint.mean(), "the exported model")
-    for each, array in frozen.items():
-        np.testing.assert_array_equal(tensors[".".join(each)], array)
-
-
-def check_life(life, root):
-    problem, expected, fields = _problem(life), None, {}
+def _predict(life):
+    """Yields for each call the step of its interruption, its run and source, and its workdir."""
+    problem, expected, names = life.model.problem(life.algorithm), None, {}
     for index, call in enumerate(life.calls):
         if expected is None or call.restores:
             source = expected if expected and expected.checkpoint else None
             steps = call.steps + (source.checkpoint.step if source else 0)
-            restore = {"restore": fields["workdir"]} if source else {}
-            fields = {"workdir": root / str(index), "steps": steps} | restore
+            names = {"workdir": index} | ({"restore": names["workdir"]} if source else {})
             expected = reference.Workdir(problem, steps, life.stops_early, source)
         saved = expected.checkpoint or (expected.source and expected.source.checkpoint)
         at = call.after + (saved.step if saved else 0)
         at += call.interruption == "sigterm" and at == expected.steps
         shift, matrix = call.shift * life.has_iterator, _matrices(call.setting)
         expected.train(call.setting, matrix, shift, call.interruption, at, life.keeps_best)
-        result = _fit(life, call, at, **fields)
+        yield at, names, copy.deepcopy(expected)
+
+
+def check_life(life, predictions, root):
+    model = life.model
+    for index, (call, (at, names, expected)) in enumerate(
+        zip(life.calls, predictions, strict=True)
+    ):
+        folders = {field: root / str(name) for field, name in names.items()}
+        result = _fit(life, call, at, steps=expected.steps, **folders)
         assert (result is not None) == expected.is_finished, "whether the run has finished"
         if result is not None:
             _check(life, result, expected)
-            _check_export(life.model, result.export, root / f"{index}.safetensors", expected)
+            result.export(out := _export_path(model, root, f"result{index}"), model.format)
+            model.check_export(out, result.model)
         if expected.checkpoint is not None:
-            _check(life, jaxdec.load(fields["workdir"], _build(life.model)), expected)
-            path = root / f"saved{index}.safetensors"
-            _check_export(life.model, lambda out: export(fields["workdir"], out), path, expected)  # noqa: B023
+            _check(life, loaded := jaxdec.load(folders["workdir"], model.build()), expected)
+            out = _export_path(model, root, f"saved{index}")
+            export(folders["workdir"], out, model.format)
+            model.check_export(out, loaded.model)
 
 
-def _global_life(outer, rule):
+def _export_path(model, root, name):
+    return root / (name if model.format else f"{name}.safetensors")
+
+
+def _global_life(outer, rule, wire_dtype=None):
     """Is killed, resumes with fewer nodes, and is restored with other fragments."""
     first = Setting(4, "complete", 0.1, False, 2, outer, 1, 1, rule, "simulate", 2, 3)
+    first = dataclasses.replace(first, wire_dtype=wire_dtype)
     fewer = dataclasses.replace(first, nodes=3)
     calls = [
         Call(False, first, 9, "kill", 7, 0.0, {}),
@@ -410,70 +536,101 @@ def _absent_life():
     return Life(model, "injected", True, False, False, False, calls)
 
 
-@pytest.mark.slow
-@hypothesis.example(_absent_life())
-@hypothesis.example(_global_life("sparseloco", "nearest"))
-@hypothesis.example(_global_life("diloco", "mean"))
-@hypothesis.settings(
-    max_examples=int(os.environ.get("JAXDEC_SEQUENCES", "5")),
-    derandomize="JAXDEC_SEQUENCES" not in os.environ,
-    deadline=None,
-    suppress_health_check=list(hypothesis.HealthCheck),
-)
-@hypothesis.given(lives())
-def test_a_run_keeps_its_meaning(life):
-    with (
-        tempfile.TemporaryDirectory() as root,
-        mock.patch("jaxdec.training.reporting.plots.save_run"),
-        warnings.catch_warnings(),
-    ):
-        warnings.filterwarnings("ignore", "the run ends at step")
-        check_life(life, pathlib.Path(root))
-    jax.clear_caches()  # A long search would run out of memory maps for compiled code.
+def seeds(count):
+    count = int(os.environ.get("JAXDEC_SEQUENCES", count))
+    return pytest.mark.parametrize("seed", range(commit_seed(), commit_seed() + count))
 
 
-@pytest.mark.slow
-@hypothesis.settings(
-    max_examples=int(os.environ.get("JAXDEC_SEQUENCES", "2")),
-    derandomize="JAXDEC_SEQUENCES" not in os.environ,
-    deadline=None,
-    suppress_health_check=list(hypothesis.HealthCheck),
-    phases=[hypothesis.Phase.generate],
+@pytest.fixture(autouse=True)
+def _forget_programs():
+    """A long search would run out of memory maps for compiled code."""
+    yield
+    if "JAXDEC_SEQUENCES" in os.environ:
+        jax.clear_caches()
+
+
+@pytest.mark.parametrize(
+    "life",
+    [_absent_life(), _global_life("sparseloco", "nearest"), _global_life("diloco", "mean", "int8")],
+    ids=["absent", "sparseloco", "diloco"],
 )
-@hypothesis.given(life=lives(), algorithm=st.sampled_from(["optax", "injected"]))
-@pytest.mark.parametrize("outer", ["local_sgd", "sparseloco", "diloco"])
-def test_a_lone_peer_keeps_its_meaning(life, algorithm, outer):
+def test_a_chosen_run_keeps_its_meaning(life, tmp_path):
+    check_life(life, _predict(life), tmp_path)
+
+
+def test_automatic_local_steps_stay_as_first_chosen(tmp_path, monkeypatch):
+    """60 steps give rounds of 3. The outer rates are those for four nodes, also on three."""
+    rates = outer_rates.suggested(4, 3, 0)
+    assert rates != outer_rates.suggested(3, 3, 0)
+    monkeypatch.setattr(reference, "OUTER_RATE", rates[0])
+    monkeypatch.setattr(reference, "OUTER_MOMENTUM", rates[1])
+    first = Setting(4, "complete", 0.01, False, 3, "diloco", 0, 1, "mean", "simulate", 20, 5)
+    auto = {"local_steps": "auto", "outer": "diloco"}
+    calls = [
+        Call(False, first, 60, "kill", 22, 0.0, auto),
+        Call(False, dataclasses.replace(first, nodes=3), 60, None, 1, 0.0, auto),
+    ]
+    life = Life(Model((KERNEL,), False, False, False, False), "optax", *[False] * 4, calls)
+    check_life(life, _predict(life), tmp_path)
+
+
+@seeds(4)
+def test_a_run_keeps_its_meaning(seed, tmp_path):
+    rng = random.Random(seed)
+    check_life(*_first_decided(lambda: _draw_life(rng, Model.draw(rng)), _predict), tmp_path)
+
+
+@seeds(1)
+def test_a_fine_tuning_keeps_its_meaning(seed, tmp_path):
+    rng = random.Random(seed)
+    model = Pretrained.draw(rng)
+    check_life(*_first_decided(lambda: _draw_life(rng, model), _predict), tmp_path)
+
+
+def _draw_peer(rng, outer):
     """Fails, resumes and is restored between blocks, since a peer repeats a block that it began."""
-    life = life._replace(algorithm=algorithm, stops_early=False)
+    life = _draw_life(rng, Model.draw(rng))
     fixed = dict(nodes=1, graph="one_peer_exponential", lift="simulate", participation=1.0)
     fixed |= dict(local_steps=3, outer=outer, eval_every=3, checkpoint_every=3)
-    fixed |= dict(graph="complete", delay=0, fragments=1) if outer != "local_sgd" else {}
-    first = dataclasses.replace(life.calls[0].setting, **fixed)
-    changed = dataclasses.replace(first, rate=0.05)
-    state = reference.State(_problem(life), first)
-    with (
-        tempfile.TemporaryDirectory() as name,
-        mock.patch("jaxdec.training.reporting.plots.save_run"),
-        mock.patch.dict(os.environ, JAXDEC_HUB=""),  # Each call starts a hub on loopback.
-        mock.patch.object(reference, "OUTER_RATE", 1.0),
-    ):
-        root = pathlib.Path(name)
-        for setting, interruption, end, fields in [
-            (first, "error", 6, dict(steps=9, workdir=root / "a")),
-            (first, None, 9, dict(steps=9, workdir=root / "a")),
-            (changed, None, 13, dict(steps=13, workdir=root / "b", restore=root / "a")),
-        ]:
-            state = state.continued(setting)
-            while state.step < end - bool(interruption and outer != "local_sgd"):
+    fixed |= dict(delay=0, fragments=1) if outer != "local_sgd" else {}
+    first = _allowed(dataclasses.replace(life.calls[0].setting, **fixed), "optax")
+    calls = [
+        Call(False, first, 9, "error", 6, 0.0, {}),
+        Call(False, first, 9, None, 9, 0.0, {}),
+        Call(True, dataclasses.replace(first, rate=0.05), 13, None, 13, 0.0, {}),
+    ]
+    algorithm = rng.choice(["optax", "injected"])
+    return life._replace(algorithm=algorithm, stops_early=False, calls=calls)
+
+
+def _predict_peer(life):
+    state = reference.State(life.model.problem(life.algorithm), life.calls[0].setting)
+    for call in life.calls:
+        state = state.continued(call.setting)
+        while state.step < call.after - bool(
+            call.interruption and call.setting.outer != "local_sgd"
+        ):
+            state.advance(lambda _: np.eye(1), 0.0)
+        if state.step < call.after:  # A peer saves before its outer step.
+            with mock.patch.object(state, "_exchange"):
                 state.advance(lambda _: np.eye(1), 0.0)
-            if state.step < end:  # A peer saves before its outer step.
-                with mock.patch.object(state, "_exchange"):
-                    state.advance(lambda _: np.eye(1), 0.0)
-            call = Call(False, setting, 0, interruption, 0, 0.0, {})
-            result = _fit(life, call, end, engine="peers", **fields)
-            assert (result is None) == bool(interruption)
-            for found in filter(None, [result, jaxdec.load(fields["workdir"], _build(life.model))]):
-                _assert_model(_columns(life.model, found.model), state, state.mean(), "the model")
-                assert not life.model.counts or found.model["calls"][...] == end, "calls"
-        expected = types.SimpleNamespace(checkpoint=state)
-        _check_export(life.model, result.export, root / "model.safetensors", expected)
+        yield state
+
+
+@seeds(1)
+@pytest.mark.parametrize("outer", ["local_sgd", "sparseloco", "diloco"])
+def test_a_lone_peer_keeps_its_meaning(outer, seed, tmp_path, monkeypatch):
+    monkeypatch.setenv("JAXDEC_HUB", "")  # Each call starts a hub on loopback.
+    monkeypatch.setattr(reference, "OUTER_RATE", 1.0)
+    rng = random.Random(f"{outer} {seed}")
+    life, states = _first_decided(lambda: _draw_peer(rng, outer), _predict_peer)
+    for call, state in zip(life.calls, states, strict=True):
+        folders = {"workdir": tmp_path / "a"}
+        if call.restores:
+            folders = {"workdir": tmp_path / "b", "restore": tmp_path / "a"}
+        result = _fit(life, call, call.after, engine="peers", steps=call.steps, **folders)
+        assert (result is None) == bool(call.interruption)
+        for found in filter(None, [result, jaxdec.load(folders["workdir"], life.model.build())]):
+            _check_mean(life.model, found, state)
+    result.export(tmp_path / "model.safetensors")
+    life.model.check_export(tmp_path / "model.safetensors", result.model)
