@@ -11,7 +11,8 @@ export JAX_PLATFORMS ?= cpu
 # Tests start many programs; without bytecode each would compile all its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install install-interop quickstart test test-fast test-thorough test-slow test-jobs test-internals test-interop lint clean
+.PHONY: install install-interop quickstart test test-fast test-thorough test-slow test-jobs test-share test-draws \
+	test-internals test-interop lint clean
 
 install: $(BIN)/.dev
 
@@ -41,8 +42,8 @@ test-thorough: $(BIN)/.dev
 test-slow: $(BIN)/.dev
 	$(PYTEST) -m slow
 
-# The slow tests that fit into CI: jobs on several hosts, faults, resuming, agreement of the
-# execution modes, the manual and the notebooks.
+# The slow tests of every CI run: compatibility, jobs on several hosts, faults,
+# resuming, agreement of the execution modes, the manual and the notebooks.
 JOBS = tests/compat tests/distributed tests/engines tests/training/checkpointing tests/training/*_test.py \
 	tests/peers tests/trainer/finetune_test.py \
 	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
@@ -67,6 +68,19 @@ ENGINES = tests/distributed/script_test.py::test_sigterm_to_the_mpi_launch_scrip
 
 test-internals: $(BIN)/.dev
 	$(PYTEST) $(ENGINES) $(INTERNALS)
+
+# One in SHARES of the slow tests that CI would otherwise omit. The commit chooses which.
+SHARES ?= 8
+ALWAYS = $(foreach each,$(JOBS) $(INTERNALS),$(or $(wildcard $(each)),$(each)))
+
+test-share: export GLIBC_TUNABLES ?= $(TUNABLES)
+test-share: $(BIN)/.dev
+	$(PYTEST) -m slow --rotate=$(SHARES) $(addprefix --deselect=,$(ALWAYS))
+
+# The tests above whose random examples depend on the commit.
+test-draws: $(BIN)/.dev
+	$(PYTEST) tests/trainer/run_life_test.py \
+		tests/peers/faults_test.py::test_schedules_of_faults_break_no_invariant
 
 # Comparisons with transformers and PEFT. They download two small models, and never skip.
 INTEROP = torch==2.13.0 transformers==5.27.1 peft==0.22.0
