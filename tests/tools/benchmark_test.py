@@ -28,7 +28,7 @@ def test_every_algorithm_is_on_the_page_with_its_best_rate_inside_the_grid():
     lines = study.read_lines(run.HERE)
     names = {line["method"].partition(",")[0] for line in lines}
     names.add("fedavg")  # With all nodes present, it is local_sgd.
-    names.add("sparseloco")  # The page links to its own study.
+    names |= {"sparseloco", "muon_adamw"}  # The page links to their study.
     assert names == jaxdec.algorithms.table.BUILTIN | jaxdec.algorithms.outer.NAMES.keys()
     assert all(line["tuning"][0][0] < line["rate"] < line["tuning"][-1][0] for line in lines)
 
