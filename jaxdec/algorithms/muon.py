@@ -73,6 +73,7 @@ def muon_adamw(
     clip_norm: float | None = None,
     *,
     adam_for: str = EMBEDDINGS_AND_HEADS,
+    adam_scale: float = 1.0,
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized Muon for a model's hidden matrices, with Adam for everything else.
 
@@ -96,6 +97,7 @@ def muon_adamw(
         in each parameter's path, such as "blocks.0.up.kernel", ignoring case. The default finds
         paths that contain "embed", and modules named `head`, `lm_head`, `classifier`, `logits`,
         `positions`, `wte` or `wpe`.
+      adam_scale: Adam's learning rate, as a multiple of Muon's.
 
     Returns:
       An optax transform. Call its `update` inside a function wrapped by `jaxdec.nodes.simulate` or
@@ -114,7 +116,7 @@ def muon_adamw(
       ['-1.5', '-0.1']
     """
     blocks.check_momentum(momentum=momentum, b1=b1, b2=b2)
-    blocks.check_not_negative(weight_decay=weight_decay)
+    blocks.check_not_negative(weight_decay=weight_decay, adam_scale=adam_scale)
     try:
         pattern = re.compile(adam_for, re.IGNORECASE)
     except re.error as error:
@@ -126,8 +128,12 @@ def muon_adamw(
             return None
         return optax.contrib.MuonDimensionNumbers(x.ndim - 2, x.ndim - 1)
 
+    def adam_schedule(count: jax.typing.ArrayLike) -> jax.typing.ArrayLike:
+        return adam_scale * learning_rate(count)  # type: ignore[operator]
+
     inner = optax.contrib.muon(
         learning_rate,
+        adam_learning_rate=adam_schedule if callable(learning_rate) else adam_scale * learning_rate,
         beta=momentum,
         weight_decay=weight_decay,
         adam_b1=b1,

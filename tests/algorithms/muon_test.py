@@ -79,6 +79,15 @@ def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
     assert loss(result.model, np.ones(1)) < 0.1
 
 
+@pytest.mark.parametrize("rate", [0.1, lambda _: 0.1], ids=["number", "schedule"])
+def test_adam_scale_multiplies_only_the_updates_of_adam(rate):
+    x = {"embedding": jnp.ones((2, 2)), "kernel": jnp.eye(2)}
+    plain, scaled = (jaxdec.algorithms.muon_adamw(ALONE, rate, adam_scale=k) for k in (1, 3))
+    expected, found = (tx.update(x, tx.init(x), x, phase=0)[0] for tx in (plain, scaled))
+    np.testing.assert_allclose(found["embedding"], 3 * expected["embedding"], rtol=1e-6)
+    np.testing.assert_array_equal(found["kernel"], expected["kernel"])
+
+
 def test_a_bad_pattern_is_rejected():
     with pytest.raises(ValueError, match=r"adam_for='\(' must be a regular expression"):
         jaxdec.algorithms.muon_adamw(ALONE, 0.1, adam_for="(")

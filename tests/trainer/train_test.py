@@ -443,7 +443,7 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"topology.mean_every": 10**7}, "mean_every=10000000 is never reached in config.steps=24"),
         ({"topology": {"name": "ring"}}, "config lacks the field 'mean_every'"),
         ({"schedule": {"name": "cosine"}}, "config lacks the field .*warmup_steps"),
-        ({"schedule.name": "linear"}, "constant, cosine"),
+        ({"schedule.name": "cubic"}, "constant, cosine"),
         ({"schedule.name": "inverse_sqrt", "schedule.warmup_steps": 0}, "warmup_steps above 0"),
         ({"schedule.name": "steps", "schedule.boundaries": (9, 9)}, "must be increasing"),
         ({"schedule.end": 2.0}, "config.schedule.end=2.0"),
@@ -524,6 +524,8 @@ def test_the_schedule_warms_up_from_zero_and_ends_at_zero():
     np.testing.assert_allclose(schedule(120), 0, atol=1e-9)
     end = make_schedule(_config(steps=120, **{"schedule.end": 0.1}))
     np.testing.assert_allclose(end(120), 3e-4, rtol=1e-5)
+    line = make_schedule(_config(steps=120, **{"schedule.name": "linear", "schedule.end": 0.2}))
+    np.testing.assert_allclose([line(10), line(65), line(120)], [3e-3, 1.8e-3, 6e-4], rtol=1e-5)
     constant = make_schedule(_config(steps=120, **{"schedule.name": "constant"}))
     np.testing.assert_allclose([constant(10), constant(119)], 3e-3, rtol=1e-6)
     root = make_schedule(_config(steps=120, **{"schedule.name": "inverse_sqrt"}))

@@ -30,7 +30,7 @@ UPDATES = ("delta", "strict")  # The choices for `config.asynchronous.mode`.
 SCHEDULED_BY = ("global", "local")
 MESH_AXES = ("node", "local", "data", "model")
 LIFTS = ("auto", "simulate", "mesh")
-SCHEDULES = ("constant", "cosine", "inverse_sqrt", "steps")
+SCHEDULES = ("constant", "cosine", "inverse_sqrt", "linear", "steps")
 RESTORE_RULES = ("mean", "nearest")
 SLOWMO_MEAN_EVERY = 12
 # The values of `config.algorithm.name` for a user's optax transform, and for a user's function from
@@ -101,9 +101,9 @@ def make_schedule(config: ConfigDict, peak: float | None = None) -> optax.Schedu
     """Returns the learning rate schedule: a linear warm-up from zero to γ, followed by a decay.
 
     `name`, `warmup_steps`, `end` and `boundaries` are fields of `config.schedule`. `name` selects
-    what follows the warm-up: "constant" stays at γ, "cosine" decays to `end` · γ, "inverse_sqrt" is
-    γ · √(`warmup_steps`/t) at step t, and "steps" divides the rate by 10 at each step listed in
-    `boundaries`.
+    what follows the warm-up: "constant" stays at γ, "cosine" and "linear" decay to `end` · γ,
+    "inverse_sqrt" is γ · √(`warmup_steps`/t) at step t, and "steps" divides the rate by 10 at each
+    step listed in `boundaries`.
 
     Args:
       config: The run's config.
@@ -116,6 +116,8 @@ def make_schedule(config: ConfigDict, peak: float | None = None) -> optax.Schedu
     match fields.name:
         case "cosine":
             after = optax.cosine_decay_schedule(peak, config.steps - warmup, fields.end)
+        case "linear":
+            after = optax.linear_schedule(peak, fields.end * peak, config.steps - warmup)
         case "inverse_sqrt":
             after = functools.partial(_inverse_sqrt, peak, warmup)
         case "steps":
