@@ -282,8 +282,11 @@ class State:
         for size in sizes:
             self.sent += self._bytes(size) * messages / n
             if not setting.rounds_updates or self._is_sliced(size):
-                step = WIRES[setting.wire_dtype][1] * abs(self.x).max()
-                self.drift = max(self.drift, DRIFT * step)
+                self.drift = max(self.drift, self.rounding())
+
+    def rounding(self):
+        """Returns a bound on how far the wire format moves models of the current size."""
+        return DRIFT * WIRES[self.setting.wire_dtype][1] * abs(self.x).max()
 
     def _is_sliced(self, size):
         """Whether a global average sends slices in the wire format, instead of summing floats."""

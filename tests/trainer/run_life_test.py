@@ -614,6 +614,8 @@ def _predict_peer(life):
         if state.step < call.after:  # A peer saves before its outer step.
             with mock.patch.object(state, "_exchange"):
                 state.advance(lambda _: np.eye(1), 0.0)
+        if call.setting.rounds_updates:  # A peer rounds even the smallest arrays.
+            state.mean_drift = state.rounding()
         yield state
 
 
