@@ -39,7 +39,7 @@ def suggested(nodes: int, every: int, delay: int = 0) -> tuple[float, float]:
     SyncSchedule(every, delay)
     if nodes < 1:
         raise ValueError(f"{nodes=} must be at least 1")
-    momentum = min(0.75, 1 - 0.65 / nodes**0.25) * (1 - (delay / every) ** 2 / 2)
+    momentum = min(0.68, 1 - 0.65 / nodes**0.25) * (1 - (delay / every) ** 2 / 2)
     return 1.0, round(momentum, 2)
 
 
