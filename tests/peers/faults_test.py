@@ -3,9 +3,6 @@
 import asyncio
 import dataclasses
 import functools
-import os
-import subprocess
-import zlib
 
 import numpy as np
 import pytest
@@ -22,6 +19,7 @@ from tests.peers.simulation import clock
 from tests.peers.simulation.machine import WIDTH
 from tests.peers.simulation.memory_hub import Link
 from tests.peers.simulation.world import KINDS, World, simulate
+from tests.seeds import commit_seed
 
 SCHEDULES, GROUPS = 200, 10
 MODEL = 8 * WIDTH  # Bytes. A state has three times as many.
@@ -29,18 +27,10 @@ ENDLESS = 10**6
 kinds = pytest.mark.parametrize("kind", KINDS)
 
 
-@functools.cache
-def first_seed():
-    """Differs for each commit."""
-    here = os.path.dirname(__file__)
-    found = subprocess.run(["git", "rev-parse", "HEAD"], capture_output=True, cwd=here)
-    return zlib.crc32(found.stdout)
-
-
 @pytest.mark.thorough
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_schedules_of_faults_break_no_invariant(group):
-    for seed in range(first_seed() + group, first_seed() + SCHEDULES, GROUPS):
+    for seed in range(commit_seed() + group, commit_seed() + SCHEDULES, GROUPS):
         simulate([*KINDS][seed // GROUPS % len(KINDS)], seed)
 
 
