@@ -7,6 +7,7 @@ never mix. A peer uploads 1 + 1/n updates and downloads two, for any number n of
 """
 
 import asyncio
+import math
 import os
 from collections.abc import Awaitable, Callable, Iterable
 
@@ -17,7 +18,7 @@ from jaxdec.peers.board import Board
 from jaxdec.peers.dense import Codec
 from jaxdec.peers.pieces import Part, Pieces
 from jaxdec.peers.records import MessageError, Tally
-from jaxdec.peers.tasks import all_of, cancel_all, now
+from jaxdec.peers.tasks import all_of, before_poll, cancel_all, now
 
 MEAN = "mean"  # The file with the decoded mean, in the round's folder.
 FEW = 3  # So few peers download each other's whole updates, which is as cheap and quicker.
@@ -29,7 +30,8 @@ MIN_PIECE = 2**12
 def piece_of(codec: Codec, size: int, nodes: int, most: int) -> int:
     """Returns the bytes in a piece of an update: whole blocks, and a piece for each of `nodes`."""
     block = codec.block.itemsize
-    return max(min(max(size // nodes, MIN_PIECE), most) // block, 1) * block
+    share = math.ceil(max(size / nodes, MIN_PIECE) / block)
+    return max(min(share, most // block), 1) * block
 
 
 class Means:
@@ -95,7 +97,7 @@ class Means:
                 for s in missing:
                     if s not in own and now() >= began + self._turn(tally, s) * grace:
                         own[s] = asyncio.create_task(self._provide(tally, s, slices[s], with_room))
-                await asyncio.sleep(min(0.01 + (now() - began) / 8, 1))
+                await before_poll(began, own.values())
                 for task in [x for x in (*own.values(), *downloads) if x.done()]:
                     task.result()
                 if not is_kept():

@@ -90,9 +90,12 @@ class Messenger:
             self, specs, path, self.peer.call(Member.fetch, peer, key, patience, size, path)
         )
 
-    def download(self, stored: Stored, specs: list[Spec]) -> Arrays:
-        """Returns a checkpoint or the final model from the hub, or raises `MessageError`."""
-        path = self.peer.new_file()
+    def download(self, stored: Stored, specs: list[Spec], path: str | None = None) -> Arrays:
+        """Returns a checkpoint or the final model from the hub, or raises `MessageError`.
+
+        `path` is a message of this peer's own. If it equals the hub's, nothing is transferred.
+        """
+        path = path or self.peer.new_file()
         call = self.peer.call(Member.download, stored, messages.size(specs), path)
         return Fetch(self, specs, path, call).read()[1]
 

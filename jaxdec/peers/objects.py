@@ -52,11 +52,13 @@ class Objects:
         self._prefix, self._run = board.files.subjects[0].removesuffix(">"), board.connection.run
 
     async def download(self, stored: Stored, size: int, path: str) -> None:
-        """Writes a file of `size` bytes to `path`, and checks its hash.
+        """Writes a file of `size` bytes to `path`, unless it is there, and checks its hash.
 
         Raises:
           MessageError: The file is missing, is damaged, or has another size.
         """
+        if os.path.exists(path) and await _digest(path) == stored.digest:
+            return
         if stored.digest is None:
             digest = await self._download_object(stored.name, size, path)
         else:

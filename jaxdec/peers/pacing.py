@@ -13,7 +13,8 @@ from jaxdec.peers.records import Speed
 MAX_FRAGMENTS = 8
 LINK_SHARE = 0.85  # Exchanges leave the rest of a link for a joiner's copy and for checkpoints.
 OVERHEAD = 0.05  # The share of its time that a peer may spend on encoding and applying exchanges.
-HOP_TRIPS = 5  # The round trips that it takes to announce, find and request an upload.
+HOP_TRIPS = 8  # The round trips that it takes to announce, find and request an upload.
+ROUND_BYTES, PEER_BYTES = 10_000, 1_000  # A peer's requests in a round, and for each partner.
 POLLING = 1.125  # A peer notices an upload an eighth of its duration late.
 
 Kind = Literal["gossip", "exact", "sparse"]
@@ -85,36 +86,41 @@ def choose(
 
     A `delay` above 0 and `fragments` above 1 are kept.
 
-    >>> work = Work("exact", peers=8, steps=960, size=8000, shares=(1, 0.5, 0.34, 0.25, 0.2))
-    >>> choose(work, Speed(1.0, 0.01, uplink=1000, downlink=5000, round_trip=0.1))[:3]
-    (11, 6, 5)
+    >>> work = Work("exact", 8, steps=960, size=220_000, shares=(1, 0.5, 0.34, 0.25, 0.2))
+    >>> choose(work, Speed(1.0, 0.01, uplink=27e3, downlink=135e3, round_trip=0.1))[:3]
+    (15, 8, 5)
     """
     step, (sent, received) = speed.step_seconds, work.traffic
-    up, down = sent / speed.uplink, received / speed.downlink
     opening = 2 * ROUND_TRIPS * speed.round_trip  # The shortest round that hides its own opening.
     hops = (1 + work.is_sliced) * HOP_TRIPS * speed.round_trip
 
     def steps(seconds: float) -> int:
         return max(math.ceil(seconds / step), 1)
 
-    def delay_with(count: int) -> int:
+    def with_fragments(count: int) -> tuple[int, int]:
+        """Returns the local steps and the delay that `count` fragments need."""
+        requests = ROUND_BYTES + PEER_BYTES * (work.peers if work.kind != "gossip" else 1)
+        up, down = (sent + count * requests) / speed.uplink, received / speed.downlink
         share, queued = work.shares[count - 1], 0.0
         if work.is_sliced and count > 1:  # A slice can wait behind the next fragment's upload.
             in_flight = max(QUEUE_SECONDS, FIRST_BYTES / speed.uplink)
-            queued = min(share * work.size / speed.uplink, in_flight + share * up / work.peers)
-        return steps(POLLING * share * (up + down) + queued + hops)
-
-    def every_with(count: int) -> int:
+            queued = min(share * up, in_flight + share * up / work.peers)
+        lasts = delay or steps(POLLING * share * (up + down) + queued + hops)
         busy = steps(max(max(up, down) / LINK_SHARE, speed.exchange_seconds / OVERHEAD))
-        return max(busy, affordable, count * steps(opening), delay_with(count))
+        return max(busy, affordable, count * steps(opening), lasts), lasts
 
     affordable = steps(3600 * work.peers * received / limit)
-    counts = [fragments] if fragments > 1 else range(1, len(work.shares) + 1)
     longest = max(work.steps // MIN_ROUNDS, affordable, delay, fragments)
-    needed = min(map(every_with, counts))
-    every = max(min(needed, longest), delay)
-    # Fragments shorten the delay, as long as they need no more steps.
-    fitting = [x for x in counts if every_with(x) <= max(every, needed) and x <= every]
-    count = min(fitting or counts[:1], key=delay_with)
-    per_hour = 3600 * work.peers * received / (max(every, needed) * step)
-    return Pace(every, delay or min(delay_with(count), every), count, needed, per_hour)
+    counts = [fragments] if fragments > 1 else range(1, min(len(work.shares), longest) + 1)
+    options = {count: with_fragments(count) for count in counts}
+
+    def cost(count: int) -> tuple[int, int]:
+        """Waiting is worst. A step of delay harms the loss about as much as two local steps."""
+        needed, lasts = options[count]
+        return max(needed, longest), needed + 2 * lasts
+
+    count = min(options, key=cost)
+    needed, lasts = options[count]
+    every = min(needed, longest)
+    per_hour = 3600 * work.peers * received / (needed * step)
+    return Pace(every, min(lasts, every), count, needed, per_hour)

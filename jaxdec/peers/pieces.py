@@ -35,13 +35,17 @@ async def pipelined(
     pieces: Sequence[T],
     size: int,
     max_lanes: int = LANES,
-) -> None:
+    first_bytes: float = FIRST_BYTES,
+) -> float:
     """Moves as many pieces of `size` bytes at once as the link bears, each on the idlest lane.
 
     `move(lane, piece)` returns the seconds that it took.
+
+    Returns:
+      The bytes that the link has borne in flight, but at most `FIRST_BYTES`.
     """
     waiting, lanes = list(pieces)[::-1], dict[asyncio.Task[None], int]()
-    window = max(FIRST_BYTES / size, 1)
+    window = max(first_bytes / size, 1)
 
     async def measured(lane: int, piece: T, queued: int) -> None:
         nonlocal window
@@ -61,6 +65,7 @@ async def pipelined(
                 del lanes[task]
     finally:
         await cancel_all(lanes)
+    return min(window * size, FIRST_BYTES)
 
 
 class Part(NamedTuple):
@@ -88,6 +93,7 @@ class Pieces:
 
     def __init__(self, sending: Sequence[Connection], fetching: Sequence[Connection]):
         self.sending, self.fetching, self.sent, self.received = sending, fetching, 0, 0
+        self._first_bytes: float = FIRST_BYTES  # An upload begins as the one before has ended.
 
     def piece(self, size: int) -> int:
         """Returns the bytes in each piece of a file of `size` bytes."""
@@ -117,7 +123,10 @@ class Pieces:
             self.sent += len(content)
             return now() - started
 
-        await pipelined(put, parts, piece, 1 if give_way else LANES)
+        if give_way is None:
+            self._first_bytes = await pipelined(put, parts, piece, LANES, self._first_bytes)
+        else:
+            await pipelined(put, parts, piece, max_lanes=1)
 
     async def fetch(self, stream: Stream, parts: Sequence[Part], size: int, piece: int) -> None:
         """Downloads pieces to their places in files of `size` bytes.

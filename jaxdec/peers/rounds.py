@@ -113,9 +113,9 @@ class Rounds:
         if not self.has_joined:
             self._warn_of_end(record.result.step)
         self._follow_history(record)
-        specs = [messages.spec_of(np.asarray(x)) for x in self._learner.model()]
+        path, specs = self._messenger.write(Header(record.round), self._learner.model())
         try:
-            return record.result.step, self._messenger.download(record.result, specs)
+            return record.result.step, self._messenger.download(record.result, specs, path)
         except MessageError as error:
             if self._peer.record is None or self._peer.record.result != record.result:
                 return self.run()  # The hub has lost its store.
@@ -419,6 +419,8 @@ class Rounds:
         if record.opener == peer.id:
             self._store_final_model(record)
             return
+        if isinstance(self._exchanges, Averages):  # This spares the download of the final model.
+            self._exchanges.apply(record, math.inf)
         messenger.pause()
         if self.phase == "behind":
             self._check_company()

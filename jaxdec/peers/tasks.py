@@ -35,6 +35,17 @@ async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def before_poll(began: float, own: Collection[asyncio.Task[Any]]) -> None:
+    """Sleeps between two polls for other peers' work, which began with this peer's `own` tasks.
+
+    Equal peers finish together, so until then frequent polls would only take up a slow uplink.
+    """
+    if running := [task for task in own if not task.done()]:
+        await asyncio.wait(running, timeout=1)
+    else:
+        await asyncio.sleep(min(0.01 + (now() - began) / 8, 1))
+
+
 async def first_of(*works: Coroutine[Any, Any, T]) -> T:
     """Returns or raises what the first of `works` to end does, and cancels the others."""
     tasks = [asyncio.create_task(work) for work in works]

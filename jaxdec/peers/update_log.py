@@ -24,7 +24,7 @@ from jaxdec.peers.ledger import Ledger
 from jaxdec.peers.pieces import Part, Pieces, parts_of
 from jaxdec.peers.records import MessageError, Tally
 from jaxdec.peers.session import HubFullError, Session
-from jaxdec.peers.tasks import cancel_all, now
+from jaxdec.peers.tasks import before_poll, cancel_all, now
 
 LATE_SECONDS = 0.25  # A round stays open this much longer for a member that is not awaited.
 
@@ -122,6 +122,7 @@ class UpdateLog:
         """
         peer, began, tally = self._peer, now(), None
         tasks, tidying = dict[str, asyncio.Task[Any]](), list[asyncio.Task[None]]()
+        expects_slices = job.codec is not None and not 0 < len(job.members) <= means.FEW
 
         def deadline(marks: dict[str, Mark]) -> float:
             if job.mark is None:
@@ -141,19 +142,16 @@ class UpdateLog:
                 tasks[peer] = asyncio.create_task(self._upload(job, job.mark))
             while tally is None and self._is_kept(job):
                 marks, tally = await self._listed(job)
-                if tally is None and (waited := now() - began) >= deadline(marks):
+                if tally is None and now() - began >= deadline(marks):
                     tally = await self._close(job, marks)
                     if tally is not None:
                         tidying.append(asyncio.create_task(self._tidy(job)))
-                is_sliced = (
-                    tally.owners if tally else job.codec and not 0 < len(job.members) <= means.FEW
-                )
-                for other in (
-                    () if is_sliced else sorted({*(tally.peers if tally else marks)} - {*tasks})
-                ):
+                is_sliced = bool(tally.owners) if tally else expects_slices
+                wanted = () if is_sliced else tally.peers if tally else marks
+                for other in sorted({*wanted} - {*tasks}):
                     tasks[other] = asyncio.create_task(self._download(job, other))
                 if tally is None:
-                    await asyncio.sleep(min(0.01 + waited / 8, 1))
+                    await before_poll(began, [tasks[peer]] if is_sliced and job.mark else [])
             if tally is None:
                 return None
             if peer in tasks and peer not in tally.peers:
