@@ -1,7 +1,7 @@
 """Loads a published language model from the Hugging Face Hub or a folder."""
 
 import dataclasses
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -30,7 +30,7 @@ def from_pretrained(
     remat: bool = False,
     scan_layers: bool = True,
     seed: int = 0,
-    lazy: bool = False,
+    lazy: bool | Literal["shapes"] = False,
 ) -> Gpt:
     """Loads a language model that transformers saved as safetensors, or a LoRA adapter of PEFT.
 
@@ -52,7 +52,8 @@ def from_pretrained(
       scan_layers: Whether to run the blocks in a `lax.scan`, which compiles faster.
       seed: The seed for the adapters' initial values.
       lazy: Whether to leave the weights on disk, for a model that does not fit on one device. It
-        cannot be called, but `fit` reads each parameter into its shards.
+        cannot be called, but `fit` reads each parameter into its shards. With "shapes", the
+        weights are not even downloaded, and the model can only be traced.
 
     Returns:
       A model that maps token ids [batch, length] to logits.
@@ -81,7 +82,8 @@ def from_pretrained(
     matrices = {path: link for path, link in links.items() if path[-1] == "kernel"}
     start = peft_adapter.read(repository, matrices.values())
     checkpoint = tensors.Checkpoint(repository, family, None if lora_rank else start)
-    checkpoint.check({k: shape for link in links.values() for k, shape in link.shapes().items()})
+    if lazy != "shapes":
+        checkpoint.check({k: x for link in links.values() for k, x in link.shapes().items()})
     lora_rank = lora_rank and max([lora_rank, *(len(b) for _, b in start.values())])
 
     def stored(path: tuple[Any, ...], variable: nnx.Param) -> nnx.Param:

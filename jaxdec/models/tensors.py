@@ -4,7 +4,7 @@ import contextlib
 import functools
 import pathlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -149,6 +149,13 @@ def _scales(path: tuple[Any, ...]) -> tuple[Any, ...]:
     return *path[:-1], f"{path[-1]}_scales"
 
 
+class _Tensor(NamedTuple):
+    path: pathlib.Path
+    key: str
+    shape: tuple[int, ...]
+    dtype: str
+
+
 class Checkpoint:
     """The safetensors files of a published model, from which tensors are read one at a time.
 
@@ -156,19 +163,20 @@ class Checkpoint:
       repository: The model's files.
       family: The model's family.
       merged: The adapters to add to the matrices that are read, by the name of their module.
-
-    Raises:
-      ConfigError: A file is missing or damaged.
     """
 
     def __init__(
         self, repository: Repository, family: Family, merged: Mapping[str, Factors] | None = None
     ):
-        self._name, self._is_transposed = repository.name, family.is_transposed
+        self._repository, self._family, self._name = repository, family, repository.name
         self._merged = {f"{module}.weight": x for module, x in (merged or {}).items()}
-        self._found: dict[str, tuple[pathlib.Path, str]] = {}  # The file and key of each tensor.
-        self._kinds: dict[str, tuple[tuple[int, ...], str]] = {}
-        for path in repository.weight_files():
+        self._embedding = f"{family.module_names('embed', None)[0]}.weight"
+
+    @functools.cached_property
+    def _found(self) -> dict[str, _Tensor]:
+        """The tensors by name. Raises a `ConfigError` if a file is missing or damaged."""
+        found, family = {}, self._family
+        for path in self._repository.weight_files():
             with opened(path) as file:
                 for key in file.keys():  # noqa: SIM118
                     if key.endswith(family.buffers):
@@ -176,19 +184,18 @@ class Checkpoint:
                     # A model that was saved without its output layer has no prefix.
                     has_prefix = key.startswith((family.prefix, "lm_head."))
                     name, tensor = key if has_prefix else family.prefix + key, file.get_slice(key)
-                    self._found[name] = path, key
-                    self._kinds[name] = tuple(tensor.get_shape()), tensor.get_dtype()
-        self._embedding = f"{family.module_names('embed', None)[0]}.weight"
+                    found[name] = _Tensor(path, key, tuple(tensor.get_shape()), tensor.get_dtype())
+        return found
 
     def read(self, name: str) -> np.ndarray:
         """Reads one tensor. Its file is closed again, which releases the mapped pages."""
-        path, key = self._found[name]
+        path, key, *_ = self._found[name]
         with opened(path) as file:
             tensor = file.get_tensor(key)
         if name not in self._merged:
             return tensor
         update = np.matmul(*self._merged[name])
-        return tensor + (update.T if self._is_transposed else update)
+        return tensor + (update.T if self._family.is_transposed else update)
 
     def stored(self, link: Link, dtype: Any) -> StoredWeight:
         """Returns a parameter without reading it yet."""
@@ -203,7 +210,8 @@ class Checkpoint:
 
     def check(self, wanted: dict[str, tuple[int, ...]]) -> None:
         """Raises a `ConfigError` unless the files hold exactly the tensors of the given shapes."""
-        found, head = dict(self._kinds), "lm_head.weight"
+        found = {name: (x.shape, x.dtype) for name, x in self._found.items()}
+        head = "lm_head.weight"
         if head not in wanted and {head, self._embedding} <= found.keys():
             if not np.array_equal(self.read(head), self.read(self._embedding)):
                 raise ConfigError(
