@@ -2,24 +2,21 @@
 
 Run: python -m experiments.finetune.memory   (needs jaxdec[huggingface,audit-cuda])
 
-Writes memory.jsonl and updates the README's table. A model is a config.json with its sizes, beside
-a sparse file of weights.
+Writes memory.jsonl and updates the README's table. A model is a config.json with its sizes.
 """
 
 import json
-import math
 import pathlib
 import tempfile
 from typing import Any, NamedTuple
 
 import jax
-from flax import nnx
 
 from configs import finetune
 from experiments.study import markdown, read_lines, report, write_lines
-from jaxdec.models import Gpt, families, tensors
 from jaxdec.tools.audit import AHEAD_OF_TIME, audit, memory, targets
 from jaxdec.training.build import build
+from jaxdec.training.configuration.settings import resolve
 
 HERE = pathlib.Path(__file__).parent
 KEYS = """model_type vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads
@@ -58,17 +55,6 @@ CASES = (
 def write_model(folder: pathlib.Path, name: str) -> None:
     config = dict(zip(KEYS.split(), MODELS[name], strict=True), max_position_embeddings=8192)
     (folder / "config.json").write_text(json.dumps(config))
-    family, arguments = families.read_config(config, name)
-    model = nnx.eval_shape(lambda: Gpt(**arguments, scan_layers=True, rngs=nnx.Rngs(0)))
-    header, end = {}, 0
-    for link in tensors.links(family, model).values():
-        for key, shape in link.shapes().items():
-            offsets = [end, end := end + 2 * math.prod(shape)]
-            header[key] = {"dtype": "BF16", "shape": shape, "data_offsets": offsets}
-    text = json.dumps(header).encode()
-    with (folder / "model.safetensors").open("wb") as file:
-        file.write(len(text).to_bytes(8, "little") + text)
-        file.truncate(file.tell() + end)
 
 
 def measure(case: Case, folder: pathlib.Path) -> dict[str, Any]:
@@ -78,7 +64,7 @@ def measure(case: Case, folder: pathlib.Path) -> dict[str, Any]:
     config.batch_size, config.data.context = case.rows * config.nodes, case.tokens
     config.model.pretrained, config.model.quantize = str(folder), case.quantize
     config.model.dtype = case.dtype or config.model.dtype
-    target, phases = targets.find("cuda:a100:2x1"), [config.local_steps - 1]
+    target, phases = targets.find("cuda:a100:2x1"), [resolve(config).sync.every - 1]
     if case.simulated == 1:
         summary = audit(config, target, phases, compares=False, all_stages=True).memory
     else:

@@ -12,7 +12,7 @@ import pytest
 import jaxdec
 from configs import finetune
 from jaxdec.errors import ConfigError
-from jaxdec.models import blocks, from_pretrained, tensors
+from jaxdec.models import blocks, from_pretrained
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training import device_memory
 from jaxdec.training.build import build
@@ -129,7 +129,7 @@ def test_a_run_that_is_too_large_names_settings_that_fit(fields, tmp_path, monke
 
     available = size({}) // 3
     monkeypatch.setattr(device_memory, "limit", lambda: available)
-    monkeypatch.setattr(tensors.Checkpoint, "read", None)
+    monkeypatch.setattr("jaxdec.data.huggingface.Repository.weight_files", None)  # No download.
     with pytest.raises(ConfigError, match=r"which is 75 % of its memory; it needs") as refusal:
         train_and_evaluate(configured(fields, ""), tmp_path / "run")
     assert not (tmp_path / "run").exists()

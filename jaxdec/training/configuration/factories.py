@@ -163,7 +163,7 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
     fields = config.model.to_dict()
     name = fields.pop("name")
     if config.model.pretrained is not None:
-        model = _open_pretrained(config, dataset)
+        model = _open_pretrained(config, dataset, abstract)
         return jax.eval_shape(lambda model: model, model) if abstract else model
 
     def initialized() -> nnx.Module:
@@ -174,8 +174,8 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
         return nnx.eval_shape(initialized) if abstract else initialized()
 
 
-def _open_pretrained(config: ConfigDict, dataset: data.Dataset) -> models.Gpt:
-    """Returns the config's published model, whose weights are still on disk."""
+def _open_pretrained(config: ConfigDict, dataset: data.Dataset, abstract: bool) -> models.Gpt:
+    """Returns the config's published model, whose weights are on disk unless it is `abstract`."""
     given = {field: value for field, value in config.model.items() if value is not None}
     name, source = given.pop("name"), given.pop("pretrained")
     if name != "gpt":
@@ -186,7 +186,9 @@ def _open_pretrained(config: ConfigDict, dataset: data.Dataset) -> models.Gpt:
             "to None"
         )
     with as_config_error():
-        model = models.from_pretrained(source, seed=config.seed, lazy=True, **given)
+        model = models.from_pretrained(
+            source, seed=config.seed, lazy="shapes" if abstract else True, **given
+        )
     if len(dataset.input_shape) != 1 or dataset.classes > model.embed.num_embeddings:
         raise ConfigError(
             f"config.data.name={config.data.name!r} does not hold ids of the "
