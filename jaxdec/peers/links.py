@@ -1,10 +1,13 @@
 """Measures a peer's link to the hub, by uploading random bytes and downloading them again."""
 
+import contextlib
 import os
 
 from jaxdec.peers import messages
 from jaxdec.peers.board import Board
 from jaxdec.peers.pieces import Pieces, parts_of
+from jaxdec.peers.records import MessageError
+from jaxdec.peers.session import HubFullError
 from jaxdec.peers.tasks import now
 
 FIRST_BYTES, MOST_BYTES = 2**16, 2**25
@@ -13,12 +16,10 @@ LONG_SECONDS = 2.0  # An upload of this duration shows the link's rate.
 
 async def rates(
     board: Board, pieces: Pieces, peer: str, path: str, size: int, round_trip: float
-) -> tuple[float, float]:
+) -> tuple[float, float] | None:
     """Returns the bytes per second up and down for messages of `size` bytes. `path` is a new file.
 
-    Raises:
-      MessageError: Another peer has started the run, which deletes what was uploaded.
-      HubFullError: The hub has no space for it.
+    Returns None if the hub has no space, or if the start of the run has deleted the upload.
     """
 
     def rate(began: float) -> float:
@@ -26,8 +27,8 @@ async def rates(
         return amount / max(seconds - round_trip, seconds / 2)
 
     subject = board.updates.subjects[0].replace(">", f"probe.{peer}")
-    amount, most = FIRST_BYTES, min(size, MOST_BYTES)
-    try:
+    amount, most, found = FIRST_BYTES, min(size, MOST_BYTES), None
+    with contextlib.suppress(HubFullError, MessageError):
         while True:
             with messages.writing(path) as file:
                 file.write(os.urandom(amount))
@@ -39,7 +40,7 @@ async def rates(
             amount = min(4 * amount, most)
         began = now()
         await pieces.fetch(board.updates, parts, amount, piece)
-        return uplink, rate(began)
-    finally:
-        os.remove(path)
-        await board.connection.run(lambda x: x.purge(board.updates, f"{subject}.*"))
+        found = uplink, rate(began)
+    os.remove(path)
+    await board.connection.run(lambda x: x.purge(board.updates, f"{subject}.*"))
+    return found

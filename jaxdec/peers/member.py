@@ -31,7 +31,7 @@ from jaxdec.peers.records import (
     Tally,
     Upload,
 )
-from jaxdec.peers.session import Dialer, HubFullError, Session
+from jaxdec.peers.session import Dialer, Session
 from jaxdec.peers.shelf import Key, Shelf
 from jaxdec.peers.tasks import all_of, first_of, now
 from jaxdec.peers.transfers import FetchError, Transfers
@@ -255,15 +255,9 @@ class Member:
     async def measure(self, own: Speed, size: int) -> Speed | None:
         """Adds the link's fields to a speed, or returns None if the hub does not keep the probe."""
         path, round_trip = os.path.join(self._folder, "probe"), min(self._round_trips)
-        try:
-            up, down = await links.rates(
-                self._board, self._pieces, self._id, path, size, round_trip
-            )
-        except (HubFullError, MessageError):
-            return None
-        finally:
-            self._pieces.sent = self._pieces.received = 0  # They count models.
-        return dataclasses.replace(own, uplink=up, downlink=down, round_trip=round_trip)
+        found = await links.rates(self._board, self._pieces, self._id, path, size, round_trip)
+        self._pieces.sent = self._pieces.received = 0  # They count models.
+        return found and Speed(own.step_seconds, own.exchange_seconds, *found, round_trip)
 
     async def reserve(self, needs: Needs) -> None:
         """Compares the run's needs with the hub's space, and warns of checkpoints that do not fit.

@@ -42,6 +42,10 @@ def test_a_peer_that_takes_no_steps_does_not_shut_out_the_others():
     simulate("sparse", 4152729138)
 
 
+def test_a_peer_that_measures_its_link_can_stop_without_a_hub():
+    simulate("sparse", 20105)
+
+
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)

@@ -13,7 +13,7 @@ from jaxdec.peers.dense import Codec
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.options import Options
-from jaxdec.peers.peer import Peer
+from jaxdec.peers.peer import EXIT_SECONDS, Peer
 from jaxdec.peers.records import Speed
 from jaxdec.peers.rounds import Rounds
 from jaxdec.peers.tasks import now
@@ -54,7 +54,9 @@ class SimulatedPeer(Peer):
     def _stop(self):
         self._send(None)
         self._machine.is_ending = True
+        deadline = now() + EXIT_SECONDS
         while not self._task.done():
+            assert now() < deadline, "the side process does not end"
             self._machine.thread.sleep(0.1)
 
     def _send(self, call):
