@@ -9,15 +9,14 @@ import numpy as np
 import pytest
 
 import jaxdec
-from configs import slow_links
+from configs import pretrain
 from experiments import logistic
 from experiments import study as studies
-from experiments.slow_links import baselines, losses, setting, simulation
+from experiments.slow_links import baselines
 from experiments.throughput import simulated
-from experiments.worth import search
+from experiments.worth import search, tasks
 from experiments.worth import setting as worth_setting
 from experiments.worth import simulation as worth_simulation
-from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.tools import sweep
 from tests import runs
 
@@ -104,14 +103,6 @@ def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
     assert len(studies.read_lines(tmp_path)) == 3
 
 
-@pytest.mark.parametrize(("variant", "nodes"), [("sparse", 4), ("gossip", 16)])
-def test_the_recipes_for_slow_links_have_the_tuned_settings(variant, nodes):
-    own, config = losses.tuned(variant, nodes, "home"), slow_links.get_config(variant)
-    assert own.sync == SyncSchedule(config.local_steps, config.outer.delay, config.outer.fragments)
-    rates = config.algorithm.learning_rate, config.outer.learning_rate, config.outer.momentum
-    assert (config.nodes, *rates) == (nodes, own.rate, own.outer_rate, own.momentum)
-
-
 def test_the_baselines_average_in_int8():
     x = np.random.default_rng(0).standard_normal((4, 1001), np.float32)
     mean = baselines.mean_over_nodes(4, "int8")
@@ -122,49 +113,55 @@ def test_the_baselines_average_in_int8():
 
 
 @pytest.mark.slow
-def test_the_simulation_of_slow_links_trains_as_the_recipe_does(tmp_path, monkeypatch):
-    monkeypatch.setenv("TFDS_DATA_DIR", str(tmp_path))
-    monkeypatch.setattr(setting, "STEPS", 20)
-    assert runs.call("data", "prepare", "stdlib").returncode == 0
-    config = slow_links.get_config("sparse")
-    config.steps, config.seed = 20, 1
-    (found,) = simulation.curve(losses.tuned("sparse", 4, "home"), 1, False, 1)
-    result = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")
-    assert found == pytest.approx(result["eval/loss"], rel=1e-4)
-
-
-@pytest.mark.slow
-def test_the_simulation_of_worth_trains_as_a_config_does(tmp_path, monkeypatch):
+def test_the_simulation_of_worth_trains_as_the_recipe_does(tmp_path, monkeypatch):
     """The two round to int8 with different random numbers."""
     monkeypatch.setenv("TFDS_DATA_DIR", str(tmp_path))
-    monkeypatch.setattr(worth_setting, "STEPS", 40)
     assert runs.call("data", "prepare", "stdlib").returncode == 0
-    own = worth_setting.Setting(0.01, 0.8, 0.05, every=16, outer_momentum=0.5)
-    found = worth_simulation.final_loss(worth_setting.Cell("exact", 4, "fast"), own, 1, False)
-    config = slow_links.get_config("sparse")
-    config.steps, config.seed, config.schedule.warmup_steps = 40, 1, 2
-    config.local_steps, config.wire_dtype = 16, "int8"
-    config.algorithm.update(name="muon_adamw", learning_rate=0.01, momentum=0.8)
-    config.outer.update(name="diloco", momentum=0.5, delay=14, fragments=1)
+    config = pretrain.get_config()
+    config.steps, config.seed, config.local_steps, config.schedule.warmup_steps = 40, 1, 16, 2
+    config.outer.update(learning_rate=1.0, momentum=0.5, delay=7, fragments=2)
+    monkeypatch.setitem(tasks.TASKS, "stdlib", lambda: config)
+    cell = worth_setting.Cell("exact", 4, "fast")
+    same = {name: config.algorithm[name] for name in ("momentum", "weight_decay", "adam_scale")}
+    own = worth_setting.Setting(
+        config.algorithm.learning_rate,
+        warmup=0.05,
+        every=16,
+        fragments=2,
+        outer_momentum=0.5,
+        decay="linear",
+        **same,
+    )
     result = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")
+    found = worth_simulation.final_loss(cell, own, 1, False)
     assert found == pytest.approx(result["eval/loss"], rel=1e-3)
 
 
-def test_the_search_for_worth_descends_and_repeats_no_run(tmp_path, monkeypatch):
-    cell, trained = worth_setting.Cell("single", 1), []
+@pytest.mark.slow
+def test_simulated_peers_count_by_their_weights():
+    """The loss is on the classes of the last node, which only works in the last two groups."""
+    own = worth_setting.Setting(0.01, 0.8, 0.0, every=16, outer_momentum=0.5)
+    cell = worth_setting.Cell("exact", 8, "fast", task="digits", group="four at half the speed")
+    cells = dataclasses.replace(cell, group="four alone"), cell
+    cells += (dataclasses.replace(cell, weights="equal"),)
+    alone, by_work, equal = (worth_simulation.final_loss(x, own, 1, False) for x in cells)
+    assert alone > by_work > equal
+
+
+def test_the_search_for_worth_changes_the_best_setting_and_repeats_no_run(tmp_path, monkeypatch):
+    trained = []
 
     def final_loss(cell, own, seed, is_tuning):
-        trained.append((own, seed))
+        trained.append((own.rate, own.decay, seed, is_tuning))
         return 1 + abs(own.rate - 0.01)
 
     monkeypatch.setattr(worth_simulation, "final_loss", final_loss)
     monkeypatch.setattr(search, "keep_compiled", lambda: None)
     monkeypatch.setattr(search, "HERE", tmp_path)
-    for trials, is_reported in ((3, False), (6, True), (6, True)):
-        monkeypatch.setattr(search, "PLAN", [(cell, trials, is_reported)])
-        search.main()
-    assert len(trained) == len(set(trained)) == 6 + 3
-    assert [(own.rate, seed) for own, seed in trained[-3:]] == [(0.01, 1), (0.01, 2), (0.01, 3)]
+    for given in ("rate=0.01 momentum=0.8 warmup=0 decay=linear", "rate=0.02", "seeds=0,1"):
+        search.main(f"method=single machines=1 {given}".split())
+    expected = [(0.01, 0, True), (0.02, 0, True), (0.01, 1, False)]
+    assert trained == [(rate, "linear", *rest) for rate, *rest in expected]
 
 
 def test_asynchronous_workers_shrink_the_gradient():
