@@ -2,7 +2,8 @@
 
 Claim: no published result is reproduced; experiments/finetune compares it with all-reduce.
 Run: jaxdec train --config=finetune:fast --workdir=DIR --config.data.files=chats.jsonl
-     :fast recomputes activations, and uses bfloat16 where the device is fast at it
+     :fast averages exactly, as often as the link allows (see experiments/worth); it also
+     recomputes activations, and uses bfloat16 where the device is fast at it
      --config.model.pretrained=NAME selects another model; needs jaxdec[huggingface]
      --config.model.quantize=nf4 stores its frozen matrices in 4 bits
      --config.model.lora_rank=0 trains all parameters, with a smaller learning rate
@@ -10,9 +11,17 @@ Expect: depends on your data. docs/fine-tuning.md describes the files and the ex
 Hardware: any for the default model, which has 135 million parameters.
 """
 
-from ml_collections import ConfigDict
+from ml_collections import ConfigDict, FieldReference
 
 import jaxdec
+
+
+class _OuterName(FieldReference):
+    """Follows `local_steps` until it is set: "diloco" with local steps, and else the default."""
+
+    def get(self) -> str:
+        value = super().get()
+        return value if isinstance(value, str) else "diloco" if value else "nesterov"
 
 
 def get_config(variant: str = "") -> ConfigDict:
@@ -31,9 +40,6 @@ def get_config(variant: str = "") -> ConfigDict:
     config.model.name = "gpt"
     config.model.pretrained = "HuggingFaceTB/SmolLM2-135M-Instruct"
     config.model.lora_rank = 8
-    if variant == "fast":
-        config.model.remat = True
-        config.model.dtype = "auto"
 
     config.topology.name = "one_peer_exponential"
     config.local_steps = 15
@@ -44,6 +50,12 @@ def get_config(variant: str = "") -> ConfigDict:
     config.algorithm.learning_rate = 1e-3
     config.algorithm.weight_decay = 0.0
     config.algorithm.clip_norm = 1.0
+    if variant == "fast":
+        config.model.remat, config.model.dtype = True, "auto"
+        config.schedule.name, config.schedule.end = "linear", 0.0
+        config.local_steps, config.topology.name, config.wire_dtype = "auto", "complete", "int8"
+        config.outer.name = _OuterName("")
+        config.outer.get_ref("name").set(config.get_ref("local_steps"), type_safe=False)
 
     config.checkpoint_every = config.get_oneway_ref("eval_every")
     return config

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from copy import deepcopy
 from unittest import mock
 
 import jax
@@ -39,6 +40,7 @@ def fields(tmp_path_factory):
         "data.context": 160,
         "algorithm.learning_rate": 0.02,
         "algorithm.eps": 1e-3,
+        "wire_dtype": None,  # Rounding would magnify the differences between engines.
         **dict(nodes=2, steps=4, local_steps=2, checkpoint_every=2, lift="simulate"),
     }
 
@@ -47,6 +49,12 @@ def configured(fields, variant="fast"):
     config = finetune.get_config(variant)
     config.update_from_flattened_dict(fields)
     return config
+
+
+def test_the_fast_recipe_averages_exactly_unless_told_otherwise():
+    changes = {}, {"local_steps": None}, {"outer.name": "local_sgd"}
+    names = [deepcopy(configured(fields)).outer.name for fields in changes]
+    assert names == ["diloco", "nesterov", "local_sgd"]
 
 
 def logits(model):
@@ -116,7 +124,8 @@ def test_the_host_engine_matches_simulation(run, fields, tmp_path, start):
 def test_the_other_engines_check_their_memory_and_learn(engine, fields, tmp_path, hub, monkeypatch):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
     monkeypatch.setattr(device_memory, "limit", lambda: 10**9)
-    summary = train_and_evaluate(configured(fields | engine | {"steps": 16}), tmp_path / "run")
+    longer = {"steps": 16, "wire_dtype": "int8"}
+    summary = train_and_evaluate(configured(fields | engine | longer), tmp_path / "run")
     assert summary["eval/loss"] < 5.2  # It starts above log(260) = 5.6.
 
 
