@@ -129,7 +129,7 @@ def muon_adamw(
         return optax.contrib.MuonDimensionNumbers(x.ndim - 2, x.ndim - 1)
 
     def adam_schedule(count: jax.typing.ArrayLike) -> jax.typing.ArrayLike:
-        return adam_scale * learning_rate(count)  # type: ignore[operator]
+        return adam_scale * learning_rate(count)
 
     inner = optax.contrib.muon(
         learning_rate,
