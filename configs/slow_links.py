@@ -5,9 +5,9 @@ Run: jaxdec train --config=slow_links --workdir=DIR
      data: jaxdec data prepare stdlib
      on separate machines: mpirun -n 4 jaxdec train ... --config.engine=host
      slow_links:streaming trains for longer, and sends a third of the model every 4 steps, as int8
-     slow_links:sparse has a ten times larger GPT, and the best settings for 4 nodes on a slow link
-     slow_links:gossip has that GPT, and the best settings of dense gossip on 16 nodes
-Expect: test loss 2.53 ± 0.02 (3 seeds) for the default, short. See experiments/slow_links for more.
+     slow_links:sparse has a ten times larger GPT, with sparse updates on 4 nodes
+     slow_links:gossip has that GPT, with dense gossip on 16 nodes
+Expect: test loss 2.53 ± 0.02 (3 seeds) for the default, short. `pretrain` reaches lower losses.
 Hardware: any; one CPU core simulates the nodes. `jaxdec plan` chooses local_steps for your link.
 """
 

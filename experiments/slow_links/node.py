@@ -1,18 +1,15 @@
-"""Times each method's tuned settings with engine="host". run.py starts this program."""
+"""Times each method with engine="host". run.py starts this program."""
 
-import itertools
 from typing import Any
 
 import jax
 import optax
 
 import jaxdec
-from experiments.slow_links import baselines, losses, pacing, setting
-from experiments.slow_links.setting import MBITS, METHODS, Setting
+from experiments.slow_links import baselines, pacing, setting
+from experiments.slow_links.setting import MBITS, NODES, SETTINGS, Setting
 from jaxdec.training.build import build
 from jaxdec.training.run_context import keep_compiled
-
-NODES = 4
 
 
 def train(pacer: pacing.Pacer, batch: int = 1, **options: Any) -> None:
@@ -47,7 +44,7 @@ def measure(own: Setting) -> None:
             optimizer=inner,
             topology=own.topology,
             wire_dtype=own.wire_dtype,
-            outer=lambda gossip: own.outer(gossip, own.outer_rate, own.momentum),
+            outer=own.outer,
             local_steps=sync.every,
             delay=sync.delay,
             fragments=sync.fragments,
@@ -62,8 +59,8 @@ def main() -> None:
     inner = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
     train(alone, optimizer=inner, local_steps=alone.steps)
     alone.record(method="jaxdec", link=None)
-    for link, method in itertools.product(MBITS, METHODS):
-        measure(losses.tuned(method, NODES, link))
+    for own in SETTINGS:
+        measure(own)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The study's settings: a method, a number of nodes, and the link that they are chosen for."""
+"""The timed settings: a method, and the link that it is scheduled for."""
 
 import dataclasses
 import functools
@@ -16,7 +16,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.gossip import sparse
 from jaxdec.training.build import model_of
 
-METHODS = ("all-reduce", "DiLoCo", "gossip", "sparse")
+NODES = 4
 MBITS = {"data centre": 1000, "home": 1}
 PAYLOAD = 1448 / 1514  # The fraction of an Ethernet frame that is TCP payload.
 STEP_SECONDS = 0.044  # Of computing, at the recipe's batch size.
@@ -49,10 +49,10 @@ def message_bytes(form: str | float) -> int:
 
 @dataclasses.dataclass(frozen=True)
 class Setting:
-    """Everything that distinguishes the study's runs, except for the seed.
+    """Everything that distinguishes the study's runs.
 
     Attributes:
-      method: One of `METHODS`.
+      method: "all-reduce", "DiLoCo", "gossip" or "sparse".
       nodes: The number of nodes.
       link: The key of `MBITS` for which the exchanges are scheduled.
       form: A wire format, or the fraction of entries that a sparse update keeps.
@@ -78,11 +78,6 @@ class Setting:
         return messages * message_bytes(self.form)
 
     @property
-    def sent(self) -> float:
-        """The bytes that a node uploads per exchange. A hub passes a sparse update on."""
-        return message_bytes(self.form) if self.method == "sparse" else self.received
-
-    @property
     def sync(self) -> SyncSchedule:
         """When nodes exchange. At home, that is as often as the link allows without waiting.
 
@@ -104,12 +99,23 @@ class Setting:
     def wire_dtype(self) -> str | None:
         return str(self.form) if self.method == "gossip" else None
 
-    def outer(
-        self, gossip: Gossip, rate: float | jax.Array, momentum: float | jax.Array
-    ) -> optax.GradientTransformationExtraArgs:
-        """Creates the outer optimizer, with values of η and μ that may be traced."""
+    def outer(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+        """Creates the outer optimizer."""
+        rate, momentum = self.outer_rate, self.momentum
         if self.method == "DiLoCo":
             return baselines.diloco(self.nodes, str(self.form), rate, momentum)
         if self.method == "sparse":
             return algorithms.outer.sparseloco(gossip, rate, momentum, float(self.form))
         return algorithms.outer.nesterov(gossip, rate, momentum)
+
+
+SETTINGS = (
+    Setting("all-reduce", NODES, "data centre", "float32", 1, 0.003, 0.0, 0.0),
+    Setting("DiLoCo", NODES, "data centre", "float32", 1, 0.0015, 0.7, 0.6),
+    Setting("gossip", NODES, "data centre", "float32", 1, 0.0015, 0.7, 0.6),
+    Setting("sparse", NODES, "data centre", 1 / 32, 1, 0.0015, 1.4, 0.9),
+    Setting("all-reduce", NODES, "home", "int8", 1, 0.003, 0.0, 0.0),
+    Setting("DiLoCo", NODES, "home", "int8", 3, 0.0015, 1.0, 0.6),
+    Setting("gossip", NODES, "home", "int8", 3, 0.0015, 0.7, 0.6),
+    Setting("sparse", NODES, "home", 1 / 32, 3, 0.003, 1.0, 0.9),
+)

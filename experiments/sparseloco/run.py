@@ -1,169 +1,102 @@
-"""Tunes SparseLoCo and DiLoCo alike on a small GPT, and compares them at equal steps.
+"""Times the packing and unpacking of sparse updates for 135 M parameters, and measures memory.
 
-Run: python -m experiments.sparseloco.run   (after jaxdec data prepare stdlib)
+Run: python -m experiments.sparseloco.run   (on Linux, with idle cores)
 """
 
-import dataclasses
-import functools
-import itertools
+import collections
+import os
 import pathlib
+import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
-from ml_collections import ConfigDict
 
-from configs import slow_links
 from experiments import study
-from experiments.sparseloco import codec
-from jaxdec import algorithms, data, nodes
-from jaxdec.training import batched
-from jaxdec.training.build import Run, build
-from jaxdec.training.run_context import keep_compiled
-from jaxdec.training.state import AXES
-from jaxdec.training.step import make_node_step
+from jaxdec.algorithms import outer
+from jaxdec.gossip.sparse import Codec
 
 HERE = pathlib.Path(__file__).parent
-SETUP = {
-    "model.layers": 2,
-    "model.width": 88,
-    "steps": 600,
-    "local_steps": 15,
-    "topology.name": "complete",
-    "outer.delay": 0,
-    "wire_dtype": None,
-    "eval_examples": 1024,
-}
-TUNING, SEEDS = {"seed": 0, "data.validation_split": 0.1}, (1, 2, 3)
-FIELDS = ("algorithm.learning_rate", "outer.learning_rate", "outer.momentum")
-TRIALS = 12
-# The search starts in the middle of each grid.
-RATES = {
-    "outer.learning_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0),
-    "algorithm.learning_rate": (7.5e-4, 1.5e-3, 3e-3, 6e-3, 1.2e-2),
-}
-GRIDS = {
-    "sparseloco": RATES | {"outer.momentum": (0.8, 0.9, 0.95, 0.98, 0.995)},
-    "diloco": RATES | {"outer.momentum": (0.0, 0.4, 0.6, 0.75, 0.9)},
-}
+NODES, REPEATS = 4, 3
+# The arrays of SmolLM2-135M.
+LAYER = [(576, 576), (576, 192), (576, 1536), (576,)] * 2 + [(1536, 576)]
+SHAPES = [(49152, 576), (576,), *LAYER * 30]
 
 
-def config_of(method: str, fields: dict[str, Any]) -> ConfigDict:
-    config = slow_links.get_config()
-    config.update_from_flattened_dict(SETUP | {"outer.name": method} | fields)
-    return config
+def resident(field: str) -> int:
+    """Returns the bytes of "VmRSS", the memory in use, or of "VmHWM", its peak."""
+    status = pathlib.Path("/proc/self/status").read_text()
+    return 1024 * int(re.findall(rf"{field}:\s+(\d+)", status)[0])
 
 
-@functools.cache
-def trainer(method: str) -> Callable[[Run, np.ndarray], float]:
-    """Returns a function that trains a run, and returns the final loss of its mean model.
+def timed(f: Callable[..., Any], *lists: Iterable[Any]) -> tuple[list[Any], list[float]]:
+    """Maps `f` over lists with a thread per core. Also returns the elapsed and CPU seconds."""
+    began, used = time.perf_counter(), time.process_time()
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        results = list(pool.map(lambda *args: jax.block_until_ready(f(*args)), *lists))
+    return results, [time.perf_counter() - began, time.process_time() - used]
 
-    The values of `FIELDS` are traced, so that all runs of a method share their executables.
+
+def measure(shapes: list[tuple[int, ...]]) -> dict[str, Any]:
+    """Repeats a node's part of a round: it encodes its error buffer, and applies `NODES` messages.
+
+    The error buffer and the anchor are donated, so that the results overwrite them. The node's
+    earlier messages stand in for those of the other nodes.
     """
-    first = build(config_of(method, {}))
-
-    def node_step(state: Any, batch: Any, values: jax.Array, *, phase: int) -> Any:
-        def outer(gossip: Any) -> Any:
-            return algorithms.outer.NAMES[method](gossip, values[1], values[2])
-
-        algorithm = dataclasses.replace(first.algorithm, own_outer=outer)
-        tx = batched.builtin_at_rate(dataclasses.replace(first, algorithm=algorithm))(values[0])
-        step = make_node_step(first.objective, tx, extra_args=algorithm.extra_args)
-        return step(state, batch, first.model.frozen, phase=phase)[0]
-
-    step_all = nodes.simulate(node_step, (AXES, 0, None), AXES, vmapped=True)
-
-    @jax.jit
-    def loss_of_mean(params: Any, batch: Any) -> jax.Array:
-        model = first.model.bind(nodes.mean(params), first.model.statistics, first.model.frozen)
-        return first.task.loss(model, batch, None, False)[0]
-
-    def train(run: Run, values: np.ndarray) -> float:
-        state, batches = run.initial_state(), run.node_batches(None)
-        for step, phase in zip(range(len(batches)), itertools.cycle(run.phases)):
-            state = step_all(state, batches[step], values, phase=phase)
-        test = data.EvenlySpaced(run.dataset.test, run.config.eval_examples)
-        return float(loss_of_mean(state.params, test.take(np.arange(len(test)))))
-
-    return train
-
-
-def measured(method: str, values: dict[str, float], fields: dict[str, Any]) -> dict[str, Any]:
-    """Returns the record of a run, and trains it first if results.jsonl lacks it."""
-    lines = study.read_lines(HERE) if (HERE / "results.jsonl").exists() else []
-    key = {"method": method, "values": values, "fields": fields}
-    if found := [line for line in lines if key.items() <= line.items()]:
-        return found[0]
-    began, run = time.process_time(), build(config_of(method, values | fields))
-    loss = trainer(method)(run, np.float32([values[field] for field in FIELDS]))
-    line = key | {"loss": loss, "cpu_seconds": round(time.process_time() - began, 1)}
-    if fields != TUNING:
-        parameters = sum(x.size for x in jax.tree.leaves(run.model.params))
-        line |= {"parameters": parameters, "bytes": run.bytes_sent(run.config.local_steps - 1)}
-    print(line, flush=True)
-    study.write_lines(HERE, [*lines, line])
-    return line
-
-
-def tuned(method: str) -> dict[str, float]:
-    """Follows each field's grid in turn while the validation loss falls, for `TRIALS` runs."""
-    grids, losses = GRIDS[method], {}
-    best = {field: grid[len(grid) // 2] for field, grid in grids.items()}
-
-    def loss(values: dict[str, float]) -> float:
-        key = tuple(values.values())
-        if key not in losses and len(losses) < TRIALS:
-            losses[key] = measured(method, values, TUNING)["loss"]
-        return losses.get(key, np.inf)
-
-    for field, grid in 2 * list(grids.items()):
-        for direction in (1, -1):
-            for value in grid[grid.index(best[field]) :: direction][1:]:
-                if not loss(best) > loss(best | {field: value}):
-                    break
-                best = best | {field: value}
-    return best
-
-
-def tables() -> dict[str, str]:
-    lines, results, losses = study.read_lines(HERE), [], {}
-    for method in ("diloco", "sparseloco"):
-        runs = [x for x in lines if x["method"] == method and x["fields"] != TUNING]
-        losses[method] = np.array([x["loss"] for x in runs])
-        excess = 100 * (losses[method] / losses["diloco"] - 1)
-        results.append(
-            [
-                f"`{method}`",
-                *(f"{runs[0]['values'][field]:g}" for field in FIELDS),
-                ", ".join(f"{x:.3f}" for x in losses[method]),
-                study.mean_and_error(losses[method], 3),
-                "" if method == "diloco" else f"{study.mean_and_error(excess, 1)} %",
-                f"{8 * runs[0]['bytes'] / runs[0]['parameters']:.2f}",
-            ]
-        )
-    trials = [
-        [f"`{x['method']}`", *(f"{x['values'][field]:g}" for field in FIELDS), f"{x['loss']:.3f}"]
-        for x in sorted(lines, key=lambda x: (x["method"], x["loss"]))
-        if x["fields"] == TUNING
-    ]
-    header = ["method", "inner rate", "η", "μ"]
-    scores = ["test loss by seed", "mean", "above DiLoCo", "bits sent per parameter and round"]
+    codec, rng = Codec(outer.KEEP), np.random.default_rng(0)
+    encode, add = (jax.jit(f, donate_argnums=0) for f in (codec.encode, codec.add))
+    unsent = [jnp.array(rng.standard_normal(shape, np.float32)) for shape in shapes]
+    anchor = jax.block_until_ready([jnp.copy(x) for x in unsent])
+    model, messages = sum(x.nbytes for x in anchor), collections.deque[Any](maxlen=NODES)
+    for x in {x.shape: x for x in unsent}.values():  # Compiles.
+        message, rest = encode(jnp.copy(x))
+        jax.block_until_ready(add(rest, [message] * NODES))
+    del x, rest
+    pathlib.Path("/proc/self/clear_refs").write_text("5")  # Resets the peak.
+    before, encoding, decoding = resident("VmRSS"), [], []
+    while len(decoding) < REPEATS:
+        pairs, seconds = timed(encode, unsent)
+        message, unsent = map(list, zip(*pairs, strict=True))
+        messages.append(message)
+        if len(messages) == NODES:
+            encoding.append(seconds)
+            anchor, seconds = timed(add, anchor, map(list, zip(*messages, strict=True)))
+            decoding.append(seconds)
     return {
-        "results": study.markdown([*header, *scores], results),
-        "tuning": study.markdown([*header, "validation loss"], trials),
-        "codec": codec.table(),
+        "parameters": model // 4,
+        "bytes": sum(x.nbytes for x in message),
+        "encode": encoding,
+        "decode": decoding,
+        "peak": (resident("VmHWM") - before) / model,
     }
 
 
-def main() -> None:
-    keep_compiled()
-    for method, values in {method: tuned(method) for method in GRIDS}.items():
-        for seed in SEEDS:
-            measured(method, values, {"seed": seed})
-    study.report(HERE, tables())
+def tables() -> dict[str, str]:
+    [line] = study.read_lines(HERE)
+
+    def seconds(values: Any) -> str:
+        elapsed, cpu = np.transpose(values)
+        spread = f"{min(elapsed):.2f} to {max(elapsed):.2f}"
+        return f"{np.median(elapsed):.2f} s ({spread}), {np.median(cpu):.2f} CPU seconds"
+
+    bits = 8 * line["bytes"] / line["parameters"]
+    rows = [
+        ["message", f"{line['bytes'] / 1e6:.1f} MB, {bits:.3f} bits per parameter"],
+        ["encoding", seconds(line["encode"])],
+        [
+            f"decoding {NODES} messages, and adding their mean to the anchor",
+            seconds(line["decode"]),
+        ],
+        ["both", seconds(np.add(line["encode"], line["decode"]))],
+        ["growth of the process's memory, at its peak", f"{line['peak']:.2f} models"],
+    ]
+    return {"codec": study.markdown([f"{line['parameters']:,} parameters", "measured"], rows)}
 
 
 if __name__ == "__main__":
-    main()
+    study.write_lines(HERE, [measure(SHAPES)])
+    study.report(HERE, tables())

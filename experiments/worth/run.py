@@ -3,13 +3,16 @@
 Run: python -m experiments.worth.run
 """
 
+import functools
+from dataclasses import replace
+
 import numpy as np
 from matplotlib.figure import Figure
 
 from experiments import study
 from experiments.worth import search
 from experiments.worth.search import HERE, SEEDS, TUNING_SEED
-from experiments.worth.setting import UPLOAD_STEPS, Cell, Setting, schedule
+from experiments.worth.setting import GROUPS, Cell, Setting, schedule
 
 METHODS = {
     "exact": "exact average",
@@ -17,16 +20,20 @@ METHODS = {
     "sparse": "sparse updates",
     "all-reduce": "all-reduce",
 }
+OPTIMIZERS = {"muon_adamw": "Muon", "decentralized_adamw": "AdamW"}
 
 
+@functools.cache
 def reported() -> dict[Cell, tuple[Setting, np.ndarray]]:
-    """Returns each cell's best setting among those that ran with all seeds, and their losses."""
+    """Returns each cell's latest setting that ran with the reported seeds, and their losses."""
     found = {}
     for cell in search.recorded_cells():
-        tuning, *others = (search.losses(cell, seed) for seed in (TUNING_SEED, *SEEDS))
-        if complete := [x for x in tuning if all(x in each for each in others)]:
-            setting = min(complete, key=tuning.__getitem__)
-            found[cell] = setting, np.array([each[setting] for each in others])
+        runs = [search.losses(cell, seed) for seed in SEEDS]
+        if cell.task == "lora":  # It has only one seed.
+            found[cell] = search.best(cell), np.array([min(search.losses(cell, 0).values())])
+        elif runs[0]:
+            setting = list(runs[0])[-1]
+            found[cell] = setting, np.array([each[setting] for each in runs if setting in each])
     return found
 
 
@@ -40,78 +47,109 @@ def worth(losses: np.ndarray, singles: dict[int, np.ndarray]) -> np.ndarray:
     [2.0, 0.0]
     """
     times = sorted(singles, reverse=True)
-    curves = zip(losses, np.transpose([singles[k] for k in times]), strict=True)
+    curves = zip(losses, np.transpose([singles[k][: len(losses)] for k in times]), strict=True)
     return 2 ** np.array([np.interp(x, y, np.log2(times), np.inf, -np.inf) for x, y in curves])
 
 
-def _singles() -> dict[int, np.ndarray]:
+def _cells(task: str) -> list[Cell]:
+    """Returns the single machines and the equal groups of a task, in the order of its table."""
+    cells = (x for x in reported() if x.task == task and not x.group)
+    return sorted(cells, key=lambda x: (x.link, x.machines, ["single", *METHODS].index(x.method)))
+
+
+def singles_of(task: str) -> dict[int, np.ndarray]:
     """Returns the losses of one machine with its better optimizer, by its multiple of the time."""
-    runs = [(x.machines, losses) for x, (_, losses) in reported().items() if x.method == "single"]
+    runs = [(x.machines, reported()[x][1]) for x in _cells(task) if x.method == "single"]
     return dict(sorted(runs, key=lambda run: -run[1].mean()))
 
 
-def _groups() -> list[Cell]:
-    cells = (cell for cell in reported() if cell.method != "single")
-    return sorted(cells, key=lambda x: (x.link, x.machines, list(METHODS).index(x.method)))
+def _text(values: np.ndarray, digits: int) -> str:
+    return study.mean_and_error(values, digits) if len(values) > 1 else f"{values[0]:.{digits}f}"
 
 
-def _worth_text(losses: np.ndarray) -> str:
-    singles = _singles()
-    values = worth(losses, singles)
+def _worth_text(cell: Cell) -> str:
+    singles = singles_of(cell.task)
+    values = worth(reported()[cell][1], singles)
     if not values.all():
         return f"below {min(singles)}" if not values.any() else f"about {min(singles)}"
     if np.isinf(values).any():
         return f"above {max(singles)}" if np.isinf(values).all() else f"about {max(singles)}"
-    return study.mean_and_error(values, 1)
+    return _text(values, 1)
 
 
-def _columns(cell: Cell) -> list[str]:
-    x, losses = reported()[cell]
-    has_outer = (x.outer_rate, x.outer_momentum) != (1, 0) or cell.method in ("exact", "gossip")
-    sync = schedule(cell, x)
-    assert sync is not None
-    return [
-        f"{x.rate:g}, {x.momentum:g}, {x.warmup:.0%}, {x.accumulate}",
-        f"{x.outer_rate:g}, {x.outer_momentum:g}, {x.every}, {sync.delay}, {x.fragments}"
-        * has_outer,
-        str(len(search.losses(cell, TUNING_SEED))),
-        study.mean_and_error(losses, 3),
+def _name(cell: Cell) -> list[str]:
+    optimizer = f", {OPTIMIZERS[cell.optimizer]}" * (cell.task == "lora")
+    if cell.method == "single":
+        return [f"one machine, {cell.machines}× the time{optimizer}"]
+    return [f"{cell.machines} nodes, {cell.link} link, {METHODS[cell.method]}{optimizer}"]
+
+
+def _results(task: str) -> str:
+    rows = [
+        [
+            *_name(x),
+            str(len(search.losses(x, TUNING_SEED))),
+            _text(reported()[x][1], 3),
+            "" if x.method == "single" else _worth_text(x),
+        ]
+        for x in _cells(task)
     ]
+    return study.markdown(["run", "tuning runs", "test loss", "worth"], rows)
+
+
+def _settings() -> str:
+    rows = []
+    for cell in _cells("stdlib"):
+        x = reported()[cell][0]
+        sync = schedule(cell, x)
+        assert sync is not None
+        inner = f"{x.rate:g}, {x.adam_scale:g}, {x.momentum:g}, {x.weight_decay:g}, {x.accumulate}"
+        outer = f"{x.outer_rate:g}, {x.outer_momentum:g}, {x.every}, {sync.delay}, {x.fragments}"
+        rates = f"{x.decay}, {x.warmup:.0%}"
+        rows.append([*_name(cell), inner, rates, outer * (cell.method != "all-reduce")])
+    header = ["rate, `adam_scale`, β, weight decay, batches", "schedule, warm-up"]
+    return study.markdown(["run", *header, "η, μ, H, delay, fragments"], rows)
+
+
+def _unequal() -> str:
+    alone = Cell("exact", 8, "fast", group="four alone")
+    base, rows = reported()[alone][1], []
+    for group in GROUPS:
+        for weights in ("work", "equal"):
+            if found := reported().get(replace(alone, group=group, weights=weights)):
+                change = _text(100 * (found[1] / base[: len(found[1])] - 1), 2)
+                rows.append([group, weights, _text(found[1], 3), change * (group != alone.group)])
+    return study.markdown(["beside four peers", "weights", "test loss", "change, %"], rows)
+
+
+def _private() -> str:
+    rows, names = [], {"mirrored": "images that are upside down", "digits": "two of the classes"}
+    for cell in (x for x in reported() if x.task in names and x.weights == "work"):
+        losses = (reported()[replace(cell, weights=x)][1] for x in ("work", "equal"))
+        rows.append([names[cell.task], OPTIMIZERS[cell.optimizer], *(_text(x, 2) for x in losses)])
+    header = ["only the slow peer has", "optimizer", "weights by work", "equal weights"]
+    return study.markdown(header, rows)
 
 
 def tables() -> dict[str, str]:
-    shared = ["rate, β, warm-up, batches", "η, μ, H, delay, fragments", "tuning runs", "test loss"]
-    results = reported()
-    groups = [
-        [x.link, str(x.machines), METHODS[x.method], *_columns(x), _worth_text(results[x][1])]
-        for x in _groups()
-    ]
-    singles = sorted((x for x in results if x.method == "single"), key=lambda x: x.machines)
-    alone = [[f"{x.machines}×", f"`{x.optimizer}`", *_columns(x)] for x in singles]
-    return {
-        "groups": study.markdown(["link", "nodes", "method", *shared, "worth"], groups),
-        "one machine": study.markdown(["time", "optimizer", *shared], alone),
-    }
+    results = {task: _results(task) for task in ("stdlib", "dictionary", "lora")}
+    return results | {"unequal": _unequal(), "private": _private(), "settings": _settings()}
 
 
 def plot() -> Figure:
     figure = Figure(figsize=(6, 4), layout="constrained")
-    axes, results, singles = figure.add_subplot(), reported(), _singles()
-    sizes = sorted({1, *(x.machines for x in _groups())})
-    axes.plot(sizes, sizes, ":", color="gray", label="no loss of efficiency")
-    for link, style in zip(UPLOAD_STEPS, ("-", "--"), strict=True):
+    axes, singles, ticks = figure.add_subplot(), singles_of("stdlib"), [2**i for i in range(7)]
+    axes.plot(ticks[:5], ticks[:5], ":", color="gray", label="no loss of efficiency")
+    for link, style in {"fast": "-", "home": "--"}.items():
         for i, (method, name) in enumerate(METHODS.items()):
-            own = (x for x in _groups() if (x.link, x.method) == (link, method))
-            values = {x.machines: worth(results[x][1], singles) for x in own}
-            values = {n: x for n, x in values.items() if x.all() and np.isfinite(x).all()}
-            if values:
-                points = {1: np.ones(len(SEEDS))} | values
+            own = (x for x in _cells("stdlib") if (x.link, x.method) == (link, method))
+            values = {x.machines: worth(reported()[x][1], singles).mean() for x in own}
+            if values := {n: x for n, x in values.items() if 0 < x < np.inf}:
                 look = {"color": f"C{i}", "linestyle": style, "label": f"{name}, {link} link"}
-                study.plot_means(axes, list(points), list(points.values()), **look)
+                axes.plot([1, *values], [1, *values.values()], marker="o", markersize=4, **look)
     axes.set(xscale="log", yscale="log", xlabel="machines", ylabel="worth, in machines")
-    ticks = [2**i for i in range(sizes[-1].bit_length())]
     axes.set_xticks(ticks, map(str, ticks))
-    axes.set_yticks(ticks, map(str, ticks))
+    axes.set_yticks(ticks[:5], map(str, ticks[:5]))
     axes.minorticks_off()
     axes.legend(fontsize=8)
     return figure

@@ -3,15 +3,27 @@
 import dataclasses
 import functools
 import math
+from typing import Any
 
 import jax
 
-from experiments.slow_links.setting import STEPS, message_bytes, parameters
+from experiments.slow_links.setting import message_bytes
+from experiments.worth import tasks
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.algorithms.outer import KEEP
+from jaxdec.training.build import model_of
 
-UPLOAD_STEPS = {"fast": 8, "home": 43}  # The time to upload the model in int8.
+UPLOAD_STEPS = {"fast": 8, "home": 43, "short": 1}  # The time to upload the model in int8.
 DOWNLINK = 5  # As a multiple of the uplink.
+# Unequal groups: each node's steps per unit of time, and whether its updates arrive in time.
+FOUR = ((1.0, True),) * 4
+GROUPS = {
+    "four alone": FOUR + ((0.0, False),) * 4,  # The same four get the same data in each group.
+    "four at half the speed": FOUR + ((0.5, True),) * 4,
+    "four at a tenth of the speed": FOUR + ((0.1, True),) * 4,
+    "one with a tenth of the uplink": FOUR + ((1.0, False),) + ((0.0, False),) * 3,
+    "one at a tenth of the speed": (*FOUR, (0.1, True)),
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -23,12 +35,18 @@ class Cell:
       machines: The number of nodes. For "single", the multiple of the groups' time that it gets.
       link: A key of `UPLOAD_STEPS`, or "" for a single machine.
       optimizer: The name of the inner optimizer.
+      task: A key of `tasks.TASKS`.
+      group: A key of `GROUPS`, or "" for equal nodes.
+      weights: How nodes count in an exact average, "work" or "equal".
     """
 
     method: str
     machines: int
     link: str = ""
     optimizer: str = "muon_adamw"
+    task: str = "stdlib"
+    group: str = ""
+    weights: str = "work"
 
     @property
     def nodes(self) -> int:
@@ -37,6 +55,8 @@ class Cell:
     def transfers(self) -> tuple[float, float]:
         """Returns the steps that exchanging the whole model spends uploading and downloading."""
         n, upload = self.nodes, UPLOAD_STEPS.get(self.link, 0)
+        if self.group:  # All keep the exchanges of the four fast nodes.
+            n = len(FOUR)
         if self.method == "gossip":  # Between reachable nodes, so downloading adds no time.
             return upload, 0
         if self.method == "sparse":
@@ -58,6 +78,11 @@ class Setting:
       fragments: The number of parts in which the model is sent.
       outer_rate: The outer learning rate η.
       outer_momentum: The outer momentum μ. With μ = 0 and η = 1, one machine has no outer step.
+      decay: The name of the learning rate's schedule.
+      weight_decay: The decoupled weight decay.
+      b1: β₁ of the Adam in `muon_adamw`.
+      b2: β₂ of Adam.
+      adam_scale: The rate of the Adam in `muon_adamw`, as a multiple of `rate`.
     """
 
     rate: float
@@ -68,13 +93,19 @@ class Setting:
     fragments: int = 1
     outer_rate: float = 1.0
     outer_momentum: float = 0.0
+    decay: str = "cosine"
+    weight_decay: float = 0.0
+    b1: float = 0.9
+    b2: float = 0.999
+    adam_scale: float = 1.0
 
 
 def steps(cell: Cell, setting: Setting) -> int:
     """Returns the number of optimizer steps that fit into the time of a run."""
+    time = tasks.config_of(cell.task).steps
     if cell.method == "all-reduce":  # It waits for its transfers.
-        return int(STEPS / (setting.accumulate + sum(cell.transfers())))
-    return STEPS * cell.machines // cell.nodes // setting.accumulate
+        return int(time / (setting.accumulate + sum(cell.transfers())))
+    return time * cell.machines // cell.nodes // setting.accumulate
 
 
 def schedule(cell: Cell, setting: Setting) -> SyncSchedule | None:
@@ -85,15 +116,20 @@ def schedule(cell: Cell, setting: Setting) -> SyncSchedule | None:
     if cell.method in ("single", "all-reduce"):
         return SyncSchedule(setting.every)
     up, down = (x / setting.accumulate for x in cell.transfers())
-    delay = math.ceil(_largest_share(setting.fragments) * (up + down))
+    delay = math.ceil(_largest_share(cell.task, setting.fragments) * (up + down))
     if max(up, down, delay, setting.fragments) > setting.every:
         return None
     return SyncSchedule(setting.every, delay, setting.fragments)
 
 
 @functools.cache
-def _largest_share(fragments: int) -> float:
-    sizes = [x.size for x in jax.tree.leaves(parameters())]
-    owners = SyncSchedule(fragments, 0, fragments).assign(parameters())
+def _parameters(task: str) -> Any:
+    return model_of(tasks.config_of(task))[1].params
+
+
+@functools.cache
+def _largest_share(task: str, fragments: int) -> float:
+    sizes = [x.size for x in jax.tree.leaves(_parameters(task))]
+    owners = SyncSchedule(fragments, 0, fragments).assign(_parameters(task))
     totals = [sum(x for i, x in enumerate(sizes) if owners[i] == j) for j in range(fragments)]
     return max(totals) / sum(sizes)

@@ -1,8 +1,7 @@
 """Chooses among DiLoCo, gossip and sparse updates for a link and a number of nodes.
 
-The rule follows from experiments/slow_links. With few local steps, DiLoCo had the lowest loss. If
-the link demands more, sparse updates were best while they needed clearly fewer steps than gossip.
-The warning about long exchanges follows from experiments/worth.
+The rule follows from experiments/worth. With few local steps, DiLoCo's exact average was worth the
+most machines. If the link demands more, the method that needs the fewest steps is preferred.
 """
 
 import math
@@ -11,7 +10,7 @@ from jaxdec.tools.runtime.options import Load
 from jaxdec.tools.runtime.profile import Profile
 
 SHORT = 16  # Fewer local steps than this count as equal.
-LONG = 40  # With more local steps, four nodes were worth less than two machines.
+LONG = 40  # With more local steps, four nodes were worth about two machines.
 SETTINGS = {
     "DiLoCo": "outer.name=diloco, topology.name=complete, wire_dtype=int8",
     "gossip": "outer.name=nesterov, topology.name=one_peer_exponential, wire_dtype=int8",
@@ -38,8 +37,8 @@ def method(profile: Profile, load: Load, nodes: int) -> str:
     listed = ", ".join(f"{count} with {name}" for name, count in steps.items())
     int8, sparse = load.packed
     warning = (
-        " With so long an exchange, a group gains little. With AdamW, it may be no faster than one "
-        "machine with algorithm.name=muon_adamw."
+        " With so long an exchange, a group gains little: four nodes were worth about two "
+        "machines. Untuned, it may be no faster than one machine with algorithm.name=muon_adamw."
     )
     return (
         f"{nodes} nodes: for the lowest loss, try {best} ({SETTINGS[best]}). The steps that an "
