@@ -119,15 +119,15 @@ def test_the_simulation_of_worth_trains_as_the_recipe_does(tmp_path, monkeypatch
     assert runs.call("data", "prepare", "stdlib").returncode == 0
     config = pretrain.get_config()
     config.steps, config.seed, config.local_steps, config.schedule.warmup_steps = 40, 1, 16, 2
-    config.outer.update(learning_rate=1.0, momentum=0.5, delay=7, fragments=2)
-    monkeypatch.setitem(tasks.TASKS, "stdlib", lambda: config)
-    cell = worth_setting.Cell("exact", 4, "fast")
+    config.outer.update(learning_rate=1.0, momentum=0.5, delay=14)
+    config.model.layers, config.model.width, config.lift = 1, 16, "simulate"
+    monkeypatch.setitem(tasks.TASKS, "small", lambda: config)
+    cell = worth_setting.Cell("exact", 4, "fast", task="small")
     same = {name: config.algorithm[name] for name in ("momentum", "weight_decay", "adam_scale")}
     own = worth_setting.Setting(
         config.algorithm.learning_rate,
         warmup=0.05,
         every=16,
-        fragments=2,
         outer_momentum=0.5,
         decay="linear",
         **same,
