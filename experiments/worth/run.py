@@ -46,7 +46,7 @@ def worth(losses: np.ndarray, singles: dict[int, np.ndarray]) -> np.ndarray:
     >>> worth(np.array([2.5, 4.0]), {1: np.array([3.0, 3.0]), 4: np.array([2.0, 2.0])}).tolist()
     [2.0, 0.0]
     """
-    times = sorted(singles, reverse=True)
+    times = sorted((k for k in singles if len(singles[k]) >= len(losses)), reverse=True)
     curves = zip(losses, np.transpose([singles[k][: len(losses)] for k in times]), strict=True)
     return 2 ** np.array([np.interp(x, y, np.log2(times), np.inf, -np.inf) for x, y in curves])
 
