@@ -1,6 +1,5 @@
-"""A peer without JAX, whose steps only sleep: light.py [sparse]. It prints rounds, and runs on."""
+"""A peer without JAX, whose steps only sleep: light.py KIND PEERS STEP_SECONDS. It never ends."""
 
-import dataclasses
 import sys
 import time
 from typing import Any
@@ -8,23 +7,24 @@ from typing import Any
 import numpy as np
 
 from jaxdec.peers import options
+from jaxdec.peers.dense import Codec
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.rounds import Rounds
 
-BYTES, STEP_SECONDS = 500_000, 0.4
-PLAN = Plan(10**5, nodes=1, node_batch_size=1, lengths=(10,), delay=9, checkpoint_every=10**5)
+BYTES, ENDLESS = 488 * 1024, 10**5  # Whole blocks of a dense update.
 
 
 class Light:
     """A learner and an observer. The methods that it lacks do nothing."""
 
-    def __init__(self):
-        self.x = np.zeros(BYTES // 4, np.float32)
+    def __init__(self, step_seconds: float):
+        self.x, self._step_seconds = np.zeros(BYTES // 4, np.float32), step_seconds
+        self.codec = Codec("float32")
 
     def train(self, node: int, index: int, step: int) -> None:
-        time.sleep(STEP_SECONDS)
+        time.sleep(self._step_seconds)
 
     def metrics(self) -> dict[str, float]:
         return {"loss": 1 / 3, "gradient_norm": 2 / 3}
@@ -47,14 +47,15 @@ class Light:
             print("mixed", flush=True)
 
     def __getattr__(self, name: str) -> Any:
-        return lambda *_: False
+        return lambda *_, **__: False
+
+
+def main(kind: str, peers: str, step_seconds: str) -> None:
+    flags = {"is_sparse": kind == "sparse", "is_exact": kind == "exact"}
+    plan = Plan(ENDLESS, int(peers), 1, lengths=(10,), delay=9, checkpoint_every=ENDLESS, **flags)
+    with Peer(options.from_environment(None)) as peer:
+        Rounds(peer, plan, learner := Light(float(step_seconds)), learner).run()
 
 
 if __name__ == "__main__":
-    with Peer(options.from_environment(None)) as peer:
-        Rounds(
-            peer,
-            dataclasses.replace(PLAN, is_sparse="sparse" in sys.argv),
-            learner := Light(),
-            learner,
-        ).run()
+    main(*sys.argv[1:])

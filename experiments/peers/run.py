@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from experiments.peers import node, real, scale, speed
+from experiments.peers import clock, node, real, scale, speed
 from experiments.peers.trial import Event, Machine, faults, trial
 from experiments.study import markdown, read_lines, report
 from tests.internet import Internet
@@ -154,7 +154,11 @@ def tables() -> dict[str, str]:
     isolated = 100 * (named["simulated 6"][0]["isolated"] / undisturbed - 1)
     rows.append(["the best isolated node, simulated", "", f"{isolated:+.1f}", *[""] * 4])
     found["faults"] = markdown([*header, "joiners: the last step", "the final model"], rows)
-    return found | {"speed": speed.table(), "scale": scale.table()} | real.tables()
+    return (
+        found
+        | {"clock": clock.table(), "speed": speed.table(), "scale": scale.table()}
+        | real.tables()
+    )
 
 
 def keep(line: dict[str, Any]) -> None:
