@@ -22,6 +22,7 @@ from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import LEASE_SECONDS, Lease, MessageError, Record, Stored
 
 STATE_SECONDS = 120.0  # The wait for a peer to write its state, which may follow an evaluation.
+BACKOFF_SECONDS = 64.0  # The longest pause before a peer is asked for its state again.
 
 
 class Own(NamedTuple):
@@ -69,6 +70,7 @@ class Joiner:
         self._learner, self._observer = learner, observer
         self._failures, self._unusable = collections.Counter[str](), list[Stored]()
         self._lonely_polls = self._generation = 0
+        self._failed_at = -math.inf
 
     def poll(self) -> tuple[Record | None, list[Lease], list[Lease]]:
         """Returns the record, the other peers that are not stuck, and those that keep up."""
@@ -133,12 +135,17 @@ class Joiner:
         donor = min(
             donors, key=lambda x: (x.peer in record.outliers, self._failures[x.peer], not x.address)
         )
+        # Back off, because the answers to abandoned requests may still fill that peer's uplink.
+        pause = min(POLL_SECONDS * (2 ** min(self._failures[donor.peer], 16) - 1), BACKOFF_SECONDS)
+        if self._peer.now() < self._failed_at + pause:
+            return None
         number = self._peer.random.getrandbits(52)
         fetch = self._messenger.fetch(donor.peer, number, own.specs, STATE_SECONDS, is_state=True)
         try:
             header, arrays = fetch.read()
         except MessageError as error:
             self._failures[donor.peer] += 1
+            self._failed_at = self._peer.now()
             self._messenger.complain(donor.peer, "state", error)
             return None
         if self._peer.record is None or self._peer.record.generation != record.generation:

@@ -46,6 +46,10 @@ def test_a_peer_that_measures_its_link_can_stop_without_a_hub():
     simulate("sparse", 20105)
 
 
+def test_joiners_that_retry_do_not_jam_a_slow_uplink():
+    simulate("sparse", 20257)
+
+
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)
