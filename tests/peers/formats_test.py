@@ -318,6 +318,6 @@ def test_the_final_average_leaves_out_a_model_that_comes_much_later():
     link = mock.Mock(fetch=lambda peer, *_: Arriving(arrivals[peer]), peer=mock.Mock(id="a"))
     link.peer.now = lambda: link.wait.call_count
     record = Record(9, 9, 1, 0, 4, "a", ("a", *arrivals), is_last=True)
-    (mean,), used = final_model.mean(link, record, mock.Mock(model=lambda: [np.ones(1)]), 1, 0)
+    (mean,), used = final_model.mean(link, record, [np.ones(1)], 1, 0)
     assert (mean.tolist(), used) == ([4.5], ["a", "b", "c", "d"])
     assert link.complain.call_args.args[:2] == ("slow", "final model")

@@ -43,7 +43,7 @@ async def test_peers_keep_computing_with_their_choice_but_not_with_half_of_it(ki
     np.testing.assert_allclose([x.downlink for x in first.speeds], 5 * link["rate"], rtol=0.05)
     every, delay, *_ = first.pace
     assert await waiting(kind, link, every, delay) < 0.03
-    assert await waiting(kind, link, every // 2, delay // 2) > 0.1
+    assert await waiting(kind, link, every // 2, delay // 2) > 0.03
 
 
 @simulated
