@@ -79,9 +79,9 @@ class CausalAttention(nnx.Module):
         if positions is None:
             positions = jax.lax.broadcasted_iota(jnp.int32, (batch, length), 1)
         reach = positions if window is None else jnp.minimum(positions, window - 1)
-        drops = self.drop.rate and not self.drop.deterministic  # It draws one mask for all scores.
-        if length >= MIN_SPLIT_LENGTH and not drops:
-            return blocked_attention.attend_in_blocks(q, k, v, reach)
+        if length >= MIN_SPLIT_LENGTH:
+            dropout = 0.0 if self.drop.deterministic else self.drop.rate
+            return blocked_attention.attend_in_blocks(q, k, v, reach, dropout, key)
         if length**2 > MAX_STORED_SCORES:
             return remat(CausalAttention._at_once)(self, q, k, v, key, reach)
         return self._at_once(q, k, v, key, reach)

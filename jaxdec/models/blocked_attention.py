@@ -2,7 +2,7 @@
 
 Queries and keys are cut into blocks, and a loop visits one pair of blocks at a time. Only the
 result and the logarithm of each softmax's denominator are kept for the backward pass, which
-recomputes the scores.
+recomputes the scores and the masks of dropout.
 
 In the shapes, N is the number of blocks and S their size, B the batch size, H the number of
 key-value heads, and D the head size. R = G · S counts the queries of the G heads that share a
@@ -17,6 +17,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from flax import nnx
 
 # Small blocks skip more of a packed row, and large ones need fewer turns of the loop.
 MIN_BLOCK, MAX_BLOCK = 128, 512
@@ -32,7 +33,14 @@ def block_size(length: int) -> int:
     return min(max(2 ** (length - 1).bit_length() // 8, MIN_BLOCK), MAX_BLOCK)
 
 
-def attend_in_blocks(q: jax.Array, k: jax.Array, v: jax.Array, reach: jax.Array) -> jax.Array:
+def attend_in_blocks(
+    q: jax.Array,
+    k: jax.Array,
+    v: jax.Array,
+    reach: jax.Array,
+    dropout: float = 0.0,
+    key: jax.Array | None = None,
+) -> jax.Array:
     """Computes softmax(q kᵀ / √D) v, where query t sees the keys t − reach[t], …, t.
 
     A pair of blocks is skipped if no query of the one sees a key of the other.
@@ -42,6 +50,8 @@ def attend_in_blocks(q: jax.Array, k: jax.Array, v: jax.Array, reach: jax.Array)
       k: The keys, which may have fewer heads.
       v: The values, like `k`.
       reach: How many earlier tokens each query sees, [batch, length].
+      dropout: The dropout rate of the attention weights.
+      key: The PRNG key, which only dropout needs.
 
     Returns:
       An array like `q`.
@@ -63,7 +73,7 @@ def attend_in_blocks(q: jax.Array, k: jax.Array, v: jax.Array, reach: jax.Array)
     is_padding = index.reshape(batch, count, size).swapaxes(0, 1) >= length
     first_NxBxS = jnp.where(is_padding, count * size, first_NxBxS)
     earliest_N = _least_of_mapped(first_NxBxS.min(axis=(1, 2)))
-    out = _attend(by_head(q), by_head(k), by_head(v), first_NxBxS, earliest_N)
+    out = _attend(dropout, key, by_head(q), by_head(k), by_head(v), first_NxBxS, earliest_N)
     out = out.reshape(count, batch, -1, size, head_size).transpose(1, 0, 3, 2, 4)
     return out.reshape(batch, count * size, -1, head_size)[:, :length]
 
@@ -129,16 +139,28 @@ def _scores(q: jax.Array, k: jax.Array, first: jax.Array, i: Any, j: Any) -> jax
     return jnp.where(seen, scores, jnp.finfo(jnp.float32).min)
 
 
-@jax.custom_vjp
-def _attend(q: jax.Array, k: jax.Array, v: jax.Array, first: Any, earliest: Any) -> jax.Array:
+def _dropped(weights: jax.Array, dropout: float, key: Any, i: Any, j: Any) -> jax.Array:
+    """Applies the mask of dropout that belongs to query block `i` and key block `j`."""
+    if not dropout:
+        return weights
+    own = jax.random.fold_in(jax.random.fold_in(key, i), j)
+    return nnx.Dropout(dropout)(weights, rngs=own)
+
+
+@functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
+def _attend(
+    dropout: float, key: Any, q: jax.Array, k: jax.Array, v: jax.Array, first: Any, earliest: Any
+) -> jax.Array:
     """Attends with `q` [N, B, H, R, D] to `k` and `v` [N, B, H, S, D].
 
     `first` [N, B, S] is the first key that each query sees, and `earliest` [N] that of each block.
     """
-    return _forward(q, k, v, first, earliest)[0]
+    return _forward(dropout, key, q, k, v, first, earliest)[0]
 
 
-def _forward(q: jax.Array, k: jax.Array, v: jax.Array, first: Any, earliest: Any) -> Any:
+def _forward(
+    dropout: float, key: Any, q: jax.Array, k: jax.Array, v: jax.Array, first: Any, earliest: Any
+) -> Any:
     def nothing(like: jax.Array) -> tuple[jax.Array, ...]:
         """The largest score, the sum of weights and the weighted sum of values, over no keys."""
         zeros = jnp.zeros_like(like, jnp.float32)
@@ -148,7 +170,8 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, first: Any, earliest: Any
         scores = _scores(q, k, first, i, j)
         most = jnp.maximum(scores.max(axis=-1, keepdims=True), _LOWEST)
         weights = jnp.exp(scores - most)
-        return most, weights.sum(axis=-1, keepdims=True), _product("bhrs,bhsd->bhrd", weights, v[j])
+        values = _product("bhrs,bhsd->bhrd", _dropped(weights, dropout, key, i, j), v[j])
+        return most, weights.sum(axis=-1, keepdims=True), values
 
     def merge(total: Any, i: Any, j: Any, new: Any) -> Any:
         old = [x[i] for x in total]
@@ -161,11 +184,11 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, first: Any, earliest: Any
     most, weight, out = _over_pairs(compute, merge, nothing(q), lambda: nothing(q[0]), is_seen, q)
     weight = jnp.where(weight > 0, weight, 1)  # Padding sees no key.
     out = (out / weight).astype(v.dtype)
-    return out, (q, k, v, first, earliest, out, most + jnp.log(weight))
+    return out, (key, q, k, v, first, earliest, out, most + jnp.log(weight))
 
 
-def _backward(saved: Any, d_out: jax.Array) -> tuple[Any, ...]:
-    q, k, v, first, earliest, out, log_sum = saved
+def _backward(dropout: float, saved: Any, d_out: jax.Array) -> tuple[Any, ...]:
+    key, q, k, v, first, earliest, out, log_sum = saved
     mean = jnp.sum(d_out.astype(jnp.float32) * out.astype(jnp.float32), axis=-1, keepdims=True)
 
     def zeros(*like: jax.Array) -> tuple[jax.Array, ...]:
@@ -173,12 +196,12 @@ def _backward(saved: Any, d_out: jax.Array) -> tuple[Any, ...]:
 
     def compute(i: Any, j: Any) -> tuple[jax.Array, ...]:
         weights = jnp.exp(_scores(q, k, first, i, j) - log_sum[i])
-        d_weights = _product("bhrd,bhsd->bhrs", d_out[i], v[j])
+        d_weights = _dropped(_product("bhrd,bhsd->bhrs", d_out[i], v[j]), dropout, key, i, j)
         d_scores = weights * (d_weights - mean[i]) / math.sqrt(q.shape[-1])
         return (
             _product("bhrs,bhsd->bhrd", d_scores, k[j]),
             _product("bhrs,bhrd->bhsd", d_scores, q[i]),
-            _product("bhrs,bhrd->bhsd", weights, d_out[i]),
+            _product("bhrs,bhrd->bhsd", _dropped(weights, dropout, key, i, j), d_out[i]),
         )
 
     def merge(total: Any, i: Any, j: Any, new: Any) -> Any:
@@ -186,7 +209,7 @@ def _backward(saved: Any, d_out: jax.Array) -> tuple[Any, ...]:
 
     is_seen = _is_seen(earliest, k.shape[3])
     found = _over_pairs(compute, merge, zeros(q, k, v), lambda: zeros(q[0], k[0], v[0]), is_seen, q)
-    return *(d.astype(x.dtype) for d, x in zip(found, (q, k, v), strict=True)), None, None
+    return None, *(d.astype(x.dtype) for d, x in zip(found, (q, k, v), strict=True)), None, None
 
 
 _attend.defvjp(_forward, _backward)

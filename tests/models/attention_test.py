@@ -22,6 +22,12 @@ def positions_of(*rows):
     return np.stack([np.concatenate([np.arange(size) for size in row]) for row in rows])
 
 
+@functools.partial(jax.jit, static_argnums=0)
+def value_and_gradients(attend, q, k, v):
+    value, backward = jax.vjp(attend, q, k, v)
+    return value, *backward(q)
+
+
 @pytest.mark.parametrize(
     ("rows", "window", "dtype", "tolerance"),
     [
@@ -37,19 +43,43 @@ def test_values_and_gradients_are_those_of_jax(rows, window, dtype, tolerance):
     back = np.arange(length)[:, np.newaxis] - np.arange(length)
     mask = (back >= 0) & (back <= positions[..., np.newaxis]) & (back < (window or length))
 
-    def value_and_gradients(attend, q, k, v):
-        value, backward = jax.vjp(attend, q, k, v)
-        return value, *backward(q)
-
     ours = functools.partial(LAYER, positions=positions, window=window)
     theirs = functools.partial(jax.nn.dot_product_attention, mask=mask[:, np.newaxis])
-    compute, given = jax.jit(value_and_gradients, static_argnums=0), inputs(length, dtype)
-    found = compute(ours, *given)
+    given = inputs(length, dtype)
+    found = value_and_gradients(ours, *given)
     with jax.numpy_rank_promotion("allow"):
-        expected = compute(theirs, *(x.astype("float32") for x in given))
+        expected = value_and_gradients(theirs, *(x.astype("float32") for x in given))
     for x, y in zip(found, expected, strict=True):
         assert x.dtype == dtype
         np.testing.assert_allclose(x.astype("float32"), y, atol=tolerance)
+
+
+def test_dropout_equals_plain_attention_with_the_same_mask():
+    rate, length, (q, k, v) = 0.25, 300, inputs(300)
+    layer, seen = attention.CausalAttention(rate, flash=False), np.tri(length, dtype=bool)
+    ours = functools.partial(layer, key=jax.random.key(0))
+    # With equal scores and one-hot values, the result is the mask.
+    one_hot = jnp.broadcast_to(jnp.eye(length)[:, np.newaxis], (2, length, 2, length))
+    kept = jax.jit(ours)(jnp.zeros((2, length, 4, length)), one_hot, one_hot).swapaxes(1, 2) > 0
+    assert kept[..., seen].mean() == pytest.approx(1 - rate, abs=0.005)
+    assert (kept[..., 128:256, :128] != kept[..., 128:256, 128:256])[..., seen[:128, :128]].any()
+
+    def plain(q, k, v):
+        k, v = (jnp.repeat(x, 2, axis=2) for x in (k, v))
+        return attention.attend(q, k, v, seen[np.newaxis], lambda x: x * kept / (1 - rate))
+
+    for x, y in zip(*(value_and_gradients(f, q, k, v) for f in (ours, plain)), strict=True):
+        np.testing.assert_allclose(x, y, atol=2e-5)
+
+
+@pytest.mark.parametrize("dropout", [0.0, 0.1])
+def test_the_compiled_gradient_needs_memory_that_is_linear_in_the_length(dropout):
+    layer = functools.partial(attention.CausalAttention(dropout, False), key=jax.random.key(0))
+    short, long = (
+        value_and_gradients.lower(layer, *inputs(x)).compile().memory_analysis().temp_size_in_bytes
+        for x in (4096, 8192)
+    )
+    assert long <= 2 * short
 
 
 def test_hidden_blocks_are_skipped_also_for_simulated_nodes(monkeypatch):
