@@ -5,8 +5,6 @@ import functools
 import math
 from typing import Any
 
-import jax
-
 from experiments.slow_links.setting import message_bytes
 from experiments.worth import tasks
 from jaxdec.algorithms.local_updates import SyncSchedule
@@ -116,7 +114,8 @@ def schedule(cell: Cell, setting: Setting) -> SyncSchedule | None:
     if cell.method in ("single", "all-reduce"):
         return SyncSchedule(setting.every)
     up, down = (x / setting.accumulate for x in cell.transfers())
-    delay = math.ceil(_largest_share(cell.task, setting.fragments) * (up + down))
+    parts = SyncSchedule(setting.fragments, fragments=setting.fragments)
+    delay = math.ceil(parts.largest_share(_parameters(cell.task)) * (up + down))
     if max(up, down, delay, setting.fragments) > setting.every:
         return None
     return SyncSchedule(setting.every, delay, setting.fragments)
@@ -125,11 +124,3 @@ def schedule(cell: Cell, setting: Setting) -> SyncSchedule | None:
 @functools.cache
 def _parameters(task: str) -> Any:
     return model_of(tasks.config_of(task))[1].params
-
-
-@functools.cache
-def _largest_share(task: str, fragments: int) -> float:
-    sizes = [x.size for x in jax.tree.leaves(_parameters(task))]
-    owners = SyncSchedule(fragments, 0, fragments).assign(_parameters(task))
-    totals = [sum(x for i, x in enumerate(sizes) if owners[i] == j) for j in range(fragments)]
-    return max(totals) / sum(sizes)

@@ -98,6 +98,17 @@ class SyncSchedule:
             totals[owners[i]] += sizes[i]
         return owners
 
+    def largest_share(self, params: PyTree) -> float:
+        """Returns the share of the parameters that the largest fragment holds.
+
+        >>> SyncSchedule(2, fragments=2).largest_share([np.ones(6), np.ones(3), np.ones(1)])
+        0.6
+        """
+        sizes = [math.prod(np.shape(x)) for x in jax.tree.leaves(params)]
+        owners = self.assign(params)
+        totals = np.bincount([owners[i] for i in range(len(sizes))], sizes)
+        return float(totals.max() / max(sum(sizes), 1))
+
     def phases(self, rounds: tuple[int, ...]) -> tuple[int, ...]:
         """Returns, for each step, the first step that can use the same compiled program.
 

@@ -115,7 +115,7 @@ def choose(
     options = {count: with_fragments(count) for count in counts}
 
     def cost(count: int) -> tuple[int, int]:
-        """Waiting is worst. A step of delay harms the loss about as much as two local steps."""
+        """Waiting is worst. Beyond that, a step of delay is taken to cost two local steps."""
         needed, lasts = options[count]
         return max(needed, longest), needed + 2 * lasts
 

@@ -80,10 +80,5 @@ def _time(run: Run, peer: Peer) -> tuple[Speed, int]:
 
 def _shares(run: Run, given: int) -> list[float]:
     """Returns the largest fragment's share of the model, with 1, 2, ... fragments."""
-    params, shares = run.model.params, []
-    sizes = np.array([x.size for x in jax.tree.leaves(params)])
-    for count in range(1, min(max(pacing.MAX_FRAGMENTS, given), len(sizes)) + 1):
-        owners = SyncSchedule(count, 0, count).assign(params)
-        totals = np.bincount([owners[i] for i in range(len(sizes))], sizes)
-        shares.append(float(totals.max() / max(sizes.sum(), 1)))
-    return shares
+    most = min(max(pacing.MAX_FRAGMENTS, given), len(jax.tree.leaves(run.model.params)))
+    return [SyncSchedule(n, 0, n).largest_share(run.model.params) for n in range(1, most + 1)]
