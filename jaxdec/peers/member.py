@@ -204,7 +204,9 @@ class Member:
     async def _check_hub(self) -> None:
         since = self._board.connection.since
         if trouble := await self._trouble():
-            self._warn(trouble)
+            # Updates can leave too little room for the records that would end their rounds.
+            if trouble == disk.FULL or not await self._updates.make_room():
+                self._warn(trouble)
         elif since is not None and now() > max(since, self._renewed) + START_SECONDS:
             self._warn("the hub is connected but stores nothing; check its disk and its log")
 

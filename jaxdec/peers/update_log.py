@@ -9,7 +9,6 @@ then gets their average.
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import math
 import os
 import statistics
@@ -55,7 +54,8 @@ class Sharing(NamedTuple):
       generation: The run's generation.
       round: The round.
       kept: The most rounds for which the hub keeps updates.
-      needed: The rounds that it keeps however little space it has.
+      needed: The earlier rounds that it keeps for slower peers, unless it is full.
+      unapplied: The earlier rounds that this peer has yet to apply, which it keeps even then.
       size: The bytes of an update.
       folder: Holds a file for each peer's update, with that peer's name.
       patience: The peer closes the round after this long, if no other has.
@@ -72,6 +72,7 @@ class Sharing(NamedTuple):
     round: int
     kept: int
     needed: int
+    unapplied: int
     size: int
     folder: str
     patience: float
@@ -111,6 +112,7 @@ class UpdateLog:
         self._prefix, self._tallies = self._stream.subjects[0].removesuffix(">"), board.tallies
         self._marks = self._tallies.subjects[0].removesuffix(">")
         self.budget, self.uploads = math.inf, 0
+        self._latest: Sharing | None = None
 
     async def share(self, job: Sharing) -> Tally | None:
         """Uploads this peer's update, if it has one, and gets the others or their mean.
@@ -120,7 +122,7 @@ class UpdateLog:
         Returns:
           The round's tally, or None if the hub no longer has the round.
         """
-        peer, began, tally = self._peer, now(), None
+        peer, began, tally, self._latest = self._peer, now(), None, job
         tasks, tidying = dict[str, asyncio.Task[Any]](), list[asyncio.Task[None]]()
         expects_slices = job.codec is not None and not 0 < len(job.members) <= means.FEW
 
@@ -174,8 +176,7 @@ class UpdateLog:
         if not tally.owners:
             return await found.compute(tally)
         grace = max(means.GRACE_SECONDS, seconds)
-        with_room = functools.partial(self._with_room, job)
-        return await found.gather(tally, grace, lambda: self._is_kept(job), with_room)
+        return await found.gather(tally, grace, lambda: self._is_kept(job), self._with_room)
 
     def _piece(self, job: Sharing) -> int:
         piece = self._pieces.piece(job.size)
@@ -186,7 +187,7 @@ class UpdateLog:
             return False
         return record.generation == job.generation and record.round < job.round + job.kept
 
-    async def _with_room(self, job: Sharing, upload: Callable[[], Awaitable[None]]) -> None:
+    async def _with_room(self, upload: Callable[[], Awaitable[None]]) -> None:
         while True:
             self.uploads += 1
             try:
@@ -194,10 +195,25 @@ class UpdateLog:
                     return await upload()
             finally:
                 self.uploads -= 1
-            if not await self._trim(job, 0):
+            if not await self.make_room():
                 is_full = (await self._run(disk.space_of)).is_full
                 self._warn(disk.FULL if is_full else disk.OVER_BUDGET)
                 await asyncio.sleep(FULL_SECONDS)
+
+    async def make_room(self) -> bool:
+        """Deletes old rounds, or else the oldest that a slower peer needs. That peer joins again.
+
+        Otherwise a group that has outgrown its hub would wait for ever.
+
+        Returns:
+          Whether there was anything to delete.
+        """
+        if (job := self._latest) is None or not self._is_kept(job):
+            return False
+        for needed in range(job.needed, min(job.unapplied, job.needed) - 1, -1):
+            if await self._trim(job._replace(needed=needed), 0):
+                return True
+        return False
 
     def _parts(self, job: Sharing, peer: str) -> list[Part]:
         subject, path = f"{self._prefix}{job.name}.{peer}", os.path.join(job.folder, peer)
@@ -206,7 +222,7 @@ class UpdateLog:
     async def _upload(self, job: Sharing, mark: Mark) -> float:
         """Stores and marks this peer's update, and returns the seconds that this took."""
         began, parts = now(), self._parts(job, self._peer)
-        await self._with_room(job, lambda: self._pieces.store(parts, self._piece(job)))
+        await self._with_room(lambda: self._pieces.store(parts, self._piece(job)))
         mark = dataclasses.replace(mark, seconds=round(now() - began, 2))
         marker = f"{self._marks}{job.name}.{self._peer}.{records.encode(mark).hex()}"
         await self._run(lambda x: x.write(marker, b""))

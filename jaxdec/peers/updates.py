@@ -162,7 +162,7 @@ class Updates:
 
     def _new_job(self, record: Record, round_: int) -> Sharing:
         os.mkdir(folder := self._messenger.peer.new_file())
-        kept = self._kept, self._plan.open_rounds
+        kept = self._kept, self._plan.open_rounds, round_ - 1 - self._applied
         size = sum(map(self._size, self._fragments(record, round_)))
         return Sharing(record.generation, round_, *kept, size, folder, self._patience)
 

@@ -50,6 +50,10 @@ def test_joiners_that_retry_do_not_jam_a_slow_uplink():
     simulate("sparse", 20257)
 
 
+def test_peers_make_room_when_a_full_hub_refuses_a_record():
+    simulate("sparse", 101)
+
+
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)
@@ -235,6 +239,15 @@ async def test_old_updates_are_kept_by_bytes():
             await asyncio.sleep(1)
         assert 13 * MODEL < most < 20 * MODEL
         assert not any(said(x, "warning") for x in machines)
+
+
+@pytest.mark.parametrize("kind", ["sparse", "exact"])
+@simulated
+async def test_a_group_that_outgrows_its_hub_gives_up_closed_rounds_and_ends(kind):
+    async with World(kind, limit=disk.RESERVE + 12 * MODEL) as world:
+        machines = await started(world, 7)
+        await world.ends()
+        assert [x.outcome[0] for x in machines] == [140] * 7
 
 
 @simulated

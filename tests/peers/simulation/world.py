@@ -178,11 +178,10 @@ FAULTS += [World.cut, World.blip, World.sleep, World.slow]
 FAULTS += [World.restart_hub, World.lose_store, World.fill_disk]
 
 
-async def _schedule(world):
+async def _schedule(world, is_crowded):
     draw, faults = world.random, []
-    for _ in range(
-        peers := draw.choice([1, 2, 2, 3, 4, 5] if world.plan.is_exact else [1, 2, 2, 2, 3, 3, 4])
-    ):
+    usual = [1, 2, 2, 3, 4, 5] if world.plan.is_exact else [1, 2, 2, 2, 3, 3, 4]
+    for _ in range(peers := draw.choice([5, 6, 7] if is_crowded else usual)):
         world.add(**world.traits()).start(min_peers=draw.choice([1, peers]))
     await world.until(lambda: world.record and world.record.round)
     for _ in range(draw.randint(2, 7)):
@@ -209,11 +208,13 @@ def simulate(kind, seed, trace=None):
         lengths = draw.choice([(4,), (4,), (2, 2)])
         state = 3 * 8 * WIDTH * len(lengths)
         limit = draw.choice([None, None, 2**18 + round(state * draw.uniform(5, 12))])
+        if is_crowded := kind != "gossip" and seed % 20 == 1:  # The hub just suits two peers.
+            limit = 2**18 + 8 * WIDTH * (11 + 2 * len(lengths))
         plan = dict(steps=100, lengths=lengths, delay=draw.choice([0, 2, 4]), limit=limit)
         async with World(kind, seed, measures=seed % 5 == 0, **plan) as world:
             world.trace = world.trace if trace is None else trace
             world.log("PLAN", world.plan, limit)
-            await _schedule(world)
+            await _schedule(world, is_crowded)
 
     try:
         clock.run(main())
