@@ -7,7 +7,7 @@ import dataclasses
 import os
 import random
 import statistics
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypedDict, Unpack
 
 from rich.filesize import decimal
@@ -33,7 +33,7 @@ from jaxdec.peers.records import (
 )
 from jaxdec.peers.session import Dialer, Session
 from jaxdec.peers.shelf import Key, Shelf
-from jaxdec.peers.tasks import all_of, first_of, now
+from jaxdec.peers.tasks import all_of, first_of, now, repeat
 from jaxdec.peers.transfers import FetchError, Transfers
 from jaxdec.peers.update_log import Sharing, UpdateLog
 
@@ -161,27 +161,23 @@ class Member:
             port = await self._transfers.listen(host, port, self._folder)
             address = invitation.public_address("JAXDEC_ADDRESS", options.address, host, port)
             self._lease = dataclasses.replace(self._lease, address=address)
+        # Only a refresh registers the run again if the hub loses its store meanwhile.
+        await first_of(self._take_seat(), self._follow_record())
+
+    async def _take_seat(self) -> None:
         await self._renew()
-        node = await seats.take(self._board, options, self._id)
+        node = await seats.take(self._board, self._options, self._id)
         self._lease = dataclasses.replace(self._lease, node=node, has_node=True)
+
+    async def _follow_record(self) -> None:
+        await repeat(self._ledger.refresh, self._changed, POLL_SECONDS)
 
     async def maintain(self) -> None:
         """Keeps the connections, the lease and the record fresh. It ends only by an error."""
-
-        async def repeat(
-            action: Callable[[], Awaitable[None]], early: asyncio.Event, seconds: float
-        ) -> None:
-            while True:
-                early.clear()
-                await action()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(seconds):
-                        await early.wait()
-
         await first_of(
             self._reconnect(),
             repeat(self._renew, self._is_urgent, RENEW_SECONDS),
-            repeat(self._ledger.refresh, self._changed, POLL_SECONDS),
+            self._follow_record(),
             repeat(self._check_hub, asyncio.Event(), DISK_SECONDS),
         )
 

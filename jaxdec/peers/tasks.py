@@ -1,8 +1,9 @@
 """Helpers for asyncio. All times come from the event loop, so that a simulation can set them."""
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -44,6 +45,18 @@ async def before_poll(began: float, own: Collection[asyncio.Task[Any]]) -> None:
         await asyncio.wait(running, timeout=1)
     else:
         await asyncio.sleep(min(0.01 + (now() - began) / 8, 1))
+
+
+async def repeat(
+    action: Callable[[], Awaitable[None]], early: asyncio.Event, seconds: float
+) -> None:
+    """Repeats an action for ever, after a pause of `seconds` or as soon as `early` is set."""
+    while True:
+        early.clear()
+        await action()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await early.wait()
 
 
 async def first_of(*works: Coroutine[Any, Any, T]) -> T:

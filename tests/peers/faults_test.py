@@ -54,6 +54,10 @@ def test_peers_make_room_when_a_full_hub_refuses_a_record():
     simulate("sparse", 101)
 
 
+def test_a_peer_starts_although_the_hub_loses_its_store_meanwhile():
+    simulate("sparse", 11299999)
+
+
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)
