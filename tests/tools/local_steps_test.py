@@ -139,3 +139,13 @@ def test_the_audit_finds_only_packed_bytes_between_sharded_nodes():
     [transfer] = found.phases[9].schedule.gossip
     message = sparse_bytes(640, 1 / 32) + sparse_bytes(10, 1 / 32)
     assert (transfer.kind, transfer.bytes) == ("all-gather", -(-message // 2))
+
+
+def test_the_audit_and_the_plan_accept_automatic_local_steps(tmp_path):
+    config = quickstart.get_config()
+    config.nodes, config.topology.name, config.model.hidden = 4, "ring", ()
+    config.local_steps = "auto"
+    found = audit(config, targets.find("cpu:4"), [0, 15], compares=False)
+    assert [bool(x.schedule.gossip) for x in found.phases.values()] == [False, True]
+    _, found = planned(tmp_path, 4, {"local_steps": "auto"})
+    assert ["H=16" in x.name for x in found if x.is_own] == [True]

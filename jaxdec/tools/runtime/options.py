@@ -23,7 +23,7 @@ from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
 from jaxdec.training.build import model_of
-from jaxdec.training.configuration import factories
+from jaxdec.training.configuration import automatic, factories
 from jaxdec.training.configuration.settings import resolve_outer
 from jaxdec.training.configuration.validate import instability, outer_instability
 
@@ -110,6 +110,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
       ConfigError: the config and the profile have different models, or the algorithm does not
         gossip.
     """
+    config = automatic.settled(config)
     algorithm = config.algorithm
     if algorithm.name == "allreduce":
         raise ConfigError(

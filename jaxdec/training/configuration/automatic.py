@@ -62,6 +62,7 @@ def as_saved(config: ConfigDict, saved: Mapping[str, Any] | None) -> ConfigDict:
         return config
     chosen = [name for name, value in OPEN.items() if config.outer[name] == value]
     config = copy.deepcopy(config)
-    config.local_steps, config.outer.hub_gb_per_hour = saved["local_steps"], None
+    with config.ignore_type():  # With references resolved, the field has the type `Automatic`.
+        config.local_steps, config.outer.hub_gb_per_hour = saved["local_steps"], None
     config.outer.update({name: saved["outer"].get(name) for name in chosen})
     return config
