@@ -66,9 +66,8 @@ if __name__ == "__main__":
             held.append(result.node(node) is not None)
         except CheckpointError:
             held.append(False)
+    model = jax.tree.map(lambda x: x.tolist(), result.model)
+    found = {"model": model, "held": held, "logged": list(result.history.get("train/loss", {}))}
+    found["owners"] = list(result.history.get("train/owner", {}).values())
     with open("result.json", "w") as file:
-        model = jax.tree.map(lambda x: x.tolist(), result.model)
-        steps = list(result.history["train/loss"])
-        found = {"model": model, "held": held, "logged": steps}
-        found["owners"] = list(result.history.get("train/owner", {}).values())
         json.dump(result.summary | found, file)
