@@ -4,7 +4,7 @@ Claim: a group finishes sooner than one tuned machine; experiments/worth measure
 Run: jaxdec train --config=pretrain --workdir=DIR
      data: jaxdec data prepare stdlib
      on each of 8 peers: jaxdec train ... --config.engine=peers --config.nodes=8
-Expect: with similar settings, the study has test loss 1.637 ± 0.005 on 4 nodes (3 seeds).
+Expect: with similar settings, the study has test loss 1.637 ± 0.006 on 4 nodes (3 seeds).
 Hardware: any; one CPU core simulates the nodes. A larger model may need a smaller learning rate.
 """
 

@@ -126,8 +126,8 @@ def _private() -> str:
     rows, names = [], {"mirrored": "images that are upside down", "digits": "two of the classes"}
     for cell in (x for x in reported() if x.task in names and x.weights == "work"):
         losses = (reported()[replace(cell, weights=x)][1] for x in ("work", "equal"))
-        rows.append([names[cell.task], OPTIMIZERS[cell.optimizer], *(_text(x, 2) for x in losses)])
-    header = ["only the slow peer has", "optimizer", "weights by work", "equal weights"]
+        rows.append([cell.group, names[cell.task], *(_text(x, 2) for x in losses)])
+    header = ["beside four peers", "only it has", "weights by work", "equal weights"]
     return study.markdown(header, rows)
 
 

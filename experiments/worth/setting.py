@@ -20,6 +20,7 @@ GROUPS = {
     "four at half the speed": FOUR + ((0.5, True),) * 4,
     "four at a tenth of the speed": FOUR + ((0.1, True),) * 4,
     "one with a tenth of the uplink": FOUR + ((1.0, False),) + ((0.0, False),) * 3,
+    "one at half the speed": (*FOUR, (0.5, True)),
     "one at a tenth of the speed": (*FOUR, (0.1, True)),
 }
 

@@ -51,7 +51,7 @@ def _lora() -> ConfigDict:
 def _digits(partition: str) -> ConfigDict:
     """An MLP on images of digits."""
     config = jaxdec.default_config()
-    config.steps, config.model.hidden, config.data.partition = 960, (32, 32), partition
+    config.steps, config.model.hidden, config.data.partition = 9600, (32, 32), partition
     return config
 
 
