@@ -16,12 +16,14 @@ from ml_collections import ConfigDict, FieldReference
 import jaxdec
 
 
-class _OuterName(FieldReference):
-    """Follows `local_steps` until it is set: "diloco" with local steps, and else the default."""
+class _DilocoWithLocalSteps(FieldReference):
+    """An outer name that follows `local_steps`, so that turning them off needs no other flag."""
 
     def get(self) -> str:
-        value = super().get()
-        return value if isinstance(value, str) else "diloco" if value else "nesterov"
+        value = super().get()  # The local steps, or the name that a user has set.
+        if isinstance(value, str):
+            return value
+        return "diloco" if value else "nesterov"
 
 
 def get_config(variant: str = "") -> ConfigDict:
@@ -54,7 +56,7 @@ def get_config(variant: str = "") -> ConfigDict:
         config.model.remat, config.model.dtype = True, "auto"
         config.schedule.name, config.schedule.end = "linear", 0.0
         config.local_steps, config.topology.name, config.wire_dtype = "auto", "complete", "int8"
-        config.outer.name = _OuterName("")
+        config.outer.name = _DilocoWithLocalSteps("")
         config.outer.get_ref("name").set(config.get_ref("local_steps"), type_safe=False)
 
     config.checkpoint_every = config.get_oneway_ref("eval_every")

@@ -60,8 +60,6 @@ def write_model(folder: pathlib.Path, name: str) -> None:
 def measure(case: Case, folder: pathlib.Path) -> dict[str, Any]:
     """Returns the peak bytes of a step that ends in an exchange, and of evaluation."""
     config = finetune.get_config(case.variant)
-    config.local_steps, config.outer.name = 15, "nesterov"
-    config.topology.name, config.wire_dtype = "one_peer_exponential", None
     config.nodes = max(case.simulated, 2)
     config.batch_size, config.data.context = case.rows * config.nodes, case.tokens
     config.model.pretrained, config.model.quantize = str(folder), case.quantize
