@@ -28,13 +28,12 @@ test: $(BIN)/.dev
 	$(MAKE) --no-print-directory -j2 lint test-fast
 
 # XLA allocates many small objects, and compiles a fifth faster if glibc caches more of them.
-TUNABLES = glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0
-test-fast: export GLIBC_TUNABLES ?= $(TUNABLES)
+test-%: export GLIBC_TUNABLES ?= glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0
+
 test-fast: $(BIN)/.dev
 	$(PYTEST) -m "not slow and not thorough"
 
 # Sweeps over many algorithms, models and recipes. Like the fast tests, they need no root.
-test-thorough: export GLIBC_TUNABLES ?= $(TUNABLES)
 test-thorough: $(BIN)/.dev
 	$(PYTEST) -m "thorough and not slow"
 
@@ -73,7 +72,6 @@ test-internals: $(BIN)/.dev
 SHARES ?= 8
 ALWAYS = $(foreach each,$(JOBS) $(INTERNALS),$(or $(wildcard $(each)),$(each)))
 
-test-share: export GLIBC_TUNABLES ?= $(TUNABLES)
 test-share: $(BIN)/.dev
 	$(PYTEST) -m slow --rotate=$(SHARES) $(addprefix --deselect=,$(ALWAYS))
 
