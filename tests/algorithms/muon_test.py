@@ -79,6 +79,34 @@ def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
     assert loss(result.model, np.ones(1)) < 0.1
 
 
+@pytest.mark.thorough
+@pytest.mark.usefixtures("undrawn")
+def test_the_settings_of_pretrain_resume_exactly_and_restore_on_other_nodes(tmp_path):
+    rng = np.random.default_rng(0)
+    model = {"embedding": np.eye(8), "stack": rng.normal(size=(2, 8, 8)) / 3}
+    model, rows = jax.tree.map(np.float32, (model, rng.normal(size=(48, 8))))
+
+    def loss(model, x):
+        return jnp.mean((x @ model["embedding"] @ model["stack"][0] @ model["stack"][1] - x) ** 2)
+
+    def crash(progress):
+        if progress.step == 25:
+            raise OSError("crash")
+
+    def fit(**fields):
+        usual = dict(train=rows, test=rows, nodes=2, batch_size=12, steps=60, eval_every=25)
+        usual |= dict(optimizer="muon_adamw", algorithm={"learning_rate": 0.05, "adam_scale": 0.5})
+        usual |= dict(local_steps="auto", outer="diloco", topology="complete", wire_dtype="int8")
+        return jaxdec.fit(model, loss, **usual | fields, verbose=False)
+
+    with pytest.raises(OSError, match="crash"):
+        fit(workdir=tmp_path, callbacks=[crash])
+    resumed = fit(workdir=tmp_path)
+    jax.tree.map(np.testing.assert_array_equal, resumed.model, fit().model)
+    restored = fit(restore=tmp_path, nodes=3, steps=65)
+    assert loss(restored.model, rows) < 0.1 * loss(model, rows)
+
+
 @pytest.mark.parametrize("rate", [0.1, lambda _: 0.1], ids=["number", "schedule"])
 def test_adam_scale_multiplies_only_the_updates_of_adam(rate):
     x = {"embedding": jnp.ones((2, 2)), "kernel": jnp.eye(2)}
