@@ -11,7 +11,7 @@ import importlib.util
 from jaxdec.errors import ConfigError
 
 # The version of the rules that peers follow. A run of an earlier version continues with this one.
-PROTOCOL = 2
+PROTOCOL = 3
 
 
 def check_installed() -> None:

@@ -1,9 +1,9 @@
 """The exact average of a round's updates, of which each peer computes one slice.
 
 An owner downloads its slice of every update that counts, and uploads their weighted mean as
-`NAME.mean.PEER.i`. It then writes its name to `NAME.slice.INDEX` in the stream of tallies, where
-the first one holds. So substitutes can compute a slice that is missing, and two writers' pieces
-never mix. A peer uploads 1 + 1/n updates and downloads two, for any number n of peers.
+`NAME.mean.i` for each piece i. The first write of a piece holds, and all peers apply what the hub
+has, so substitutes can compute the pieces that are missing. A peer uploads 1 + 1/n updates and
+downloads two, for any number n of peers.
 """
 
 import asyncio
@@ -13,12 +13,12 @@ from collections.abc import Awaitable, Callable, Iterable
 
 import numpy as np
 
-from jaxdec.peers import messages, records
+from jaxdec.peers import messages
 from jaxdec.peers.board import Board
 from jaxdec.peers.dense import Codec
 from jaxdec.peers.pieces import Part, Pieces
 from jaxdec.peers.records import MessageError, Tally
-from jaxdec.peers.tasks import all_of, before_poll, cancel_all, now
+from jaxdec.peers.tasks import before_poll, cancel_all, now
 
 MEAN = "mean"  # The file with the decoded mean, in the round's folder.
 FEW = 3  # So few peers download each other's whole updates, which is as cheap and quicker.
@@ -62,7 +62,7 @@ class Means:
         self._board, self._pieces, self._peer, self._folder = board, pieces, peer, folder
         self._codec, self._size, self._piece = codec, size, piece
         self._prefix = board.updates.subjects[0].replace(">", f"{name}.")
-        self._slices = board.tallies.subjects[0].replace(">", f"{name}.slice.")
+        self._subject = self._prefix + "mean"
         self._all = range(-(-size // piece))
 
     async def compute(self, tally: Tally) -> None:
@@ -87,33 +87,37 @@ class Means:
         Raises:
           MessageError: The hub no longer has the round.
         """
-        run, stream = self._board.connection.run, self._board.tallies
         count, began = min(len(tally.owners), len(self._all)), now()
-        slices = [self._all[s::count] for s in range(count)]
-        own, downloads = dict[int, asyncio.Task[None]](), list[asyncio.Task[None]]()
-        missing, rounded = list(range(count)), self._path("rounded")
+        own, missing, rounded = dict[int, asyncio.Task[None]](), [*self._all], self._path("rounded")
         try:
             while missing:
-                for s in missing:
-                    if s not in own and now() >= began + self._turn(tally, s) * grace:
-                        own[s] = asyncio.create_task(self._provide(tally, s, slices[s], with_room))
+                for s in sorted({i % count for i in missing} - {*own}):
+                    if now() >= began + self._turn(tally, s) * grace:
+                        pieces = [i for i in missing if i % count == s]
+                        own[s] = asyncio.create_task(self._provide(tally, s, pieces, with_room))
                 await before_poll(began, own.values())
-                for task in [x for x in (*own.values(), *downloads) if x.done()]:
+                for task in [x for x in own.values() if x.done()]:
                     task.result()
                 if not is_kept():
                     raise MessageError("the round is too old")
-                listed = (await run(lambda x: x.inspect(stream, self._slices + "*"))).subjects
-                ready = [s for s in missing if f"{self._slices}{s}" in listed]
-                missing = [s for s in missing if s not in ready]
-                await cancel_all([own.pop(s) for s in ready if s in own])
-                if ready:
-                    fetch = self._fetch({s: slices[s] for s in ready}, rounded)
-                    downloads.append(asyncio.create_task(fetch))
-            for task in downloads:
-                await task
+                stored = await self._stored()
+                parts = [Part(self._subject, rounded, i) for i in missing if i in stored]
+                missing = [i for i in missing if i not in stored]
+                await cancel_all(
+                    [own.pop(s) for s in sorted({*own} - {i % count for i in missing})]
+                )
+                await self._pieces.fetch(self._board.updates, parts, self._size, self._piece)
         finally:
-            await cancel_all([*own.values(), *downloads])
+            await cancel_all(own.values())
         await self._write(self._codec.decode(self._read(rounded, i)) for i in self._all)
+
+    async def _stored(self) -> set[int]:
+        """Returns the pieces of the mean that the hub has."""
+        stream, pattern = self._board.updates, f"{self._subject}.*"
+        listed = {
+            *(await self._board.connection.run(lambda x: x.inspect(stream, pattern))).subjects
+        }
+        return {i for i in self._all if f"{self._subject}.{i}" in listed}
 
     def _turn(self, tally: Tally, index: int) -> int:
         """Returns how many peers have a turn at a slice before this one."""
@@ -125,32 +129,20 @@ class Means:
         self,
         tally: Tally,
         index: int,
-        pieces: range,
+        pieces: list[int],
         with_room: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
     ) -> None:
         others = [peer for peer in tally.peers if peer != self._peer]
         parts = [Part(self._prefix + peer, self._path(peer), i) for i in pieces for peer in others]
         await self._pieces.fetch(self._board.updates, parts, self._size, self._piece)
-        path, subject = self._path(f"slice{index}"), f"{self._prefix}mean.{self._peer}"
+        path = self._path(f"slice{index}")
         with messages.writing(path) as file:
             for i in pieces:
                 file.seek(i * self._piece)
                 file.write(self._codec.encode(self._mean(tally, i)).data)
                 await asyncio.sleep(0)
-        parts = [Part(subject, path, i) for i in pieces]
-        await with_room(lambda: self._pieces.store(parts, self._piece))
-        writer = records.encode(self._peer)
-        await self._board.connection.run(lambda x: x.write(f"{self._slices}{index}", writer, 0))
-
-    async def _fetch(self, slices: dict[int, range], path: str) -> None:
-        async def parts_of(index: int) -> list[Part]:
-            subject = f"{self._slices}{index}"
-            found = await self._board.connection.run(lambda x: x.read(self._board.tallies, subject))
-            writer = records.parse(records.PeerId, found.content if found else b"")
-            return [Part(f"{self._prefix}mean.{writer}", path, i) for i in slices[index]]
-
-        parts = [part for each in await all_of(*map(parts_of, slices)) for part in each]
-        await self._pieces.fetch(self._board.updates, parts, self._size, self._piece)
+        parts = [Part(self._subject, path, i) for i in pieces]
+        await with_room(lambda: self._pieces.store_shared(parts, self._piece))
 
     def _mean(self, tally: Tally, i: int) -> np.ndarray:
         """Returns the weighted mean of one piece. Its terms are added in the tally's order."""

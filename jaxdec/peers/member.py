@@ -37,7 +37,7 @@ from jaxdec.peers.tasks import all_of, first_of, now, repeat
 from jaxdec.peers.transfers import FetchError, Transfers
 from jaxdec.peers.update_log import Sharing, UpdateLog
 
-RENEW_SECONDS = 1.0
+RENEW_SECONDS = 2.0
 POLL_SECONDS = 10.0  # An announcement can be lost, so the record is polled too.
 DISK_SECONDS = 5.0  # A peer asks this often whether the hub's disk is full.
 START_SECONDS = 30.0  # A peer that starts tries this long to reach the hub.
@@ -121,7 +121,7 @@ class Member:
         self._updates = UpdateLog(board, self._ledger, self._pieces, self._id, self._warn)
         certificate = self._transfers.identity.certificate
         self._lease = Lease(self._id, options.name, certificate, has_node=False, protocol=PROTOCOL)
-        self._is_urgent, self._is_sending, self._has_trained = asyncio.Event(), False, False
+        self._is_urgent, self._has_trained = asyncio.Event(), False
         self._round_trips, self._turn = collections.deque[float](maxlen=5), ""
         self._renewed, self._stuck_at = now(), float("inf")
 
@@ -208,7 +208,6 @@ class Member:
 
     async def _renew(self) -> None:
         self._shelf.tidy()
-        self._is_sending = self._shelf.transfers() > 0
         self._lease = lease = dataclasses.replace(
             self._lease,
             sent=await self.traffic(),
@@ -433,7 +432,7 @@ class Member:
         upload = Upload(f"{step}-{self._new_name()}", self._id, self._lease.generation)
 
         def is_busy() -> bool:
-            return self._is_sending or self._updates.uploads > 0
+            return self._shelf.transfers() > 0 or self._updates.uploads > 0
 
         try:
             return await self._objects.save(upload, path, step, is_result, is_busy)

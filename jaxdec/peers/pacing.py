@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from jaxdec.peers.means import FEW
-from jaxdec.peers.pieces import FIRST_BYTES, QUEUE_SECONDS
 from jaxdec.peers.plan import MIN_ROUNDS, ROUND_TRIPS
 from jaxdec.peers.records import Speed
 
@@ -14,8 +13,9 @@ MAX_FRAGMENTS = 8
 LINK_SHARE = 0.85  # Exchanges leave the rest of a link for a joiner's copy and for checkpoints.
 OVERHEAD = 0.05  # The share of its time that a peer may spend on encoding and applying exchanges.
 HOP_TRIPS = 8  # The round trips that it takes to announce, find and request an upload.
-ROUND_BYTES, PEER_BYTES = 10_000, 1_000  # A peer's requests in a round, and for each partner.
-POLLING = 1.125  # A peer notices an upload an eighth of its duration late.
+SLICE_TRIPS = 4  # Those that it takes to store, find and request the slices of a mean.
+ROUND_BYTES, PEER_BYTES = 8_000, 750  # A peer's requests in a round, and for each partner.
+POLLING = 1.0625  # A peer notices an upload a sixteenth of its duration late.
 
 Kind = Literal["gossip", "exact", "sparse"]
 
@@ -86,13 +86,13 @@ def choose(
 
     A `delay` above 0 and `fragments` above 1 are kept.
 
-    >>> work = Work("exact", 8, steps=960, size=220_000, shares=(1, 0.5, 0.34, 0.25, 0.2))
+    >>> work = Work("exact", 8, steps=960, size=114_000, shares=(1, 0.5, 0.34, 0.3, 0.2))
     >>> choose(work, Speed(1.0, 0.01, uplink=27e3, downlink=135e3, round_trip=0.1))[:3]
-    (15, 8, 5)
+    (10, 4, 5)
     """
     step, (sent, received) = speed.step_seconds, work.traffic
     opening = 2 * ROUND_TRIPS * speed.round_trip  # The shortest round that hides its own opening.
-    hops = (1 + work.is_sliced) * HOP_TRIPS * speed.round_trip
+    hops = (HOP_TRIPS + work.is_sliced * SLICE_TRIPS) * speed.round_trip
 
     def steps(seconds: float) -> int:
         return max(math.ceil(seconds / step), 1)
@@ -101,10 +101,9 @@ def choose(
         """Returns the local steps and the delay that `count` fragments need."""
         requests = ROUND_BYTES + PEER_BYTES * (work.peers if work.kind != "gossip" else 1)
         up, down = (sent + count * requests) / speed.uplink, received / speed.downlink
-        share, queued = work.shares[count - 1], 0.0
-        if work.is_sliced and count > 1:  # A slice can wait behind the next fragment's upload.
-            in_flight = max(QUEUE_SECONDS, FIRST_BYTES / speed.uplink)
-            queued = min(share * up, in_flight + share * up / work.peers)
+        share = work.shares[count - 1]
+        # A slice shares the uplink with the next fragment, and so takes twice as long.
+        queued = share * up / work.peers if work.is_sliced and count > 1 else 0
         lasts = delay or steps(POLLING * share * (up + down) + queued + hops)
         busy = steps(max(max(up, down) / LINK_SHARE, speed.exchange_seconds / OVERHEAD))
         return max(busy, affordable, count * steps(opening), lasts), lasts
@@ -115,9 +114,9 @@ def choose(
     options = {count: with_fragments(count) for count in counts}
 
     def cost(count: int) -> tuple[int, int]:
-        """Waiting is worst. Beyond that, a step of delay is taken to cost two local steps."""
+        """Waiting is worst. Beyond that, a step of delay is taken to cost three local steps."""
         needed, lasts = options[count]
-        return max(needed, longest), needed + 2 * lasts
+        return max(needed, longest), needed + 3 * lasts
 
     count = min(options, key=cost)
     needed, lasts = options[count]

@@ -56,7 +56,8 @@ async def pipelined(
     try:
         while waiting or lanes:
             while waiting and len(lanes) < window:
-                used = range(min(max(int(window * size / LANE_BYTES), 1), max_lanes))
+                in_flight = min(window, len(pieces)) * size
+                used = range(min(max(int(in_flight / LANE_BYTES), 1), max_lanes))
                 lane = min(used, key=list(lanes.values()).count)
                 lanes[asyncio.create_task(measured(lane, waiting.pop(), len(lanes) + 1))] = lane
             await asyncio.wait(lanes, return_when=asyncio.FIRST_COMPLETED)
@@ -115,18 +116,34 @@ class Pieces:
             started = now()
             if give_way is not None:
                 await give_way()
-            with open(part.path, "rb", buffering=0) as file:
-                content = os.pread(file.fileno(), piece, part.number * piece)
-            await self.sending[lane].run(
-                lambda x: x.write(f"{part.subject}.{part.number}", content)
-            )
-            self.sent += len(content)
+            await self._put(self.sending[lane], part, piece)
             return now() - started
 
         if give_way is None:
             self._first_bytes = await pipelined(put, parts, piece, LANES, self._first_bytes)
         else:
             await pipelined(put, parts, piece, max_lanes=1)
+
+    async def store_shared(self, parts: Sequence[Part], piece: int) -> None:
+        """Uploads pieces that other peers wait for, and may write too. The first write holds.
+
+        It begins with the last lane, so that a few pieces do not queue behind those of `store`.
+        """
+
+        async def put(lane: int, part: Part) -> float:
+            started = now()
+            await self._put(self.sending[-1 - lane], part, piece, after=0)
+            return now() - started
+
+        await pipelined(put, parts, piece, LANES, self._first_bytes)
+
+    async def _put(
+        self, lane: Connection, part: Part, piece: int, after: int | None = None
+    ) -> None:
+        with open(part.path, "rb", buffering=0) as file:
+            content = os.pread(file.fileno(), piece, part.number * piece)
+        await lane.run(lambda x: x.write(f"{part.subject}.{part.number}", content, after))
+        self.sent += len(content)
 
     async def fetch(self, stream: Stream, parts: Sequence[Part], size: int, piece: int) -> None:
         """Downloads pieces to their places in files of `size` bytes.

@@ -44,7 +44,7 @@ async def before_poll(began: float, own: Collection[asyncio.Task[Any]]) -> None:
     if running := [task for task in own if not task.done()]:
         await asyncio.wait(running, timeout=1)
     else:
-        await asyncio.sleep(min(0.01 + (now() - began) / 8, 1))
+        await asyncio.sleep(min(0.01 + (now() - began) / 16, 1))
 
 
 async def repeat(

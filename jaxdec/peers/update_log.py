@@ -142,12 +142,15 @@ class UpdateLog:
         try:
             if job.mark is not None:
                 tasks[peer] = asyncio.create_task(self._upload(job, job.mark))
+                if expects_slices:
+                    await before_poll(began, [tasks[peer]])
             while tally is None and self._is_kept(job):
                 marks, tally = await self._listed(job)
                 if tally is None and now() - began >= deadline(marks):
-                    tally = await self._close(job, marks)
-                    if tally is not None:
+                    if (tally := await self._close(job, marks)) is not None:
                         tidying.append(asyncio.create_task(self._tidy(job)))
+                    else:
+                        tally = await self._tally(job)
                 is_sliced = bool(tally.owners) if tally else expects_slices
                 wanted = () if is_sliced else tally.peers if tally else marks
                 for other in sorted({*wanted} - {*tasks}):
@@ -236,14 +239,17 @@ class UpdateLog:
         prefix, marks = f"{self._marks}{job.name}.", {}
         subjects = (await self._run(lambda x: x.inspect(self._tallies, prefix + ">"))).subjects
         if prefix + "all" in subjects:
-            found = await self._run(lambda x: x.read(self._tallies, prefix + "all"))
-            return {}, records.parse(Tally, found.content if found else b"")
+            return {}, await self._tally(job)
         for subject in subjects:
             peer, _, mark = subject.removeprefix(prefix).rpartition(".")
             with contextlib.suppress(ValueError):
                 peer = records.convert(records.PeerId, peer)
                 marks[peer] = records.parse(Mark, bytes.fromhex(mark))
         return marks, None
+
+    async def _tally(self, job: Sharing) -> Tally | None:
+        found = await self._run(lambda x: x.read(self._tallies, f"{self._marks}{job.name}.all"))
+        return found and records.parse(Tally, found.content)
 
     async def _close(self, job: Sharing, marks: dict[str, Mark]) -> Tally | None:
         """Records which of these updates count. Returns None if another peer was first."""
@@ -274,8 +280,8 @@ class UpdateLog:
         oldest, closed = (f"{job.generation}-{job.round - x}" for x in (job.kept, job.needed))
         await self._run(lambda x: x.purge(self._stream, f"{self._prefix}{oldest}.>"))
         await self._run(lambda x: x.purge(self._tallies, f"{self._marks}{oldest}.>"))
-        slices = f"{self._marks}{closed}.slice.*"
-        if job.codec and (await self._run(lambda x: x.inspect(self._tallies, slices))).subjects:
+        mean = f"{self._prefix}{closed}.mean.0"
+        if job.codec and (await self._run(lambda x: x.inspect(self._stream, mean))).subjects:
             # Keep only the mean, which is all that a peer needs to catch up.
             await self._run(lambda x: x.purge(self._stream, f"{self._prefix}{closed}.*.*.*"))
         await self._trim(job, self.budget)
@@ -292,7 +298,7 @@ class UpdateLog:
         if not await is_over():
             return False
         names = set[str]()
-        for first in (f"{self._prefix}*.*.*.0", f"{self._prefix}*.mean.*.*.0"):
+        for first in (f"{self._prefix}*.*.*.0", f"{self._prefix}*.mean.0"):
             listed = await self._run(lambda x: x.inspect(self._stream, first))  # noqa: B023
             names |= {x.removeprefix(self._prefix).partition(".")[0] for x in listed.subjects}
         needed = {f"{job.generation}-{job.round + i}" for i in range(-job.needed, job.kept)}

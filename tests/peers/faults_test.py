@@ -322,22 +322,23 @@ async def test_cloned_machines_get_distinct_indices_and_a_crashed_one_gets_its_o
         assert last.peer.node == 2
 
 
+@pytest.mark.parametrize("protocol", [1, 2])
 @simulated
-async def test_peers_of_protocol_1_must_stop_before_their_run_continues():
+async def test_older_peers_must_stop_before_their_run_continues(protocol):
     async with World(steps=ENDLESS) as world:
         (machine,) = await started(world, 1)
         await (connection := Connection(Link(world.hub))).open()
         board = Board(connection, "default")
-        old = dataclasses.replace((await board.leases())[0], name="old", protocol=1)
+        old = dataclasses.replace((await board.leases())[0], name="old", protocol=protocol)
         machine.kill()
         await world.ends()
-        await board.write("protocol", 1)
+        await board.write("protocol", protocol)
         await board.renew(old)
         with pytest.raises(ConfigError, match=r"older jaxdec \(old\)"):
             await ledger.Ledger(board, "id", print).register()
         await asyncio.sleep(20)
         await ledger.Ledger(board, "id", print).register()
-        assert (await board.read(int, "protocol"))[0] == 2
+        assert (await board.read(int, "protocol"))[0] == 3
 
 
 @kinds
