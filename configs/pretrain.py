@@ -1,7 +1,8 @@
 """Pretrains a small GPT with Muon, local steps and an exact average, in a group of any size.
 
 Claim: a group finishes sooner than one tuned machine; experiments/worth measures by how much.
-Run: jaxdec train --config=pretrain --workdir=DIR
+Run: jaxdec train --config=pretrain:fast --workdir=DIR
+     :fast sends updates in int4 instead of int8, so peers exchange them more often
      data: jaxdec data prepare stdlib
      on each of 8 peers: jaxdec train ... --config.engine=peers --config.nodes=8
 Expect: with similar settings, the study has test loss 1.637 ± 0.006 on 4 nodes (3 seeds).
@@ -13,7 +14,9 @@ from ml_collections import ConfigDict
 import jaxdec
 
 
-def get_config() -> ConfigDict:
+def get_config(variant: str = "") -> ConfigDict:
+    if variant not in ("", "fast"):
+        raise ValueError(f"the variant {variant!r} is unknown; use pretrain or pretrain:fast")
     config = jaxdec.default_config()
     config.nodes = 4
     config.batch_size = 4 * config.get_ref("nodes")
@@ -24,7 +27,7 @@ def get_config() -> ConfigDict:
     config.topology.name = "complete"
     config.local_steps = "auto"  # It also chooses the outer rate and momentum.
     config.outer.name = "diloco"
-    config.wire_dtype = "int8"
+    config.wire_dtype = "int4" if variant == "fast" else "int8"
     config.algorithm.name = "muon_adamw"
     config.algorithm.learning_rate = 0.01
     config.algorithm.adam_scale = 4.0

@@ -21,6 +21,7 @@ KEEP = 0.2  # With more, equally spaced entries would tie, and rounding would de
 TOLERANCE, MARGIN = 1e-4, 2e-4
 # For each wire format, its bytes per number and its step relative to the largest number.
 WIRES = {None: (4, 0), "bfloat16": (2, 2**-8), "float16": (2, 2**-11), "int8": (1, 1 / 127)}
+WIRES["int4"] = 0.5, 1 / 7
 DRIFT = 10  # The steps by which rounding may have moved a node.
 
 
@@ -294,12 +295,13 @@ class State:
         return setting.wire_dtype and setting.participation == 1 and size >= 16 * setting.nodes
 
     def _bytes(self, size):
-        """Returns the bytes of an array on the wire. Every 256 numbers in int8 have a scale."""
+        """Returns the bytes of an array on the wire. Every 256 integers have a scale."""
         wire, slices = self.setting.wire_dtype, 1
         if self.setting.graph == "complete":
             wire, slices = (wire, self.setting.nodes) if self._is_sliced(size) else (None, 1)
         size = math.ceil(size / slices)
-        return slices * (WIRES[wire][0] * size + 4 * math.ceil(size / 256) * (wire == "int8"))
+        scales = 4 * math.ceil(size / 256) * (wire in ("int8", "int4"))
+        return slices * (math.ceil(WIRES[wire][0] * size) + scales)
 
 
 class Evaluation(NamedTuple):

@@ -9,6 +9,7 @@ from experiments.slow_links.setting import message_bytes
 from experiments.worth import tasks
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.algorithms.outer import KEEP
+from jaxdec.peers.dense import Codec
 from jaxdec.training.build import model_of
 
 UPLOAD_STEPS = {"fast": 8, "home": 43, "short": 1}  # The time to upload the model in int8.
@@ -51,7 +52,7 @@ class Cell:
     def nodes(self) -> int:
         return 1 if self.method == "single" else self.machines
 
-    def transfers(self) -> tuple[float, float]:
+    def transfers(self, wire: str) -> tuple[float, float]:
         """Returns the steps that exchanging the whole model spends uploading and downloading."""
         n, upload = self.nodes, UPLOAD_STEPS.get(self.link, 0)
         if self.group:  # All keep the exchanges of the four fast nodes.
@@ -61,6 +62,7 @@ class Cell:
         if self.method == "sparse":
             upload *= message_bytes(KEEP) / message_bytes("int8")
             return upload, (n - 1) * upload / DOWNLINK
+        upload *= Codec(wire).block.itemsize / Codec("int8").block.itemsize
         return (1 + 1 / n) * upload, 2 * upload / DOWNLINK
 
 
@@ -82,6 +84,7 @@ class Setting:
       b1: β₁ of the Adam in `muon_adamw`.
       b2: β₂ of Adam.
       adam_scale: The rate of the Adam in `muon_adamw`, as a multiple of `rate`.
+      wire: The format of an exact average's updates, or of an all-reduce.
     """
 
     rate: float
@@ -97,13 +100,14 @@ class Setting:
     b1: float = 0.9
     b2: float = 0.999
     adam_scale: float = 1.0
+    wire: str = "int8"
 
 
 def steps(cell: Cell, setting: Setting) -> int:
     """Returns the number of optimizer steps that fit into the time of a run."""
     time = tasks.config_of(cell.task).steps
     if cell.method == "all-reduce":  # It waits for its transfers.
-        return int(time / (setting.accumulate + sum(cell.transfers())))
+        return int(time / (setting.accumulate + sum(cell.transfers(setting.wire))))
     return time * cell.machines // cell.nodes // setting.accumulate
 
 
@@ -114,7 +118,7 @@ def schedule(cell: Cell, setting: Setting) -> SyncSchedule | None:
     """
     if cell.method in ("single", "all-reduce"):
         return SyncSchedule(setting.every)
-    up, down = (x / setting.accumulate for x in cell.transfers())
+    up, down = (x / setting.accumulate for x in cell.transfers(setting.wire))
     parts = SyncSchedule(setting.fragments, fragments=setting.fragments)
     delay = math.ceil(parts.largest_share(_parameters(cell.task)) * (up + down))
     if max(up, down, delay, setting.fragments) > setting.every:

@@ -77,11 +77,11 @@ def _local_step(task: str, optimizer: str) -> Callable[..., Any]:
     return step
 
 
-def _outer(method: str, n: int, values: Any) -> LocalSteps:
+def _outer(method: str, wire: str, n: int, values: Any) -> LocalSteps:
     if method == "gossip":
         gossip = Gossip(topology.one_peer_exponential(n), wire_dtype="int8")
     else:
-        gossip = Gossip(topology.complete(n), wire_dtype="int8" if method == "exact" else None)
+        gossip = Gossip(topology.complete(n), wire_dtype=wire if method == "exact" else None)
     name = {"exact": "diloco", "sparse": "sparseloco"}.get(method, "nesterov")
     unused = optax.with_extra_args_support(optax.identity())
     return LocalSteps(unused, algorithms.outer.NAMES[name](gossip, *values), SyncSchedule(1, 1))
@@ -92,14 +92,15 @@ def _stack(parts: Sequence[Arrays]) -> Arrays:
     return [jnp.stack(each) for each in zip(*parts, strict=True)]
 
 
-@functools.partial(jax.jit, static_argnums=0)
-def _start(method: str, stacked: Arrays) -> FragmentState:
-    return jax.vmap(_outer(method, len(stacked[0]), (0.0, 0.0)).init)(stacked).fragments[0]
+@functools.partial(jax.jit, static_argnums=(0, 1))
+def _start(method: str, wire: str, stacked: Arrays) -> FragmentState:
+    return jax.vmap(_outer(method, wire, len(stacked[0]), (0.0, 0.0)).init)(stacked).fragments[0]
 
 
-@functools.partial(jax.jit, static_argnums=0)
+@functools.partial(jax.jit, static_argnums=(0, 1))
 def _exchange(
     method: str,
+    wire: str,
     state: Any,
     parts: Sequence[Arrays],
     shares: Any,
@@ -111,7 +112,7 @@ def _exchange(
 
     def exchange(state: FragmentState, now: Arrays, share: jax.Array) -> Any:
         sent = jax.tree.map(lambda x, z: x + (share - 1) * (x - z), state.snapshot, state.anchor)
-        outer = _outer(method, len(parts), values)
+        outer = _outer(method, wire, len(parts), values)
         new = outer.exchange(state._replace(snapshot=sent), round_, jax.random.key(key))[1]
         return jax.tree.map(lambda x, z, old: x + (z - old), now, new.anchor, state.snapshot), new
 
@@ -137,7 +138,7 @@ def train(cell: Cell, setting: Setting, run: Run) -> Arrays:
         return [[own[i] for i in indices[fragment]] for own in params]
 
     has_outer = n > 1 or list(outer) != [1, 0]
-    fragments = [_start(cell.method, _stack(parts(j))) for j in range(sync.fragments)]
+    fragments = [_start(cell.method, setting.wire, _stack(parts(j))) for j in range(sync.fragments)]
     work, shares = np.zeros((2, sync.fragments, n), np.float32)
     batches, frozen = run.node_batches(None), _example(cell.task).model.frozen
     rates = np.array(run.settings.schedule(np.arange(len(batches))), np.float32)
@@ -160,7 +161,7 @@ def train(cell: Cell, setting: Setting, run: Run) -> Arrays:
                 fragments[j] = fragments[j]._replace(snapshot=_stack(parts(j)))
                 continue
             given = fragments[j], parts(j), shares[j].copy(), outer, due.round, step
-            corrected, fragments[j] = _exchange(cell.method, *given)
+            corrected, fragments[j] = _exchange(cell.method, setting.wire, *given)
             for own_params, new in zip(params, corrected, strict=True):
                 for i, x in zip(indices[j], new, strict=True):
                     own_params[i] = x

@@ -56,7 +56,8 @@ class Gossip:
       axis_name: The name of the node axis, or of the host axis if `local_axis` is set.
       wire_dtype: The dtype in which values are sent, one of `jaxdec.wire.DTYPES`. None sends each
         leaf in its own dtype. "int8" uses stochastic rounding (`jaxdec.wire.Int8`) and needs a PRNG
-        key, from which leaf l derives `fold_in(key, l)`.
+        key, from which leaf l derives `fold_in(key, l)`. All that is said of "int8" also holds for
+        "int4", which is meant for `rounded_mean`.
       local_axis: The name of the axis of replicas within a host, for a hierarchical topology. The
         replicas average by reduce-scatter, exchange their shards with other hosts, and all-gather
         the result. Each link between hosts then carries one model in total.
@@ -303,7 +304,7 @@ class Gossip:
                 return jnp.stack([decode(each).astype(x.dtype) for each in arrived] + [x] * spare)
 
             weights = [x.mine if x.hears is None else jnp.where(x.hears, x.mine, 0) for x in links]
-            theirs = map_leaves(leaf, tree, key if self.is_int8 else None)
+            theirs = map_leaves(leaf, tree, key if self.is_quantized else None)
             return theirs, jnp.array(weights + [0.0] * spare, jnp.result_type(float))
 
         return self._select_round(round_, phase, tree, key)
@@ -344,7 +345,7 @@ class Gossip:
             x = x.astype(wire.sum_dtype(x.dtype))
             return self._mean(x), jnp.zeros_like(x)
 
-        return self._map_to_pairs(leaf, tree, key if self.is_int8 else None)
+        return self._map_to_pairs(leaf, tree, key if self.is_quantized else None)
 
     def surplus(self, phase: int | jax.Array) -> jax.Array:
         """Returns the sum of this node's row of the mixing matrix, minus one.
@@ -429,25 +430,30 @@ class Gossip:
         return self.wire_dtype is not None and jnp.dtype(self.wire_dtype) == jnp.int8
 
     @property
+    def is_quantized(self) -> bool:
+        """Whether values are sent as integers, which are rounded at random."""
+        return self.wire_dtype is not None and wire.wire_format(self.wire_dtype).draws
+
+    @property
     def cuts_leaves(self) -> bool:
         """Whether arrays may be split into chunks, or concatenated, for sending.
 
-        This is False if the model is sharded or messages are quantized to int8.
+        This is False if the model is sharded or messages are quantized.
         """
-        return self.specs is None and not self.is_int8
+        return self.specs is None and not self.is_quantized
 
     @property
     def by_shards(self) -> bool:
         """Whether gossip runs separately on each device's shard of the model.
 
-        This is the case for a sharded model with hierarchical gossip, int8 quantization or
+        This is the case for a sharded model with hierarchical gossip, quantization or
         `slices_means`.
         """
-        reshapes = self.local_axis is not None or self.is_int8 or self.slices_means
+        reshapes = self.local_axis is not None or self.is_quantized or self.slices_means
         return self.specs is not None and reshapes
 
-    def format(self, dtype: DTypeLike) -> wire.Floating | wire.Int8:
-        """Returns the encoding (floating-point or int8) used to send a leaf of this dtype."""
+    def format(self, dtype: DTypeLike) -> wire.Floating | wire.Int8 | wire.Int4:
+        """Returns the encoding (floating-point or integers) used to send a leaf of this dtype."""
         return (
             wire.Floating(dtype) if self.wire_dtype is None else wire.wire_format(self.wire_dtype)
         )
@@ -460,7 +466,7 @@ class Gossip:
         """
 
         def leaves(tree: PyTree, key: jax.Array | None) -> PyTree:
-            links, key = self.links(phase), key if self.is_int8 else None
+            links, key = self.links(phase), key if self.is_quantized else None
             return map_leaves(lambda x, key: self._leaf_delta(x, links, key), tree, key)
 
         if self.buckets and self.cuts_leaves and not self.slices_means:
@@ -610,7 +616,7 @@ class Gossip:
         if self.by_shards:
             return jax.tree.map(jnp.add, tree, self.round(phase, tree, key))
         leaves, structure = jax.tree.flatten(tree)
-        keys = leaf_keys(key if self.is_int8 else None, len(leaves))
+        keys = leaf_keys(key if self.is_quantized else None, len(leaves))
         links = self.links(phase)
         exchanges = self.topology.rounds[phase % self.topology.period]
         is_whole = not exchanges or self.topology.is_mean(phase)
@@ -671,7 +677,7 @@ class Gossip:
 
     def _check_key(self, key: jax.Array | None) -> None:
         """Raises ValueError if `key` is None with "int8", whose rounding is random."""
-        if key is None and self.is_int8:
+        if key is None and self.is_quantized:
             raise ValueError(_missing_key_message(f"wire_dtype={self.wire_dtype!r}"))
 
 

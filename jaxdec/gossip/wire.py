@@ -8,6 +8,7 @@ messages.
 Formulas in this module write q(x) for the value of x after encoding and decoding.
 """
 
+import abc
 import dataclasses
 import math
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from jaxdec._typing import PyTree
 __all__ = [
     "Floating",
     "Format",
+    "Int4",
     "Int8",
     "RandomK",
     "TopK",
@@ -34,7 +36,7 @@ __all__ = [
     "wire_format",
 ]
 
-DTYPES = ("bfloat16", "float16", "float32", "int8")
+DTYPES = ("bfloat16", "float16", "float32", "int8", "int4")
 COMPRESSORS = ("int8", "random_k", "top_k")
 BLOCK = 256
 LARGEST = 127
@@ -108,8 +110,48 @@ class Floating:
         return self.dtype is not None and jnp.finfo(self.dtype).nmant < jnp.finfo(dtype).nmant
 
 
+class _Integers(abc.ABC):
+    """Rounds stochastically to multiples of a scale, of which each block has its own."""
+
+    draws: ClassVar[bool] = True
+    _largest: ClassVar[int]
+
+    @abc.abstractmethod
+    def _packed(self, integers: jax.Array) -> jax.Array: ...
+
+    @abc.abstractmethod
+    def _unpacked(self, packed: jax.Array) -> jax.Array: ...
+
+    def encode(self, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, Decode]:
+        assert key is not None
+        flat = x.reshape(-1).astype(sum_dtype(x.dtype))
+        blocks = jnp.pad(jnp.abs(flat), (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+        scales = (jnp.max(blocks, axis=1) / self._largest).astype(jnp.float32)
+        divisors = jnp.where(scales > 0, scales, jnp.ones_like(scales))
+        noise = jax.random.uniform(key, flat.shape, flat.dtype)
+
+        def by_entry(scales: jax.Array) -> jax.Array:
+            return jnp.repeat(scales.astype(flat.dtype), BLOCK)[: x.size]
+
+        integers = jnp.floor(flat / by_entry(divisors) + noise)
+        # The scale is rounded too, so the largest entry can slightly exceed the range.
+        packed = self._packed(jnp.clip(integers, -self._largest, self._largest).astype(jnp.int8))
+
+        def decode(message: jax.Array) -> jax.Array:
+            integers, scales = jnp.split(message, [packed.size])
+            q = self._unpacked(integers)[: x.size].astype(flat.dtype)
+            return (q * by_entry(from_bytes(scales, jnp.float32))).reshape(x.shape)
+
+        return jnp.concatenate([packed, to_bytes(scales)]), decode
+
+    def rounds(self, dtype: DTypeLike) -> bool:
+        """Returns True, because values of every dtype lose precision in this format."""
+        del dtype
+        return True
+
+
 @dataclasses.dataclass(frozen=True)
-class Int8:
+class Int8(_Integers):
     """A wire format that quantizes to int8 with unbiased stochastic rounding.
 
     The flattened array is split into blocks of 256 entries, each with the scale s = max |x| / 127.
@@ -129,34 +171,37 @@ class Int8:
       True
     """
 
-    draws: ClassVar[bool] = True
+    _largest = LARGEST
 
-    def encode(self, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, Decode]:
-        assert key is not None
-        flat = x.reshape(-1).astype(sum_dtype(x.dtype))
-        blocks = jnp.pad(jnp.abs(flat), (0, -x.size % BLOCK)).reshape(-1, BLOCK)
-        scales = (jnp.max(blocks, axis=1) / LARGEST).astype(jnp.float32)
-        divisors = jnp.where(scales > 0, scales, jnp.ones_like(scales))
-        noise = jax.random.uniform(key, flat.shape, flat.dtype)
+    def _packed(self, integers: jax.Array) -> jax.Array:
+        return to_bytes(integers)
 
-        def by_entry(scales: jax.Array) -> jax.Array:
-            return jnp.repeat(scales.astype(flat.dtype), BLOCK)[: x.size]
+    def _unpacked(self, packed: jax.Array) -> jax.Array:
+        return from_bytes(packed, jnp.int8)
 
-        integers = jnp.floor(flat / by_entry(divisors) + noise)
-        # The scale is rounded too, so the largest entry can slightly exceed 127.
-        integers = jnp.clip(integers, -LARGEST, LARGEST).astype(jnp.int8)
 
-        def decode(message: jax.Array) -> jax.Array:
-            integers, scales = jnp.split(message, [x.size])
-            q = from_bytes(integers, jnp.int8).astype(flat.dtype)
-            return (q * by_entry(from_bytes(scales, jnp.float32))).reshape(x.shape)
+@dataclasses.dataclass(frozen=True)
+class Int4(_Integers):
+    """Like `Int8`, with s = max |x| / 7 and two entries per byte.
 
-        return jnp.concatenate([to_bytes(integers), to_bytes(scales)]), decode
+    It suits the updates of `diloco`, whose rounding errors return, and is too coarse for models.
 
-    def rounds(self, dtype: DTypeLike) -> bool:
-        """Returns True, because values of every dtype lose precision in this format."""
-        del dtype
-        return True
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jaxdec.gossip.wire import Int4
+      >>> message, decode = Int4().encode(jnp.array([-7.0, 3.0, 7.0]), jax.random.key(0))
+      >>> message.nbytes, decode(message).tolist()
+      (6, [-7.0, 3.0, 7.0])
+    """
+
+    _largest = 7
+
+    def _packed(self, integers: jax.Array) -> jax.Array:
+        low, high = jnp.split(jnp.pad(to_bytes(integers + 8), (0, integers.size % 2)), 2)
+        return low | high << 4
+
+    def _unpacked(self, packed: jax.Array) -> jax.Array:
+        return jnp.concatenate([packed & 15, packed >> 4]).astype(jnp.int8) - 8
 
 
 @dataclasses.dataclass(frozen=True)
@@ -218,14 +263,14 @@ class RandomK:
         return x.reshape(-1)[indices], lambda message: _scattered(message, indices, x)
 
 
-def wire_format(dtype: DTypeLike) -> Floating | Int8:
+def wire_format(dtype: DTypeLike) -> Floating | Int8 | Int4:
     """Looks up the wire format for a value of `Gossip.wire_dtype`.
 
     Args:
       dtype: One of `DTYPES`, as a name or a dtype.
 
     Returns:
-      An `Int8` or `Floating` format.
+      An `Int8`, `Int4` or `Floating` format.
 
     Raises:
       ValueError: If the dtype is not supported.
@@ -244,7 +289,7 @@ def wire_format(dtype: DTypeLike) -> Floating | Int8:
             f"wire_dtype={dtype!r} is not a wire format; use one of {', '.join(DTYPES)}, or "
             "None to send parameters in their own dtype"
         )
-    return Int8() if name == "int8" else Floating(dtype)
+    return Int8() if name == "int8" else Int4() if name == "int4" else Floating(dtype)
 
 
 def compressor(name: str | None, keep: float | None) -> Format:

@@ -10,16 +10,19 @@ import numpy as np
 
 BLOCK = 256
 LARGEST = 127  # Of an int8.
+_LEVELS = {"int8": LARGEST, "int4": 7}
 
 
 @dataclasses.dataclass(frozen=True)
 class Codec:
-    """Rounds entries to the nearest value of the dtype `wire`. With "int8", each block has a scale.
+    """Rounds entries to the nearest value of the dtype `wire`. Blocks of integers have a scale.
 
     >>> codec = Codec("int8")
     >>> message = codec.encode(np.float32([127, 0.4, -2]))
     >>> message.nbytes, codec.decode(message)[:4].tolist()
     (260, [127.0, 0.0, -2.0, 0.0])
+    >>> Codec("int4").block.itemsize
+    132
     """
 
     wire: str
@@ -33,7 +36,9 @@ class Codec:
     def block(self) -> np.dtype:
         """The layout of one block."""
         values = "values", getattr(ml_dtypes, self.wire, self.wire), (BLOCK,)
-        return np.dtype([("scale", "<f4"), values] if self.wire == "int8" else [values])
+        if self.wire == "int4":  # Byte i holds the entries i and i + 128, each with 8 added.
+            values = "values", "uint8", (BLOCK // 2,)
+        return np.dtype([("scale", "<f4"), values] if self.wire in _LEVELS else [values])
 
     def entries(self, size: int) -> int:
         """Returns the number of values in a message of `size` bytes."""
@@ -44,18 +49,23 @@ class Codec:
         rows = np.pad(x.astype(self.wide, copy=False), (0, -x.size % BLOCK)).reshape(-1, BLOCK)
         blocks = np.empty(len(rows), self.block)
         with np.errstate(invalid="ignore", over="ignore"):  # Such a block decodes to NaN or ∞.
-            if self.wire == "int8":
-                blocks["scale"] = scales = np.abs(rows).max(1) / LARGEST
+            if largest := _LEVELS.get(self.wire):
+                blocks["scale"] = scales = np.abs(rows).max(1) / largest
                 rows = np.rint(rows / np.where(scales > 0, scales, 1)[:, np.newaxis])
-                rows = np.clip(rows, -LARGEST, LARGEST)
+                rows = np.clip(rows, -largest, largest)
+            if self.wire == "int4":
+                rows = rows[:, : BLOCK // 2] + 8 + 16 * (rows[:, BLOCK // 2 :] + 8)
             blocks["values"] = rows
         return blocks.view(np.uint8)
 
     def decode(self, message: np.ndarray | bytes) -> np.ndarray:
         """Returns the flat array in any number of whole blocks."""
         blocks = np.frombuffer(message, self.block)
-        rows = blocks["values"].astype(self.wide)
-        if self.wire == "int8":
+        values = blocks["values"]
+        if self.wire == "int4":
+            values = np.hstack([values & 15, values >> 4]).view(np.int8) - 8
+        rows = values.astype(self.wide)
+        if self.wire in _LEVELS:
             with np.errstate(invalid="ignore", over="ignore"):
                 rows *= blocks["scale"][:, np.newaxis]
         return rows.reshape(-1)

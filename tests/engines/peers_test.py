@@ -332,7 +332,7 @@ def test_a_lone_peer_with_an_exact_average_matches_the_simulation(tmp_path, monk
     rounded = flat(program.fit(wire_dtype="int8", **one).model)
     assert 1e-6 < np.abs(rounded - flat(found)).max() < 5e-3
 
-    options |= dict(wire_dtype="int8", outer=EXACT | {"weights": "equal"}, steps=60)
+    options |= dict(wire_dtype="int4", outer=EXACT | {"weights": "equal"}, steps=60)
     stop = [lambda _: signal.raise_signal(signal.SIGTERM)]
     with pytest.raises(TrainingInterruptedError):
         program.fit(workdir=tmp_path, callbacks=stop, **options)

@@ -44,20 +44,21 @@ def _blocks(x):
     )
 
 
-def test_int8_is_unbiased_and_off_by_less_than_a_step():
+@pytest.mark.parametrize(("form", "largest"), [(wire.Int8(), 127), (wire.Int4(), 7)], ids=str)
+def test_integers_are_unbiased_and_off_by_less_than_a_step(form, largest):
     draws = 2000
     x = _values(DIM).astype(np.float32)
     x[0], x[256:] = 0.0, 1e-3 * x[256:]
     keys = jax.random.split(jax.random.key(0), draws)
-    q = np.asarray(jax.jit(jax.vmap(lambda key: _roundtrip(wire.Int8(), x, key)))(keys), np.float64)
-    step = _blocks(x[None])[0].astype(np.float64) / 127
+    q = np.asarray(jax.jit(jax.vmap(lambda key: _roundtrip(form, x, key)))(keys), np.float64)
+    step = _blocks(x[None])[0].astype(np.float64) / largest
     assert (np.abs(q - x) <= step * (1 + 1e-6)).all()
     assert len(np.unique(q[:, 1])) == 2
     # Stochastic rounding has a standard deviation of at most half a quantization step.
     assert (np.abs(q.mean(axis=0) - x) <= 5 * 0.5 * step / math.sqrt(draws)).all()
     assert (q[:, 0] == 0).all()
-    largest = np.abs(x[:256]).argmax()
-    np.testing.assert_allclose(q[:, largest], x[largest], rtol=1e-6)
+    top = np.abs(x[:256]).argmax()
+    np.testing.assert_allclose(q[:, top], x[top], rtol=1e-6)
 
 
 @pytest.mark.parametrize(

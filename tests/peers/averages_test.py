@@ -16,7 +16,7 @@ def applied(machine):
 
 @pytest.mark.parametrize(
     ("wire", "error"),
-    [("int8", 0.5 / 127), ("bfloat16", 2**-8), ("float16", 2**-11), ("float32", 0)],
+    dict(int4=0.5 / 7, int8=0.5 / 127, bfloat16=2**-8, float16=2**-11, float32=0).items(),
 )
 def test_each_block_is_rounded_to_the_nearest_value(wire, error):
     x = np.random.default_rng(0).uniform(-1, 1, 700).astype("f") * np.repeat([0, 1, 64], 256)[:700]

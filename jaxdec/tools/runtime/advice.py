@@ -1,19 +1,21 @@
-"""Chooses among DiLoCo, gossip and sparse updates for a link and a number of nodes.
+"""Chooses between DiLoCo and sparse updates for a link and a number of nodes.
 
 The rule follows from experiments/worth. With few local steps, DiLoCo's exact average was worth the
 most machines. If the link demands more, the method that needs the fewest steps is preferred.
+Gossip is only listed, because a model in int8 takes about as long as an exact average in int4.
 """
 
 import math
 
+from jaxdec.gossip.wire import BLOCK
 from jaxdec.tools.runtime.options import Load
 from jaxdec.tools.runtime.profile import Profile
 
 SHORT = 16  # Fewer local steps than this count as equal.
 LONG = 40  # With more local steps, four nodes were worth about two machines.
+INT4 = (BLOCK / 2 + 4) / (BLOCK + 4)  # Its size relative to int8. A block has a scale of 4 bytes.
 SETTINGS = {
-    "DiLoCo": "outer.name=diloco, topology.name=complete, wire_dtype=int8",
-    "gossip": "outer.name=nesterov, topology.name=one_peer_exponential, wire_dtype=int8",
+    "DiLoCo": "outer.name=diloco, topology.name=complete, wire_dtype=int4",
     "sparse updates": "outer.name=sparseloco, topology.name=complete",
 }
 
@@ -22,7 +24,7 @@ def transfer_steps(profile: Profile, load: Load, nodes: int) -> dict[str, int]:
     """Returns the steps that one exchange of each method takes, in the order of preference."""
     int8, sparse = load.packed
     models = {
-        "DiLoCo": (2 - 2 / nodes) * int8,
+        "DiLoCo": (2 - 2 / nodes) * INT4 * int8,
         "sparse updates": (nodes - 1) * sparse,
         "gossip": int8,
     }
@@ -33,15 +35,13 @@ def transfer_steps(profile: Profile, load: Load, nodes: int) -> dict[str, int]:
 def method(profile: Profile, load: Load, nodes: int) -> str:
     """Returns a few sentences that recommend a method with local steps."""
     steps = transfer_steps(profile, load, nodes)
-    best = min(steps, key=lambda name: max(steps[name], SHORT))
+    best = min(SETTINGS, key=lambda name: max(steps[name], SHORT))
     listed = ", ".join(f"{count} with {name}" for name, count in steps.items())
-    int8, sparse = load.packed
     warning = (
         " With so long an exchange, a group gains little: four nodes were worth about two "
         "machines. Untuned, it may be no faster than one machine with algorithm.name=muon_adamw."
     )
     return (
         f"{nodes} nodes: for the lowest loss, try {best} ({SETTINGS[best]}). The steps that an "
-        f"exchange takes are {listed}. Gossip needs fewer than sparse updates from "
-        f"{math.floor(int8 / sparse) + 2} nodes on.{warning if steps[best] >= LONG else ''}"
+        f"exchange takes are {listed}.{warning if steps[best] >= LONG else ''}"
     )
