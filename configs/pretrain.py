@@ -5,7 +5,7 @@ Run: jaxdec train --config=pretrain:fast --workdir=DIR
      :fast sends updates in int4 instead of int8, so peers exchange them more often
      data: jaxdec data prepare stdlib
      on each of 8 peers: jaxdec train ... --config.engine=peers --config.nodes=8
-Expect: with similar settings, the study has test loss 1.637 ± 0.006 on 4 nodes (3 seeds).
+Expect: with similar settings, the study has test loss 1.626 ± 0.002 on 4 nodes (3 seeds).
 Hardware: any; one CPU core simulates the nodes. A larger model may need a smaller learning rate.
 """
 

@@ -106,9 +106,10 @@ def _settings() -> str:
         inner = f"{x.rate:g}, {x.adam_scale:g}, {x.momentum:g}, {x.weight_decay:g}, {x.accumulate}"
         outer = f"{x.outer_rate:g}, {x.outer_momentum:g}, {x.every}, {sync.delay}, {x.fragments}"
         rates = f"{x.decay}, {x.warmup:.0%}"
-        rows.append([*_name(cell), inner, rates, outer * (cell.method != "all-reduce")])
+        wire = x.wire * (cell.method not in ("single", "sparse"))
+        rows.append([*_name(cell), inner, rates, outer * (cell.method != "all-reduce"), wire])
     header = ["rate, `adam_scale`, β, weight decay, batches", "schedule, warm-up"]
-    return study.markdown(["run", *header, "η, μ, H, delay, fragments"], rows)
+    return study.markdown(["run", *header, "η, μ, H, delay, fragments", "format"], rows)
 
 
 def _unequal() -> str:
@@ -144,9 +145,10 @@ def plot() -> Figure:
         for i, (method, name) in enumerate(METHODS.items()):
             own = (x for x in _cells("stdlib") if (x.link, x.method) == (link, method))
             values = {x.machines: worth(reported()[x][1], singles).mean() for x in own}
-            if values := {n: x for n, x in values.items() if 0 < x < np.inf}:
+            if any(values.values()):  # A worth below 1 is not known, and leaves a gap.
                 look = {"color": f"C{i}", "linestyle": style, "label": f"{name}, {link} link"}
-                axes.plot([1, *values], [1, *values.values()], marker="o", markersize=4, **look)
+                known = [x or np.nan for x in values.values()]
+                axes.plot([1, *values], [1, *known], marker="o", markersize=4, **look)
     axes.set(xscale="log", yscale="log", xlabel="machines", ylabel="worth, in machines")
     axes.set_xticks(ticks, map(str, ticks))
     axes.set_yticks(ticks[:5], map(str, ticks[:5]))

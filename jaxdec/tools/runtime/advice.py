@@ -11,7 +11,7 @@ from jaxdec.gossip.wire import BLOCK
 from jaxdec.tools.runtime.options import Load
 from jaxdec.tools.runtime.profile import Profile
 
-SHORT = 16  # Fewer local steps than this count as equal.
+SHORT = 32  # Fewer local steps than this count as equal.
 LONG = 40  # With more local steps, four nodes were worth about two machines.
 INT4 = (BLOCK / 2 + 4) / (BLOCK + 4)  # Its size relative to int8. A block has a scale of 4 bytes.
 SETTINGS = {
