@@ -351,7 +351,7 @@ def test_automatic_local_steps_are_chosen_once_and_kept(
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
     options = dict(outer={"name": "diloco", "momentum": 0.25}, topology="complete", nodes=1)
     options |= dict(steps=100, eval_every=50, local_steps="auto", delay=0, fragments=1)
-    speed = Speed(1.0, 0.0, uplink=1e4, downlink=1e4, round_trip=0.1)
+    speed = Speed(1.0, 0.0, uplink=6e3, downlink=1e4, round_trip=0.1)
 
     def survey_once(*arguments, survey=tuning.survey.speeds):
         monkeypatch.setattr(tuning.survey, "speeds", None)
