@@ -58,10 +58,13 @@ class Averages(Updates):
             self._late = {*self._late, *job.members} - {*tally.peers}
         fields: dict[str, object] = {"peers": () if mean is None else tally.peers}
         fields |= {"weights": tally.weights, "owners": tally.owners, "is_last": job.is_last}
+        path = os.path.join(job.folder, means.ERROR)
         for fragment in fragments:
             is_returned = job.mark is not None and self._settle(fragment, job.mark.weight, tally)
             if mean is not None:
                 self._learner.apply_mean(fragment, mean[start:], job.is_last)
+                if job.mark is not None and os.path.exists(path):
+                    self._learner.add_unsent(fragment, np.memmap(path, codec.wide, "r")[start:])
             start += codec.entries(self._size(fragment))
             used.append(fields | {"is_returned": is_returned})
         return used

@@ -33,6 +33,11 @@ class Codec:
         return np.dtype(np.float64 if self.wire == "float64" else np.float32)
 
     @property
+    def is_lossy(self) -> bool:
+        """Whether encoding rounds values."""
+        return self.wire != self.wide.name
+
+    @property
     def block(self) -> np.dtype:
         """The layout of one block."""
         values = "values", getattr(ml_dtypes, self.wire, self.wire), (BLOCK,)

@@ -88,6 +88,9 @@ class DenseLearner(Learner, Protocol):
     def keep_unsent(self, fragment: int, is_counted: bool, is_returned: bool) -> None:
         """Sets e to the latest update's rounding error, to that whole update, or else to 0."""
 
+    def add_unsent(self, fragment: int, error: np.ndarray) -> None:
+        """Adds the beginning of `error`, which is laid out like an update, to e."""
+
     def apply_mean(self, fragment: int, mean: np.ndarray, is_last: bool) -> None:
         """Takes the outer step on both x and z. `mean` begins with the fragment's mean update.
 

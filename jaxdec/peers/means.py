@@ -3,7 +3,7 @@
 An owner downloads its slice of every update that counts, and uploads their weighted mean as
 `NAME.mean.i` for each piece i. The first write of a piece holds, and all peers apply what the hub
 has, so substitutes can compute the pieces that are missing. A peer uploads 1 + 1/n updates and
-downloads two, for any number n of peers.
+downloads two, for any number n of peers. An owner adds its rounding error to its next update.
 """
 
 import asyncio
@@ -21,6 +21,7 @@ from jaxdec.peers.records import MessageError, Tally
 from jaxdec.peers.tasks import before_poll, cancel_all, now
 
 MEAN = "mean"  # The file with the decoded mean, in the round's folder.
+ERROR = "error"  # The file with what this peer adds to its next update, if it has owned a slice.
 FEW = 3  # So few peers download each other's whole updates, which is as cheap and quicker.
 GRACE_SECONDS = 2.0  # The least time that an owner, and then each substitute, has for a slice.
 SUBSTITUTES = 3  # After this many turns, every peer computes a missing slice.
@@ -139,10 +140,26 @@ class Means:
         with messages.writing(path) as file:
             for i in pieces:
                 file.seek(i * self._piece)
-                file.write(self._codec.encode(self._mean(tally, i)).data)
+                file.write((rounded := self._codec.encode(mean := self._mean(tally, i))).data)
+                if self._codec.is_lossy and not self._turn(tally, index):
+                    self._keep_error(tally, i, mean, rounded)
                 await asyncio.sleep(0)
         parts = [Part(self._subject, path, i) for i in pieces]
         await with_room(lambda: self._pieces.store_shared(parts, self._piece))
+
+    def _keep_error(self, tally: Tally, i: int, mean: np.ndarray, rounded: np.ndarray) -> None:
+        """Writes a piece's rounding error, enlarged so that the next mean gets all of it.
+
+        A peer that has worked less than most gives back less, since its next weight may be larger.
+        """
+        own = tally.weights[tally.peers.index(self._peer)]
+        factor = min(sum(tally.weights) / own, len(tally.peers))
+        with np.errstate(invalid="ignore", over="ignore"):
+            error = factor * (mean - self._codec.decode(rounded))
+        with messages.writing(self._path(ERROR), keeps=True) as file:
+            file.truncate(self._codec.entries(self._size) * error.itemsize)
+            file.seek(i * self._codec.entries(self._piece) * error.itemsize)
+            file.write(error.data)
 
     def _mean(self, tally: Tally, i: int) -> np.ndarray:
         """Returns the weighted mean of one piece. Its terms are added in the tally's order."""

@@ -427,7 +427,7 @@ class Member:
             return str(error)
         return None
 
-    async def upload(self, path: str, step: int, is_result: bool) -> bool:
+    async def upload(self, path: str, step: int, is_result: bool, common_bytes: int = 0) -> bool:
         """Uploads a checkpoint or the final model, and deletes the file. See `Objects.save`."""
         upload = Upload(f"{step}-{self._new_name()}", self._id, self._lease.generation)
 
@@ -435,7 +435,14 @@ class Member:
             return self._shelf.transfers() > 0 or self._updates.uploads > 0
 
         try:
-            return await self._objects.save(upload, path, step, is_result, is_busy)
+            return await self._objects.save(upload, path, step, is_result, is_busy, common_bytes)
+        finally:
+            os.remove(path)
+
+    async def contribute(self, upload: Upload, path: str) -> None:
+        """Uploads a share of the final model, and deletes the file. See `Objects.contribute`."""
+        try:
+            await self._objects.contribute(upload, self._id, path)
         finally:
             os.remove(path)
 

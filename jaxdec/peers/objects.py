@@ -1,7 +1,10 @@
 """A run's checkpoints and final model on the hub, within the space that the hub has.
 
 An upload is listed in the run's record before it begins, and becomes a checkpoint only if it is
-still listed at its end. Any peer can therefore delete what a silent peer has left behind.
+still listed at its end. Any peer can therefore delete what a silent peer has left behind. No name
+is listed twice, so a late deletion cannot hit another attempt.
+
+After an exact average, all members have the final parameters, and each uploads a share of them.
 """
 
 import asyncio
@@ -9,7 +12,9 @@ import base64
 import contextlib
 import dataclasses
 import hashlib
+import itertools
 import os
+import sys
 from collections.abc import Callable
 
 from rich.filesize import decimal
@@ -18,10 +23,10 @@ from jaxdec.peers import disk, messages, records
 from jaxdec.peers.board import Board
 from jaxdec.peers.connection import FULL_SECONDS
 from jaxdec.peers.ledger import Ledger
-from jaxdec.peers.pieces import Pieces, parts_of
+from jaxdec.peers.pieces import Part, Pieces, parts_of
 from jaxdec.peers.records import MessageError, Record, Stored, Upload
 from jaxdec.peers.session import HubFullError
-from jaxdec.peers.tasks import now
+from jaxdec.peers.tasks import before_poll, first_of, now
 
 KEPT_CHECKPOINTS = 2
 YIELD_SECONDS = 0.5  # The longest pause before each piece of an upload that gives way.
@@ -90,20 +95,33 @@ class Objects:
         return found.digest.partition("=")[2]
 
     async def save(
-        self, upload: Upload, path: str, step: int, is_result: bool, is_busy: Callable[[], bool]
+        self,
+        upload: Upload,
+        path: str,
+        step: int,
+        is_result: bool,
+        is_busy: Callable[[], bool],
+        common_bytes: int = 0,
     ) -> bool:
         """Stores a checkpoint or the final model, and returns whether the record now names it.
 
         Older checkpoints make room for it. Without room, a checkpoint is skipped with a warning,
-        and the final model waits. A checkpoint gives way to other transfers while `is_busy`.
+        and the final model waits. A checkpoint gives way to other transfers while `is_busy`. Other
+        members may upload shares of the first `common_bytes`.
         """
-        size = os.path.getsize(path)
+        size, names = os.path.getsize(path), map(f"{upload.name}-{{}}".format, itertools.count())
         stored = Stored(upload.name, step, size, self._pieces.piece(size), await _digest(path))
+        if common_bytes:
+            digest = await _digest(path, common_bytes)
+            common = dataclasses.replace(stored, size=common_bytes, digest=digest)
+            upload = dataclasses.replace(upload, common=common)
         while _wants(self._ledger.record, upload, stored, is_result):
             await self._delete_abandoned()
             space = await self._run(disk.space_of)
             lacking = 0 if space.free is None else max(round(size * OVERHEAD) - space.free, 0)
             if not lacking:
+                upload = dataclasses.replace(upload, name=next(names))
+                stored = dataclasses.replace(stored, name=upload.name)
                 with contextlib.suppress(HubFullError):
                     if await self._upload(upload, stored, path, is_result, is_busy):
                         return True
@@ -157,7 +175,10 @@ class Objects:
         try:
             if await self._ledger.swap(begin):
                 parts = parts_of(self._prefix + stored.name, path, stored.size, stored.piece)
-                await self._pieces.store(parts, stored.piece, None if is_result else give_way)
+                if upload.common is None:
+                    await self._pieces.store(parts, stored.piece, None if is_result else give_way)
+                else:
+                    await self._store_together(upload, parts, stored.piece)
                 await self._ledger.swap(end)
         except HubFullError:
             await self._purge(stored.name)  # A hub without space would refuse the change of record.
@@ -172,6 +193,41 @@ class Objects:
         if is_result:
             await self._delete_all_but(stored)
         return True
+
+    async def _store_together(self, upload: Upload, parts: list[Part], piece: int) -> None:
+        """Uploads this peer's share, and then what is missing, until the hub has every piece."""
+        began, pattern = now(), f"{self._prefix}{upload.name}.*"
+
+        async def missing() -> list[Part]:
+            found = {*(await self._run(lambda x: x.inspect(self._board.files, pattern))).subjects}
+            return [x for x in parts if f"{x.subject}.{x.number}" not in found]
+
+        async def await_others() -> None:
+            while await missing():
+                await before_poll(began, [])
+
+        own = [parts[i] for i in self._share(upload, upload.peer)]
+        await self._pieces.store_shared([*own, *parts[_common_pieces(upload) :]], piece)
+        # Go backwards, so that a slow member's pieces are uploaded from both ends.
+        await first_of(self._pieces.store_shared((await missing())[::-1], piece), await_others())
+
+    async def contribute(self, upload: Upload, peer: str, path: str) -> None:
+        """Uploads the share of `peer` in another's upload, if `path` begins with the same bytes."""
+        if (common := upload.common) is None or await _digest(path, common.size) != common.digest:
+            return
+        parts = [Part(self._prefix + upload.name, path, i) for i in self._share(upload, peer)]
+        with contextlib.suppress(HubFullError):  # The upload's owner makes room.
+            await self._pieces.store_shared(parts, max(common.piece, 1))
+        await self._ledger.refresh()
+        if self._ledger.record is None or upload not in self._ledger.record.uploads:
+            await self._abandon(upload)  # These pieces may have arrived after its deletion.
+
+    def _share(self, upload: Upload, peer: str) -> range:
+        """Returns the numbers of the common pieces that a peer uploads."""
+        members = self._ledger.record.members if self._ledger.record else ()
+        if peer not in members:
+            return range(0)
+        return range(members.index(peer), _common_pieces(upload), len(members))
 
     async def _make_room(self, lacking: int, is_result: bool) -> bool:
         """Deletes the oldest checkpoint if that helps to free `lacking` bytes, 0 if unknown."""
@@ -240,6 +296,10 @@ def _wants(record: Record | None, upload: Upload, stored: Stored, is_result: boo
     return is_result or all(x.step <= stored.step for x in record.checkpoints)
 
 
+def _common_pieces(upload: Upload) -> int:
+    return upload.common.size // max(upload.common.piece, 1) if upload.common else 0
+
+
 def _without(record: Record, upload: Upload) -> Record:
     return dataclasses.replace(record, uploads=tuple(x for x in record.uploads if x != upload))
 
@@ -249,11 +309,11 @@ def _check_size(found: int, size: int) -> None:
         raise MessageError(f"it has {found} bytes instead of {size}")
 
 
-async def _digest(path: str) -> str:
-    """Returns a file's SHA-256. Other tasks run meanwhile, so that the lease is renewed."""
+async def _digest(path: str, size: int = sys.maxsize) -> str:
+    """Returns the SHA-256 of a file's first `size` bytes. The lease is renewed meanwhile."""
     digest = hashlib.sha256()
     with open(path, "rb") as file:
-        while content := file.read(2**22):
+        while content := file.read(min(size - file.tell(), 2**22)):
             digest.update(content)
             await asyncio.sleep(0)
     return base64.urlsafe_b64encode(digest.digest()).decode()

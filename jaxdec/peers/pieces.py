@@ -116,8 +116,7 @@ class Pieces:
             started = now()
             if give_way is not None:
                 await give_way()
-            await self._put(self.sending[lane], part, piece)
-            return now() - started
+            return now() - started + await self._put(self.sending[lane], part, piece)
 
         if give_way is None:
             self._first_bytes = await pipelined(put, parts, piece, LANES, self._first_bytes)
@@ -131,19 +130,20 @@ class Pieces:
         """
 
         async def put(lane: int, part: Part) -> float:
-            started = now()
-            await self._put(self.sending[-1 - lane], part, piece, after=0)
-            return now() - started
+            return await self._put(self.sending[-1 - lane], part, piece, after=0)
 
         await pipelined(put, parts, piece, LANES, self._first_bytes)
 
     async def _put(
         self, lane: Connection, part: Part, piece: int, after: int | None = None
-    ) -> None:
+    ) -> float:
+        """Uploads one piece, and returns the seconds that this took."""
+        started = now()
         with open(part.path, "rb", buffering=0) as file:
             content = os.pread(file.fileno(), piece, part.number * piece)
         await lane.run(lambda x: x.write(f"{part.subject}.{part.number}", content, after))
         self.sent += len(content)
+        return now() - started
 
     async def fetch(self, stream: Stream, parts: Sequence[Part], size: int, piece: int) -> None:
         """Downloads pieces to their places in files of `size` bytes.

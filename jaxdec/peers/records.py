@@ -98,11 +98,15 @@ class Stored:
 
 @dataclasses.dataclass(frozen=True)
 class Upload:
-    """A file that a peer is uploading for a generation of the run."""
+    """A file that a peer is uploading for a generation of the run.
+
+    `common` describes the beginning of a final model, if the other members have it too.
+    """
 
     name: FileName
     peer: PeerId
     generation: Count
+    common: Stored | None = None
 
 
 @dataclasses.dataclass(frozen=True)

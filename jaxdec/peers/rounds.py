@@ -73,6 +73,7 @@ class Rounds:
         self._begun: Record | None = None  # The record with which this peer's round began.
         self._opening: Future[None] | None = None
         self._upload: Future[bool] | None = None
+        self._contributed = set[str]()  # The uploads of which this peer has sent its share.
         self._digest: str | None = None  # Of the state, as long as it is the peer's initial one.
         self._stops = False
         self._step_seconds = collections.deque[float](maxlen=9)  # Empty until it has warmed up.
@@ -347,7 +348,8 @@ class Rounds:
         left = self._left_in_round
         if not self._is_near_end or self._exchanges.stale:
             return
-        if not self._exchanges.holds_up(self.taken + left):
+        # A new round ends gossip's wait for a fetch. Updates can still be awaited in that round.
+        if not self._exchanges.holds_up(self.taken + left - isinstance(self._exchanges, Updates)):
             self._open(max(self._blocks.step(len(record.members), left), self._position))
 
     def _completes_round(self, newer: Record) -> bool:
@@ -410,8 +412,20 @@ class Rounds:
         mean, used = final_model.mean(messenger, record, self._unshared(), patience, largest)
         self._observer.journal("averaged", round=record.round, members=used)
         model = [*self._learner.model()]
-        path, _ = messenger.write(Header(record.round), [*model[: len(model) - len(mean)], *mean])
-        messenger.result(self._peer.call(Member.upload, path, record.step, is_result=True))
+        common = len(model) - len(mean)
+        path, specs = messenger.write(Header(record.round), [*model[:common], *mean])
+        size = messages.size(specs[:common]) if common else 0
+        messenger.result(self._peer.call(Member.upload, path, record.step, True, size))
+
+    def _contribute(self, record: Record) -> None:
+        """Applies the last exact average, and then uploads a share of its result."""
+        self._exchanges.apply(record, math.inf)
+        if self._exchanges.holds_up(math.inf):
+            return
+        for upload in [x for x in record.uploads if x.common and x.name not in self._contributed]:
+            self._contributed.add(upload.name)
+            path, _ = self._messenger.write(Header(record.round), self._learner.model())
+            self._peer.call(Member.contribute, upload, path)
 
     def _finish(self, record: Record) -> None:
         """Averages the members' models if this peer opened the last round, or else waits."""
@@ -419,8 +433,8 @@ class Rounds:
         if record.opener == peer.id:
             self._store_final_model(record)
             return
-        if isinstance(self._exchanges, Averages):  # This spares the download of the final model.
-            self._exchanges.apply(record, math.inf)
+        if self._plan.is_exact:
+            self._contribute(record)
         messenger.pause()
         if self.phase == "behind":
             self._check_company()

@@ -24,9 +24,11 @@ from jaxdec.data import split
 from jaxdec.data.dataset import NodeBatches
 from jaxdec.data.indexed import Arrays
 from jaxdec.engines.peers import schedules, tuning
+from jaxdec.engines.peers.dense_replica import DenseReplica
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.peers import invitation
 from jaxdec.peers.records import Speed
+from jaxdec.training.build import build
 from jaxdec.training.configuration.validate import validate
 from tests import runs
 from tests.cluster import HOME, Process, until
@@ -321,8 +323,8 @@ def test_an_exact_average_matches_a_replay_through_a_join_and_a_kill(hub, tmp_pa
 
 
 @pytest.mark.slow
-def test_a_lone_peer_with_an_exact_average_matches_the_simulation(tmp_path, monkeypatch, undrawn):
-    """It has two devices, an empty array and a mask. Then it rounds, resumes and is restored."""
+def test_a_lone_peer_with_an_exact_average_matches_the_simulation(monkeypatch, undrawn):
+    """It has two devices, an empty array and a mask."""
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
     model = program.MODEL | {"mask": np.float32([0, -np.inf]), "empty": np.zeros(0, "f")}
     options = dict(model=model, outer=EXACT, topology="complete", delay=2, steps=23, eval_every=8)
@@ -332,7 +334,35 @@ def test_a_lone_peer_with_an_exact_average_matches_the_simulation(tmp_path, monk
     rounded = flat(program.fit(wire_dtype="int8", **one).model)
     assert 1e-6 < np.abs(rounded - flat(found)).max() < 5e-3
 
-    options |= dict(wire_dtype="int4", outer=EXACT | {"weights": "equal"}, steps=60)
+
+def test_the_rounding_error_of_a_slice_is_sent_with_the_next_update():
+    config = jaxdec.default_config()
+    config.update(nodes=1, local_steps=2, wire_dtype="bfloat16", outer={"name": "diloco"})
+    config.topology.name, config.model.hidden = "complete", (3,)
+    run = build(config)
+    replica = DenseReplica(run, run.initial_state(), "peer", None)
+
+    def sent():
+        update = replica.codec.decode(b"".join(x.tobytes() for x in replica.start_exchange(2, 0)))
+        replica.settle(0)
+        replica.keep_unsent(0, is_counted=True, is_returned=False)
+        return update
+
+    error = np.float32(1 + np.arange(sent().size) % 251)
+    replica.add_unsent(0, error)
+    found, sizes = sent(), [x.size for x in jax.tree.leaves(run.model.params)]
+    is_used = np.concatenate([np.arange(x + -x % 256) < x for x in sizes])
+    np.testing.assert_array_equal(found, error * is_used)
+    assert not sent().any()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wire", ["int8", "int4"])
+def test_an_exact_average_that_rounds_resumes_and_is_restored(wire, tmp_path, monkeypatch, undrawn):
+    monkeypatch.delenv("JAXDEC_HUB", raising=False)
+    model = program.MODEL | {"mask": np.float32([0, -np.inf]), "empty": np.zeros(0, "f")}
+    options = dict(model=model, topology="complete", delay=2, steps=60, eval_every=8)
+    options |= dict(wire_dtype=wire, outer=EXACT | {"weights": "equal"})
     stop = [lambda _: signal.raise_signal(signal.SIGTERM)]
     with pytest.raises(TrainingInterruptedError):
         program.fit(workdir=tmp_path, callbacks=stop, **options)

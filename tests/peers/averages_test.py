@@ -1,12 +1,15 @@
 """The exact average, in the simulation."""
 
 import asyncio
+import collections
 
 import numpy as np
 import pytest
 
 from jaxdec.peers import dense, means
+from jaxdec.peers.tasks import now
 from tests.peers.faults_test import ENDLESS, MODEL, said, shown, simulated, started, step_of
+from tests.peers.simulation.machine import WIDTH, Machine
 from tests.peers.simulation.world import World
 
 
@@ -109,6 +112,29 @@ async def test_a_slow_peer_counts_by_its_work_or_equally(counts_work):
 
 
 @simulated
+async def test_rounding_the_updates_and_their_mean_loses_nothing(monkeypatch):
+    """The anchor and the error buffers add up to the peers' steps, however coarse the format."""
+    journal, moved, held = Machine.journal, {}, collections.defaultdict(list)
+
+    def account(self, event, **fields):
+        _, z, unsent = self.model.x[:, 0]
+        if event == "encoded":
+            moved[self] = moved.get(self, 0) - self.model._pending[0]
+        elif event == "applied":
+            held[fields["round"]].append(z - unsent - moved[self])
+        journal(self, event, **fields)
+
+    monkeypatch.setattr(Machine, "journal", account)
+    async with World("exact", nodes=4, delay=2, steps=ENDLESS, wire="float16") as world:
+        targets = np.random.default_rng(0).normal(size=(4, WIDTH))
+        machines = [world.add(target=x).start(min_peers=4) for x in targets]
+        await world.until(lambda: len(held[6]) == 4)
+    assert len(applied(machines[0])[-1]["owners"]) == 4
+    assert np.abs(held[6][0] - held[6][1]).max() > 1
+    assert np.abs(np.mean(held[6], 0)).max() < 1e-6  # Rounding errs by 1e-4.
+
+
+@simulated
 async def test_a_slow_uplink_owns_no_slice_and_delays_nobody():
     plan = dict(nodes=5, lengths=(8,), delay=6, steps=ENDLESS, checkpoint_every=ENDLESS)
     async with World("exact", **plan) as world:
@@ -133,6 +159,35 @@ async def test_the_last_round_averages_all_fragments_in_slices():
     assert [x["fragment"] for x in applied(opener)[-2:]] == [0, 1]
     np.testing.assert_allclose(opener.outcome[1][0], 2.5 * (1 - 0.95**8), rtol=1e-12)
     assert len(applied(opener)[-1]["owners"]) == 4
+
+
+@pytest.mark.parametrize("trouble", [None, "kill", "slow", "other bits", "kill the opener"])
+@simulated
+async def test_members_share_the_upload_of_the_final_model(trouble, monkeypatch):
+    """The model has 15 pieces. An upload of it all takes 12 s."""
+    async with World("exact", nodes=4, lengths=(1,) * 12, delay=4, steps=24) as world:
+        machines = [world.add(target=i + 1.0, rate=MODEL).start(min_peers=4) for i in range(4)]
+        await world.until(lambda: world.record and world.record.is_last)
+        opener, *_, other = sorted(machines, key=lambda x: x.peer.id != world.record.opener)
+        if trouble == "other bits":
+            monkeypatch.setattr(
+                other.model, "model", lambda: [other.model.x[0] + 1, other.model.ages]
+            )
+        await world.until(lambda: world.record.uploads)
+        began = now()
+        if trouble == "slow":
+            other.link.rate /= 10
+        elif trouble in ("kill", "kill the opener"):
+            (other if trouble == "kill" else opener).kill()
+        await world.until(lambda: world.record.result)
+        seconds = now() - began
+        await world.ends()
+        assert world.hub.used() < 1.2 * world.record.result.size
+    models = [x.outcome[1][0] for x in machines if isinstance(x.outcome, tuple)]
+    assert len(models) == (3 if "kill" in str(trouble) else 4)
+    for model in models:
+        np.testing.assert_array_equal(model, machines[machines[0] is opener].model.x[1])
+    assert seconds < {None: 5, "kill the opener": 30}.get(trouble, 10)
 
 
 @simulated

@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -74,9 +75,14 @@ class DenseReplica(Replica):
         wanted, codec = self._wanted.pop(fragment), self.codec
         if is_returned:
             self._unsent[fragment] = wanted
-        elif is_counted and codec.wire != codec.wide.name:
+        elif is_counted and codec.is_lossy:
             errors = (x - codec.decode(codec.encode(x))[: x.size] for x in wanted)
             self._unsent[fragment] = in_file(errors)
+
+    def add_unsent(self, fragment: int, error: np.ndarray) -> None:
+        starts = itertools.accumulate((_padded(z) for _, z in self._arrays(fragment)), initial=0)
+        pairs = zip(self._unsent[fragment], starts, strict=False)
+        self._unsent[fragment] = in_file(x + error[start : start + x.size] for x, start in pairs)
 
     def apply_mean(self, fragment: int, mean: np.ndarray, is_last: bool) -> None:
         trace, *rest = self._fragments[fragment].outer

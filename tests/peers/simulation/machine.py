@@ -79,7 +79,7 @@ class Model:
         self.machine, self.plan = machine, machine.world.plan
         self.x, self.ages = np.zeros((3, self.plan.fragments, WIDTH)), np.zeros(self.plan.fragments)
         self._pending, self._wanted, self._step = {}, {}, 0
-        self.codec, self.anchor_ages = Codec("float64"), np.zeros(self.plan.fragments)
+        self.codec, self.anchor_ages = Codec(machine.world.wire), np.zeros(self.plan.fragments)
 
     @property
     def age(self):
@@ -133,10 +133,17 @@ class Model:
         )
 
     def keep_unsent(self, fragment, is_counted, is_returned):
-        self.x[2, fragment] = self._wanted.pop(fragment) * is_returned
+        wanted = self._wanted.pop(fragment)
+        error = wanted - self.codec.decode(self.codec.encode(wanted))[:WIDTH]
+        self.x[2, fragment] = wanted if is_returned else error * is_counted
+
+    def add_unsent(self, fragment, error):
+        self.x[2, fragment] += error[:WIDTH]
 
     def apply_mean(self, fragment, mean, is_last):
         self.x[:2, fragment] -= mean[:WIDTH]
+        if is_last:
+            self.x[0, fragment] = self.x[1, fragment]
         self.anchor_ages[fragment] += mean[WIDTH]
         self.ages[fragment] = max(self.ages[fragment], self.anchor_ages[fragment])
 

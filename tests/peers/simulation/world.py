@@ -24,8 +24,8 @@ class World(contextlib.AbstractAsyncContextManager):
       errors: The invariants that were broken, and unexpected exceptions.
     """
 
-    def __init__(self, kind="gossip", seed=0, limit=None, measures=False, **plan):
-        self.kind, self.measures = kind, measures
+    def __init__(self, kind="gossip", seed=0, limit=None, measures=False, wire="float64", **plan):
+        self.kind, self.measures, self.wire = kind, measures, wire
         self.random, self.hub = random.Random(seed), MemoryHub(limit)
         usual = dict(steps=140, nodes=2, node_batch_size=1, lengths=(4,), checkpoint_every=30)
         self.plan = Plan(**usual | KINDS[kind] | plan)
@@ -211,6 +211,7 @@ def simulate(kind, seed, trace=None):
         if is_crowded := kind != "gossip" and seed % 20 == 1:  # The hub just suits two peers.
             limit = 2**18 + 8 * WIDTH * (11 + 2 * len(lengths))
         plan = dict(steps=100, lengths=lengths, delay=draw.choice([0, 2, 4]), limit=limit)
+        plan["wire"] = "float16" if seed % 4 == 3 else "float64"
         async with World(kind, seed, measures=seed % 5 == 0, **plan) as world:
             world.trace = world.trace if trace is None else trace
             world.log("PLAN", world.plan, limit)
