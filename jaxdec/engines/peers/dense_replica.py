@@ -97,7 +97,7 @@ class DenseReplica(Replica):
             new = self._shaped(old - (d if is_last else self._rate * (d + self._momentum * m)), z)
             momenta[k] = self._placed(jnp.asarray(self._shaped(m, momenta[k])))
             if is_last:  # All peers get equal bits, and a mask keeps its ∞.
-                return jnp.where(jnp.isinf(x), x, new), jnp.asarray(new)
+                return jnp.asarray(np.where(np.isinf(x), x, new)), jnp.asarray(new)
             return add_in_place(x, new - np.asarray(z)), jnp.asarray(new)
 
         self._change(fragment, step)
