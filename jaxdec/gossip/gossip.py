@@ -56,8 +56,8 @@ class Gossip:
       axis_name: The name of the node axis, or of the host axis if `local_axis` is set.
       wire_dtype: The dtype in which values are sent, one of `jaxdec.wire.DTYPES`. None sends each
         leaf in its own dtype. "int8" uses stochastic rounding (`jaxdec.wire.Int8`) and needs a PRNG
-        key, from which leaf l derives `fold_in(key, l)`. All that is said of "int8" also holds for
-        "int4", which is meant for `rounded_mean`.
+        key, from which leaf l derives `fold_in(key, l)`. "int4" works in the same way with 4 bits.
+        It is too coarse for models, and meant for the updates in `rounded_mean`.
       local_axis: The name of the axis of replicas within a host, for a hierarchical topology. The
         replicas average by reduce-scatter, exchange their shards with other hosts, and all-gather
         the result. Each link between hosts then carries one model in total.

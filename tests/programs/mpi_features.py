@@ -48,6 +48,9 @@ CASES = {
     "local steps": dict(
         optimizer=_adam(), **LOCAL, wire_dtype="bfloat16", steps=400, eval_every=10
     ),
+    "DiLoCo in int4": dict(
+        optimizer=optax.sgd(0.1), **LOCAL, outer="diloco", topology="complete", wire_dtype="int4"
+    ),
     "local steps with callbacks": dict(optimizer=_adam(), local_steps=3, callbacks=[_stop_at_8]),
 }
 

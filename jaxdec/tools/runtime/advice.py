@@ -7,13 +7,11 @@ Gossip is only listed, because a model in int8 takes about as long as an exact a
 
 import math
 
-from jaxdec.gossip.wire import BLOCK
 from jaxdec.tools.runtime.options import Load
 from jaxdec.tools.runtime.profile import Profile
 
 SHORT = 32  # Fewer local steps than this count as equal.
 LONG = 40  # With more local steps, four nodes were worth about two machines.
-INT4 = (BLOCK / 2 + 4) / (BLOCK + 4)  # Its size relative to int8. A block has a scale of 4 bytes.
 SETTINGS = {
     "DiLoCo": "outer.name=diloco, topology.name=complete, wire_dtype=int4",
     "sparse updates": "outer.name=sparseloco, topology.name=complete",
@@ -24,7 +22,7 @@ def transfer_steps(profile: Profile, load: Load, nodes: int) -> dict[str, int]:
     """Returns the steps that one exchange of each method takes, in the order of preference."""
     int8, sparse = load.packed
     models = {
-        "DiLoCo": (2 - 2 / nodes) * INT4 * int8,
+        "DiLoCo": (2 - 2 / nodes) * load.int4,
         "sparse updates": (nodes - 1) * sparse,
         "gossip": int8,
     }

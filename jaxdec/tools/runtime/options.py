@@ -15,7 +15,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, sparse
-from jaxdec.gossip.wire import Int8, message_bytes
+from jaxdec.gossip.wire import Int4, Int8, message_bytes
 from jaxdec.peers.plan import ROUND_TRIPS
 from jaxdec.tools.runtime import local_steps, pairs
 from jaxdec.tools.runtime.model import Work, step_seconds
@@ -83,6 +83,7 @@ class Load(NamedTuple):
     sync: SyncSchedule | None = None  # the schedule of exchanges, with local steps
     uses_hub: bool = False  # whether the nodes are peers, which have no choice of graph
     packed: tuple[float, float] = (1.0, 1.0)  # `wire` for a model in int8, and for a sparse update
+    int4: float = 1.0  # `wire` for an update in int4
 
     @property
     def plain(self) -> str:
@@ -142,7 +143,8 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
 
     is_sparse = algorithm.name == "sparseloco"
     codec = sparse.Codec((is_sparse and algorithm.keep) or algorithms.outer.KEEP)
-    int8 = sum(message_bytes(Int8(), x) for x in jax.tree.leaves(model.params))
+    leaves = jax.tree.leaves(model.params)
+    int8, int4 = (sum(message_bytes(form, x) for x in leaves) for form in (Int8(), Int4()))
     packed = int8 / model.bytes, codec.message_bytes(model.params) / model.bytes
 
     def relative_size(dtype: str | None) -> float:
@@ -158,7 +160,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     if uses_hub and sync is None:
         raise ConfigError(f"config.engine={config.engine!r} needs config.local_steps; try 30")
     size = relative_size(config.wire_dtype)
-    return Load(algorithm.name, waits, size, formats, sync, uses_hub, packed)
+    return Load(algorithm.name, waits, size, formats, sync, uses_hub, packed, int4 / model.bytes)
 
 
 def options(
