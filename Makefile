@@ -12,7 +12,7 @@ export JAX_PLATFORMS ?= cpu
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install install-interop quickstart test test-fast test-thorough test-slow test-jobs test-share test-draws \
-	test-internals test-interop lint clean
+	test-promised test-internals test-interop lint clean
 
 install: $(BIN)/.dev
 
@@ -22,6 +22,8 @@ quickstart: $(BIN)/.core
 
 # Worksteal gives each process consecutive tests, which share their module's fixtures.
 PYTEST = $(BIN)/python -m pytest -q -n auto --dist worksteal
+# On a slow machine, CI ends a stage at this Unix time. It runs the promised tests without one.
+PYTEST += $(if $(DEADLINE),--deadline=$(DEADLINE) $(addprefix --deselect=,$(PROMISED)))
 
 # The linters use one core, so they run beside the tests.
 test: $(BIN)/.dev
@@ -40,6 +42,21 @@ test-thorough: $(BIN)/.dev
 # Multi-process tests, long compilations and the notebooks.
 test-slow: $(BIN)/.dev
 	$(PYTEST) -m slow
+
+# The tests whose random examples depend on the commit.
+DRAWS = tests/trainer/run_life_test.py tests/peers/faults_test.py::test_schedules_of_faults_break_no_invariant
+
+test-draws: $(BIN)/.dev
+	$(PYTEST) $(DRAWS)
+
+# Those, and all tests of old programs, workdirs and stores that `make test` omits.
+PROMISED = $(DRAWS) tests/compat \
+	tests/engines/peers_test.py::test_unfinished_runs_of_protocol_1_continue \
+	tests/peers/protocol_test.py::test_a_store_of_format_1_opens \
+	tests/training/checkpointing/fingerprint_test.py::test_a_fingerprint_of_version_0_2_still_matches
+
+test-promised: $(BIN)/.dev
+	$(PYTEST) -m "slow or thorough" $(PROMISED)
 
 # The slow tests of every CI run: compatibility, jobs on several hosts, faults,
 # resuming, agreement of the execution modes, the manual and the notebooks.
@@ -74,11 +91,6 @@ ALWAYS = $(foreach each,$(JOBS) $(INTERNALS),$(or $(wildcard $(each)),$(each)))
 
 test-share: $(BIN)/.dev
 	$(PYTEST) -m slow --rotate=$(SHARES) $(addprefix --deselect=,$(ALWAYS))
-
-# The tests above whose random examples depend on the commit.
-test-draws: $(BIN)/.dev
-	$(PYTEST) tests/trainer/run_life_test.py \
-		tests/peers/faults_test.py::test_schedules_of_faults_break_no_invariant
 
 # Comparisons with transformers and PEFT. They download two small models, and never skip.
 INTEROP = torch==2.13.0 transformers==5.27.1 peft==0.22.0
