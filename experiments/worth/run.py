@@ -81,7 +81,8 @@ def _name(cell: Cell) -> list[str]:
     optimizer = f", {OPTIMIZERS[cell.optimizer]}" * (cell.task == "lora")
     if cell.method == "single":
         return [f"one machine, {cell.machines}× the time{optimizer}"]
-    return [f"{cell.machines} nodes, {cell.link} link, {METHODS[cell.method]}{optimizer}"]
+    method = METHODS[cell.method] + optimizer + ", the recipe's settings" * (not cell.is_tuned)
+    return [f"{cell.machines} nodes, {cell.link} link, {method}"]
 
 
 def _results(task: str) -> str:

@@ -9,10 +9,11 @@ from experiments.slow_links.setting import message_bytes
 from experiments.worth import tasks
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.algorithms.outer import KEEP
-from jaxdec.peers.dense import Codec
 from jaxdec.training.build import model_of
 
-UPLOAD_STEPS = {"fast": 8, "home": 43, "short": 1}  # The time to upload the model in int8.
+# The time to upload the model in int8.
+UPLOAD_STEPS = {"fast": 8, "distant": 8, "home": 43, "short": 1}
+LATENCY_STEPS = {"distant": 2}  # What the round trips of real peers add to the delay.
 DOWNLINK = 5  # As a multiple of the uplink.
 # Unequal groups: each node's steps per unit of time, and whether its updates arrive in time.
 FOUR = ((1.0, True),) * 4
@@ -38,6 +39,7 @@ class Cell:
       task: A key of `tasks.TASKS`.
       group: A key of `GROUPS`, or "" for equal nodes.
       weights: How nodes count in an exact average, "work" or "equal".
+      is_tuned: Whether its setting may be tuned, instead of being that of the recipe.
     """
 
     method: str
@@ -47,6 +49,7 @@ class Cell:
     task: str = "stdlib"
     group: str = ""
     weights: str = "work"
+    is_tuned: bool = True
 
     @property
     def nodes(self) -> int:
@@ -62,7 +65,7 @@ class Cell:
         if self.method == "sparse":
             upload *= message_bytes(KEEP) / message_bytes("int8")
             return upload, (n - 1) * upload / DOWNLINK
-        upload *= Codec(wire).block.itemsize / Codec("int8").block.itemsize
+        upload *= message_bytes(wire) / message_bytes("int8")
         return (1 + 1 / n) * upload, 2 * upload / DOWNLINK
 
 
@@ -121,6 +124,7 @@ def schedule(cell: Cell, setting: Setting) -> SyncSchedule | None:
     up, down = (x / setting.accumulate for x in cell.transfers(setting.wire))
     parts = SyncSchedule(setting.fragments, fragments=setting.fragments)
     delay = math.ceil(parts.largest_share(_parameters(cell.task)) * (up + down))
+    delay += LATENCY_STEPS.get(cell.link, 0)
     if max(up, down, delay, setting.fragments) > setting.every:
         return None
     return SyncSchedule(setting.every, delay, setting.fragments)
