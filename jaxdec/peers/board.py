@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
 from jaxdec.errors import ConfigError
@@ -90,6 +90,12 @@ class Board:
                 await session.purge(stream, stream.subjects[0])
 
         await self.connection.run(clear)
+
+    async def lacking(self, stream: Stream, subject: str, pieces: Iterable[int]) -> list[int]:
+        """Returns the numbers among `pieces` that the hub does not have under a subject."""
+        listed = await self.connection.run(lambda x: x.inspect(stream, f"{subject}.*"))
+        found = {*listed.subjects}
+        return [i for i in pieces if f"{subject}.{i}" not in found]
 
     async def size(self) -> int:
         """Returns the bytes of the run's checkpoints, final model and updates."""

@@ -123,6 +123,10 @@ class Exchanges:
         """Returns whether a peer that has taken `taken` steps must wait for a running fetch."""
         return any(x.is_awaited and x.is_fetching and taken >= x.due for x in self._running)
 
+    def lets_open(self, taken: float) -> bool:
+        """Returns whether a round may open after `taken` steps. It ends the wait for a fetch."""
+        return not self.holds_up(taken)
+
     def prepare(self, record: Record, missed: int, taken: int) -> None:
         """Applies what precedes the record's round. Missed rounds can make the model stale."""
         if missed >= LAG:

@@ -101,9 +101,9 @@ class Means:
                     task.result()
                 if not is_kept():
                     raise MessageError("the round is too old")
-                stored = await self._stored()
-                parts = [Part(self._subject, rounded, i) for i in missing if i in stored]
-                missing = [i for i in missing if i not in stored]
+                lacking = await self._board.lacking(self._board.updates, self._subject, missing)
+                parts = [Part(self._subject, rounded, i) for i in sorted({*missing} - {*lacking})]
+                missing = lacking
                 await cancel_all(
                     [own.pop(s) for s in sorted({*own} - {i % count for i in missing})]
                 )
@@ -111,14 +111,6 @@ class Means:
         finally:
             await cancel_all(own.values())
         await self._write(self._codec.decode(self._read(rounded, i)) for i in self._all)
-
-    async def _stored(self) -> set[int]:
-        """Returns the pieces of the mean that the hub has."""
-        stream, pattern = self._board.updates, f"{self._subject}.*"
-        listed = {
-            *(await self._board.connection.run(lambda x: x.inspect(stream, pattern))).subjects
-        }
-        return {i for i in self._all if f"{self._subject}.{i}" in listed}
 
     def _turn(self, tally: Tally, index: int) -> int:
         """Returns how many peers have a turn at a slice before this one."""

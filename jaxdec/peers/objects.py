@@ -196,11 +196,10 @@ class Objects:
 
     async def _store_together(self, upload: Upload, parts: list[Part], piece: int) -> None:
         """Uploads this peer's share, and then what is missing, until the hub has every piece."""
-        began, pattern = now(), f"{self._prefix}{upload.name}.*"
+        began, board, subject = now(), self._board, self._prefix + upload.name
 
         async def missing() -> list[Part]:
-            found = {*(await self._run(lambda x: x.inspect(self._board.files, pattern))).subjects}
-            return [x for x in parts if f"{x.subject}.{x.number}" not in found]
+            return [parts[i] for i in await board.lacking(board.files, subject, range(len(parts)))]
 
         async def await_others() -> None:
             while await missing():

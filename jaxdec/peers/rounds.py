@@ -348,8 +348,7 @@ class Rounds:
         left = self._left_in_round
         if not self._is_near_end or self._exchanges.stale:
             return
-        # A new round ends gossip's wait for a fetch. Updates can still be awaited in that round.
-        if not self._exchanges.holds_up(self.taken + left - isinstance(self._exchanges, Updates)):
+        if self._exchanges.lets_open(self.taken + left):
             self._open(max(self._blocks.step(len(record.members), left), self._position))
 
     def _completes_round(self, newer: Record) -> bool:

@@ -143,6 +143,10 @@ class Updates:
         """Returns whether a peer that has taken `taken` steps must wait for updates."""
         return self.is_lost or any(taken >= x.due and not x.call.done() for x in self._running)
 
+    def lets_open(self, taken: float) -> bool:
+        """Returns whether a round may open after `taken` steps. It can await updates due then."""
+        return not self.holds_up(taken - 1)
+
     def _is_due(self, taken: float) -> bool:
         return not self.is_lost and any(taken >= x.due for x in self._running)
 
