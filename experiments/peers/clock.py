@@ -107,15 +107,16 @@ def table() -> str:
         (by_steps,) = worth(np.array(x["losses"]), singles)
         rows.append(
             [
+                str(x["seed"]),
                 "{}, {delay}, {fragments}".format(x["local_steps"], **x["outer"]),
                 f"{x['losses'][0]:.3f}",
                 f"{x['simulated']:.3f}",
                 f"{x['last_step']:,.0f}, {x['seconds']:,.0f}",
-                f"{by_steps:.1f}, {by_steps * x['steps'] * STEP_SECONDS / x['seconds']:.1f}",
+                f"{by_steps:.2f}, {by_steps * x['steps'] * STEP_SECONDS / x['seconds']:.2f}",
             ]
         )
     header = ["H, delay, fragments", "test loss", "simulated", "seconds to the last step, the end"]
-    return markdown([*header, "worth by steps, by the clock"], rows)
+    return markdown(["seed", *header, "worth by steps, by the clock"], rows)
 
 
 def main(seed: int = 1, steps: int = STEPS) -> None:
