@@ -83,13 +83,15 @@ def train(folder: pathlib.Path, count: int, mbit: int, **fields: Any) -> list[di
     """Runs the recipe `finetune` on `count` hosts, each with a data file of its own."""
     fields |= {"nodes": count, "batch_size": count, "data.context": 128, "eval_examples": 1}
     fields |= {"data.test_files": folder / "test.jsonl", "checkpoint_every": 1000}
+    lines = [x for path in sorted(folder.glob("train*")) for x in path.read_text().splitlines(True)]
     running, workdirs = [], []
     with Internet(shared=[folder]) as internet:
         run = {"JAXDEC_HUB": internet.start_hub(), "JAXDEC_MIN_PEERS": str(max(1, count - 1))}
         for index in range(count):
             home, disk = internet.home(mbit, mbit), folder / f"{count}_{index}"
             disk.mkdir()  # The host's own folders are in memory.
-            own = fields | {"data.files": folder / f"train{index}.jsonl"}
+            (disk / "own.jsonl").write_text("".join(lines[index::count]))
+            own = fields | {"data.files": disk / "own.jsonl"}
             words = ["-m", "jaxdec.cli", "train", "--config=finetune", f"--workdir={disk}/run"]
             words += [f"--config.{name}={value}" for name, value in own.items()]
             variables = run | home.variables | {"TMPDIR": str(disk)}
