@@ -164,6 +164,15 @@ def _dmsgd(s, t, X, G, W, lr, *, momentum):
     return W @ (X - lr * s["m"])
 
 
+def orthogonalized(x):
+    """Applies Muon's five Newton-Schulz steps to the singular values of each matrix."""
+    x = x / (np.linalg.norm(x, axis=(-2, -1), keepdims=True) + 1e-8)
+    U, s, Vt = np.linalg.svd(x, full_matrices=False)
+    for _ in range(5):
+        s = 3.4445 * s - 4.7750 * s**3 + 2.0315 * s**5
+    return U * s[..., None, :] @ Vt
+
+
 def _awc_dmsgd(s, t, X, G, W, lr, *, momentum):
     s["m"] = momentum * s["m"] + G
     return W @ X - lr * s["m"]

@@ -74,6 +74,7 @@ def muon_adamw(
     *,
     adam_for: str = EMBEDDINGS_AND_HEADS,
     adam_scale: float = 1.0,
+    embedding_scale: float = 1.0,
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized Muon for a model's hidden matrices, with Adam for everything else.
 
@@ -98,6 +99,8 @@ def muon_adamw(
         paths that contain "embed", and modules named `head`, `lm_head`, `classifier`, `logits`,
         `positions`, `wte` or `wpe`.
       adam_scale: Adam's learning rate, as a multiple of Muon's.
+      embedding_scale: A further factor on the learning rate of the parameters that `adam_for`
+        finds. Embeddings often train best at a rate that is too high for biases and norms.
 
     Returns:
       An optax transform. Call its `update` inside a function wrapped by `jaxdec.nodes.simulate` or
@@ -116,15 +119,19 @@ def muon_adamw(
       ['-1.5', '-0.1']
     """
     blocks.check_momentum(momentum=momentum, b1=b1, b2=b2)
-    blocks.check_not_negative(weight_decay=weight_decay, adam_scale=adam_scale)
+    blocks.check_not_negative(
+        weight_decay=weight_decay, adam_scale=adam_scale, embedding_scale=embedding_scale
+    )
     try:
         pattern = re.compile(adam_for, re.IGNORECASE)
     except re.error as error:
         raise ValueError(f"{adam_for=} must be a regular expression: {error}") from None
 
+    def is_embedding(path: jax.tree_util.KeyPath) -> bool:
+        return bool(pattern.search(jax.tree_util.keystr(path, simple=True, separator=".")))
+
     def axes(path: jax.tree_util.KeyPath, x: jax.Array) -> PyTree:
-        name = jax.tree_util.keystr(path, simple=True, separator=".")
-        if x.ndim not in (2, 3) or pattern.search(name):
+        if x.ndim not in (2, 3) or is_embedding(path):
             return None
         return optax.contrib.MuonDimensionNumbers(x.ndim - 2, x.ndim - 1)
 
@@ -141,4 +148,16 @@ def muon_adamw(
         muon_weight_dimension_numbers=lambda params: jax.tree.map_with_path(axes, params),
         consistent_rms=0.2,
     )
-    return blocks.prepared(decentralize(inner, gossip, order), 0.0, clip_norm)
+
+    def scale(path: jax.tree_util.KeyPath, update: jax.Array) -> jax.Array:
+        return embedding_scale * update if is_embedding(path) else update
+
+    # `optax.chain` would nest the state, whose layout existing checkpoints depend on.
+    def update_fn(
+        grads: optax.Updates, state: optax.OptState, params: optax.Params | None = None
+    ) -> tuple[optax.Updates, optax.OptState]:
+        updates, state = inner.update(grads, state, params)
+        return jax.tree.map_with_path(scale, updates), state
+
+    scaled = optax.GradientTransformation(inner.init, update_fn)
+    return blocks.prepared(decentralize(scaled, gossip, order), 0.0, clip_norm)

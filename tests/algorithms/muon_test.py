@@ -9,16 +9,9 @@ from flax import nnx
 import jaxdec
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.lora import Adapter
+from tests.reference import orthogonalized
 
 ALONE = jaxdec.Gossip(jaxdec.topology.isolated(1))
-
-
-def _orthogonalized(x):
-    x = x / (np.linalg.norm(x, axis=(-2, -1), keepdims=True) + 1e-8)
-    U, s, Vt = np.linalg.svd(x, full_matrices=False)
-    for _ in range(5):
-        s = 3.4445 * s - 4.7750 * s**3 + 2.0315 * s**5
-    return U * s[..., None, :] @ Vt
 
 
 def _reference(x, gradients, is_muon, rate=0.1, decay=0.5, b2=0.7):
@@ -27,25 +20,28 @@ def _reference(x, gradients, is_muon, rate=0.1, decay=0.5, b2=0.7):
         m, v = beta * m + (1 - beta) * g, b2 * v + (1 - b2) * g**2
         ahead = beta * m / (1 - beta ** (t + 1)) + (1 - beta) * g / (1 - beta**t)
         if is_muon:
-            x = x - rate * (0.2 * max(x.shape[-2:]) ** 0.5 * _orthogonalized(ahead) + decay * x)
+            x = x - rate * (0.2 * max(x.shape[-2:]) ** 0.5 * orthogonalized(ahead) + decay * x)
         else:
             x = x - rate * ahead / (np.sqrt(v / (1 - b2**t)) + 1e-8)
     return x
 
 
-def test_it_matches_numpy():
+@pytest.mark.parametrize("scales", [{}, {"adam_scale": 0.5, "embedding_scale": 6}], ids=str)
+def test_it_matches_numpy(scales):
     muon = {"kernel": (3, 5), "stack": (2, 6, 4), "multi_head_attention": (4, 4)}
     adam = {"bias": (4,), "Embed_0": (5, 3), "lm_head": (3, 5), "conv": (2, 2, 3, 4)}
     rng = np.random.default_rng(0)
     drawn = {name: np.float32(rng.normal(size=(4, *x))) for name, x in (muon | adam).items()}
     x, *gradients = ({name: each[t] for name, each in drawn.items()} for t in range(4))
-    tx = jaxdec.algorithms.muon_adamw(ALONE, 0.1, 0.8, b1=0.6, b2=0.7, weight_decay=0.5)
+    tx = jaxdec.algorithms.muon_adamw(ALONE, 0.1, 0.8, b1=0.6, b2=0.7, weight_decay=0.5, **scales)
     state, update = tx.init(x), jax.jit(tx.update)
     for g in gradients:
         updates, state = update(g, state, x)
         x = jax.tree.map(jnp.add, x, updates)
+    rates = {"bias": 0.05, "conv": 0.05, "Embed_0": 0.3, "lm_head": 0.3} if scales else {}
     for name, each in drawn.items():
-        expected = _reference(np.float64(each[0]), np.float64(each[1:]), name in muon)
+        first, *others = np.float64(each)
+        expected = _reference(first, others, name in muon, rates.get(name, 0.1))
         np.testing.assert_allclose(x[name], expected, atol=2e-5, err_msg=name)
 
 
@@ -95,7 +91,8 @@ def test_the_settings_of_pretrain_resume_exactly_and_restore_on_other_nodes(tmp_
 
     def fit(**fields):
         usual = dict(train=rows, test=rows, nodes=2, batch_size=12, steps=60, eval_every=25)
-        usual |= dict(optimizer="muon_adamw", algorithm={"learning_rate": 0.05, "adam_scale": 0.5})
+        rates = {"learning_rate": 0.05, "adam_scale": 0.25, "embedding_scale": 2.0}
+        usual |= dict(optimizer="muon_adamw", algorithm=rates)
         usual |= dict(local_steps="auto", outer="diloco", topology="complete", wire_dtype="int8")
         return jaxdec.fit(model, loss, **usual | fields, verbose=False)
 

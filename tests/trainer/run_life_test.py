@@ -34,6 +34,7 @@ from jaxdec.tools.export import export
 from jaxdec.training.reporting.reporter import Reporter
 from tests import run_life_reference as reference
 from tests import tiny_llama
+from tests.reference import orthogonalized
 from tests.run_life_reference import TOLERANCE, Setting
 from tests.seeds import commit_seed
 
@@ -511,9 +512,9 @@ def _export_path(model, root, name):
     return root / (name if model.format else f"{name}.safetensors")
 
 
-def _global_life(outer, rule, wire_dtype=None):
+def _global_life(outer, rule, wire_dtype=None, rate=0.1):
     """Is killed, resumes with fewer nodes, and is restored with other fragments."""
-    first = Setting(4, "complete", 0.1, False, 2, outer, 1, 1, rule, "simulate", 2, 3)
+    first = Setting(4, "complete", rate, False, 2, outer, 1, 1, rule, "simulate", 2, 3)
     first = dataclasses.replace(first, wire_dtype=wire_dtype)
     fewer = dataclasses.replace(first, nodes=3)
     calls = [
@@ -573,6 +574,28 @@ def test_automatic_local_steps_stay_as_first_chosen(tmp_path, monkeypatch):
         Call(False, dataclasses.replace(first, nodes=3), 60, None, 1, 0.0, auto),
     ]
     life = Life(Model((KERNEL,), False, False, False, False), "optax", *[False] * 4, calls)
+    check_life(life, _predict(life), tmp_path)
+
+
+def test_muon_and_adam_keep_their_rates_and_moments(tmp_path, monkeypatch):
+    """The kernel counts as an embedding. Muon updates the matrix, and plain Adam the vector."""
+
+    def step(s, t, X, G, W, lr, *, momentum, adam_for, adam_scale, embedding_scale):
+        s["count"] += 1
+        s["m"], s["v"] = momentum * s["m"] + (1 - momentum) * G, 0.999 * s["v"] + 0.001 * G**2
+        ahead = momentum * s["m"] / (1 - momentum ** (s["count"] + 1))
+        ahead += (1 - momentum) * G / (1 - momentum ** s["count"])
+        update = adam_scale * ahead / np.sqrt(s["v"] / (1 - 0.999 ** s["count"]))
+        update[:, :3] *= embedding_scale
+        matrices = orthogonalized(ahead[:, 3:9].reshape(-1, 2, 3))
+        update[:, 3:9] = 0.2 * 3**0.5 * matrices.reshape(-1, 6)
+        return W @ X - lr * update
+
+    options = dict(momentum=0.9, adam_for="dense", adam_scale=0.5, embedding_scale=3.0)
+    monkeypatch.setitem(reference.ALGORITHMS, "muon_adamw", (step, 1, options))
+    model = Model((KERNEL, ("größe / 2",), ("a.b",)), True, True, False, False)
+    life = _global_life("diloco", "nearest", rate=0.01)
+    life = life._replace(model=model, algorithm="muon_adamw")
     check_life(life, _predict(life), tmp_path)
 
 

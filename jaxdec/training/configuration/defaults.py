@@ -227,6 +227,10 @@ FIELDS: dict[str, tuple[object, str]] = {
         "Regular expression for the paths of embeddings and the output layer (muon_adamw).",
     ),
     "algorithm.adam_scale": (float, "Adam's learning rate as a multiple of Muon's (muon_adamw)."),
+    "algorithm.embedding_scale": (
+        float,
+        "Further factor on the learning rate of embeddings and the output layer (muon_adamw).",
+    ),
     "algorithm.mu": (float, "Decay μ of the momentum estimate (qg_dmsgd)."),
     "algorithm.nesterov": (bool, "Use Nesterov momentum (decentlam)."),
     "algorithm.lars": (bool, "Use layer-wise adaptive learning rates, LARS (decentlam)."),
