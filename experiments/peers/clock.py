@@ -116,7 +116,7 @@ def table() -> str:
             ]
         )
     header = ["H, delay, fragments", "test loss", "simulated", "seconds to the last step, the end"]
-    return markdown(["seed", *header, "worth by steps, by the clock"], rows)
+    return markdown(["seed", *header, "worth by steps, by time"], rows)
 
 
 def main(seed: int = 1, steps: int = STEPS) -> None:

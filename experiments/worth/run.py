@@ -81,7 +81,7 @@ def _name(cell: Cell) -> list[str]:
     optimizer = f", {OPTIMIZERS[cell.optimizer]}" * (cell.task == "lora")
     if cell.method == "single":
         return [f"one machine, {cell.machines}× the time{optimizer}"]
-    method = METHODS[cell.method] + optimizer + ", the recipe's settings" * (not cell.is_tuned)
+    method = METHODS[cell.method] + optimizer + f", `{cell.recipe}`" * bool(cell.recipe)
     return [f"{cell.machines} nodes, {cell.link} link, {method}"]
 
 
@@ -104,12 +104,16 @@ def _settings() -> str:
         x = reported()[cell][0]
         sync = schedule(cell, x)
         assert sync is not None
-        inner = f"{x.rate:g}, {x.adam_scale:g}, {x.momentum:g}, {x.weight_decay:g}, {x.accumulate}"
+        values = x.rate, x.adam_scale, x.embedding_scale, x.momentum, x.weight_decay, x.accumulate
+        inner = ", ".join(f"{value:g}" for value in values)
         outer = f"{x.outer_rate:g}, {x.outer_momentum:g}, {x.every}, {sync.delay}, {x.fragments}"
         rates = f"{x.decay}, {x.warmup:.0%}"
         wire = x.wire * (cell.method not in ("single", "sparse"))
         rows.append([*_name(cell), inner, rates, outer * (cell.method != "all-reduce"), wire])
-    header = ["rate, `adam_scale`, β, weight decay, batches", "schedule, warm-up"]
+    header = [
+        "rate, `adam_scale`, `embedding_scale`, β, weight decay, batches",
+        "schedule, warm-up",
+    ]
     return study.markdown(["run", *header, "η, μ, H, delay, fragments", "format"], rows)
 
 
@@ -134,7 +138,7 @@ def _private() -> str:
 
 
 def tables() -> dict[str, str]:
-    results = {task: _results(task) for task in ("stdlib", "dictionary", "lora")}
+    results = {task: _results(task) for task in ("stdlib", "dictionary", "perl", "lora")}
     return results | {"unequal": _unequal(), "private": _private(), "settings": _settings()}
 
 
@@ -142,9 +146,10 @@ def plot() -> Figure:
     figure = Figure(figsize=(6, 4), layout="constrained")
     axes, singles, ticks = figure.add_subplot(), singles_of("stdlib"), [2**i for i in range(7)]
     axes.plot(ticks[:5], ticks[:5], ":", color="gray", label="no loss of efficiency")
+    tuned = [x for x in _cells("stdlib") if not x.recipe]
     for link, style in {"fast": "-", "home": "--"}.items():
         for i, (method, name) in enumerate(METHODS.items()):
-            own = (x for x in _cells("stdlib") if (x.link, x.method) == (link, method))
+            own = (x for x in tuned if (x.link, x.method) == (link, method))
             values = {x.machines: worth(reported()[x][1], singles).mean() for x in own}
             if any(values.values()):  # A worth below 1 is not known, and leaves a gap.
                 look = {"color": f"C{i}", "linestyle": style, "label": f"{name}, {link} link"}

@@ -39,7 +39,7 @@ class Cell:
       task: A key of `tasks.TASKS`.
       group: A key of `GROUPS`, or "" for equal nodes.
       weights: How nodes count in an exact average, "work" or "equal".
-      is_tuned: Whether its setting may be tuned, instead of being that of the recipe.
+      recipe: The recipe whose setting it takes, or "" if it is tuned.
     """
 
     method: str
@@ -49,7 +49,7 @@ class Cell:
     task: str = "stdlib"
     group: str = ""
     weights: str = "work"
-    is_tuned: bool = True
+    recipe: str = ""
 
     @property
     def nodes(self) -> int:
@@ -88,6 +88,7 @@ class Setting:
       b2: β₂ of Adam.
       adam_scale: The rate of the Adam in `muon_adamw`, as a multiple of `rate`.
       wire: The format of an exact average's updates, or of an all-reduce.
+      embedding_scale: A further factor on the rate of the embeddings in `muon_adamw`.
     """
 
     rate: float
@@ -104,6 +105,7 @@ class Setting:
     b2: float = 0.999
     adam_scale: float = 1.0
     wire: str = "int8"
+    embedding_scale: float = 1.0
 
 
 def steps(cell: Cell, setting: Setting) -> int:

@@ -20,7 +20,7 @@ from jaxdec.algorithms.local_updates import FragmentState, LocalSteps, SyncSched
 from jaxdec.training.build import Run, build
 
 Arrays = list[jax.Array]  # The leaves of one node's parameters, or of one fragment.
-INNER = ("momentum", "weight_decay", "b1", "b2", "adam_scale")
+INNER = ("momentum", "weight_decay", "b1", "b2", "adam_scale", "embedding_scale")
 
 
 def _run(cell: Cell, setting: Setting, seed: int, is_tuning: bool) -> Run:
@@ -57,7 +57,7 @@ def _inner(optimizer: str, rate: Any, values: Any) -> optax.GradientTransformati
     options = dict(zip(INNER, values, strict=True), clip_norm=1.0)
     if optimizer != "muon_adamw":
         options["b1"] = options.pop("momentum")
-        del options["adam_scale"]
+        del options["adam_scale"], options["embedding_scale"]
     return algorithms.by_name(optimizer, Gossip(topology.isolated(1)), lambda _: rate, **options)
 
 

@@ -13,7 +13,8 @@ from configs import slow_links
 from experiments.finetune import pairs
 from jaxdec.data import trans_de_en
 
-FOLDER = pathlib.Path("runs/worth").absolute()  # For the files that are made from the dictionary.
+FOLDER = pathlib.Path("runs/worth").absolute()  # For the files that are made from the texts.
+PERL = pathlib.Path("/usr/share/perl/5.36")
 
 
 def _stdlib() -> ConfigDict:
@@ -33,8 +34,25 @@ def _dictionary() -> ConfigDict:
 def _dictionary_files() -> str:
     lines = [x for x in trans_de_en.FILE.read_bytes().splitlines(True) if not x.startswith(b"#")]
     random.Random(0).shuffle(lines)
-    (folder := FOLDER / "dictionary").mkdir(parents=True, exist_ok=True)
-    for split, part in (("test", lines[:5000]), ("train", lines[5000:])):
+    return _token_files("dictionary", test=lines[:5000], train=lines[5000:])
+
+
+@functools.cache
+def _perl() -> ConfigDict:
+    """A deeper and narrower GPT in the style of Llama, on the bytes of Perl's standard library."""
+    files = [x.read_bytes() for x in sorted(PERL.rglob("*.pm"))]
+    random.Random(0).shuffle(files)
+    folder = _token_files("perl", test=files[:50], train=files[50:])
+    config = _stdlib()
+    config.model.update(layers=3, width=56)
+    config.data.update(name="tokens", folder=folder, vocabulary=256, context=40)
+    config.steps = 800
+    return config
+
+
+def _token_files(name: str, **splits: list[bytes]) -> str:
+    (folder := FOLDER / name).mkdir(parents=True, exist_ok=True)
+    for split, part in splits.items():
         np.save(folder / f"{split}.npy", np.frombuffer(b"".join(part), np.uint8).astype(np.uint16))
     return str(folder)
 
@@ -58,6 +76,7 @@ def _digits(partition: str) -> ConfigDict:
 TASKS = {
     "stdlib": _stdlib,
     "dictionary": _dictionary,
+    "perl": _perl,
     "lora": _lora,
     "digits": lambda: _digits("by_class"),
     "mirrored": lambda: _digits("iid"),

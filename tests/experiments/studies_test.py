@@ -17,6 +17,7 @@ from experiments.throughput import simulated
 from experiments.worth import search, tasks
 from experiments.worth import setting as worth_setting
 from experiments.worth import simulation as worth_simulation
+from jaxdec.algorithms import outer_rates
 from jaxdec.tools import sweep
 from tests import runs
 
@@ -135,6 +136,27 @@ def test_the_simulation_of_worth_trains_as_the_recipe_does(tmp_path, monkeypatch
     result = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")
     found = worth_simulation.final_loss(cell, own, 1, False)
     assert found == pytest.approx(result["eval/loss"], rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("task", "width", "nodes", "recipe"),
+    [
+        ("stdlib", 88, 4, "pretrain:scaled"),
+        ("stdlib", 88, 16, ""),
+        ("dictionary", 48, 4, ""),
+        ("perl", 56, 4, "pretrain:scaled"),
+    ],
+)
+def test_the_worth_of_the_recipe_was_measured_with_its_settings(task, width, nodes, recipe):
+    cell = worth_setting.Cell("exact", nodes, "fast", task=task, recipe=recipe)
+    own, _ = MODULES["worth"].reported()[cell]
+    config = pretrain.get_config("scaled")
+    config.model.width = width
+    assert own.rate == pytest.approx(config.algorithm.learning_rate, rel=1e-4)
+    for name in ("momentum", "weight_decay", "adam_scale", "embedding_scale"):
+        assert getattr(own, name) == config.algorithm[name]
+    assert (own.wire, own.decay) == (config.wire_dtype, config.schedule.name)
+    assert (own.outer_rate, own.outer_momentum) == outer_rates.suggested(nodes, own.every, delay=2)
 
 
 @pytest.mark.slow

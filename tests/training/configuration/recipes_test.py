@@ -116,6 +116,19 @@ def test_overriding_an_interval_does_not_change_the_field_that_it_follows(case):
     )
 
 
+@pytest.mark.parametrize(
+    ("variant", "fields", "rate"),
+    [
+        ("scaled", {}, 0.018),
+        ("scaled", {"model.width": 176}, 0.009),
+        ("scaled", {"algorithm.learning_rate": 0.5, "model.width": 176}, 0.5),
+        ("fast", {"model.width": 176}, 0.01),
+    ],
+)
+def test_a_scaled_learning_rate_follows_the_width_unless_it_is_given(variant, fields, rate):
+    assert _config("pretrain", variant, **fields).algorithm.learning_rate == pytest.approx(rate)
+
+
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("case", CASES, ids=":".join)
 def test_a_config_builds_without_its_data_and_model(case):
