@@ -56,7 +56,9 @@ def test_a_flipped_bit_in_the_parameters_is_detected(tmp_path):
     stored.latest(tmp_path).verify(models_only=True)
     path = max(tmp_path.rglob("d/*"), key=lambda path: path.stat().st_size)
     content = bytearray(path.read_bytes())
-    content[len(content) // 2] ^= 1
+    # Timing decides whether this file holds one, two or three nodes. With two, its middle is
+    # between their parameters.
+    content[len(content) // 5] ^= 1
     path.write_bytes(content)
     with pytest.raises(DamagedCheckpointError, match=r"params\.w"):
         stored.latest(tmp_path).verify(models_only=True)
