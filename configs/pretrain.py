@@ -48,6 +48,7 @@ def get_config(variant: str = "") -> ConfigDict:
 
     if variant == "scaled":
         config.algorithm.update(adam_scale=0.5, embedding_scale=10.0, weight_decay=0.04)
+        # The rate of 0.018 was tuned for a width of 88.
         config.algorithm.learning_rate = 0.018 * 88 / config.model.get_ref("width").to_float()
 
     config.log_every = 120
