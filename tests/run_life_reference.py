@@ -21,7 +21,7 @@ KEEP = 0.2  # With more, equally spaced entries would tie, and rounding would de
 TOLERANCE, MARGIN = 1e-4, 2e-4
 # For each wire format, its bytes per number and its step relative to the largest number.
 WIRES = {None: (4, 0), "bfloat16": (2, 2**-8), "float16": (2, 2**-11), "int8": (1, 1 / 127)}
-WIRES["int4"] = 0.5, 1 / 7
+WIRES |= {"int4": (0.5, 1 / 7), "int2": (0.25, 1 / 2)}
 DRIFT = 10  # The steps by which rounding may have moved a node.
 
 
@@ -300,7 +300,7 @@ class State:
         if self.setting.graph == "complete":
             wire, slices = (wire, self.setting.nodes) if self._is_sliced(size) else (None, 1)
         size = math.ceil(size / slices)
-        scales = 4 * math.ceil(size / 256) * (wire in ("int8", "int4"))
+        scales = 4 * math.ceil(size / 256) * (wire in ("int8", "int4", "int2"))
         return slices * (math.ceil(WIRES[wire][0] * size) + scales)
 
 

@@ -68,7 +68,7 @@ def diloco(
     The update is m ← μ m + d̄; z ← z − η (d̄ + μ m). Here z is the model after the previous outer
     step, and d̄ is z minus the mean of the nodes' models after their local steps.
 
-    If `gossip` has a `wire_dtype` of 4 to 16 bits, the nodes send their updates d in that format
+    If `gossip` has a `wire_dtype` of 2 to 16 bits, the nodes send their updates d in that format
     (see `Gossip.rounded_mean`), and each adds its rounding error to its next update. They must then
     start from the same model, and their z stay bitwise equal.
 

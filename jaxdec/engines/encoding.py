@@ -9,7 +9,7 @@ import jax
 
 from jaxdec.gossip import difference, wire
 
-Format = wire.Floating | wire.Int8 | wire.Int4
+Format = wire.WireFormat
 # The mixing weight of an exchange: as the topology stores it, and its value for this node.
 Weight = tuple[float | tuple[float, ...], float]
 

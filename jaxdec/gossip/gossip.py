@@ -57,7 +57,8 @@ class Gossip:
       wire_dtype: The dtype in which values are sent, one of `jaxdec.wire.DTYPES`. None sends each
         leaf in its own dtype. "int8" uses stochastic rounding (`jaxdec.wire.Int8`) and needs a PRNG
         key, from which leaf l derives `fold_in(key, l)`. "int4" works in the same way with 4 bits.
-        It is too coarse for models, and meant for the updates in `rounded_mean`.
+        It and "int2" (`jaxdec.wire.Int2`), which needs no key, are too coarse for models, and meant
+        for the updates in `rounded_mean`.
       local_axis: The name of the axis of replicas within a host, for a hierarchical topology. The
         replicas average by reduce-scatter, exchange their shards with other hosts, and all-gather
         the result. Each link between hosts then carries one model in total.
@@ -431,8 +432,8 @@ class Gossip:
 
     @property
     def is_quantized(self) -> bool:
-        """Whether values are sent as integers, which are rounded at random."""
-        return self.wire_dtype is not None and wire.wire_format(self.wire_dtype).draws
+        """Whether values are sent as integers, in blocks that have their own scales."""
+        return self.wire_dtype is not None and jnp.issubdtype(self.wire_dtype, jnp.integer)
 
     @property
     def cuts_leaves(self) -> bool:
@@ -452,7 +453,7 @@ class Gossip:
         reshapes = self.local_axis is not None or self.is_quantized or self.slices_means
         return self.specs is not None and reshapes
 
-    def format(self, dtype: DTypeLike) -> wire.Floating | wire.Int8 | wire.Int4:
+    def format(self, dtype: DTypeLike) -> wire.WireFormat:
         """Returns the encoding (floating-point or integers) used to send a leaf of this dtype."""
         return (
             wire.Floating(dtype) if self.wire_dtype is None else wire.wire_format(self.wire_dtype)
@@ -677,7 +678,7 @@ class Gossip:
 
     def _check_key(self, key: jax.Array | None) -> None:
         """Raises ValueError if `key` is None with "int8", whose rounding is random."""
-        if key is None and self.is_quantized:
+        if key is None and self.format(jnp.float32).draws:
             raise ValueError(_missing_key_message(f"wire_dtype={self.wire_dtype!r}"))
 
 

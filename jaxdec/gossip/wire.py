@@ -20,11 +20,13 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from jaxdec import errors
+from jaxdec._two_levels import two_levels
 from jaxdec._typing import PyTree
 
 __all__ = [
     "Floating",
     "Format",
+    "Int2",
     "Int4",
     "Int8",
     "RandomK",
@@ -36,7 +38,7 @@ __all__ = [
     "wire_format",
 ]
 
-DTYPES = ("bfloat16", "float16", "float32", "int8", "int4")
+DTYPES = ("bfloat16", "float16", "float32", "int8", "int4", "int2")
 COMPRESSORS = ("int8", "random_k", "top_k")
 BLOCK = 256
 LARGEST = 127
@@ -205,6 +207,55 @@ class Int4(_Integers):
 
 
 @dataclasses.dataclass(frozen=True)
+class Int2:
+    """A wire format with 2 bits per entry: its sign, and whether it is small or large.
+
+    Each block of 256 entries has its two magnitudes in bfloat16. Zeros become small values too,
+    unless their whole block is zero. A block with a non-finite entry decodes to non-finite values.
+
+    The error is smaller than x in norm: 0.37 times as large for Gaussian entries. That suits only
+    the updates of `diloco`, whose rounding errors return.
+
+    Examples:
+      >>> import jax.numpy as jnp
+      >>> from jaxdec.gossip.wire import Int2
+      >>> message, decode = Int2().encode(jnp.array([-1.0, 3.0, 5.0, -7.0] * 64), None)
+      >>> message.nbytes, decode(message)[:4].tolist()
+      (68, [-2.09375, 2.09375, 6.3125, -6.3125])
+    """
+
+    draws: ClassVar[bool] = False
+
+    def encode(self, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, Decode]:
+        del key
+        flat = x.reshape(-1).astype(sum_dtype(x.dtype))
+        blocks = jnp.pad(flat, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+        is_large, magnitudes = two_levels(blocks, x.size)
+        codes = (2 * (flat < 0) + is_large.reshape(-1)[: x.size]).astype(jnp.uint8)
+        shifts = jnp.uint8([[0], [2], [4], [6]])
+        packed = (jnp.pad(codes, (0, -x.size % 4)).reshape(4, -1) << shifts).sum(0, jnp.uint8)
+
+        def decode(message: jax.Array) -> jax.Array:
+            codes, magnitudes = jnp.split(message, [packed.size])
+            codes = (codes[jnp.newaxis] >> shifts).reshape(-1)[: x.size]
+            magnitudes = from_bytes(magnitudes, jnp.bfloat16).astype(flat.dtype).reshape(-1, 2)
+            small, large = (jnp.repeat(each, BLOCK)[: x.size] for each in magnitudes.T)
+            q = jnp.where(codes & 1, large, small)
+            return jnp.where(codes & 2, -q, q).reshape(x.shape)
+
+        return jnp.concatenate([packed, to_bytes(magnitudes.astype(jnp.bfloat16))]), decode
+
+    def rounds(self, dtype: DTypeLike) -> bool:
+        """Returns True, because values of every dtype lose precision in this format."""
+        del dtype
+        return True
+
+
+WireFormat = Floating | Int8 | Int4 | Int2
+_QUANTIZED: dict[str, WireFormat] = {"int8": Int8(), "int4": Int4(), "int2": Int2()}
+
+
+@dataclasses.dataclass(frozen=True)
 class TopK:
     """A compressor that keeps the entries of largest magnitude and sets the others to zero.
 
@@ -263,14 +314,14 @@ class RandomK:
         return x.reshape(-1)[indices], lambda message: _scattered(message, indices, x)
 
 
-def wire_format(dtype: DTypeLike) -> Floating | Int8 | Int4:
+def wire_format(dtype: DTypeLike) -> WireFormat:
     """Looks up the wire format for a value of `Gossip.wire_dtype`.
 
     Args:
       dtype: One of `DTYPES`, as a name or a dtype.
 
     Returns:
-      An `Int8`, `Int4` or `Floating` format.
+      An `Int8`, `Int4`, `Int2` or `Floating` format.
 
     Raises:
       ValueError: If the dtype is not supported.
@@ -289,7 +340,7 @@ def wire_format(dtype: DTypeLike) -> Floating | Int8 | Int4:
             f"wire_dtype={dtype!r} is not a wire format; use one of {', '.join(DTYPES)}, or "
             "None to send parameters in their own dtype"
         )
-    return Int8() if name == "int8" else Int4() if name == "int4" else Floating(dtype)
+    return _QUANTIZED.get(name, Floating(dtype))
 
 
 def compressor(name: str | None, keep: float | None) -> Format:

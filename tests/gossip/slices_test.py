@@ -16,7 +16,7 @@ N, SHAPE = 4, (7, 43)  # The slices need padding.
 KEY = jax.random.key(0)
 NOISE = np.float32(np.random.default_rng(0).normal(size=(N, *SHAPE)))
 # Each format's rounding error, relative to the largest entry.
-ERRORS = {"bfloat16": 2**-8, "float16": 2**-11, "int8": 1 / 127, "int4": 1 / 7}
+ERRORS = {"bfloat16": 2**-8, "float16": 2**-11, "int8": 1 / 127, "int4": 1 / 7, "int2": 1}
 
 
 def _gossip(wire_dtype, **options):
@@ -47,7 +47,8 @@ def test_the_rounded_mean_lacks_only_the_errors(wire_dtype):
 
 
 @pytest.mark.parametrize(
-    ("wire_dtype", "message"), [("bfloat16", "u16 76"), ("int8", "u8 80"), ("int4", "u8 42")]
+    ("wire_dtype", "message"),
+    [("bfloat16", "u16 76"), ("int8", "u8 80"), ("int4", "u8 42"), ("int2", "u8 23")],
 )
 def test_the_compiled_program_sends_the_counted_bytes(wire_dtype, message):
     gossip, (dtype, length) = _gossip(wire_dtype), message.split()
@@ -59,7 +60,7 @@ def test_the_compiled_program_sends_the_counted_bytes(wire_dtype, message):
     assert _gossip(wire_dtype, always_sums=True).bytes_sent(NOISE[0], 0) == 1.5 * NOISE[0].nbytes
 
 
-@pytest.mark.parametrize("wire_dtype", ["bfloat16", "int4"])
+@pytest.mark.parametrize("wire_dtype", ["bfloat16", "int4", "int2"])
 def test_diloco_s_rounding_errors_do_not_add_up(wire_dtype):
     """Without their return, each of the 100 rounds would add the same error."""
     tx = outer.diloco(_gossip(wire_dtype), 1.0, 0.0)
@@ -82,8 +83,9 @@ def test_diloco_s_rounding_errors_do_not_add_up(wire_dtype):
         (dict(wire_dtype="bfloat16", lift="mesh", mesh={"model": 2}), 6 * 128),
         (dict(wire_dtype="int8", lift="mesh", mesh={"data": 2}), 6 * (64 + 4)),
         (dict(wire_dtype="int4", lift="mesh", mesh={"model": 2}), 6 * (32 + 4)),
+        (dict(wire_dtype="int2", lift="mesh", mesh={"model": 2}), 6 * (16 + 4)),
     ],
-    ids=["simulated", "sharded", "data parallel", "int4"],
+    ids=["simulated", "sharded", "data parallel", "int4", "int2"],
 )
 def test_diloco_rounds_the_updates_and_not_the_model(fields, bytes_):
     """Rounding the model, whose entries are near 100, would cause errors of 0.25 or more."""
@@ -105,9 +107,8 @@ def test_diloco_rounds_the_updates_and_not_the_model(fields, bytes_):
         **dict(every=4, rate=0.7, momentum=0.9, delay=2),
     )[-1]
     found = np.array([result.node(i)["w"].ravel() for i in range(N)])
-    assert (
-        1e-4 < np.abs(found - expected).max() < (0.25 if fields["wire_dtype"] == "int4" else 0.02)
-    )
+    most = {"int4": 0.25, "int2": 0.7}.get(fields["wire_dtype"], 0.02)
+    assert 1e-4 < np.abs(found - expected).max() < most
     assert result.summary["bytes_sent_per_node_per_step"] == bytes_ / 4
 
 
@@ -116,7 +117,8 @@ def test_diloco_rounds_the_updates_and_not_the_model(fields, bytes_):
     [{}, dict(local_steps=2), dict(local_steps=2, outer="diloco", participation=0.5)],
     ids=["every step", "gossip", "absent nodes"],
 )
-def test_models_are_not_sent_in_int4(fields):
-    options = dict(nodes=N, batch_size=N, steps=2, topology="complete", wire_dtype="int4")
+@pytest.mark.parametrize("wire_dtype", ["int4", "int2"])
+def test_models_are_not_sent_in_fewer_than_8_bits(fields, wire_dtype):
+    options = dict(nodes=N, batch_size=N, steps=2, topology="complete", wire_dtype=wire_dtype)
     with pytest.raises(jaxdec.errors.ConfigError, match="too coarse for models; use 'int8'"):
         jaxdec.fit(np.zeros(3, "f"), lambda w, x: w.sum(), train=np.ones(N), **options, **fields)

@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 import jaxdec
 from jaxdec.gossip import wire
+from jaxdec.peers import dense
 from tests import execution_modes, hlo, reference
 
 N, DIM = 8, 300  # One full block and one partial block.
@@ -59,6 +60,49 @@ def test_integers_are_unbiased_and_off_by_less_than_a_step(form, largest):
     assert (q[:, 0] == 0).all()
     top = np.abs(x[:256]).argmax()
     np.testing.assert_allclose(q[:, top], x[top], rtol=1e-6)
+
+
+@pytest.fixture(params=["jax", "peers"])
+def in_int2(request):
+    if request.param == "jax":
+        return lambda x: np.asarray(_roundtrip(wire.Int2(), np.float32(x), None))
+    codec = dense.Codec("int2")
+    return lambda x: codec.decode(codec.encode(x).tobytes())[: x.size]
+
+
+def test_int2_is_close_to_the_best_quantizer_of_gaussian_values(in_int2):
+    """Max (1960) gives its levels as ±0.4528 and ±1.510, and its squared error as 0.1175.
+
+    It shrinks values by that share, which int2 makes up for.
+    """
+    x, scales = _values(200, 256), np.geomspace(1e-9, 1e9, 200)[:, None]
+    q = in_int2((x * scales).ravel()).reshape(x.shape) / scales
+    levels = np.mean([np.unique(block) for block in q], 0)
+    kept = 1 - 0.1175
+    np.testing.assert_allclose(kept * levels, [-1.510, -0.4528, 0.4528, 1.510], atol=0.02)
+    np.testing.assert_allclose((q * x).sum(1), (x * x).sum(1), rtol=2**-8)
+    assert np.mean((q - x) ** 2) == pytest.approx(0.1175 / kept, abs=0.005)
+
+
+def test_int2_leaves_out_the_padding(in_int2):
+    x = np.resize([1.0, -1.0, 4.0, -4.0, 1.0], DIM - 1)
+    np.testing.assert_array_equal(in_int2(x), x)
+
+
+def test_int2_keeps_up_with_entries_that_stay_large(in_int2):
+    x, error = _values(3 * DIM), 0
+    for _ in range(100):
+        error = x + error - in_int2(x + error)
+    assert np.abs(error).max() < 2 * np.abs(x).max()
+
+
+def test_the_error_of_int2_is_smaller_than_any_values(in_int2):
+    """Otherwise, errors that return would grow."""
+    x = _values(DIM - 1)
+    for each in (x**5, x + 9, x * (x > 1), np.eye(x.size)[7], 0 * x):
+        assert np.linalg.norm(in_int2(each) - each) <= 0.8 * np.linalg.norm(each)
+    for bad in (np.nan, -np.inf):
+        assert np.isfinite(in_int2(np.r_[bad, x[1:]]))[[0, -1]].tolist() == [False, True]
 
 
 @pytest.mark.parametrize(

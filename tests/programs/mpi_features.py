@@ -51,6 +51,9 @@ CASES = {
     "DiLoCo in int4": dict(
         optimizer=optax.sgd(0.1), **LOCAL, outer="diloco", topology="complete", wire_dtype="int4"
     ),
+    "DiLoCo in int2": dict(
+        optimizer=optax.sgd(0.1), **LOCAL, outer="diloco", topology="complete", wire_dtype="int2"
+    ),
     "local steps with callbacks": dict(optimizer=_adam(), local_steps=3, callbacks=[_stop_at_8]),
 }
 

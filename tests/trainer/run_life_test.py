@@ -77,7 +77,7 @@ CHOICES = {
     "eval_every": (1, 2, 3),
     "checkpoint_every": (2, 3, 5),
     "participation": (0.7, 1.0),
-    "wire_dtype": (None, None, None, "bfloat16", "float16", "int8", "int4"),
+    "wire_dtype": (None, None, None, "bfloat16", "float16", "int8", "int4", "int2"),
 }
 
 
@@ -277,7 +277,7 @@ def _allowed(setting, algorithm):
         setting = dataclasses.replace(setting, graph="complete", participation=1.0)
     if outer == "sparseloco" or algorithm in ("choco", "relay_sgd") or setting.graph == "directed":
         setting = dataclasses.replace(setting, wire_dtype=None)
-    if setting.wire_dtype == "int4" and outer != "diloco":
+    if setting.wire_dtype in ("int4", "int2") and outer != "diloco":
         setting = dataclasses.replace(setting, wire_dtype="int8")
     return setting
 

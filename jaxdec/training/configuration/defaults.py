@@ -66,7 +66,7 @@ FIELDS: dict[str, tuple[object, str]] = {
     "wire_dtype": (
         str,
         "Format of gossip messages: 'bfloat16', 'float16', or 'int8' with stochastic rounding. "
-        "'int4' is for the updates of diloco. None keeps the dtype of the parameters.",
+        "'int4' and 'int2' are for the updates of diloco. None keeps the dtype of the parameters.",
     ),
     "wire_compression": (
         False,

@@ -143,7 +143,7 @@ def validate(
         )
     settings = resolve(config, graphs)
     _check_masses(settings)
-    _check_int4(settings)
+    _check_coarse_formats(settings)
     _check_features(config, settings)
     settings.traits.validate(config, settings)
     _check_mesh(config, settings, devices, abstract)
@@ -291,15 +291,15 @@ def _check_mesh(
         )
 
 
-def _check_int4(settings: Settings) -> None:
-    """Refuses 4 bits wherever they would round models instead of updates."""
+def _check_coarse_formats(settings: Settings) -> None:
+    """Refuses 2 and 4 bits wherever they would round models instead of updates."""
     is_flat = settings.topology.outer is None and not settings.has_masses
     is_diloco = settings.sync is not None and settings.outer.name == "diloco"
-    if settings.wire_dtype == "int4" and not (is_flat and is_diloco):
+    if settings.wire_dtype in ("int4", "int2") and not (is_flat and is_diloco):
         raise ConfigError(
-            "config.wire_dtype='int4' is too coarse for models; use 'int8', or send updates, with "
-            "local steps, outer.name='diloco' and topology.name='complete', and without "
-            "participation or weight_nodes"
+            f"config.wire_dtype={settings.wire_dtype!r} is too coarse for models; use 'int8', or "
+            "send updates, with local steps, outer.name='diloco' and topology.name='complete', and "
+            "without participation or weight_nodes"
         )
 
 
