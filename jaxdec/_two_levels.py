@@ -3,7 +3,7 @@
 from typing import Any
 
 # Entries below this share of a block's largest are small. Otherwise, an entry that is large in
-# every round would be clipped each time, and its returned errors would pile up.
+# every round would be clipped each time, and error feedback would pile up the rest.
 _SMALL_SHARE = 0.2
 _MAX_GAIN = 1.5  # With any gain below 2, the error is smaller than the block in norm.
 
@@ -16,8 +16,9 @@ def two_levels(blocks: Any, size: int) -> tuple[Any, Any]:
     every update would arrive a round late. All but the first `size` entries are padding.
     """
     xp = blocks.__array_namespace__()
-    largest = abs(blocks).max(1, keepdims=True)
-    values = abs(blocks) / xp.where(largest > 0, largest, 1)
+    values = abs(blocks)
+    largest = values.max(1, keepdims=True)
+    values = values / xp.where(largest > 0, largest, 1)
     is_used = xp.pad(xp.ones(size, bool), (0, blocks.size - size)).reshape(blocks.shape)
     energy = (values**2).sum(1, keepdims=True)
     rms = xp.sqrt(energy / is_used.sum(1, values.dtype, keepdims=True))

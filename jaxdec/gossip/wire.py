@@ -208,13 +208,13 @@ class Int4(_Integers):
 
 @dataclasses.dataclass(frozen=True)
 class Int2:
-    """A wire format with 2 bits per entry: its sign, and whether it is small or large.
+    """A wire format that quantizes to 2 bits: an entry's sign, and whether it is small or large.
 
     Each block of 256 entries has its two magnitudes in bfloat16. Zeros become small values too,
     unless their whole block is zero. A block with a non-finite entry decodes to non-finite values.
 
     The error is smaller than x in norm: 0.37 times as large for Gaussian entries. That suits only
-    the updates of `diloco`, whose rounding errors return.
+    the updates of `diloco`, which adds each rounding error to the next update (error feedback).
 
     Examples:
       >>> import jax.numpy as jnp
