@@ -492,7 +492,7 @@ def test_exact_mean_is_one_all_reduce():
 @pytest.mark.parametrize(
     ("make", "error", "message"),
     [
-        (lambda: jaxdec.Gossip(GRAPHS["ring"], wire_dtype="int2"), ValueError, "wire_dtype='int2'"),
+        (lambda: jaxdec.Gossip(GRAPHS["ring"], wire_dtype="int1"), ValueError, "wire_dtype='int1'"),
         (lambda: jaxdec.Gossip(GRAPHS["ring"], local_axis="local"), ValueError, "hierarchical"),
         (
             lambda: jax.vmap(
