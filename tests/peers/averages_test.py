@@ -111,8 +111,9 @@ async def test_a_slow_peer_counts_by_its_work_or_equally(counts_work):
         )
 
 
+@pytest.mark.parametrize("wire", ["float16", "int2"])
 @simulated
-async def test_rounding_the_updates_and_their_mean_loses_nothing(monkeypatch):
+async def test_rounding_the_updates_and_their_mean_loses_nothing(wire, monkeypatch):
     """The anchor and the error buffers add up to the peers' steps, however coarse the format."""
     journal, moved, held = Machine.journal, {}, collections.defaultdict(list)
 
@@ -125,13 +126,13 @@ async def test_rounding_the_updates_and_their_mean_loses_nothing(monkeypatch):
         journal(self, event, **fields)
 
     monkeypatch.setattr(Machine, "journal", account)
-    async with World("exact", nodes=4, delay=2, steps=ENDLESS, wire="float16") as world:
+    async with World("exact", nodes=4, delay=2, steps=ENDLESS, wire=wire) as world:
         targets = np.random.default_rng(0).normal(size=(4, WIDTH))
         machines = [world.add(target=x).start(min_peers=4) for x in targets]
         await world.until(lambda: len(held[6]) == 4)
     assert len(applied(machines[0])[-1]["owners"]) == 4
     assert np.abs(held[6][0] - held[6][1]).max() > 1
-    assert np.abs(np.mean(held[6], 0)).max() < 1e-6  # Rounding errs by 1e-4.
+    assert np.abs(np.mean(held[6], 0)).max() < 1e-6  # Rounding errs by 1e-4 or more.
 
 
 @simulated

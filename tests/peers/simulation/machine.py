@@ -111,8 +111,8 @@ class Model:
         self._pending[fragment] = z - x
         update, unsent[:] = unsent + z - x, 0
         if self.plan.is_exact:  # The age travels as the difference from that of the anchor.
-            self._wanted[fragment], gain = update, self.ages[fragment] - self.anchor_ages[fragment]
-            return [self.codec.encode(np.r_[update, gain])]
+            self._wanted[fragment] = np.r_[update, self.ages[fragment] - self.anchor_ages[fragment]]
+            return [self.codec.encode(self._wanted[fragment])]
         return [np.r_[update, self.ages[fragment]].view(np.uint8)]
 
     def settle(self, fragment):
@@ -134,8 +134,8 @@ class Model:
 
     def keep_unsent(self, fragment, is_counted, is_returned):
         wanted = self._wanted.pop(fragment)
-        error = wanted - self.codec.decode(self.codec.encode(wanted))[:WIDTH]
-        self.x[2, fragment] = wanted if is_returned else error * is_counted
+        error = wanted - self.codec.decode(self.codec.encode(wanted))[: wanted.size]
+        self.x[2, fragment] = (wanted if is_returned else error * is_counted)[:WIDTH]
 
     def add_unsent(self, fragment, error):
         self.x[2, fragment] += error[:WIDTH]
