@@ -1,12 +1,13 @@
 """Pretrains a small GPT with Muon, local steps and an exact average, in a group of any size.
 
 Claim: a group finishes sooner than one tuned machine; experiments/worth measures by how much.
-Run: jaxdec train --config=pretrain:scaled --workdir=DIR
+Run: jaxdec train --config=pretrain:int2 --workdir=DIR
      :fast sends updates in int4 instead of int8, so peers exchange them more often
      :scaled does too, scales the learning rate by 1 / model.width, and raises that of embeddings
+     :int2 is :scaled with updates in 2 bits, and the study's best
      data: jaxdec data prepare stdlib
      on each of 8 peers: jaxdec train ... --config.engine=peers --config.nodes=8
-Expect: test loss 1.626 ± 0.002 for :scaled on 4 nodes, with the study's 6 local steps (3 seeds).
+Expect: test loss 1.616 ± 0.004 for :int2 on 4 nodes, with the study's 5 local steps (3 seeds).
 Hardware: any; one CPU core simulates the nodes. The scaling was tested for widths of 48 to 88.
 """
 
@@ -14,12 +15,12 @@ from ml_collections import ConfigDict
 
 import jaxdec
 
+WIRE_DTYPES = {"": "int8", "fast": "int4", "scaled": "int4", "int2": "int2"}
+
 
 def get_config(variant: str = "") -> ConfigDict:
-    if variant not in ("", "fast", "scaled"):
-        raise ValueError(
-            f"the variant {variant!r} is unknown; use pretrain, pretrain:fast or pretrain:scaled"
-        )
+    if variant not in WIRE_DTYPES:
+        raise ValueError(f"the variant {variant!r} is unknown; use :fast, :scaled or :int2")
     config = jaxdec.default_config()
     config.nodes = 4
     config.batch_size = 4 * config.get_ref("nodes")
@@ -30,7 +31,7 @@ def get_config(variant: str = "") -> ConfigDict:
     config.topology.name = "complete"
     config.local_steps = "auto"  # It also chooses the outer rate and momentum.
     config.outer.name = "diloco"
-    config.wire_dtype = "int4" if variant else "int8"
+    config.wire_dtype = WIRE_DTYPES[variant]
     config.algorithm.name = "muon_adamw"
     config.algorithm.learning_rate = 0.01
     config.algorithm.adam_scale = 4.0
@@ -46,7 +47,7 @@ def get_config(variant: str = "") -> ConfigDict:
     config.model.heads = 2
     config.model.width = 88
 
-    if variant == "scaled":
+    if variant in ("scaled", "int2"):
         config.algorithm.update(adam_scale=0.5, embedding_scale=10.0, weight_decay=0.04)
         # The rate of 0.018 was tuned for a width of 88.
         config.algorithm.learning_rate = 0.018 * 88 / config.model.get_ref("width").to_float()

@@ -141,22 +141,23 @@ def test_the_simulation_of_worth_trains_as_the_recipe_does(tmp_path, monkeypatch
 @pytest.mark.parametrize(
     ("task", "width", "nodes", "recipe"),
     [
-        ("stdlib", 88, 4, "pretrain:scaled"),
+        ("stdlib", 88, 4, "pretrain:int2"),
         ("stdlib", 88, 16, ""),
         ("dictionary", 48, 4, ""),
-        ("perl", 56, 4, "pretrain:scaled"),
+        ("perl", 56, 4, "pretrain:int2"),
+        ("perl", 56, 16, "pretrain:int2"),
     ],
 )
 def test_the_worth_of_the_recipe_was_measured_with_its_settings(task, width, nodes, recipe):
     cell = worth_setting.Cell("exact", nodes, "fast", task=task, recipe=recipe)
     own, _ = MODULES["worth"].reported()[cell]
-    config = pretrain.get_config("scaled")
+    config = pretrain.get_config("int2")
     config.model.width = width
     assert own.rate == pytest.approx(config.algorithm.learning_rate, rel=1e-4)
     for name in ("momentum", "weight_decay", "adam_scale", "embedding_scale"):
         assert getattr(own, name) == config.algorithm[name]
     assert (own.wire, own.decay) == (config.wire_dtype, config.schedule.name)
-    assert (own.outer_rate, own.outer_momentum) == outer_rates.suggested(nodes, own.every, delay=2)
+    assert (own.outer_rate, own.outer_momentum) == outer_rates.suggested(nodes, own.every, delay=1)
 
 
 @pytest.mark.slow

@@ -92,12 +92,12 @@ def test_the_plan_sends_sparse_updates_to_every_other_node(tmp_path):
     [
         (4, 0.1, "host", "DiLoCo", "1 with DiLoCo, 1 with sparse updates, 1 with gossip"),
         (4, 0.1, "peers", "DiLoCo", "1 with DiLoCo, 1 with sparse updates, 1 with gossip"),
-        (4, 0.001, "host", "sparse updates", "66 with DiLoCo, 15 with sparse updates, 87 with"),
-        (32, 0.001, "host", "DiLoCo", "85 with DiLoCo, 151 with sparse updates, 87 with"),
+        (4, 0.001, "host", "sparse updates", "34 with DiLoCo, 15 with sparse updates, 87 with"),
+        (32, 0.001, "host", "DiLoCo", "44 with DiLoCo, 151 with sparse updates, 87 with"),
     ],
 )
 def test_the_plan_advises_a_method(nodes, seconds, engine, best, steps, tmp_path):
-    """The model has 340,008 bytes, 86,338 in int8 and 43,833 in int4. A sparse update has 4,870."""
+    """The model has 340,008 bytes, 86,338 in int8 and 22,583 in int2. A sparse update has 4,870."""
     link = {"compute": {"mean": seconds}, "between": {"bandwidth": "1MB/s"}}
     profile, _ = planned(tmp_path, 2, {"local_steps": 4}, **link)
     config = quickstart.get_config()

@@ -2,7 +2,7 @@
 
 The rule follows from experiments/worth. With few local steps, DiLoCo's exact average was worth the
 most machines. If the link demands more, the method that needs the fewest steps is preferred.
-Gossip is only listed, because a model in int8 takes about as long as an exact average in int4.
+Gossip is only listed, because a model in int8 takes longer than an exact average in int2.
 """
 
 import math
@@ -13,7 +13,7 @@ from jaxdec.tools.runtime.profile import Profile
 SHORT = 32  # Fewer local steps than this count as equal.
 LONG = 40  # With more local steps, four nodes were worth about two machines.
 SETTINGS = {
-    "DiLoCo": "outer.name=diloco, topology.name=complete, wire_dtype=int4",
+    "DiLoCo": "outer.name=diloco, topology.name=complete, wire_dtype=int2",
     "sparse updates": "outer.name=sparseloco, topology.name=complete",
 }
 
@@ -22,7 +22,7 @@ def transfer_steps(profile: Profile, load: Load, nodes: int) -> dict[str, int]:
     """Returns the steps that one exchange of each method takes, in the order of preference."""
     int8, sparse = load.packed
     models = {
-        "DiLoCo": (2 - 2 / nodes) * load.int4,
+        "DiLoCo": (2 - 2 / nodes) * load.int2,
         "sparse updates": (nodes - 1) * sparse,
         "gossip": int8,
     }

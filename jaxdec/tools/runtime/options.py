@@ -15,7 +15,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, sparse
-from jaxdec.gossip.wire import Int4, Int8, message_bytes
+from jaxdec.gossip.wire import Int2, Int4, Int8, message_bytes
 from jaxdec.peers.plan import ROUND_TRIPS
 from jaxdec.tools.runtime import local_steps, pairs
 from jaxdec.tools.runtime.model import Work, step_seconds
@@ -84,6 +84,7 @@ class Load(NamedTuple):
     uses_hub: bool = False  # whether the nodes are peers, which have no choice of graph
     packed: tuple[float, float] = (1.0, 1.0)  # `wire` for a model in int8, and for a sparse update
     int4: float = 1.0  # `wire` for an update in int4
+    int2: float = 1.0  # `wire` for an update in int2
 
     @property
     def plain(self) -> str:
@@ -144,8 +145,9 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     is_sparse = algorithm.name == "sparseloco"
     codec = sparse.Codec((is_sparse and algorithm.keep) or algorithms.outer.KEEP)
     leaves = jax.tree.leaves(model.params)
-    int8, int4 = (sum(message_bytes(form, x) for x in leaves) for form in (Int8(), Int4()))
-    packed = int8 / model.bytes, codec.message_bytes(model.params) / model.bytes
+    forms = Int8(), Int4(), Int2()
+    int8, int4, int2 = (sum(message_bytes(form, x) for x in leaves) / model.bytes for form in forms)
+    packed = int8, codec.message_bytes(model.params) / model.bytes
 
     def relative_size(dtype: str | None) -> float:
         if is_sparse:
@@ -160,7 +162,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     if uses_hub and sync is None:
         raise ConfigError(f"config.engine={config.engine!r} needs config.local_steps; try 30")
     size = relative_size(config.wire_dtype)
-    return Load(algorithm.name, waits, size, formats, sync, uses_hub, packed, int4 / model.bytes)
+    return Load(algorithm.name, waits, size, formats, sync, uses_hub, packed, int4, int2)
 
 
 def options(

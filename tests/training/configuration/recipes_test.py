@@ -122,6 +122,7 @@ def test_overriding_an_interval_does_not_change_the_field_that_it_follows(case):
         ("scaled", {}, 0.018),
         ("scaled", {"model.width": 176}, 0.009),
         ("scaled", {"algorithm.learning_rate": 0.5, "model.width": 176}, 0.5),
+        ("int2", {"model.width": 176}, 0.009),
         ("fast", {"model.width": 176}, 0.01),
     ],
 )
