@@ -33,7 +33,7 @@ PEERS, STEP_SECONDS, UPLOAD_STEPS, DOWNLINK = 8, 1.0, 8, 5
 
 
 def config_of(seed: int, steps: int) -> ConfigDict:
-    config = pretrain.get_config("fast")
+    config = pretrain.get_config("int2")
     config.update(nodes=PEERS, seed=seed, steps=steps, checkpoint_every=steps)
     return config
 
