@@ -52,7 +52,7 @@ def check(source: str, folder: pathlib.Path) -> None:
             sys.exit(f"{done.stdout}{done.stderr}error: {name}: {' '.join(words)} failed")
         return done.stdout
 
-    run("pip", "install", source, cwd=ROOT)
+    run("pip", "install", "--no-compile", source, cwd=ROOT)
     installed = json.loads(run("pip", "list", "--format=json"))
     versions = {each["name"].lower().replace("_", "-"): each["version"] for each in installed}
     print(f"{name}:", ", ".join(f"{each} {versions[each]}" for each in SHOWN), flush=True)
