@@ -8,6 +8,8 @@ from jaxdec.errors import ConfigError, HostsError
 from jaxdec.peers import PROTOCOL
 from jaxdec.peers.board import Board
 from jaxdec.peers.records import Record, RunId
+from jaxdec.peers.session import Session
+from jaxdec.peers.tasks import first_of
 
 Change = Callable[[Record | None], Record | None]
 
@@ -35,10 +37,19 @@ class Ledger:
 
     async def register(self) -> None:
         """Writes what the hub lacks of the run, once per session, since its store may be new."""
+        connection = self._board.connection
+
+        async def attempt(session: Session) -> None:
+            # Start again after an outage: a write would wait for ever for a stream that was lost.
+            opened = connection.opened
+            await first_of(self._register(is_first=not self._registered_in), session.wait_closed())
+            if not session.is_connected:
+                raise ConnectionError("the connection was closed")
+            self._registered_in = opened
+
         async with self._lock:
-            while (opened := self._board.connection.opened) != self._registered_in:
-                await self._register(is_first=not self._registered_in)
-                self._registered_in = opened
+            while connection.opened != self._registered_in:
+                await connection.run(attempt)
 
     async def _register(self, is_first: bool) -> None:
         board = self._board

@@ -12,8 +12,9 @@ from jaxdec.peers import disk, ledger, overview
 from jaxdec.peers.board import Board
 from jaxdec.peers.connection import Connection
 from jaxdec.peers.joining import Joiner
+from jaxdec.peers.records import RunId
 from jaxdec.peers.session import HubFullError
-from jaxdec.peers.tasks import now, spawn
+from jaxdec.peers.tasks import first_of, now, spawn
 from jaxdec.tools import status
 from tests.peers.simulation import clock
 from tests.peers.simulation.machine import WIDTH
@@ -378,3 +379,21 @@ async def test_a_fast_peer_among_slow_ones_is_no_outlier(kind):
             world.add(step_seconds=step_seconds).start(min_peers=3)
         await world.ends()
         assert not any(said(x, "left out") for x in world.machines)
+
+
+@pytest.mark.parametrize("seconds", range(9))
+@simulated
+async def test_a_run_is_registered_although_the_hub_loses_its_store_meanwhile(seconds):
+    hub = World().hub
+    await (connection := Connection(Link(hub, latency=0.5))).open()  # A call takes a second.
+    board = Board(connection, "default")
+
+    async def lose_store():
+        await asyncio.sleep(seconds + 0.25)
+        hub.stop(loses_store=True)
+        hub.is_up = True
+        await connection.keep()
+
+    await asyncio.wait_for(first_of(ledger.Ledger(board, "a", print).refresh(), lose_store()), 60)
+    assert connection.opened == 2
+    assert (await board.read(RunId, "id"))[0] == RunId("a")
