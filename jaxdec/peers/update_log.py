@@ -2,8 +2,8 @@
 
 The subjects of a round begin with its name, GENERATION-ROUND. An update is stored as `NAME.PEER.i`
 for each piece i. In the stream of tallies, it is then marked as complete by `NAME.PEER.MARK`, where
-MARK is the `Mark` in hexadecimal. The round's `Tally` is `NAME.all`. For dense updates, `means`
-then gets their average.
+MARK is the `Mark` in hexadecimal. A peer that skips the round writes `NAME.PEER.none` instead. The
+round's `Tally` is `NAME.all`. For dense updates, `means` then gets their average.
 """
 
 import asyncio
@@ -26,6 +26,7 @@ from jaxdec.peers.session import HubFullError, Session
 from jaxdec.peers.tasks import before_poll, cancel_all, now
 
 LATE_SECONDS = 0.25  # A round stays open this much longer for a member that is not awaited.
+_SKIPS = "none"  # It is not hexadecimal, so peers that do not know it ignore it.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -126,12 +127,12 @@ class UpdateLog:
         tasks, tidying = dict[str, asyncio.Task[Any]](), list[asyncio.Task[None]]()
         expects_slices = job.codec is not None and not 0 < len(job.members) <= means.FEW
 
-        def deadline(marks: dict[str, Mark]) -> float:
+        def deadline(marks: dict[str, Mark], skipping: set[str]) -> float:
             if job.mark is None:
                 return job.patience
             if peer not in marks or not tasks[peer].done():
                 return math.inf
-            own, missing = tasks[peer].result(), {*job.members} - {*marks}
+            own, missing = tasks[peer].result(), {*job.members} - {*marks} - skipping
             usual = max(job.seconds, 2 * own)
             if len(missing) > sum(bool(x.weight) for x in marks.values()):
                 return max(usual, job.patience)  # One fast link must not shut out most of the work.
@@ -145,8 +146,10 @@ class UpdateLog:
                 if expects_slices:
                     await before_poll(began, [tasks[peer]])
             while tally is None and self._is_kept(job):
-                marks, tally = await self._listed(job)
-                if tally is None and now() - began >= deadline(marks):
+                marks, skipping, tally = await self._listed(job)
+                if tally is None and job.mark is None and _SKIPS not in tasks:
+                    tasks[_SKIPS] = asyncio.create_task(self._mark(job, _SKIPS))
+                if tally is None and now() - began >= deadline(marks, skipping):
                     if (tally := await self._close(job, marks)) is not None:
                         tidying.append(asyncio.create_task(self._tidy(job)))
                     else:
@@ -227,25 +230,30 @@ class UpdateLog:
         began, parts = now(), self._parts(job, self._peer)
         await self._with_room(lambda: self._pieces.store(parts, self._piece(job)))
         mark = dataclasses.replace(mark, seconds=round(now() - began, 2))
-        marker = f"{self._marks}{job.name}.{self._peer}.{records.encode(mark).hex()}"
-        await self._run(lambda x: x.write(marker, b""))
+        await self._mark(job, records.encode(mark).hex())
         return now() - began
+
+    async def _mark(self, job: Sharing, text: str) -> None:
+        await self._run(lambda x: x.write(f"{self._marks}{job.name}.{self._peer}.{text}", b""))
 
     async def _download(self, job: Sharing, peer: str) -> None:
         await self._pieces.fetch(self._stream, self._parts(job, peer), job.size, self._piece(job))
 
-    async def _listed(self, job: Sharing) -> tuple[dict[str, Mark], Tally | None]:
-        """Returns the mark of each peer whose update is complete, and the round's tally."""
-        prefix, marks = f"{self._marks}{job.name}.", {}
+    async def _listed(self, job: Sharing) -> tuple[dict[str, Mark], set[str], Tally | None]:
+        """Returns the marks of complete updates, the peers that skip the round, and its tally."""
+        prefix, marks, skipping = f"{self._marks}{job.name}.", dict[str, Mark](), set[str]()
         subjects = (await self._run(lambda x: x.inspect(self._tallies, prefix + ">"))).subjects
         if prefix + "all" in subjects:
-            return {}, await self._tally(job)
+            return marks, skipping, await self._tally(job)
         for subject in subjects:
             peer, _, mark = subject.removeprefix(prefix).rpartition(".")
             with contextlib.suppress(ValueError):
                 peer = records.convert(records.PeerId, peer)
-                marks[peer] = records.parse(Mark, bytes.fromhex(mark))
-        return marks, None
+                if mark == _SKIPS:
+                    skipping.add(peer)
+                else:
+                    marks[peer] = records.parse(Mark, bytes.fromhex(mark))
+        return marks, skipping, None
 
     async def _tally(self, job: Sharing) -> Tally | None:
         found = await self._run(lambda x: x.read(self._tallies, f"{self._marks}{job.name}.all"))

@@ -397,3 +397,17 @@ async def test_a_run_is_registered_although_the_hub_loses_its_store_meanwhile(se
     await asyncio.wait_for(first_of(ledger.Ledger(board, "a", print).refresh(), lose_store()), 60)
     assert connection.opened == 2
     assert (await board.read(RunId, "id"))[0] == RunId("a")
+
+
+@pytest.mark.parametrize("kind", ["sparse", "exact"])
+@simulated
+async def test_nobody_waits_for_members_that_skip_a_round(kind):
+    async with World(kind, lengths=(2, 2), delay=2, steps=ENDLESS) as world:
+        fast = world.add(latency=0.02).start(min_peers=3)
+        slow = [world.add(step_seconds=3).start(min_peers=3) for _ in range(2)]
+        await asyncio.sleep(30)
+        await asyncio.gather(*(world.hang(x, 12) for x in slow))  # That puts them out of step.
+        await asyncio.sleep(200)
+        for machine in (fast, *slow):
+            seconds, waited = machine.rounds.seconds
+            assert waited < 0.15 * seconds
