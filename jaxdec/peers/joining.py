@@ -22,7 +22,7 @@ from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import LEASE_SECONDS, Lease, MessageError, Record, Stored
 
 STATE_SECONDS = 120.0  # The wait for a peer to write its state, which may follow an evaluation.
-BACKOFF_SECONDS = 64.0  # The longest pause before a peer is asked for its state again.
+BACKOFF_SECONDS = 64.0  # Per joiner, the longest pause before a state is asked for again.
 
 
 class Own(NamedTuple):
@@ -111,7 +111,8 @@ class Joiner:
         latest = max([held, *(x.step for x in others)])
         # Prefer a peer that trains, unless another state is later by more than steps can be off.
         if record and (good := [x for x in donors if x.step >= latest - self._tolerance(record)]):
-            return None if record.is_last else self._copy(own, record, good)
+            joiners = 1 + sum(x.phase == "joining" for x in others)
+            return None if record.is_last else self._copy(own, record, good, joiners)
         if held < latest:  # Another peer is about to resume the run, or to save its state.
             return None
         return (
@@ -126,7 +127,7 @@ class Joiner:
             2 * self._plan.local_steps * max(math.ceil(len(record.members) / self._plan.nodes), 1)
         )
 
-    def _copy(self, own: Own, record: Record, donors: list[Lease]) -> Joined | None:
+    def _copy(self, own: Own, record: Record, donors: list[Lease], joiners: int) -> Joined | None:
         if own.digest is not None and own.digest in [x.digest for x in donors]:
             self._learner.load_state(own.arrays)  # Peers that start together have nothing to copy.
             self._observer.journal("matched")
@@ -136,8 +137,8 @@ class Joiner:
             donors, key=lambda x: (x.peer in record.outliers, self._failures[x.peer], not x.address)
         )
         # Back off, because the answers to abandoned requests may still fill that peer's uplink.
-        pause = min(POLL_SECONDS * (2 ** min(self._failures[donor.peer], 16) - 1), BACKOFF_SECONDS)
-        if self._peer.now() < self._failed_at + pause:
+        pause = POLL_SECONDS * (2 ** min(self._failures[donor.peer], 16) - 1)
+        if self._peer.now() < self._failed_at + min(pause, BACKOFF_SECONDS * joiners):
             return None
         number = self._peer.random.getrandbits(52)
         fetch = self._messenger.fetch(donor.peer, number, own.specs, STATE_SECONDS, is_state=True)

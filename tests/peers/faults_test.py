@@ -47,8 +47,9 @@ def test_a_peer_that_measures_its_link_can_stop_without_a_hub():
     simulate("sparse", 20105)
 
 
-def test_joiners_that_retry_do_not_jam_a_slow_uplink():
-    simulate("sparse", 20257)
+@pytest.mark.parametrize("seed", [20257, pytest.param(7700241, marks=pytest.mark.thorough)])
+def test_joiners_that_retry_do_not_jam_a_slow_uplink(seed):
+    simulate("sparse", seed)
 
 
 def test_peers_make_room_when_a_full_hub_refuses_a_record():
