@@ -96,9 +96,12 @@ test-share: $(BIN)/.dev
 # Comparisons with transformers and PEFT. They download two small models, and never skip.
 INTEROP = torch==2.13.0 transformers==5.27.1 peft==0.22.0
 
-install-interop: $(BIN)/.dev
+install-interop: $(BIN)/.interop
+
+$(BIN)/.interop: $(BIN)/.dev Makefile
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
 		-e '.[huggingface]' $(INTEROP)
+	touch $@
 
 test-interop: install-interop
 	$(PYTEST) tests/interop/transformers_test.py
@@ -127,4 +130,4 @@ $(BIN)/.core $(BIN)/.dev: $(BIN)/python pyproject.toml $(wildcard constraints/*.
 	tested=constraints/$$($(BIN)/python -c 'import sys; print("py%d%d.txt" % sys.version_info[:2])'); \
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
 		$$(test -f $$tested && echo "-c $$tested") -e '.$(if $(filter %.dev,$@),[$(EXTRAS)])'
-	touch $@
+	touch $@ $(BIN)/.core
