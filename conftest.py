@@ -11,6 +11,9 @@ from unittest import mock
 
 # Compilation dominates the tests, so skip LLVM's optimizations, also in subprocesses.
 os.environ.setdefault("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
+# Tests share the cores, so threads and ranks that wait must not keep one busy.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
 # With libtpu installed, to compile for TPUs, JAX would look for one.
 os.environ["JAX_PLATFORMS"] = "cpu"
 
