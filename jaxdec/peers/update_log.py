@@ -9,6 +9,7 @@ round's `Tally` is `NAME.all`. For dense updates, `means` then gets their averag
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import math
 import os
 import statistics
@@ -46,6 +47,11 @@ class Mark:
     scaled: float
     weight: records.Count = 1
     seconds: float = 0.0
+
+
+@functools.lru_cache(1024)  # Each poll lists all marks of the round again.
+def _parse_mark(hexadecimal: str) -> Mark:
+    return records.parse(Mark, bytes.fromhex(hexadecimal))
 
 
 class Sharing(NamedTuple):
@@ -252,7 +258,7 @@ class UpdateLog:
                 if mark == _SKIPS:
                     skipping.add(peer)
                 else:
-                    marks[peer] = records.parse(Mark, bytes.fromhex(mark))
+                    marks[peer] = _parse_mark(mark)
         return marks, skipping, None
 
     async def _tally(self, job: Sharing) -> Tally | None:
