@@ -70,9 +70,11 @@ JOBS = tests/compat tests/distributed tests/engines tests/training/checkpointing
 	tests/trainer/train_test.py::test_a_model_mixed_in_place_makes_the_same_run \
 	tests/documentation_test.py tests/wheel_test.py
 
-# .ci/check_install.py runs the README's examples, and checks their accuracy too.
+# .ci/check_install.py runs the README's examples from an installed wheel, and checks their accuracy too.
+CHECKED = test_python_runs[README] or test_commands_run[README] or test_an_installed_wheel_trains
+
 test-jobs: $(BIN)/.dev
-	$(PYTEST) -m slow $(JOBS) -k 'not (test_python_runs[README] or test_commands_run[README])'
+	$(PYTEST) -m slow $(JOBS) -k 'not ($(CHECKED))'
 
 # What another version of JAX is most likely to break: the tests that depend on its internals, and
 # one test of each engine on separate hosts.

@@ -61,6 +61,7 @@ def check(source: str, folder: pathlib.Path) -> None:
     (folder / "readme.py").write_text(program + SAVE_ACCURACIES)
     run("python", "readme.py")
     run("sh", "-ec", commands)
+    run("sh", "-ec", "test -d model && jaxdec train --help | grep quickstart")
     found = json.loads((folder / "accuracies.json").read_text())
     found["quickstart"] = json.loads((folder / "q" / "summary.json").read_text())["eval/accuracy"]
     print(f"{name}: accuracy of", ", ".join(f"{k} {v:.4f}" for k, v in found.items()), flush=True)
