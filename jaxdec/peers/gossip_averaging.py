@@ -47,6 +47,11 @@ class _Exchange:
     def is_fetching(self) -> bool:
         return self.fetch is not None and not self.fetch.has_ended
 
+    def drop(self) -> None:
+        """Gives up the partner's model. The outer step is still settled."""
+        self.weight = 0
+        self.is_awaited = False
+
 
 class GossipAveraging(Averaging):
     """Averages with one partner per round. A peer can catch up with any, so it is never lost."""
@@ -97,9 +102,7 @@ class GossipAveraging(Averaging):
         late = [x for x in self._running if x.is_settled and x.weight]
         for outlier in record.outliers:
             messenger.leave_out(outlier)
-        is_repeated = any(
-            x.partner == partner or (x.fragment, x.weight) == (fragment, 1) for x in late
-        )
+        is_repeated = any(x.partner == partner for x in late)
         # While a fragment is stale, fetch no current one, which could take its turn for ever.
         if len(late) < MAX_LATE and not is_repeated and (weight == 1 or not self.stale):
             new.partner = partner
@@ -174,8 +177,7 @@ class GossipAveraging(Averaging):
         if missed >= LAG:
             self.stale = set(range(self.plan.fragments))
             for exchange in self._running:
-                exchange.weight = 0
-                exchange.is_awaited = False
+                exchange.drop()
             self._messenger.say_once(
                 "this peer has missed rounds, and replaces its model to catch up"
             )
@@ -195,8 +197,7 @@ class GossipAveraging(Averaging):
         self._exchanged_after = [taken] * self.plan.fragments
         self._exchanged_in = [round_] * self.plan.fragments
         for exchange in self._running:
-            exchange.weight = 0
-            exchange.is_awaited = False
+            exchange.drop()
             exchange.is_settled = True
 
     def unshared(self) -> Arrays:
@@ -241,3 +242,6 @@ class GossipAveraging(Averaging):
         )
         if exchange.weight == 1:
             self.stale.discard(exchange.fragment)
+            for other in self._running:  # A slower partner may still be sending this fragment.
+                if other.fragment == exchange.fragment:
+                    other.drop()

@@ -43,7 +43,9 @@ class LateUpdates:
         self._account = account
         self._offered = list[_Offered]()
         self._fetched = list[_Fetched]()
-        self._seen = set[Late]()
+        # The round of the latest update that was fetched, by generation, peer and fragment. The
+        # record cannot tell, because it omits an update while the peer's lease is missing.
+        self._latest: dict[tuple[int, str, int], int] = {}
 
     def offer(self, round_: int, fragment: int, reader: str, steps: int, missed: float) -> None:
         """Offers the update of so many steps, after `missed` exchanges of the fragment."""
@@ -55,11 +57,11 @@ class LateUpdates:
 
     def fetch(self, record: Record, fragment: int, specs: list[Spec], patience: float) -> None:
         """Starts to fetch the new updates of a fragment that the record lists for this peer."""
-        self._seen &= set(record.late)
         for late in record.late:
             is_mine = late.reader == self._messenger.peer.id and late.fragment == fragment
-            if is_mine and late not in self._seen:
-                self._seen.add(late)
+            source = record.generation, late.peer, fragment
+            if is_mine and late.round > self._latest.get(source, 0):
+                self._latest[source] = late.round
                 number = offers.late_number(late.round)
                 fetch = self._messenger.fetch(late.peer, number, specs, patience)
                 self._fetched.append(_Fetched(late, fetch))

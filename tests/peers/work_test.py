@@ -68,6 +68,23 @@ async def test_a_gossiping_peer_that_misses_rounds_counts_and_pulls_nobody_back(
         assert not any(said(x, "warning") for x in world.machines)
 
 
+@pytest.mark.thorough
+@simulated
+async def test_a_slow_partner_does_not_keep_a_peer_from_catching_up():
+    """Sending the model takes that partner a minute."""
+    async with World(delay=2, **LONG) as world:
+        _, paused = await started(world, 2)
+        slow = world.add().start()
+        await world.until(lambda: step_of(slow))
+        for _ in range(8):
+            await world.hang(paused, 20)
+            slow.link.rate = MODEL / 60
+            taken = paused.rounds.taken
+            await world.until(lambda: paused.rounds.taken > taken + 1, seconds=30)  # noqa: B023
+            slow.link.rate = 1e9
+            await asyncio.sleep(70)
+
+
 @simulated
 async def test_the_invariants_notice_work_that_vanishes(monkeypatch):
     """A late update is discarded, and its peer takes it for counted."""

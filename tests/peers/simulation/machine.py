@@ -173,8 +173,9 @@ class Model:
     def mix(self, fragment, own, theirs, weight):
         self.machine.require(theirs[1], own[2], "mixed in a model")
         self.x[:2, fragment] += weight * (theirs[0] - own[0])
-        if weight == 1:  # The steps that it has taken during the fetch are kept.
-            self.ages[fragment] = max(theirs[1], self._step)
+        if weight == 1:  # No model can be newer than its transfer allows.
+            meanwhile = self.machine.rounds._round.opened_at - own[2]
+            self.ages[fragment] = max(theirs[1] + meanwhile, self._step)
 
     def update_bytes(self, fragment):
         return (

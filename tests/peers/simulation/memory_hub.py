@@ -90,11 +90,13 @@ class Link:
         for session in [x for x in self.hub.sessions if x.link is self]:
             session.drop()
 
-    def delay(self, size, is_up):
-        """Returns the seconds until a message has crossed the link. Small ones do not queue."""
+    def delay(self, size, is_up, is_bulk):
+        """Returns the seconds until a message has crossed the link. Only parts of models queue."""
         if size < 1000:
             return self.latency
         rate = self.rate * (1 if is_up else 5)
+        if not is_bulk:  # Leases and records have a TCP connection of their own.
+            return size / rate + self.latency
         self._free[is_up] = max(self._free[is_up], now()) + size / rate
         return self._free[is_up] - now() + self.latency
 
@@ -103,13 +105,14 @@ class Link:
         if self.cuts or not self.hub.is_up:
             await asyncio.sleep(1)
             raise ConnectionError("no answer")
-        return MemorySession(self)
+        return MemorySession(self, is_bulk)
 
 
 class MemorySession:
     max_payload = 2**20
 
-    def __init__(self, link):
+    def __init__(self, link, is_bulk):
+        self._is_bulk = is_bulk
         self.link, self._hub, self._closed = link, link.hub, asyncio.Event()
         self._hub.sessions.append(self)
 
@@ -132,7 +135,7 @@ class MemorySession:
 
     async def _cross(self, content, is_up):
         if self.is_connected:
-            await asyncio.sleep(self.link.delay(len(content), is_up))
+            await asyncio.sleep(self.link.delay(len(content), is_up, self._is_bulk))
         if not self.is_connected:
             raise ConnectionError("the connection was closed")
 

@@ -55,6 +55,16 @@ REGRESSIONS = {
             Fault(122.06, "crash", 4, 8.65),
         ],
     ),
+    "a late update is added once, although the hub has lost the lease that lists it": Schedule(
+        dict(kind="gossip", seed=10004, lengths=(2, 2), delay=4),
+        [
+            Traits(1, 1.31, True, 0.001, 400_000, min_peers=4),
+            Traits(1, 1.82, True, 0.001, 4000, min_peers=4),
+            Traits(1, 1.12, True, 0.1, 4000),
+            Traits(3, 0.90, False, 0.02, 400_000),
+        ],
+        [Fault(12.89, "leave", 2, 125.64), Fault(18.25, "fill_disk", 3, 1.37)],
+    ),
     "joiners that retry do not jam a slow uplink": Schedule(
         dict(kind="sparse", lengths=(2, 2), delay=4),
         [

@@ -112,10 +112,12 @@ class World(contextlib.AbstractAsyncContextManager):
             raise self.errors[0]
 
     async def ends(self):
-        """Allows for a large state that has to cross the slowest uplink to all, and to the hub."""
+        """Allows for copying a large state over the slowest uplink, and for a slow peer alone."""
         size = 8 * self.ballast * self.width * self.plan.fragments
         copies = (len(self.machines) + 3) * size / min(x.link.rate for x in self.machines)
-        await self.until(lambda: not any(x.is_running for x in self.machines), ENDS_WITHIN + copies)
+        fastest = min((x.step_seconds for x in self.machines if x.is_running), default=0)
+        seconds = ENDS_WITHIN + copies + self.plan.steps * self.plan.nodes * fastest
+        await self.until(lambda: not any(x.is_running for x in self.machines), seconds)
 
     async def __aexit__(self, kind, error, traceback):
         for machine in self.machines:
