@@ -64,17 +64,16 @@ class Messenger:
 
     def result(self, future: Future[T]) -> T:
         """Waits for a call, and returns its result."""
-        while not future.done():
-            self.tend()
-            self.wait()
+        self.peer.wait_for(future, wait=self._tend_and_wait)
         return future.result()
 
     def pause(self, seconds: float = POLL_SECONDS, call: Future[Any] | None = None) -> None:
         """Waits for `seconds`, by default between two polls, or until `call` has ended."""
-        until = self.peer.now() + seconds
-        while self.peer.now() < until and not (call and call.done()):
-            self.tend()
-            self.wait()
+        self.peer.wait_for(call, seconds, self._tend_and_wait)
+
+    def _tend_and_wait(self) -> None:
+        self.tend()
+        self.wait()
 
     def write(self, header: Header, arrays: Iterable[Any]) -> tuple[str, list[Spec]]:
         """Writes a message to a new file, and returns its path and what its reader expects."""

@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import itertools
+import math
 import os
 import pathlib
 import pickle
@@ -105,9 +106,19 @@ class Peer:
 
     def result(self, future: Future[T]) -> T:
         """Waits for a call, and returns its result."""
-        while not future.done():
-            self.wait()
+        self.wait_for(future)
         return future.result()
+
+    def wait_for(
+        self,
+        call: Future[Any] | None,
+        seconds: float = math.inf,
+        wait: Callable[[], None] | None = None,
+    ) -> None:
+        """Repeats `wait`, or else `self.wait`, until a call has ended or `seconds` have passed."""
+        until = self.now() + seconds
+        while not (call and call.done()) and self.now() < until:
+            (wait or self.wait)()
 
     def wait(self) -> None:
         """Waits until the side process has news, but only briefly, and then calls `check`."""

@@ -271,9 +271,7 @@ class Rounds:
                 sent = total
                 deadline = peer.now() + seconds
             peer.call(Member.report, step_seconds=0)
-            until = peer.now() + REPORT_SECONDS
-            while not call.done() and peer.now() < until:
-                peer.wait()
+            peer.wait_for(call, REPORT_SECONDS)
         return call.result() if call.done() else None
 
     @property

@@ -32,7 +32,7 @@ def speeds(peer: Peer, own: Speed, size: int, note: Callable[[str], None]) -> li
             return _gather(peer, measured, 1, lambda x: x.uplink > 0 and x.downlink > 0)
         while peer.notes:
             note(peer.notes.popleft().text)
-        _pause(peer)
+        peer.wait_for(None, POLL_SECONDS)
     return []
 
 
@@ -58,11 +58,5 @@ def _gather(peer: Peer, own: Speed, least: int, is_ready: Callable[[Speed], bool
             deadline = min(deadline, peer.now() + PATIENCE_SECONDS)
             if len(ready) > len(others) or peer.now() > deadline:
                 return ready
-        _pause(peer)
+        peer.wait_for(None, POLL_SECONDS)
     return []
-
-
-def _pause(peer: Peer) -> None:
-    until = peer.now() + POLL_SECONDS
-    while peer.now() < until:
-        peer.wait()
