@@ -1,6 +1,8 @@
 """The memory of arrays: its size and its alignment."""
 
+import contextlib
 import math
+import mmap
 from typing import Any
 
 import jax
@@ -27,3 +29,17 @@ def aligned_empty(shape: tuple[int, ...], dtype: Any) -> np.ndarray:
     memory = np.empty(size + _ALIGNMENT, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT
     return memory[start : start + size].view(dtype).reshape(shape)
+
+
+def mapped_zeros(size: int, dtype: Any) -> np.ndarray:
+    """Returns an aligned flat array outside the heap, whose memory is free once it is deleted.
+
+    >>> x = mapped_zeros(3, np.float32)
+    >>> x += 1
+    >>> x.tolist(), jax.device_put(x).unsafe_buffer_pointer() == x.ctypes.data
+    ([1.0, 1.0, 1.0], True)
+    """
+    pages = mmap.mmap(-1, max(size * np.dtype(dtype).itemsize, 1), access=mmap.ACCESS_COPY)
+    with contextlib.suppress(AttributeError, OSError):  # Only Linux has huge pages.
+        pages.madvise(mmap.MADV_HUGEPAGE)
+    return np.frombuffer(pages, dtype, size)

@@ -62,7 +62,7 @@ def run(
             "JAXDEC_MIN_PEERS": str(peers - has_joiner),
             "HUB_PROCESS": (folder / "hub" / "server.pid").read_text(),
         }
-        environment |= {"COUNT_ARRAYS": "1"} if has_joiner else {}
+        environment |= {"WHOLE_LIFE": "1"} if has_joiner else {}
         fields = {"data.name": "tokens", "data.folder": "tokens", "data.data_dir": folder, **fields}
         flags = [f"--config={recipe}", *(f"--config.{k}={x}" for k, x in fields.items())]
 

@@ -6,6 +6,7 @@ It also works with commit 640ccc7, so it imports nothing else of this study.
 
 import collections
 import dataclasses
+import functools
 import json
 import os
 import pathlib
@@ -47,6 +48,11 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
 
         setattr(owner, name, wrapper)
 
+    @functools.cache
+    def side_process() -> psutil.Process:
+        (child,) = psutil.Process().children()
+        return child
+
     def write_record() -> None:
         pathlib.Path(f"{record}.new").write_text(json.dumps(found))
         os.replace(f"{record}.new", record)
@@ -57,19 +63,18 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
 
     def journal(self: Outputs, event: str, write: Any = Outputs.journal, **fields: Any) -> None:
         if event == "round":
-            (side,) = psutil.Process().children()
             clocks = {
                 "round": fields["round"],
                 "blocked": time.monotonic() - spent["train"] - spent["wait"],
                 "waiting": spent["wait"],
                 "training_thread": time.thread_time() - spent["train cpu"],
                 "process": time.process_time() - spent["train cpu"],
-                "side_process": sum(side.cpu_times()[:2]),
+                "side_process": sum(side_process().cpu_times()[:2]),
                 "hub": sum(hub.cpu_times()[:2]),
             }
             found["rounds"].append(clocks)
             write_record()
-        if "COUNT_ARRAYS" in os.environ:
+        if "WHOLE_LIFE" in os.environ:
             count_live_arrays()
         write(self, event, **fields)
 
@@ -101,6 +106,11 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
         (probes, "probe_loss", probe),
     ]:
         setattr(owner, name, replacement)
+    if "WHOLE_LIFE" in os.environ:
+        from jaxdec.peers.joining import Joiner
+
+        # The run is so young that a joiner would apply its rounds instead of copying the state.
+        setattr(Joiner, "_has_first_state", lambda *_: False)  # noqa: B010
     sys.argv = ["jaxdec", "train", *flags]
     try:
         cli.main()

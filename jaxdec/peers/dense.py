@@ -14,7 +14,7 @@ import numpy as np
 from jaxdec._quantizers import BLOCK, LARGEST_INTEGERS, scales_of, two_levels
 
 CHUNK = 2**18  # The entries that are computed at once, so that all temporaries stay in the cache.
-_TWO_BITS = 0x0303_0303_0303_0303  # The lowest of each byte in a word.
+_SHIFTS = np.arange(0, 8, 2, np.uint16).reshape(4, 1, 1)  # Of the four entries in a byte of int2.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -175,16 +175,14 @@ def _packed(is_negative: np.ndarray, is_large: np.ndarray) -> np.ndarray:
 
 def _unpacked(packed: np.ndarray, magnitudes: np.ndarray) -> np.ndarray:
     """Returns the values of int2. It assembles their bits, because NumPy's lookups are slow."""
-    words = packed.copy().view(np.uint64)
-    quarters = [words >> shift & _TWO_BITS for shift in (0, 2, 4, 6)]
-    codes = np.concatenate(quarters, 1).view(np.uint8).astype(np.uint16)
-    small, large = magnitudes.view(np.uint16).T[..., np.newaxis]
+    codes = packed.astype(np.uint16) >> _SHIFTS  # [quarters, blocks, entries]
+    small, large = np.repeat(magnitudes.view(np.uint16).T[..., np.newaxis], BLOCK // 4, 2)
     bits = codes & 1
     bits *= large - small
     bits += small
     codes &= 2
     codes *= 2**14  # The sign of a bfloat16.
     bits ^= codes
-    wide = bits.astype(np.uint32)
+    wide = bits.swapaxes(0, 1).astype(np.uint32, order="C")
     wide <<= 16
     return wide.view(np.float32)

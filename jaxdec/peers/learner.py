@@ -137,7 +137,10 @@ class DenseLearner(Learner, Protocol):
         """Returns the length of an update."""
 
     def send(self, round_: int, fragments: Sequence[int], path: str) -> Future[list[Encoded]]:
-        """Copies x, and starts to write z − x + e to a file. e becomes the rounding error."""
+        """Copies x, and starts to write z − x + e to a file. e becomes the rounding error.
+
+        Only the last round has several fragments. Some of those may be settled at once.
+        """
 
     def settle(self, fragment: int, is_counted: bool = True) -> None:
         """Adds z₀ − x₀ of the latest update to x. Unless that counts, it also sets e to 0."""

@@ -114,7 +114,7 @@ class Slices:
                     if now() >= began + self._turn(tally, s) * grace:
                         pieces = [i for i in missing if i % count == s]
                         own[s] = asyncio.create_task(self._provide(tally, s, pieces, with_room))
-                await before_poll(began, own.values())
+                await before_poll(began, own.values(), self._size)
                 for task in [x for x in own.values() if x.done()]:
                     task.result()
                 if not is_kept():

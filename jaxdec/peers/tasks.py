@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+ENCODED_PER_SECOND = 4e7  # The bytes of 2-bit updates that a core can encode.
+
 _running: set[asyncio.Task[Any]] = set()
 
 
@@ -36,15 +38,17 @@ async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def before_poll(began: float, own: Collection[asyncio.Task[Any]]) -> None:
+async def before_poll(began: float, own: Collection[asyncio.Task[Any]], size: int = 0) -> None:
     """Sleeps between two polls for other peers' work, which began with this peer's `own` tasks.
 
     Equal peers finish together, so until then frequent polls would only take up a slow uplink.
+    `size` is the bytes that they work on. More take longer, and are polled less often.
     """
     if running := [task for task in own if not task.done()]:
         await asyncio.wait(running, timeout=1)
     else:
-        await asyncio.sleep(min(0.01 + (now() - began) / 16, 1))
+        least = 0.01 + min(size / ENCODED_PER_SECOND, 0.1)
+        await asyncio.sleep(min(least + (now() - began) / 16, 1))
 
 
 async def repeat(

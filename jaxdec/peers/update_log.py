@@ -132,7 +132,7 @@ class UpdateLog:
         while self._is_kept(job):
             if (tally := await self._store.tally(job.name())) is not None:
                 return tally
-            await before_poll(began, [])
+            await before_poll(began, [], job.size)
         return None
 
     async def share(self, job: Sharing) -> Tally | None:
@@ -180,7 +180,7 @@ class UpdateLog:
         expects_slices = job.codec is not None and not 0 < members <= tallies.FEW
         uploading = [own.upload] if own is not None and expects_slices else []
         if uploading:
-            await before_poll(began, uploading)
+            await before_poll(began, uploading, job.size)
         while self._is_kept(job):
             listing = await self._store.listed(job.name())
             if listing.tally is not None:
@@ -205,7 +205,7 @@ class UpdateLog:
                     return first
             if not expects_slices:
                 self._download(job, {x: mark.origin for x, mark in listing.marks.items()}, tasks)
-            await before_poll(began, uploading)
+            await before_poll(began, uploading, job.size)
         return None
 
     def _deadline(self, job: Sharing, own: _Delivery | None, listing: Listing) -> float:

@@ -201,6 +201,7 @@ def test_the_device_holds_one_model_throughout(outer, tmp_path, monkeypatch, und
     size, seen = 2**16 + 4, []
 
     def live():
+        gc.collect(0)  # Only then does JAX let go of the NumPy views that a call has read.
         return {x.unsafe_buffer_pointer() for x in jax.live_arrays() if x.size == size}
 
     def count():

@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 import numpy as np
 
+from jaxdec._arrays import mapped_zeros
 from jaxdec.engines.peers.replica import sum_of_squares
 from jaxdec.peers.dense import BLOCK, Codec, chunks
 from jaxdec.peers.learner import Arrays, OuterStep
@@ -53,7 +54,7 @@ class DenseFragment:
 
     def _errors(self) -> np.ndarray:
         if self._unsent is None:
-            self._unsent = np.zeros(self.entries, self._codec.wide)
+            self._unsent = mapped_zeros(self.entries, self._codec.wide)
         return self._unsent
 
     @_quiet
@@ -94,31 +95,23 @@ class DenseFragment:
     @_quiet
     def add_change(self, step: OuterStep, x: np.ndarray, sign: int = 1) -> None:
         """Adds to `x` the change that `take` would make to the anchor, or subtracts it."""
-        for at, z, m in self._pieces():
-            change = self._stepped(step, at, z, m, np.empty_like(z), np.empty_like(m))
-            change -= z
-            (np.add if sign > 0 else np.subtract)(x[at], change, out=x[at])
+        for at, _, m in self._pieces():
+            descent = self._descent(step, at, m, np.empty_like(m))
+            (np.subtract if sign > 0 else np.add)(x[at], descent, out=x[at])
 
     def take(self, step: OuterStep) -> Iterator[np.ndarray]:
         """Takes the outer step, and yields each piece of the anchor while it is in the cache."""
         for at, z, m in self._pieces():
-            yield self._stepped(step, at, z, m, z, m)
+            with np.errstate(invalid="ignore", over="ignore"):
+                z -= self._descent(step, at, m, m)
+            yield z
 
-    @_quiet
-    def _stepped(
-        self,
-        step: OuterStep,
-        at: slice,
-        z: np.ndarray,
-        m: np.ndarray,
-        new_z: np.ndarray,
-        new_m: np.ndarray,
-    ) -> np.ndarray:
-        """Computes m ← μ m + d and z ← z − η (d + μ m) for one piece, and returns `new_z`."""
+    def _descent(self, step: OuterStep, at: slice, m: np.ndarray, new_m: np.ndarray) -> np.ndarray:
+        """Sets `new_m` to μ m + d for one piece, and returns η (d + μ `new_m`)."""
         d = step.mean.values(step.start + at.start, step.start + at.stop)
         np.multiply(m, step.momentum, out=new_m)
         new_m += d
         if not step.is_last:
             d += step.momentum * new_m
             d *= self._rate
-        return np.subtract(z, d, out=new_z)
+        return d

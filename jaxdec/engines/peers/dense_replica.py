@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import optax
 
-from jaxdec._arrays import aligned_empty
+from jaxdec._arrays import mapped_zeros
 from jaxdec.algorithms import outer_rates
 from jaxdec.engines.peers import states
 from jaxdec.engines.peers.dense_fragment import DenseFragment
@@ -131,32 +131,33 @@ class DenseReplica(Replica):
         return self._digests[fragment]
 
     def send(self, round_: int, fragments: Sequence[int], path: str) -> Future[list[Encoded]]:
-        digests = [self._digest(fragment) for fragment in fragments]
-        copies = [self._copy_out(fragment) for fragment in fragments]
+        found: list[Encoded] = []
 
-        def encode() -> list[Encoded]:
-            found = []
-            with messages.writing(path) as file:
-                for fragment, x, digest in zip(fragments, copies, digests, strict=True):
-                    size = self._parts[fragment].encode(x, file)
-                    self._distances[fragment] = (2 * size) ** 2  # As between partners.
-                    found.append(Encoded(size, digest.result()))
+        def encode(fragment: int, x: np.ndarray, digest: Future[str]) -> list[Encoded]:
+            with messages.writing(path, keeps=bool(found)) as file:
+                file.seek(0, os.SEEK_END)
+                size = self._parts[fragment].encode(x, file)
+            self._distances[fragment] = (2 * size) ** 2  # As between partners.
+            found.append(Encoded(size, digest.result()))
             return found
 
-        encoding = self._thread.submit(encode)
-        for fragment, x in zip(fragments, copies, strict=True):
+        for fragment in fragments:
+            digest = self._digest(fragment)
+            x = self._copy_out(fragment)
             self._exchanges[fragment].correction = x
-            self._encodings[fragment] = encoding
-        return encoding
+            self._encodings[fragment] = self._thread.submit(encode, fragment, x, digest)
+            if fragment != fragments[-1]:  # No step follows, so one buffer serves all fragments.
+                self.settle(fragment)
+        return self._encodings[fragments[-1]]
 
     def settle(self, fragment: int, is_counted: bool = True) -> None:
-        self._encodings.pop(fragment).result()
         exchange = self._exchanges[fragment]
-        assert exchange.correction is not None
-        self._copy_in(fragment, exchange.correction)
-        if exchange.change is exchange.correction:
-            exchange.change = None
-        exchange.correction = None
+        if exchange.correction is not None:
+            self._encodings.pop(fragment).result()
+            self._copy_in(fragment, exchange.correction)
+            if exchange.change is exchange.correction:
+                exchange.change = None
+            exchange.correction = None
         if not is_counted:
             self._parts[fragment].drop_unsent()
 
@@ -197,6 +198,7 @@ class DenseReplica(Replica):
         self._digests[fragment] = self._thread.submit(self._checksum, pieces)
         if step.is_last:  # All peers get equal bits.
             self._digests[fragment].result()
+            self._parts[fragment].drop_unsent()
             self._return_to_anchor(fragment)
 
     def _settled(self, array: int) -> np.ndarray:
@@ -222,7 +224,7 @@ class DenseReplica(Replica):
         """Returns an array for any fragment. XLA reads it without a copy, because it is aligned."""
         with contextlib.suppress(IndexError):  # Both threads take them.
             return self._spare.pop()
-        return aligned_empty((max(each.entries for each in self._parts),), self._dtype)
+        return mapped_zeros(max(each.entries for each in self._parts), self._dtype)
 
     def _copy_out(self, fragment: int) -> np.ndarray:
         buffer = self._buffer()
