@@ -41,6 +41,8 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
     loop = None
     if step_loop.suits(run, train_step.lifted, state, train_step.placed_frozen):
         loop = step_loop.StepLoop(train_step.lifted, run)
+        loop.prepare(state, train_step.placed_frozen)
+        reporter.prepare_evaluation(state)
     pace = step_loop.Pace(run, loop)
     load_batches = step_loop.loader(run, start, loop)
     pending: tuple[dict[str, jax.Array], int] | None = None  # A call's metrics, and its steps.

@@ -107,6 +107,15 @@ def _have_same_frozen(runs: Sequence[Run]) -> bool:
     return all(x is first or (x == first).all() for first, *others in leaves for x in others)
 
 
+def _can_share_step(run: Run) -> bool:
+    """The shared step takes neither graphs and masses as data, nor a seed of more than 32 bits."""
+    return not run.given_rounds and run.settings.seed < 2**32
+
+
+def _rate_and_seed(run: Run, rate: float) -> tuple[float, np.uint32]:
+    return float(rate), np.uint32(run.settings.seed)
+
+
 class Programs:
     """The jitted step and evaluation that runs with the same code share on one device.
 
@@ -156,6 +165,15 @@ class Programs:
         )
         self.width = 1
         self._run = run
+
+    def prepare(self, state: TrainState, rate: float) -> None:
+        """Starts to compile for its own run, so that further runs can be built meanwhile."""
+        run = self._run
+        if run.is_small and run.placement.platform == "cpu" and _can_share_step(run):
+            others = jax.device_put((run.model.frozen, _rate_and_seed(run, rate)))
+            if step_loop.suits(run, self.step_one, state, *others):
+                self.loop.prepare(state, *others)
+                self._evaluation.prepare(state.params, state.statistics, state.node_weights)
 
     def evaluation(self, run: Run) -> Evaluation:
         """Returns an evaluator for the run's own test data.
@@ -217,8 +235,7 @@ class BatchedRuns:
         self._states: Any = list(states)
         self._step_all = None
         self.loop: step_loop.StepLoop | None = None
-        # The shared step takes neither graphs and masses as data, nor a seed of more than 32 bits.
-        if optimizer is None or any(x.given_rounds or x.settings.seed >= 2**32 for x in runs):
+        if optimizer is None or not all(map(_can_share_step, runs)):
             steps = [run.train_step() for run in runs]
             self._steps: list[Callable[..., Any]] = list(steps)
             self._others: list[tuple[Any, ...]] = [(step.placed_frozen,) for step in steps]
@@ -230,7 +247,7 @@ class BatchedRuns:
         programs = optimizer if isinstance(optimizer, Programs) else Programs(first, optimizer)
         is_shared = _have_same_frozen(runs)
         frozen = [jax.device_put(x.model.frozen) for x in (runs[:1] if is_shared else runs)]
-        own = [(float(r), np.uint32(x.settings.seed)) for r, x in zip(rates, runs, strict=True)]
+        own = [_rate_and_seed(run, rate) for run, rate in zip(runs, rates, strict=True)]
         batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), first.abstract_batch())
         one = programs.step_one
         self._others = list(zip(itertools.cycle(frozen), jax.device_put(own)))

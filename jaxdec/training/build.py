@@ -11,6 +11,7 @@ import optax
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, nodes
+from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import prefetch, sources
 from jaxdec.data.normalize import Normalizer
@@ -47,7 +48,7 @@ from jaxdec.training.own_tests import OwnTests
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.reporting.console import screen
-from jaxdec.training.small_evaluation import SmallEvaluation, is_small
+from jaxdec.training.small_evaluation import SmallEvaluation
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import Overlapped, make_node_step
 from jaxdec.training.tasks.builtin import make_task
@@ -60,6 +61,8 @@ from jaxdec.xla.per_node import Simulated
 
 # Accuracy suffers if Adam's second moment averages over fewer labels than this.
 FEW = 2000
+# With more weights on all nodes together, the cost of a call no longer matters.
+SMALL_BYTES = 2**23
 
 
 @dataclasses.dataclass(frozen=True)
@@ -239,6 +242,14 @@ class Run:
         )
 
     @property
+    def is_small(self) -> bool:
+        """Whether the nodes are simulated, and their work is worth merging into fewer calls."""
+        placement = self.placement
+        if placement.mesh is not None or "step_loop" in placement.disable_passes:
+            return False
+        return placement.n * self.model.bytes + tree_bytes(self.model.frozen) <= SMALL_BYTES
+
+    @property
     def draws_in_order(self) -> bool:
         """Whether the training data is an iterator, which can only be read from its beginning."""
         return isinstance(self.dataset, sources.UserData) and self.dataset.is_stream
@@ -411,7 +422,7 @@ class Run:
         self, batches: dict[str, Iterable[data.Batch]], recalibration: Iterable[data.Batch] = ()
     ) -> Evaluation:
         make = self.processes.make_evaluation
-        if make is Evaluation and is_small(self.model, self.placement):
+        if make is Evaluation and self.is_small:
             make = SmallEvaluation
         return make(
             self.mesh_objective,

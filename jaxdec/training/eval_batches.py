@@ -1,7 +1,5 @@
 """Chooses an evaluation batch size that fits in device memory, provided that training fits."""
 
-import functools
-
 import jax
 from jax.extend import core
 
@@ -27,7 +25,8 @@ def default_rows(objective: Objective, microbatch: PyTree, shards: int, replicas
       replicas: The number of nodes on one device.
     """
     pure, rows = objective.pure, row_count(microbatch)
-    forward = jax.make_jaxpr(functools.partial(objective, train=True))
+    # JAX would print a `functools.partial` to name it, and with it all weights.
+    forward = jax.make_jaxpr(lambda *arguments: objective(*arguments, train=True))
     key = jax.eval_shape(jax.random.key, 0)
     traced = forward(pure.params, pure.statistics, pure.frozen, microbatch, key)
     cheap = rows * SMALL_BYTES // max(1, replicas * _intermediate_bytes(traced.jaxpr))

@@ -164,6 +164,9 @@ class Evaluation:
             found |= named(name, evaluate(batches, mean, params, statistics, frozen))
         return found | {"consensus_distance": self._consensus_distance(params, statistics)}
 
+    def prepare(self, params: PyTree, statistics: PyTree, weights: jax.Array | None) -> None:
+        """Starts to compile for such arguments, if that can go on beside other work."""
+
     def start(
         self, params: PyTree, statistics: PyTree, step: int, weights: jax.Array | None
     ) -> Callable[[], dict[str, np.ndarray]]:

@@ -1,34 +1,23 @@
 """Evaluates small simulated models with one program, because its calls and compilation dominate."""
 
 import collections
+import contextlib
 import functools
+import itertools
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import numpy as np
 
-from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
-from jaxdec.models.pure import Pure
 from jaxdec.training import evaluate
 from jaxdec.training.eval_batches import row_count
 from jaxdec.training.own_tests import OwnTests
-from jaxdec.training.placement import Placement
 from jaxdec.xla.per_node import Simulated
 from jaxdec.xla.small_programs import SmallProgram
 
-# With more weights on all nodes together, the cost of a call no longer matters.
-MAX_MODEL_BYTES = 2**23
-
 Scores = dict[str, np.ndarray]
-
-
-def is_small(model: Pure, placement: Placement) -> bool:
-    """Returns whether the nodes are simulated, and their work is worth merging into fewer calls."""
-    if placement.mesh is not None or "step_loop" in placement.disable_passes:
-        return False
-    return placement.n * model.bytes + tree_bytes(model.frozen) <= MAX_MODEL_BYTES
 
 
 class SmallEvaluation(evaluate.Evaluation):
@@ -56,34 +45,37 @@ class SmallEvaluation(evaluate.Evaluation):
 
         placement = self._placement
         self._program = SmallProgram(evaluate_batch, placement.platform, placement.compiler_options)
-        has_own_tests = any(isinstance(each, OwnTests) for each in self.test_sets.values())
-        self._is_merged = not (has_own_tests or self._recalibration)
+        self._can_merge: bool | None = None  # Unknown until it has seen the models.
 
     def __call__(
         self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None
     ) -> Scores:
         return self.start(params, statistics, step, weights)()
 
+    def prepare(self, params: PyTree, statistics: PyTree, weights: jax.Array | None) -> None:
+        if any(getattr(each, "is_on_demand", False) for each in self.test_sets.values()):
+            return
+        with contextlib.suppress(Exception):  # The evaluation raises it, once the steps are saved.
+            if self._merges(params, statistics):
+                others = np.uint32(0), np.int32(0), weights
+                self._program.prepare(params, statistics, self._frozen, self._first_batch(), others)
+
     def start(
         self, params: PyTree, statistics: PyTree, step: int, weights: jax.Array | None
     ) -> Callable[[], Scores]:
+        if not self._merges(params, statistics):
+            return functools.partial(super().__call__, params, statistics, step, weights)
         models = params, statistics, self._frozen
         rows = collections.defaultdict(list)  # Of each batch, by test set.
         calls = collections.defaultdict(list)
-        latest = None
-        for name, batches in self.test_sets.items() if self._is_merged else ():
+        latest: Callable[[], Any] = tuple
+        for name, batches in self.test_sets.items():
             for number, batch in enumerate(batches):
-                if latest is not None:
-                    jax.block_until_ready(latest())  # Two batches would need twice the memory.
-                elif not self._is_vmapped(*models, batch):
-                    self._is_merged = False
-                    return self.start(params, statistics, step, weights)
+                jax.block_until_ready(latest())  # Two batches would need twice the memory.
                 others = np.uint32(number), np.int32(step), weights
                 latest = self._program.start_on_next_core(*models, batch, others)
                 rows[name].append(row_count(batch))
                 calls[name].append(latest)
-        if latest is None:
-            return functools.partial(super().__call__, params, statistics, step, weights)
 
         def finish() -> Scores:
             found: Scores = {}
@@ -94,7 +86,19 @@ class SmallEvaluation(evaluate.Evaluation):
 
         return finish
 
-    def _is_vmapped(self, params: PyTree, statistics: PyTree, frozen: PyTree, batch: Any) -> bool:
+    def _merges(self, params: PyTree, statistics: PyTree) -> bool:
+        """Returns whether there are test batches, and one program can evaluate each."""
+        if self._recalibration or any(isinstance(x, OwnTests) for x in self.test_sets.values()):
+            return False
+        if self._can_merge is None:
+            batch = self._first_batch()
+            self._can_merge = batch is not None and self._is_vmapped(params, statistics, batch)
+        return self._can_merge
+
+    def _first_batch(self) -> PyTree:
+        return next(itertools.chain(*self.test_sets.values()), None)
+
+    def _is_vmapped(self, params: PyTree, statistics: PyTree, batch: PyTree) -> bool:
         assert isinstance(self._node_scores, Simulated)
-        frozen = self._at_step(frozen, np.int32(0))
+        frozen = self._at_step(self._frozen, np.int32(0))
         return self._node_scores.is_one_program(params, statistics, frozen, batch, np.uint32(0))

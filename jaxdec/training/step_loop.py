@@ -14,7 +14,6 @@ from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec.training.build import Run
 from jaxdec.training.reporting.reporter import intervals
-from jaxdec.training.small_evaluation import is_small
 from jaxdec.training.state import TrainState
 from jaxdec.xla.dispatch import Lifted
 from jaxdec.xla.per_node import Simulated
@@ -43,7 +42,7 @@ def suits(run: Run, step: Lifted, state: TrainState, *others: Any) -> bool:
     """
     if not isinstance(step, Simulated) or run.given_rounds or jax.process_count() > 1:
         return False
-    if not (is_small(run.model, run.placement) and run.reads_table):
+    if not (run.is_small and run.reads_table):
         return False
     if tree_bytes(run.abstract_batch()) > MAX_BATCH_BYTES:
         return False
@@ -82,19 +81,19 @@ class StepLoop:
         # XLA would compile a different body for a loop of one step.
         self.capacity = max(2, min(fitting, *intervals(settings)))
         self._nodes = settings.nodes
+        self._batch = run.abstract_batch()
         distinct, branches = np.unique(run.phases, return_inverse=True)
         steps = [functools.partial(step, phase=phase) for phase in distinct.tolist()]
         if len(steps) > 1 and settings.sync is None and not run.algorithm.has_method:
             # Only gossip depends on the phase, so the rest of the step is compiled once.
             steps = [functools.partial(step, phase=run.phases)]
+            branches = np.zeros(1, int)
 
         def train_steps(
             state: TrainState, batches: data.Batch, count: int, *others: Any
         ) -> tuple[TrainState, Metrics]:
             def take_step(state: TrainState, i: Any) -> tuple[TrainState, Metrics]:
                 batch = jax.tree.map(lambda x: x[i], batches)
-                if len(steps) == 1:
-                    return steps[0](state, batch, *others)
                 branch = jnp.asarray(branches)[state.step % len(branches)]
                 return lax.switch(branch, steps, state, batch, *others)
 
@@ -122,6 +121,11 @@ class StepLoop:
           *others: The further arguments of the step.
         """
         return self._train_steps(*self._arguments(state, batches, *others))
+
+    def prepare(self, state: TrainState, *others: Any) -> None:
+        """Starts to compile the loop for such arguments, without waiting for that."""
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
+        self._train_steps.prepare(*self._arguments(state, batch, *others))
 
     def of_runs(self, calls: Sequence[tuple[Any, ...]]) -> list[tuple[TrainState, Metrics]]:
         """Makes one call for each tuple of arguments. On a CPU, they share the cores."""

@@ -1,9 +1,9 @@
-"""Runs several small programs at once on the cores of a CPU."""
+"""Compiles and runs several small programs at once on the cores of a CPU."""
 
 import functools
 import itertools
 from collections.abc import Callable, Hashable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import jax
@@ -25,11 +25,16 @@ class SmallProgram:
     def __init__(self, f: Callable[..., Any], platform: str, options: Options | None):
         self._jitted = jax.jit(f, compiler_options=options)
         self._is_cpu = platform == "cpu"
-        self._compiled: dict[Hashable, jax.stages.Compiled] = {}
+        self._compiled: dict[Hashable, Future[jax.stages.Compiled]] = {}
+
+    def prepare(self, *arguments: Any) -> None:
+        """Traces the function for such arguments, and starts to compile it in another thread."""
+        self._for_cpu(arguments)
 
     def __call__(self, *arguments: Any) -> Any:
         """Starts the function, and returns its results without waiting for them."""
-        return (self._for_cpu(arguments) or self._jitted)(*arguments)
+        program = self._for_cpu(arguments)
+        return (self._jitted if program is None else program.result())(*arguments)
 
     def start_on_next_core(self, *arguments: Any) -> Callable[[], Any]:
         """Starts the function beside earlier calls, and returns a function that gives its results.
@@ -41,9 +46,10 @@ class SmallProgram:
             results = self._jitted(*arguments)
             return lambda: results
         config: Any = jax.config
-        return next(_threads()).submit(_call, program, arguments, config.jax_enable_x64).result
+        call = functools.partial(_call, program.result(), arguments, config.jax_enable_x64)
+        return next(_threads()).submit(call).result
 
-    def _for_cpu(self, arguments: tuple[Any, ...]) -> jax.stages.Compiled | None:
+    def _for_cpu(self, arguments: tuple[Any, ...]) -> Future[jax.stages.Compiled] | None:
         """Returns the program for these arguments, or None if `jax.jit` must make the call."""
         config: Any = jax.config
         if not self._is_cpu or config.jax_disable_jit or config.jax_debug_nans:
@@ -53,7 +59,7 @@ class SmallProgram:
         key = structure, tuple(map(jax.typeof, leaves)), placed
         if key not in self._compiled:
             memory.keep_freed()
-            self._compiled[key] = self._jitted.lower(*arguments).compile()
+            self._compiled[key] = next(_threads()).submit(self._jitted.lower(*arguments).compile)
         return self._compiled[key]
 
 

@@ -33,6 +33,22 @@ def test_consecutive_calls_come_from_one_thread_per_core(monkeypatch):
     assert len(set(callers) - {threading.get_ident()}) == cores()
 
 
+def test_a_prepared_program_compiles_once_and_beside_the_caller(monkeypatch):
+    may_compile, compiled = threading.Event(), []
+
+    def compile_later(lowered, compile=jax.stages.Lowered.compile):
+        assert may_compile.wait(60)
+        compiled.append(lowered)
+        return compile(lowered)
+
+    monkeypatch.setattr(jax.stages.Lowered, "compile", compile_later)
+    program = SmallProgram(lambda x: -x, "cpu", None)
+    program.prepare(np.zeros_like(X))
+    may_compile.set()
+    np.testing.assert_allclose(program(X), -X, 1e-6)
+    assert len(compiled) == 1
+
+
 def test_disable_jit_runs_the_python_code():
     with jax.disable_jit():
         assert SmallProgram(lambda x: float(x[1]), "cpu", None)(X) == pytest.approx(X[1])

@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import jax
@@ -25,7 +25,7 @@ from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.reporting.console import ProgressBar, silenced
 from jaxdec.training.reporting.metrics import history_of
 from jaxdec.training.results.result import Result
-from jaxdec.training.run_context import keeping_compiled, no_gc_of_existing_objects
+from jaxdec.training.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.training.store import Store
 
 # Limits for one batch of runs: their number, and the parameters of all their nodes.
@@ -256,14 +256,18 @@ class _Device:
         has_frozen = jax.tree.leaves(run.model.frozen)
         return run.with_frozen(jax.tree.map(move, run.model.frozen)) if has_frozen else run
 
-    def programs(self, batch: _Batch, runs: dict[Hashable, Run]) -> dict[Hashable, Any]:
-        """Returns the `Programs` for each code in `runs`, reusing those of the previous batch."""
-        before = self._programs
-        keys = {code: (batch.family, batch.rate, code) for code in runs}
-        self._programs = {
-            key: before.get(key) or batch.family.programs(runs[code]) for code, key in keys.items()
-        }
-        return {code: self._programs[key] for code, key in keys.items()}
+    def programs(self, batch: _Batch, context: RunContext, rate: float) -> batched.Programs | None:
+        """Returns the `Programs` of a run. They are new unless an earlier run has the same code."""
+        key = batch.family, batch.rate, batch.family.code_of(context.run)
+        if key not in self._programs:
+            self._programs[key] = programs = batch.family.programs(context.run)
+            if programs is not None:
+                programs.prepare(context.state, rate)
+        return self._programs[key]
+
+    def keep_only(self, used: Collection[batched.Programs | None]) -> None:
+        """Frees the other programs."""
+        self._programs = {key: x for key, x in self._programs.items() if x in used}
 
 
 def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -> None:
@@ -286,14 +290,14 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                         contexts[trial] = context
                         # A kill can leave runs at different steps.
                         start = int(context.state.step)
-                        alike[batch.family.code_of(run), start].append(trial)
+                        programs = device.programs(batch, context, trial.rate or 0.0)
+                        alike[programs, start].append(trial)
                         bar.advance(start)
-                examples = {code: contexts[trials[0]].run for (code, _), trials in alike.items()}
-                programs = device.programs(batch, examples)
-                for (code, _), trials in alike.items():
+                device.keep_only([programs for programs, _ in alike])
+                for (programs, _), trials in alike.items():
                     members = [contexts[trial] for trial in trials]
                     rates = [trial.rate or 0.0 for trial in trials]
-                    groups[together.Lockstep(members, rates, programs[code], scope)] = trials
+                    groups[together.Lockstep(members, rates, programs, scope)] = trials
 
         def after_step(count: int) -> bool:
             bar.advance(count)

@@ -11,6 +11,7 @@ lacks a field, the value comes from `BEFORE`, the table of values that preserve 
 If `BEFORE` has no entry for the field, the field's default is used.
 """
 
+import functools
 import hashlib
 import json
 import os
@@ -232,6 +233,7 @@ def identity(config: ConfigDict) -> Fields:
     )
 
 
+@functools.cache
 def _before() -> Fields:
     """Returns the value to assume for each field when a saved config lacks it."""
     return _flat(json.loads(default_config().to_json())) | BEFORE

@@ -173,6 +173,10 @@ class Reporter:
         if self.is_stopped:
             self._session.log.note(f"a callback stopped the run at step {step}")
 
+    def prepare_evaluation(self, state: TrainState) -> None:
+        """Starts to compile the evaluation of a small model, without waiting for that."""
+        self._evaluation.prepare(state.params, state.statistics, state.node_weights)
+
     def start_evaluation(self, state: TrainState) -> None:
         """Starts to evaluate the current state. The next call of `evaluate` takes the result."""
         self._started = self._evaluation.start(
