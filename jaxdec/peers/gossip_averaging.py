@@ -76,6 +76,7 @@ class GossipAveraging(Averaging):
         self._observer = observer
         self._running: list[_Exchange] = []
         self._in_time: dict[str, bool] = {}  # Of each partner's latest fetch, the newest last.
+        self._slow_senders = set[str]()  # The partners whose models take longer than their rounds.
         self.stale: set[int] = set()
 
     def start(self, record: Record, taken: int, patience: float) -> None:
@@ -122,7 +123,9 @@ class GossipAveraging(Averaging):
         self._running.append(new)
 
     def _is_slow(self, partner: str, record: Record) -> bool:
-        """Returns whether one step of a partner takes longer than a round of this peer."""
+        """Returns whether a partner's model, or one of its steps, takes longer than a round."""
+        if partner in self._slow_senders:
+            return True
         own = record.speeds.get(self._messenger.peer.id, 1.0)
         return record.speeds.get(partner, own) * self.plan.length(record.round) < own
 
@@ -181,6 +184,9 @@ class GossipAveraging(Averaging):
             self._messenger.say_once(
                 "this peer has missed rounds, and replaces its model to catch up"
             )
+        for x in self._running:  # Waiting for this partner has taken a whole round's steps.
+            if x.partner and x.is_awaited and x.is_fetching and taken == x.due - self.plan.delay:
+                self._slow_senders.add(x.partner)
         # Wait for a model that is about to arrive, because it weighs much less after the next outer
         # step. That also brings a peer that is ahead back in step, so its next fetch is in time.
         following = None if record.is_last else self.plan.fragment(record.round)
@@ -214,6 +220,8 @@ class GossipAveraging(Averaging):
     def _mix(self, exchange: _Exchange, record: Record) -> None:
         if exchange.fetch is None or exchange.partner is None:
             return
+        if record.round == exchange.round:
+            self._slow_senders.discard(exchange.partner)
         fields = {"round": exchange.round, "partner": exchange.partner}
         try:
             header, theirs = exchange.fetch.read()

@@ -85,6 +85,17 @@ async def test_a_slow_partner_does_not_keep_a_peer_from_catching_up():
             await asyncio.sleep(70)
 
 
+@pytest.mark.thorough
+@simulated
+async def test_a_peer_trains_although_its_partners_model_takes_longer_than_a_round():
+    """The partner gets this peer's model at once, and so it opens one round after another."""
+    async with World(delay=0, **LONG) as world:
+        machines = [world.add(rate=x).start(min_peers=2) for x in (1e9, MODEL / 5)]
+        await asyncio.sleep(200)
+        assert min(x.rounds.taken for x in machines) > 130
+        assert all(sum(event == "mixed" for event, _ in x.events) > 15 for x in machines)
+
+
 @simulated
 async def test_the_invariants_notice_work_that_vanishes(monkeypatch):
     """A late update is discarded, and its peer takes it for counted."""

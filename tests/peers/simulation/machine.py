@@ -90,6 +90,7 @@ class Model:
             np.zeros(self.plan.fragments),
         )
         self._prepared = {}
+        self._lags = {}  # Of the fragments that were replaced since the last step, when requested.
         self._pending, self._step, self._busy_until = {}, 0, 0.0
         self.x[:2] = machine.initial
         self.momentum = np.zeros((self.plan.fragments, self.width * bool(machine.world.outer[1])))
@@ -108,6 +109,7 @@ class Model:
 
     def train(self, node, index, step, scale):
         self.machine.trains(node, index)
+        self._lags = {}
         self.x[0] += scale * self.machine.gain * (self.machine.target - self.x[0])
         self._step, is_current = step, step <= self.ages + self.machine.world.gap
         self.ages = np.where(is_current, np.maximum(self.ages, step), self.ages)
@@ -173,9 +175,10 @@ class Model:
     def mix(self, fragment, own, theirs, weight):
         self.machine.require(theirs[1], own[2], "mixed in a model")
         self.x[:2, fragment] += weight * (theirs[0] - own[0])
-        if weight == 1:  # No model can be newer than its transfer allows.
-            meanwhile = self.machine.rounds._round.opened_at - own[2]
-            self.ages[fragment] = max(theirs[1] + meanwhile, self._step)
+        if weight == 1:  # The time that the transfers of all fragments take is not held against it.
+            self._lags[fragment] = own[2] - theirs[1]
+            for each, lag in self._lags.items():
+                self.ages[each] = max(self.machine.rounds._round.opened_at - lag, self._step)
 
     def update_bytes(self, fragment):
         return (
