@@ -15,7 +15,15 @@ import pytest
 
 import jaxdec
 from jaxdec.algorithms.local_updates import SyncSchedule
-from jaxdec.engines.peers import dense_fragment, fragments, kinds, states, store, trainer
+from jaxdec.engines.peers import (
+    dense_fragment,
+    dense_replica,
+    fragments,
+    kinds,
+    states,
+    store,
+    trainer,
+)
 from jaxdec.errors import CheckpointError, ConfigError, TrainingInterruptedError
 from jaxdec.peers import PROTOCOL, dense
 from jaxdec.peers.learner import OuterStep
@@ -88,8 +96,9 @@ def test_fragments_are_even_and_hold_every_entry_once(sizes, count):
 
 
 @pytest.mark.thorough
-def test_an_outer_step_is_the_same_however_early_it_is_prepared(tmp_path):
+def test_an_outer_step_is_the_same_however_early_it_is_prepared(tmp_path, monkeypatch):
     """A second peer's update is minus half of this one's."""
+    monkeypatch.setattr(dense_replica, "COPIED_ENTRIES", 10**5)
     found = []
     for early in ("no", "yes", "and copied", "without its own update"):
         replica = replica_of()
@@ -122,6 +131,27 @@ def test_an_outer_step_is_the_same_however_early_it_is_prepared(tmp_path):
     replica.load_state(copies(replica.state()))  # A joiner hashes what it has copied.
     assert [replica.anchor_digest(i) for i in (0, 1)] == digests
     assert len({*found[0]}) == 2
+
+
+def test_catching_up_and_the_last_round_take_one_buffer(tmp_path, monkeypatch):
+    replica, buffers = replica_of(), []
+    monkeypatch.setattr(
+        dense_replica, "mapped_zeros", lambda *x: buffers.append(np.zeros(*x)) or buffers[-1]
+    )
+    z = flat(replica.model())
+    steps = []
+    for i in (0, 1):
+        ones = np.ones(replica.update_bytes(i) // 4, "f").view(np.uint8)
+        steps.append(OuterStep(dense.Mean(replica.codec, [ones]), 0, MOMENTUM))
+        replica.preparer(i)(steps[i], False).result()
+    for i in (0, 1):
+        replica.apply_mean(i, steps[i])
+    replica.send(4, [0, 1], tmp_path / "update").result()
+    assert len(buffers) == 1
+    assert (tmp_path / "update").stat().st_size == replica.update_bytes(0) + replica.update_bytes(1)
+    np.testing.assert_allclose(
+        flat(replica.model())[:-1], z[:-1] - RATE * (1 + MOMENTUM), atol=1e-5
+    )
 
 
 @pytest.mark.thorough

@@ -6,7 +6,7 @@ import functools
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -17,12 +17,15 @@ from jaxdec._arrays import mapped_zeros
 from jaxdec.algorithms import outer_rates
 from jaxdec.engines.peers import states
 from jaxdec.engines.peers.dense_fragment import DenseFragment
+from jaxdec.engines.peers.fragments import Span
 from jaxdec.engines.peers.replica import Replica, part
 from jaxdec.peers import dense, messages
 from jaxdec.peers.learner import Encoded, OuterStep
 from jaxdec.peers.plan import Plan
 from jaxdec.training.placement import uncached_to_host
 from jaxdec.training.state import TrainState
+
+COPIED_ENTRIES = 2**23  # At once. Each copy takes as much temporary memory on both sides.
 
 
 @dataclasses.dataclass
@@ -172,8 +175,16 @@ class DenseReplica(Replica):
         self._thread.submit(self._parts[fragment].add_unsent, parts)
 
     def preparer(self, fragment: int) -> Callable[[OuterStep, bool], Future[None]]:
-        prepare = functools.partial(self._prepare, fragment, self._exchanges[fragment])
+        prepare = functools.partial(self._prepare_ahead, fragment, self._exchanges[fragment])
         return functools.partial(self._thread.submit, prepare)
+
+    def _prepare_ahead(
+        self, fragment: int, exchange: _Exchange, step: OuterStep, settles: bool
+    ) -> None:
+        """Takes at most one buffer for all fragments, since a peer may catch up on many rounds."""
+        has_buffer = settles and exchange.correction is not None
+        if has_buffer or all(x.change is None or x.change is x.correction for x in self._exchanges):
+            self._prepare(fragment, exchange, step, settles)
 
     def _prepare(self, fragment: int, exchange: _Exchange, step: OuterStep, settles: bool) -> None:
         if not step.mean.is_finite:
@@ -189,7 +200,7 @@ class DenseReplica(Replica):
     def apply_mean(self, fragment: int, step: OuterStep) -> None:
         exchange = self._exchanges[fragment]
         if exchange.prepared is not step and not step.is_last:
-            self.preparer(fragment)(step, False).result()
+            self._thread.submit(self._prepare, fragment, exchange, step, False).result()
         if exchange.change is not None:
             self._copy_in(fragment, exchange.change)
         exchange.prepared = None
@@ -228,12 +239,19 @@ class DenseReplica(Replica):
 
     def _copy_out(self, fragment: int) -> np.ndarray:
         buffer = self._buffer()
-        for span, place in zip(self._spans[fragment], self._parts[fragment].places, strict=True):
+        for span, place in self._copied_spans(fragment):
             buffer[place] = self._read(span)
         return buffer
 
     def _copy_in(self, fragment: int, buffer: np.ndarray) -> None:
         """Adds a buffer to the parameters, and keeps it for the next fragment."""
-        for span, place in zip(self._spans[fragment], self._parts[fragment].places, strict=True):
+        for span, place in self._copied_spans(fragment):
             self._add(span, buffer[place])
         self._spare[:] = [buffer]
+
+    def _copied_spans(self, fragment: int) -> Iterator[tuple[Span, slice]]:
+        """Yields short spans of a fragment, each with its place in an update."""
+        for span, place in zip(self._spans[fragment], self._parts[fragment].places, strict=True):
+            for at in dense.chunks(span.size, COPIED_ENTRIES):
+                short = Span(span.array, span.start + at.start, span.start + at.stop)
+                yield short, slice(place.start + at.start, place.start + at.stop)

@@ -321,6 +321,7 @@ class Replica(abc.ABC):
         for x in jax.tree.leaves(old.opt_state):
             if not is_key(x):
                 x.delete()
+        memory.release()  # On a CPU, the new state may not fit into the gaps of the old one.
         params = self.current.params
         self.current = TrainState(old.step, params, statistics, states.new_inner(self._run, params))
         self._forget_exchanges()
