@@ -507,9 +507,9 @@ class Member:
         """Lets a delivery begin. See `UpdateLog.release`."""
         self._updates.release(job, mark)
 
-    async def withdraw(self) -> None:
-        """Ends the deliveries of this peer's updates."""
-        self._updates.withdraw()
+    async def withdraw(self) -> collections.Counter[int]:
+        """Ends the deliveries of this peer's updates. See `UpdateLog.withdraw`."""
+        return self._updates.withdraw()
 
     async def share(self, job: Sharing) -> Tally | None:
         """Takes part in a round of updates. See `UpdateLog.share`."""

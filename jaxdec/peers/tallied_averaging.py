@@ -91,6 +91,7 @@ class TalliedAveraging(Averaging):
         self._account = account
         self._running = collections.deque[_Round]()
         self._sent: dict[int, Sent] = {}
+        self._withdrawal: Future[collections.Counter[int]] | None = None
         self._applied = 0
         self._late = set[str]()  # The members whose latest update was not in time.
         self._patience = PATIENCE_SECONDS
@@ -132,7 +133,7 @@ class TalliedAveraging(Averaging):
                 self._account.count(sent.steps, weight * sent.cycles)
 
     def forget(self, round_: int, taken: int) -> None:
-        self._messenger.peer.call(Member.withdraw)
+        self._withdrawal = self._messenger.peer.call(Member.withdraw)
         for sent in self._sent.values():
             if sent.job.round <= self._applied:
                 sent.delivery.add_done_callback(functools.partial(_remove_files, sent.job))
@@ -174,7 +175,7 @@ class TalliedAveraging(Averaging):
             job = self._new_job(record, round_)
             job = job._replace(closing=closing) if round_ == newest else job
             fragments = self._fragments(record, round_)
-            if not any(fragment in self._sent for fragment in fragments):
+            if self._may_send(job, fragments):
                 if any(self.unsent_steps(taken)[fragment] for fragment in fragments):
                     job = self._send(job, fragments, taken)
                 for fragment in fragments:
@@ -205,6 +206,14 @@ class TalliedAveraging(Averaging):
     def _started(self) -> int:
         """The latest round that is applied or running."""
         return self._applied + len(self._running)
+
+    def _may_send(self, job: Sharing, fragments: Sequence[int]) -> bool:
+        """Returns whether no other update of this peer can count in a round. A tally names one."""
+        if any(fragment in self._sent for fragment in fragments):
+            return False
+        if job.is_last or self._withdrawal is None:  # The last round takes no late updates.
+            return True
+        return job.round > self._messenger.peer.result(self._withdrawal)[job.generation]
 
     def _has_arrived(self, round_: _Round) -> bool:
         return all(x.call.done() for x in self._running if x.job.round <= round_.job.round)

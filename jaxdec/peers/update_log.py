@@ -1,6 +1,7 @@
 """The side process's part in rounds of updates: it delivers its own, and gets those that count."""
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import math
@@ -76,6 +77,7 @@ class UpdateLog:
         self._deliveries: dict[str, _Delivery] = {}  # By the job's folder.
         self._uplink = asyncio.Lock()  # Updates that shared it would all be late.
         self._latest: Sharing | None = None
+        self._offered_until = collections.Counter[int]()  # The latest round, by generation.
         self.budget = math.inf
         self.uploads = 0
 
@@ -90,6 +92,7 @@ class UpdateLog:
         encoded = asyncio.Future[Mark]()
         delivery = _Delivery(encoded, asyncio.create_task(self._upload(job, encoded)))
         self._deliveries[job.folder] = delivery
+        self._note_offer(job, job.round)
         try:
             return await first_of(self._deliver(job, delivery), delivery.until_withdrawn())
         finally:
@@ -102,10 +105,18 @@ class UpdateLog:
         if delivery is not None and not delivery.encoded.cancelled():
             delivery.encoded.set_result(mark)
 
-    def withdraw(self) -> None:
-        """Ends all deliveries. An update that is already offered to a round may still count."""
+    def withdraw(self) -> collections.Counter[int]:
+        """Ends all deliveries. An update that is already offered to a round may still count.
+
+        Returns:
+          For each generation, the latest round in which that can happen.
+        """
         for delivery in self._deliveries.values():
             delivery.is_withdrawn.set()
+        return self._offered_until.copy()
+
+    def _note_offer(self, job: Sharing, round_: int) -> None:
+        self._offered_until[job.generation] = max(self._offered_until[job.generation], round_)
 
     async def _deliver(self, job: Sharing, delivery: _Delivery) -> float | None:
         mark = await delivery.upload
@@ -118,11 +129,12 @@ class UpdateLog:
             if await self._documents.lacking(self._documents.updates, subject, pieces):
                 await self._store.delete(job.name(), self._peer)
                 return None
-            if (record := self._run_record.record) is None:
+            if (record := self._run_record.record) is None or delivery.is_withdrawn.is_set():
                 break
             cycles = math.ceil((record.round + lead - round_) / job.fragments)
             round_ += max(cycles, 1) * job.fragments
             lead += 1
+            self._note_offer(job, round_)
             await self._store.mark(job.name(round_), self._peer, mark)
             tally = await self._awaited_tally(job._replace(round=round_))
         return tally.weight(self._peer) if tally else 0.0

@@ -1,8 +1,10 @@
+import functools
 import os
 import sys
 import tempfile
 import time
 
+from jaxdec.peers import records
 from tests.peers.simulation.schedules import simulate
 
 
@@ -25,4 +27,5 @@ def main(kind, first, count="1"):
 
 if os.path.isdir("/dev/shm") and "TMPDIR" not in os.environ:  # Each message is a file.
     tempfile.tempdir = "/dev/shm"
+records.parse = functools.lru_cache(256)(records.parse)  # All peers read the same documents.
 sys.exit(main(*sys.argv[1:]))

@@ -30,11 +30,13 @@ class Audit:
             self._updates[generation, self._round, fragment] = self._unsent.pop(fragment, 0)
         elif event == "late":
             self._late.add((generation, fields["round"], fragment))
+            world.late_generations[fields["round"], self._peer] = generation
         elif event == "mixed" and fields["weight"] == 1:
             if (key := (generation, fields["round"], fragment)) not in self._late:
                 self._replaced += self._updates[key]
         elif event == "added":
-            world.note_counted(generation, fields["round"], fields["partner"])
+            update = fields["round"], fields["partner"]
+            world.note_counted(world.late_generations[update], *update)
         elif event == "round":
             self._round = fields["round"]
         elif event == "returned":

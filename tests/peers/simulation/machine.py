@@ -56,6 +56,8 @@ class SimulatedPeer(Peer):
 
     def _emit(self, event):
         self._receive(event)
+        if self.record and self.record.result:
+            self.ended_generation = self.record.generation
         if not isinstance(event, events.RoundTrip):
             self._machine.thread.wake()
 
@@ -434,7 +436,8 @@ class Machine:
             (began, ages, stored), self._goal = self._goal, None
             reachable = [age for x, age in ages.items() if x.is_calm(began)]
             stored = min(stored, self.world.newest_checkpoint())
-            if fields.get("round", 0) <= 1:  # Otherwise it has yet to apply the rounds.
+            latest = self.world.record.round if self.world.record else 0
+            if event != "matched" or latest <= 1:  # Otherwise it has yet to apply the rounds.
                 self.require(self.model.age, max([stored, *reachable]), f"{event} with a state")
 
     def log(self, entry): ...

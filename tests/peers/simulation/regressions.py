@@ -65,6 +65,27 @@ REGRESSIONS = {
         ],
         [Fault(12.89, "leave", 2, 125.64), Fault(18.25, "fill_disk", 3, 1.37)],
     ),
+    "a withdrawn update is not taken for the one that its peer sends after joining again": Schedule(
+        dict(
+            kind="sparse",
+            seed=30774,
+            lengths=(4,),
+            delay=0,
+            limit=794031,
+            join_warmup_steps=3,
+            checkpoint_seconds=25.0,
+        ),
+        [
+            Traits(1, 1.21, True, 0.1, 10_000, min_peers=2),
+            Traits(0.7, 1.82, True, 0.1, 40_000, min_peers=2),
+        ],
+        [
+            Fault(10.81, "cut", 1, 88.94),
+            Fault(22.45, "slow", 0, 33.58),
+            Fault(44.46, "cut", 0, 95.16),
+            Fault(70.74, "slow", 0, 59.80),
+        ],
+    ),
     "joiners that retry do not jam a slow uplink": Schedule(
         dict(kind="sparse", lengths=(2, 2), delay=4),
         [

@@ -49,6 +49,7 @@ class World(contextlib.AbstractAsyncContextManager):
             self.plan = dataclasses.replace(self.plan, tuning=tuning)
         self.longest_cycle = self.plan.local_steps
         self.tallied = set()  # The generation, the origin and the peer of each counted update.
+        self.late_generations = {}  # Those of gossip's late updates, by their round and peer.
         self.hub.on_write = self._note_tally
         self.machines, self.errors, self.trace = [], [], []
         self.batches, self.anchors, self._results = {}, {}, {}
@@ -98,7 +99,7 @@ class World(contextlib.AbstractAsyncContextManager):
         if step != self.plan.steps:
             self.errors.append(AssertionError(f"{machine.name} returned step {step}"))
         if (
-            self._results.setdefault(machine.peer.record.generation, model.tobytes())
+            self._results.setdefault(machine.peer.ended_generation, model.tobytes())
             != model.tobytes()
         ):
             self.errors.append(AssertionError(f"{machine.name} returned another model"))
@@ -115,8 +116,8 @@ class World(contextlib.AbstractAsyncContextManager):
         """Allows for copying a large state over the slowest uplink, and for a slow peer alone."""
         size = 8 * self.ballast * self.width * self.plan.fragments
         copies = (len(self.machines) + 3) * size / min(x.link.rate for x in self.machines)
-        fastest = min((x.step_seconds for x in self.machines if x.is_running), default=0)
-        seconds = ENDS_WITHIN + copies + self.plan.steps * self.plan.nodes * fastest
+        slowest = max(x.step_seconds for x in self.machines)
+        seconds = ENDS_WITHIN + copies + self.plan.steps * self.plan.nodes * slowest
         await self.until(lambda: not any(x.is_running for x in self.machines), seconds)
 
     async def __aexit__(self, kind, error, traceback):
