@@ -7,12 +7,13 @@ import functools
 from dataclasses import replace
 
 import numpy as np
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from experiments import study
 from experiments.worth import search
 from experiments.worth.search import HERE, SEEDS, TUNING_SEED
-from experiments.worth.setting import GROUPS, Cell, Setting, schedule
+from experiments.worth.setting import GROUPS, Cell, Setting
 
 METHODS = {
     "exact": "exact average",
@@ -98,25 +99,6 @@ def _results(task: str) -> str:
     return study.markdown(["run", "tuning runs", "test loss", "worth"], rows)
 
 
-def _settings() -> str:
-    rows = []
-    for cell in _cells("stdlib"):
-        x = reported()[cell][0]
-        sync = schedule(cell, x)
-        assert sync is not None
-        values = x.rate, x.adam_scale, x.embedding_scale, x.momentum, x.weight_decay, x.accumulate
-        inner = ", ".join(f"{value:g}" for value in values)
-        outer = f"{x.outer_rate:g}, {x.outer_momentum:g}, {x.every}, {sync.delay}, {x.fragments}"
-        rates = f"{x.decay}, {x.warmup:.0%}"
-        wire = x.wire * (cell.method not in ("single", "sparse"))
-        rows.append([*_name(cell), inner, rates, outer * (cell.method != "all-reduce"), wire])
-    header = [
-        "rate, `adam_scale`, `embedding_scale`, β, weight decay, batches",
-        "schedule, warm-up",
-    ]
-    return study.markdown(["run", *header, "η, μ, H, delay, fragments", "format"], rows)
-
-
 def _unequal() -> str:
     alone = Cell("exact", 8, "fast", group="four alone")
     base, rows = reported()[alone][1], []
@@ -139,7 +121,17 @@ def _private() -> str:
 
 def tables() -> dict[str, str]:
     results = {task: _results(task) for task in ("stdlib", "dictionary", "perl", "lora")}
-    return results | {"unequal": _unequal(), "private": _private(), "settings": _settings()}
+    return results | {"unequal": _unequal(), "private": _private()}
+
+
+def _draw(axes: Axes, values: dict[Cell, np.ndarray], color: str, style: str, label: str) -> None:
+    means = [each.mean() for each in values.values()]
+    axes.plot([1, *(x.machines for x in values)], [1, *means], style, color=color, label=label)
+    for cell, each in values.items():
+        error = study.standard_error(each) if len(each) > 1 else None
+        is_tuned = len(search.losses(cell, TUNING_SEED)) > 1
+        look = {"color": color, "markerfacecolor": color if is_tuned else "white", "capsize": 4}
+        axes.errorbar(cell.machines, each.mean(), error, fmt="o", markersize=5, **look)
 
 
 def plot() -> Figure:
@@ -150,11 +142,10 @@ def plot() -> Figure:
     for link, style in {"fast": "-", "home": "--"}.items():
         for i, (method, name) in enumerate(METHODS.items()):
             own = (x for x in tuned if (x.link, x.method) == (link, method))
-            values = {x.machines: worth(reported()[x][1], singles).mean() for x in own}
-            if any(values.values()):  # A worth below 1 is not known, and leaves a gap.
-                look = {"color": f"C{i}", "linestyle": style, "label": f"{name}, {link} link"}
-                known = [x or np.nan for x in values.values()]
-                axes.plot([1, *values], [1, *known], marker="o", markersize=4, **look)
+            values = {x: worth(reported()[x][1], singles) for x in own}
+            known = {x: each for x, each in values.items() if each.all()}  # Not those below 1.
+            if known:
+                _draw(axes, known, color=f"C{i}", style=style, label=f"{name}, {link} link")
     axes.set(xscale="log", yscale="log", xlabel="machines", ylabel="worth, in machines")
     axes.set_xticks(ticks, map(str, ticks))
     axes.set_yticks(ticks[:5], map(str, ticks[:5]))
