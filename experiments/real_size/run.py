@@ -28,6 +28,7 @@ SIZES = {
     "33 M": (12, 448, 7, 1216, 8192),
     "124 M": (12, 768, 12, 2048, 50304),
 }
+TINY = 12, 16, 2, 32, 256  # Shows the memory that does not depend on the model's size.
 FRAGMENTS = 4
 CYCLES = 3  # That are measured, after one that is not.
 STEP_SECONDS = 0.75
@@ -72,8 +73,10 @@ def memory() -> Iterator[Line]:
     fields = COMMON | {"nodes": 2, "batch_size": 2, "accumulate": 1, "data.vocabulary": 50257}
     fields |= {"steps": 64, "checkpoint_every": 40, "outer.checkpoint_minutes": 1.0}
     records = group.run("pretrain:124m", fields, 2, 1.5)
-    for peer, record in zip(("first", "joiner"), records, strict=True):
-        yield {"peer": peer} | {k: x for k, x in record.items() if k != "rounds"}
+    tiny = group.run("pretrain:124m", fields | dict(zip(FIELDS, TINY, strict=True)), 2, 0.75)
+    for peer, record, small in zip(("first", "joiner"), records, tiny, strict=True):
+        del record["rounds"]
+        yield {"peer": peer, "fixed_bytes": small["memory_bytes"]} | record
 
 
 def recipe(size: str) -> ConfigDict:
@@ -124,10 +127,12 @@ def memory_table(lines: list[Line]) -> str:
     rows = []
     for x in lines:
         other = x["memory_bytes"] - x["state_bytes"]
-        sizes = x["state_bytes"], x["live_bytes"], other, x["disk_bytes"], x["workdir_bytes"]
+        on_host = other, x["fixed_bytes"], x["disk_bytes"], x["workdir_bytes"]
+        sizes = x["state_bytes"], x["live_bytes"], *on_host
         rows.append([x["peer"], *(f"{size / 4 / x['parameters']:.2f}" for size in sizes)])
     on_device = "parameters and inner state", "live device arrays"
-    return study.markdown(["peer", *on_device, "other memory", "`TMPDIR`", "workdir"], rows)
+    others = "other memory", "of that, fixed", "`TMPDIR`", "workdir"
+    return study.markdown(["peer", *on_device, *others], rows)
 
 
 def predicted_table(lines: list[Line]) -> str:

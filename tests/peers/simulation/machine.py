@@ -409,7 +409,7 @@ class Machine:
         self.world.batches[batch] = self.audit
 
     def save(self, step):
-        self.require(self.model.age, step, "saved a model")
+        self.require(self.model.age, step - self.world.steps_on_their_way(self), "saved a model")
         if self.has_workdir and step > (self.saved or [0])[0]:
             self.saved = step, self.model.state()
 
@@ -443,7 +443,9 @@ class Machine:
     def log(self, entry): ...
 
     def reached(self, step):
-        self.require(self.model.age, step, "evaluated a model")
+        self.require(
+            self.model.age, step - self.world.steps_on_their_way(self), "evaluated a model"
+        )
         if step // 20 > (self.saved or [0])[0] // 20:
             self.save(step)
         return False

@@ -59,6 +59,12 @@ class World(contextlib.AbstractAsyncContextManager):
         """The steps by which a current model may seem older than the run: those of four rounds."""
         return 4 * self.longest_cycle * max(len(self.machines) / self.plan.nodes, 1)
 
+    def steps_on_their_way(self, machine):
+        """Returns the run's steps that other live peers have taken, and no tally has named yet."""
+        others = [x.rounds for x in self.machines if x is not machine and x.is_running and x.events]
+        steps = sum(x.taken - x.account.counted - x.account.dropped for x in others)
+        return 0 if self.kind == "gossip" else steps / self.plan.nodes
+
     def _note_tally(self, subject, content):
         if subject.endswith(".record") and (
             timing := records.parse(records.Record, content).timing
