@@ -14,7 +14,7 @@ import numpy as np
 from jaxdec._quantizers import BLOCK, LARGEST_INTEGERS, scales_of, two_levels
 
 CHUNK = 2**18  # The entries that are computed at once, so that all temporaries stay in the cache.
-_SHIFTS = np.arange(0, 8, 2, np.uint16).reshape(4, 1, 1)  # Of the four entries in a byte of int2.
+_SHIFTS = np.arange(0, 8, 2, dtype=np.uint16).reshape(4, 1, 1)  # Of the entries in a byte of int2.
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,6 +1,7 @@
 """A simulated machine: the real loop and side process, with a model that knows its own age."""
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import hashlib
@@ -309,6 +310,7 @@ class Machine:
         self.is_running = self.is_ending = self.leaves = self.is_restored = False
         self.hangs = self.calm_since = 0
         self.notes, self.events = [], []
+        self._awaited = collections.deque(maxlen=8)
 
     def start(self, **options):
         if not self.is_running:
@@ -394,6 +396,11 @@ class Machine:
                 AssertionError(f"{self.name} {what} of step {age:.0f}, where {least:.0f} was due")
             )
 
+    def require_current(self, step, what):
+        """Excuses others' late updates, which their peers may apply a few steps before this one."""
+        self._awaited.append(self.world.steps_on_their_way(self))
+        self.require(self.model.age, step - max(self._awaited), what)
+
     def begin_join(self):
         if self._goal is None:
             ages = {x: x.model.age for x in self.world.machines if x.is_calm(now())}
@@ -409,7 +416,7 @@ class Machine:
         self.world.batches[batch] = self.audit
 
     def save(self, step):
-        self.require(self.model.age, step - self.world.steps_on_their_way(self), "saved a model")
+        self.require_current(step, "saved a model")
         if self.has_workdir and step > (self.saved or [0])[0]:
             self.saved = step, self.model.state()
 
@@ -443,9 +450,7 @@ class Machine:
     def log(self, entry): ...
 
     def reached(self, step):
-        self.require(
-            self.model.age, step - self.world.steps_on_their_way(self), "evaluated a model"
-        )
+        self.require_current(step, "evaluated a model")
         if step // 20 > (self.saved or [0])[0] // 20:
             self.save(step)
         return False
