@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from configs import pretrain
-from experiments.study import read_lines, write_lines
+from experiments.study import markdown, mean_and_error, read_lines, write_lines
 from jaxdec.engines.peers import kinds, states
 from jaxdec.engines.peers.batches import batches_of
 from jaxdec.peers import dense
@@ -73,6 +73,19 @@ def measure(seed: int, steps: int, warmup: int | None) -> dict[str, Any]:
     size = layout.size / sum(x.size for x in peers[0].model())
     found = {"loss": round(float(loss), 5), "bytes_per_parameter": round(size, 2)}
     return {"seed": seed, "steps": steps, "warmup": warmup} | found
+
+
+def table() -> str:
+    lines = sorted(read_lines(HERE, "replaced.jsonl"), key=lambda x: x["seed"])
+    whole = np.array([x["loss"] for x in lines if x["warmup"] is None])
+    rows = []
+    for warmup, name in ((None, "copies everything"), (WARMUP, f"warms up for {WARMUP} steps")):
+        own = [x for x in lines if x["warmup"] == warmup]
+        losses = np.array([x["loss"] for x in own])
+        changes = ", ".join(f"{x:+.2f}" for x in 100 * (losses / whole - 1)) if warmup else ""
+        size = f"{own[0]['bytes_per_parameter']:.1f}"
+        rows.append([name, size, mean_and_error(losses, 3), changes])
+    return markdown(["a joiner", "bytes per parameter", "test loss", "change by seed, %"], rows)
 
 
 def main(seed: int, steps: int = 960, *warmups: int) -> None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from experiments.peers import clock, node, real, scale, speed
+from experiments.peers import clock, node, real, replaced, scale, slow, speed
 from experiments.peers.trial import Event, Machine, faults, trial
 from experiments.study import markdown, read_lines, report
 from tests.internet import Internet
@@ -157,6 +157,7 @@ def tables() -> dict[str, str]:
     return (
         found
         | {"clock": clock.table(), "speed": speed.table(), "scale": scale.table()}
+        | {"slow": slow.table(), "replaced": replaced.table()}
         | real.tables()
     )
 
