@@ -47,6 +47,7 @@ def later(monkeypatch):
         return config
 
     monkeypatch.setattr(serialization, "default_config", default_config)
+    monkeypatch.setattr(serialization, "_before", serialization._before.__wrapped__)  # No cache.
 
 
 def _scores(summary):

@@ -29,6 +29,7 @@ from jaxdec.peers import (
 from jaxdec.peers.gossip_averaging import GossipAveraging, partner_of
 from jaxdec.peers.messages import Header
 from jaxdec.peers.offers import Offers
+from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
 from jaxdec.peers.work import Account
@@ -265,6 +266,8 @@ def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
     )
     fake.result = lambda x: x if isinstance(x, bool) else None
     fake.wait = lambda: setattr(clock, "now", clock.now + 1)
+    fake.peer.wait_for = functools.partial(Peer.wait_for, fake.peer)
+    fake._tend_and_wait = fake.wait
     fake.pause = functools.partial(messenger.Messenger.pause, fake)
     exchanges = GossipAveraging(
         fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes(), Account(2)
