@@ -87,6 +87,7 @@ nav:
       - Design: design.md
       - Contributing: CONTRIBUTING.md
       - Changelog: CHANGELOG.md
+      - Upgrading from 0.2: upgrading.md
       - Bibliography: bibliography.md
   - Evidence:
       - The papers' claims: experiments/CLAIMS.md
