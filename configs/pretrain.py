@@ -6,7 +6,7 @@ Run: jaxdec train --config=pretrain:int2 --workdir=DIR
      :124m and :1b have real sizes, and read --config.data.folder=corpus
          data: jaxdec data prepare tokens --source=FILES --tokenizer=NAME --folder=corpus
      on each of 8 peers: jaxdec train ... --config.engine=peers --config.nodes=8
-Expect: test loss 1.616 ± 0.004 for :int2 on 4 nodes, with the study's 5 local steps (3 seeds).
+Expect: test loss 1.621 ± 0.002 for :int2 on 4 nodes, with the study's 5 local steps (3 seeds).
      :124m and :1b have not been trained to the end.
 Hardware: one CPU core simulates the nodes of :int2, whose rates were tested for widths of 48 to 88.
      A peer of :124m needs a GPU with 8 GB, and one of :1b a GPU with 24 GB.

@@ -13,15 +13,13 @@ import tempfile
 import time
 from typing import Any
 
-import numpy as np
 from ml_collections import ConfigDict
 
 from configs import pretrain
 from experiments.peers import trial
 from experiments.slow_links.setting import PAYLOAD, STEPS, message_bytes
 from experiments.study import markdown, read_lines
-from experiments.worth.run import singles_of, worth
-from experiments.worth.search import SEEDS
+from experiments.worth.run import single_time
 from jaxdec.data import prepared
 from jaxdec.engines.peers.replica import Replica
 from jaxdec.trainer import train_and_evaluate
@@ -101,10 +99,7 @@ def simulated_loss(line: dict[str, Any]) -> float:
 def table() -> str:
     rows = []
     for x in read_lines(HERE, "clock.jsonl"):
-        singles = {
-            k: losses[[SEEDS.index(x["seed"])]] for k, losses in singles_of("stdlib").items()
-        }
-        (by_steps,) = worth(np.array(x["losses"]), singles)
+        by_steps = single_time(x["losses"][0], "stdlib", x["seed"]) / x["steps"]
         rows.append(
             [
                 str(x["seed"]),

@@ -3,8 +3,10 @@
 Run: python -m experiments.worth.run
 """
 
+import dataclasses
 import functools
-from dataclasses import replace
+import shlex
+from collections.abc import Callable
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -12,150 +14,183 @@ from matplotlib.figure import Figure
 
 from experiments import study
 from experiments.worth import search
-from experiments.worth.search import HERE, SEEDS, TUNING_SEED
-from experiments.worth.setting import GROUPS, Cell, Setting
+from experiments.worth.rows import METHODS, SEEDS, TUNING_SEED, Row, command
+from experiments.worth.search import HERE, Run
 
-METHODS = {
+NAMES = {
     "exact": "exact average",
     "gossip": "gossip",
     "sparse": "sparse updates",
     "all-reduce": "all-reduce",
 }
-OPTIMIZERS = {"muon_adamw": "Muon", "decentralized_adamw": "AdamW"}
+MEASURES = ("batches", "FLOPs")
+TUNED = 3  # A row with fewer tuning runs is marked.
 
 
 @functools.cache
-def reported() -> dict[Cell, tuple[Setting, np.ndarray]]:
-    """Returns each cell's latest setting that ran with the reported seeds, and their losses."""
-    found = {}
-    for cell in search.recorded_cells():
-        runs = [search.losses(cell, seed) for seed in SEEDS]
-        if cell.task == "lora":  # It has only one seed.
-            found[cell] = search.best(cell), np.array([min(search.losses(cell, 0).values())])
-        elif runs[0]:
-            setting = list(runs[0])[-1]
-            found[cell] = setting, np.array([each[setting] for each in runs if setting in each])
-    return found
+def reported() -> dict[Row, list[Run]]:
+    """Returns each row's runs of the reported seeds, with the latest flags that have any."""
+    runs = [x for x in search.recorded() if x.seed in SEEDS]
+    latest = {x.row: x.flags for x in runs}
+    order = sorted(latest, key=_place)
+    own = {row: [x for x in runs if (x.row, x.flags) == (row, latest[row])] for row in order}
+    return {row: sorted(each, key=lambda x: x.seed) for row, each in own.items()}
 
 
-def worth(losses: np.ndarray, singles: dict[int, np.ndarray]) -> np.ndarray:
-    """Returns for each seed the multiple of the time in which one machine reaches this loss.
+def _place(row: Row) -> tuple[object, ...]:
+    method = list(METHODS).index(row.method)
+    return (
+        row.link,
+        row.counts != "batches",
+        row.machines,
+        row.optimizer != "Muon",
+        method,
+        row.wire,
+    )
 
-    One machine's losses, `singles`, are interpolated in the logarithm of its time. Outside their
-    range, the result is 0 or infinite.
 
-    >>> worth(np.array([2.5, 4.0]), {1: np.array([3.0, 3.0]), 4: np.array([2.0, 2.0])}).tolist()
-    [2.0, 0.0]
+@functools.cache
+def tuning_runs(row: Row) -> int:
+    earlier = study.read_lines(HERE, "earlier_tuning.jsonl")
+    count = sum(line["runs"] for line in earlier if Row(**line["row"]) == row)
+    return count + sum((x.row, x.seed) == (row, TUNING_SEED) for x in search.recorded())
+
+
+def time_to(loss: float, curve: dict[float, float]) -> float:
+    """Returns the time at which a curve of losses by time has this loss.
+
+    The losses are interpolated in the logarithm of the time. Outside their range, the result is 0
+    or infinite.
+
+    >>> [time_to(loss, {1: 3.0, 4: 2.0}) for loss in (2.5, 4.0, 1.0)]
+    [2.0, 0.0, inf]
     """
-    times = sorted((k for k in singles if len(singles[k]) >= len(losses)), reverse=True)
-    curves = zip(losses, np.transpose([singles[k][: len(losses)] for k in times]), strict=True)
-    return 2 ** np.array([np.interp(x, y, np.log2(times), np.inf, -np.inf) for x, y in curves])
+    times = sorted(curve, reverse=True)
+    return float(2 ** np.interp(loss, [curve[x] for x in times], np.log2(times), np.inf, -np.inf))
 
 
-def _cells(task: str) -> list[Cell]:
-    """Returns the single machines and the equal groups of a task, in the order of its table."""
-    cells = (x for x in reported() if x.task == task and not x.group)
-    return sorted(cells, key=lambda x: (x.link, x.machines, ["single", *METHODS].index(x.method)))
+def single_time(loss: float, task: str, seed: int, measure: str = "batches") -> float:
+    """Returns the time in which one machine reaches a loss, on the best of its curves.
+
+    The result is 0 if that is less than the curve's shortest time.
+    """
+    curves: dict[Row, dict[float, float]] = {}
+    for row, runs in reported().items():
+        if row.method == "single" and row.task == {"long": "stdlib"}.get(task, task):
+            curve = curves.setdefault(dataclasses.replace(row, machines=1), {})
+            curve |= {x.times[measure]: x.loss for x in runs if x.seed == seed}
+    best = min(filter(None, curves.values()), key=lambda x: time_to(loss, x) or min(x))
+    return time_to(loss, best)
 
 
-def singles_of(task: str) -> dict[int, np.ndarray]:
-    """Returns the losses of one machine with its better optimizer, by its multiple of the time."""
-    runs = [(x.machines, reported()[x][1]) for x in _cells(task) if x.method == "single"]
-    return dict(sorted(runs, key=lambda run: -run[1].mean()))
+def worth(row: Row, measure: str) -> np.ndarray:
+    """Returns a group's worth for each seed."""
+    runs = reported()[row]
+    return np.array(
+        [single_time(x.loss, row.task, x.seed, measure) / x.times[measure] for x in runs]
+    )
 
 
 def _text(values: np.ndarray, digits: int) -> str:
     return study.mean_and_error(values, digits) if len(values) > 1 else f"{values[0]:.{digits}f}"
 
 
-def _worth_text(cell: Cell) -> str:
-    singles = singles_of(cell.task)
-    values = worth(reported()[cell][1], singles)
-    if not values.all():
-        return f"below {min(singles)}" if not values.any() else f"about {min(singles)}"
-    if np.isinf(values).any():
-        return f"above {max(singles)}" if np.isinf(values).all() else f"about {max(singles)}"
-    return _text(values, 1)
+def _loss_text(row: Row) -> str:
+    return _text(np.array([x.loss for x in reported()[row]]), 3)
 
 
-def _name(cell: Cell) -> list[str]:
-    optimizer = f", {OPTIMIZERS[cell.optimizer]}" * (cell.task == "lora")
-    if cell.method == "single":
-        return [f"one machine, {cell.machines}× the time{optimizer}"]
-    method = METHODS[cell.method] + optimizer + f", `{cell.recipe}`" * bool(cell.recipe)
-    return [f"{cell.machines} nodes, {cell.link} link, {method}"]
+def _worth_text(row: Row, measure: str) -> str:
+    values = worth(row, measure)
+    if values.all() and np.isfinite(values).all():
+        return _text(values, 1)
+    singles = [x for x in reported() if x.method == "single" and x.task == row.task]
+    times = [reported()[x][0].times[measure] / reported()[row][0].times[measure] for x in singles]
+    return f"above {max(times):.2g}" if values.all() else f"below {min(times):.2g}"
 
 
-def _results(task: str) -> str:
+def _name(row: Row) -> str:
+    if row.method == "single":
+        return f"one machine, {row.machines}× the time in {row.counts}, {row.optimizer}"
+    method = NAMES[row.method] + f" in {row.wire}" * (row.method != "sparse")
+    return f"{row.machines} nodes, {row.link} link, {method}, {row.optimizer}"
+
+
+def _groups(is_shown: Callable[[Row], bool]) -> str:
     rows = [
         [
-            *_name(x),
-            str(len(search.losses(x, TUNING_SEED))),
-            _text(reported()[x][1], 3),
-            "" if x.method == "single" else _worth_text(x),
+            _name(x),
+            str(reported()[x][0].flags["local_steps"] or 1),
+            str(tuning_runs(x)),
+            _loss_text(x),
+            *(_worth_text(x, measure) for measure in MEASURES),
         ]
-        for x in _cells(task)
+        for x in reported()
+        if x.method != "single" and is_shown(x)
     ]
-    return study.markdown(["run", "tuning runs", "test loss", "worth"], rows)
-
-
-def _unequal() -> str:
-    alone = Cell("exact", 8, "fast", group="four alone")
-    base, rows = reported()[alone][1], []
-    for group in GROUPS:
-        for weights in ("work", "equal"):
-            if found := reported().get(replace(alone, group=group, weights=weights)):
-                change = _text(100 * (found[1] / base[: len(found[1])] - 1), 2)
-                rows.append([group, weights, _text(found[1], 3), change * (group != alone.group)])
-    return study.markdown(["beside four peers", "weights", "test loss", "change, %"], rows)
-
-
-def _private() -> str:
-    rows, names = [], {"mirrored": "images that are upside down", "digits": "two of the classes"}
-    for cell in (x for x in reported() if x.task in names and x.weights == "work"):
-        losses = (reported()[replace(cell, weights=x)][1] for x in ("work", "equal"))
-        rows.append([cell.group, names[cell.task], *(_text(x, 2) for x in losses)])
-    header = ["beside four peers", "only it has", "weights by work", "equal weights"]
+    header = ["group", "H", "tuning runs", "test loss", "worth in batches", "in FLOPs"]
     return study.markdown(header, rows)
 
 
+def _singles() -> str:
+    rows = [
+        [task, _name(x).removeprefix("one machine, "), str(tuning_runs(x)), _loss_text(x)]
+        for task in ("stdlib", "perl", "lora")
+        for x in reported()
+        if x.method == "single" and x.task == task
+    ]
+    return study.markdown(["task", "one machine", "tuning runs", "test loss"], rows)
+
+
 def tables() -> dict[str, str]:
-    results = {task: _results(task) for task in ("stdlib", "dictionary", "perl", "lora")}
-    return results | {"unequal": _unequal(), "private": _private()}
+    return {
+        "recipe": _groups(lambda x: x.task == "stdlib" and x.wire == "int2"),
+        "gossip": _groups(lambda x: x.task == "stdlib" and x.wire == "int8"),
+        "long": _groups(lambda x: x.task == "long"),
+        "lora": _groups(lambda x: x.task == "lora"),
+        "single": _singles(),
+    }
 
 
-def _draw(axes: Axes, values: dict[Cell, np.ndarray], color: str, style: str, label: str) -> None:
-    means = [each.mean() for each in values.values()]
-    axes.plot([1, *(x.machines for x in values)], [1, *means], style, color=color, label=label)
-    for cell, each in values.items():
-        error = study.standard_error(each) if len(each) > 1 else None
-        is_tuned = len(search.losses(cell, TUNING_SEED)) > 1
-        look = {"color": color, "markerfacecolor": color if is_tuned else "white", "capsize": 4}
-        axes.errorbar(cell.machines, each.mean(), error, fmt="o", markersize=5, **look)
+def commands() -> str:
+    """Returns the text of commands.sh."""
+    lines = ["# The command of each row. Set SEED to 1, 2 or 3. run.py writes this file."]
+    for i, row in enumerate(sorted(reported(), key=lambda x: x.task)):
+        *words, _ = command(row, reported()[row][0].flags, seed=0)
+        own = f"--config.seed=$SEED --workdir=runs/worth/{i}-$SEED"
+        lines += ["", f"# {row.task}: {_name(row)}", f"jaxdec {shlex.join(words)} {own}"]
+    return "\n".join(lines) + "\n"
+
+
+def _draw(axes: Axes, rows: list[Row], measure: str) -> None:
+    for place, row in enumerate(rows):
+        values, color = worth(row, measure), f"C{list(NAMES).index(row.method)}"
+        if values.all():
+            error = study.standard_error(values) if len(values) > 1 else None
+            face = color if tuning_runs(row) >= TUNED else "white"
+            look = {"color": color, "markerfacecolor": face, "capsize": 3, "markersize": 5}
+            axes.errorbar(values.mean(), place, xerr=error, fmt="o", **look)
+    axes.set(xlabel=f"worth in {measure}, in machines", xlim=(0, 12))
+    axes.grid(alpha=0.3)
 
 
 def plot() -> Figure:
-    figure = Figure(figsize=(6, 4), layout="constrained")
-    axes, singles, ticks = figure.add_subplot(), singles_of("stdlib"), [2**i for i in range(7)]
-    axes.plot(ticks[:5], ticks[:5], ":", color="gray", label="no loss of efficiency")
-    tuned = [x for x in _cells("stdlib") if not x.recipe]
-    for link, style in {"fast": "-", "home": "--"}.items():
-        for i, (method, name) in enumerate(METHODS.items()):
-            own = (x for x in tuned if (x.link, x.method) == (link, method))
-            values = {x: worth(reported()[x][1], singles) for x in own}
-            known = {x: each for x, each in values.items() if each.all()}  # Not those below 1.
-            if known:
-                _draw(axes, known, color=f"C{i}", style=style, label=f"{name}, {link} link")
-    axes.set(xscale="log", yscale="log", xlabel="machines", ylabel="worth, in machines")
-    axes.set_xticks(ticks, map(str, ticks))
-    axes.set_yticks(ticks[:5], map(str, ticks[:5]))
-    axes.minorticks_off()
-    axes.legend(fontsize=8)
+    rows = [x for x in reported() if x.task in ("stdlib", "long") and x.nodes == 16]
+    rows.sort(key=lambda x: worth(x, "batches").mean())
+    figure = Figure(figsize=(8, 3.4), layout="constrained")
+    both = figure.subplots(1, len(MEASURES), sharey=True)
+    for axes, measure in zip(both, MEASURES, strict=True):
+        _draw(axes, rows, measure)
+    steps = [reported()[x][0].flags["local_steps"] or 1 for x in rows]
+    names = [_name(x).removeprefix("16 nodes, ") for x in rows]
+    labels = [f"{name}, H = {every}" for name, every in zip(names, steps, strict=True)]
+    both[0].set_yticks(range(len(rows)), labels, fontsize=8)
+    figure.suptitle("16 simulated nodes, 220,000 parameters", fontsize=10)
     return figure
 
 
 def main() -> None:
     study.report(HERE, tables())
+    (HERE / "commands.sh").write_text(commands())
     plot().savefig(HERE / "worth.png", dpi=130)
 
 

@@ -1,101 +1,119 @@
-"""The models and data that the study trains, as configs of one node without communication."""
+"""The models and data that the study trains.
 
+Run: python -m experiments.worth.tasks    (writes the files of the tasks "perl" and "lora")
+"""
+
+import dataclasses
 import functools
 import pathlib
 import random
 from typing import Any
 
+import jax
 import numpy as np
 from ml_collections import ConfigDict
 
-import jaxdec
-from configs import slow_links
+from configs import finetune, pretrain
 from experiments.finetune import pairs
-from jaxdec.data import trans_de_en
+from jaxdec import Gossip, algorithms, topology
+from jaxdec.training.build import model_of
+from jaxdec.xla.jaxprs import work_of
 
-FOLDER = pathlib.Path("runs/worth").absolute()  # For the files that are made from the texts.
+Flags = dict[str, Any]  # The values of --config.FIELD by field.
+
+FOLDER = pathlib.Path("runs/worth")
 PERL = pathlib.Path("/usr/share/perl/5.36")
+RECIPES = {"pretrain": pretrain, "finetune": finetune}
 
 
-def _stdlib() -> ConfigDict:
-    return slow_links.get_config("gossip")
+@dataclasses.dataclass(frozen=True, eq=False)
+class Task:
+    """A model and its data.
+
+    Attributes:
+      recipe: The value of --config.
+      flags: What the task changes in the recipe.
+      batches: The number of batches that each node of a group trains on.
+      rows: The sequences of one batch.
+    """
+
+    recipe: str
+    flags: Flags
+    batches: int
+    rows: int = 4
+
+    def recipe_config(self) -> ConfigDict:
+        name, _, variant = self.recipe.partition(":")
+        return RECIPES[name].get_config(variant)
+
+    @functools.cached_property
+    def config(self) -> ConfigDict:
+        config = self.recipe_config()
+        config.update_from_flattened_dict(self.flags)
+        return config
+
+    @functools.cached_property
+    def model(self) -> Any:
+        """The model's pure functions, and the shapes of its arrays."""
+        return model_of(self.config)[1]
+
+    @functools.cached_property
+    def muon_cost(self) -> float:
+        """The FLOPs of Muon's matrix products, divided by those of one batch's gradient."""
+        model, tokens = self.model, np.zeros((self.rows, self.config.data.context), np.int32)
+        muon = algorithms.muon_adamw(Gossip(topology.isolated(1)), 1.0)
+
+        def output(params: Any, frozen: Any) -> jax.Array:
+            return model.bind(params, model.statistics, frozen)(tokens).sum()
+
+        def update(params: Any) -> Any:
+            return muon.update(params, muon.init(params), params, phase=0)
+
+        return _flops(update, model.params) / _flops(jax.grad(output), model.params, model.frozen)
 
 
-def _dictionary() -> ConfigDict:
-    """A smaller GPT in the style of GPT-2, on the bytes of a German-English dictionary."""
-    config = slow_links.get_config()
-    config.model.update(layers=3, width=48)
-    config.data.update(name="tokens", folder=_dictionary_files(), vocabulary=256, context=48)
-    config.steps, config.eval_examples = 600, 1024
-    return config
-
-
-@functools.cache
-def _dictionary_files() -> str:
-    lines = [x for x in trans_de_en.FILE.read_bytes().splitlines(True) if not x.startswith(b"#")]
-    random.Random(0).shuffle(lines)
-    return _token_files("dictionary", test=lines[:5000], train=lines[5000:])
-
-
-@functools.cache
-def _perl() -> ConfigDict:
-    """A deeper and narrower GPT in the style of Llama, on the bytes of Perl's standard library."""
-    files = [x.read_bytes() for x in sorted(PERL.rglob("*.pm"))]
-    random.Random(0).shuffle(files)
-    folder = _token_files("perl", test=files[:50], train=files[50:])
-    config = _stdlib()
-    config.model.update(layers=3, width=56)
-    config.data.update(name="tokens", folder=folder, vocabulary=256, context=40)
-    config.steps = 800
-    return config
-
-
-def _token_files(name: str, **splits: list[bytes]) -> str:
-    (folder := FOLDER / name).mkdir(parents=True, exist_ok=True)
-    for split, part in splits.items():
-        np.save(folder / f"{split}.npy", np.frombuffer(b"".join(part), np.uint8).astype(np.uint16))
-    return str(folder)
-
-
-@functools.cache
-def _lora() -> ConfigDict:
-    """SmolLM2-135M with LoRA, on sentences to translate between German and English."""
-    config = pairs.configured(FOLDER / "pairs")
-    config.model.dtype = "bfloat16"
-    config.steps, config.batch_size, config.data.context = 40, config.nodes, 64
-    return config
-
-
-def _digits(partition: str) -> ConfigDict:
-    """An MLP on images of digits."""
-    config = jaxdec.default_config()
-    config.steps, config.model.hidden, config.data.partition = 9600, (32, 32), partition
-    return config
+def _flops(function: Any, *arguments: Any) -> float:
+    return sum(map(work_of, jax.make_jaxpr(function)(*arguments).eqns))
 
 
 TASKS = {
-    "stdlib": _stdlib,
-    "dictionary": _dictionary,
-    "perl": _perl,
-    "lora": _lora,
-    "digits": lambda: _digits("by_class"),
-    "mirrored": lambda: _digits("iid"),
+    "stdlib": Task("pretrain:int2", {}, batches=960),
+    "long": Task("pretrain:int2", {}, batches=3000),
+    "perl": Task(
+        "pretrain:int2",
+        {
+            "model.layers": 3,
+            "model.width": 56,
+            "data.name": "tokens",
+            "data.folder": f"{FOLDER}/perl",
+            "data.vocabulary": 256,
+            "data.context": 40,
+        },
+        batches=800,
+    ),
+    "lora": Task(
+        "finetune:fast",
+        {
+            "model.remat": False,
+            "data.files": f"{FOLDER}/pairs/train*.jsonl",
+            "data.test_files": f"{FOLDER}/pairs/test.jsonl",
+            "data.context": 64,
+        },
+        batches=40,
+        rows=1,
+    ),
 }
 
 
-def as_last_node_has_it(task: str, batch: dict[str, Any]) -> dict[str, Any]:
-    """Returns the batch, whose images are upside down in the task "mirrored"."""
-    return batch | {"inputs": batch["inputs"][:, ::-1]} if task == "mirrored" else batch
+def main() -> None:
+    pairs.configured(FOLDER / "pairs")
+    files = [x.read_bytes() for x in sorted(PERL.rglob("*.pm"))]
+    random.Random(0).shuffle(files)
+    (FOLDER / "perl").mkdir(exist_ok=True)
+    for split, part in {"test": files[:50], "train": files[50:]}.items():
+        tokens = np.frombuffer(b"".join(part), np.uint8).astype(np.uint16)
+        np.save(FOLDER / "perl" / f"{split}.npy", tokens)
 
 
-def config_of(task: str) -> ConfigDict:
-    """Returns a task's config for one node, with the steps and the batch of a group's node."""
-    given = TASKS[task]()
-    config = jaxdec.default_config()
-    config.model.update(given.model.to_dict())
-    config.data.update(given.data.to_dict())
-    config.nodes, config.batch_size = 1, given.batch_size // given.nodes
-    config.steps, config.eval_examples = given.steps, given.eval_examples
-    config.schedule.name, config.algorithm.name = "cosine", "decentralized_adamw"
-    config.topology.name, config.allow_unstable, config.lift = "isolated", True, "simulate"
-    return config
+if __name__ == "__main__":
+    main()

@@ -15,9 +15,7 @@ from experiments import study as studies
 from experiments.slow_links import baselines
 from experiments.small_runs import plain, problem, with_jaxdec
 from experiments.throughput import simulated
-from experiments.worth import search, tasks
-from experiments.worth import setting as worth_setting
-from experiments.worth import simulation as worth_simulation
+from experiments.worth import rows, search, tasks
 from jaxdec.algorithms import outer_rates
 from jaxdec.tools import sweep
 from tests import runs
@@ -116,77 +114,82 @@ def test_the_baselines_average_in_int8():
 
 
 @pytest.mark.slow
-def test_the_simulation_of_worth_trains_as_the_recipe_does(tmp_path, monkeypatch):
-    """The two round to int8 with different random numbers."""
+def test_a_run_of_the_study_of_worth_is_the_recipe_with_its_flags(tmp_path, monkeypatch):
     monkeypatch.setenv("TFDS_DATA_DIR", str(tmp_path))
     assert runs.call("data", "prepare", "stdlib").returncode == 0
-    config = pretrain.get_config()
-    config.steps, config.seed, config.local_steps, config.schedule.warmup_steps = 40, 1, 16, 2
-    config.outer.update(learning_rate=1.0, momentum=0.5, delay=14)
-    config.model.layers, config.model.width, config.lift = 1, 16, "simulate"
-    monkeypatch.setitem(tasks.TASKS, "small", lambda: config)
-    cell = worth_setting.Cell("exact", 4, "fast", task="small")
-    same = {name: config.algorithm[name] for name in ("momentum", "weight_decay", "adam_scale")}
-    own = worth_setting.Setting(
-        config.algorithm.learning_rate,
-        warmup=0.05,
-        every=16,
-        outer_momentum=0.5,
-        decay="linear",
-        **same,
-    )
-    result = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")
-    found = worth_simulation.final_loss(cell, own, 1, False)
-    assert found == pytest.approx(result["eval/loss"], rel=1e-3)
+    small = {"model.layers": 1, "model.width": 16, "eval_examples": 64, "lift": "simulate"}
+    monkeypatch.setitem(tasks.TASKS, "small", tasks.Task("pretrain:int2", small, batches=40))
+    monkeypatch.setattr(search, "HERE", tmp_path)
+    (tmp_path / "results.jsonl").touch()
+    row = "method=exact machines=2 link=fast task=small seeds=1"
+    tuned = "outer.momentum=0.5 algorithm.learning_rate=0.01 schedule.warmup_steps=10"
+    search.main(f"{row} {tuned} local_steps=8 outer.fragments=1".split())
+
+    config = pretrain.get_config("int2")
+    config.update_from_flattened_dict(small)
+    config.update(nodes=2, steps=40, seed=1, local_steps=8)
+    config.outer.update(momentum=0.5, delay=4)  # 1.9 uploads of 2.1 steps.
+    config.algorithm.learning_rate, config.schedule.warmup_steps = 0.01, 10
+    expected = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")["eval/loss"]
+    assert [x.loss for x in search.recorded()] == [pytest.approx(expected, rel=1e-3)]
+
+
+def test_the_commands_of_the_study_of_worth_are_those_of_its_runs():
+    study = MODULES["worth"]
+    assert (study.HERE / "commands.sh").read_text() == study.commands()
+    for row, (run, *_) in study.reported().items():
+        assert row.flags(run.flags) == run.flags, row
 
 
 @pytest.mark.parametrize(
-    ("task", "width", "nodes", "recipe"),
-    [
-        ("stdlib", 88, 4, "pretrain:int2"),
-        ("stdlib", 88, 16, ""),
-        ("dictionary", 48, 4, ""),
-        ("perl", 56, 4, "pretrain:int2"),
-        ("perl", 56, 16, "pretrain:int2"),
-    ],
+    "row", [rows.Row("exact", 16, "fast"), rows.Row("single", 8), rows.Row("single", 16)]
 )
-def test_the_worth_of_the_recipe_was_measured_with_its_settings(task, width, nodes, recipe):
-    cell = worth_setting.Cell("exact", nodes, "fast", task=task, recipe=recipe)
-    own, _ = MODULES["worth"].reported()[cell]
-    config = pretrain.get_config("int2")
-    config.model.width = width
-    assert own.rate == pytest.approx(config.algorithm.learning_rate, rel=1e-4)
-    for name in ("momentum", "weight_decay", "adam_scale", "embedding_scale"):
-        assert getattr(own, name) == config.algorithm[name]
-    assert (own.wire, own.decay) == (config.wire_dtype, config.schedule.name)
-    assert (own.outer_rate, own.outer_momentum) == outer_rates.suggested(nodes, own.every, delay=1)
+def test_the_readme_has_the_commands_and_losses_of_its_headline(row):
+    own = MODULES["worth"].reported()[row]
+    readme = (FOLDER.parent / "README.md").read_text().replace("\\\n", "")
+    assert " ".join(rows.command(row, own[0].flags, seed=1)) in " ".join(readme.split())
+    assert f"{np.mean([x.loss for x in own]):.3f}" in readme
 
 
-@pytest.mark.slow
-def test_simulated_peers_count_by_their_weights():
-    """The loss is on the classes of the last node, which only works in the last two groups."""
-    own = worth_setting.Setting(0.01, 0.8, 0.0, every=16, outer_momentum=0.5)
-    cell = worth_setting.Cell("exact", 8, "fast", task="digits", group="four at half the speed")
-    cells = dataclasses.replace(cell, group="four alone"), cell
-    cells += (dataclasses.replace(cell, weights="equal"),)
-    alone, by_work, equal = (worth_simulation.final_loss(x, own, 1, False) for x in cells)
-    assert alone > by_work > equal
+@pytest.mark.parametrize("nodes", [4, 16])
+def test_the_worth_of_the_recipe_was_measured_with_its_settings(nodes):
+    flags = MODULES["worth"].reported()[rows.Row("exact", nodes, "fast")][0].flags
+    assert not [x for x in flags if x.startswith(("algorithm.", "schedule.")) and "name" not in x]
+    rates = outer_rates.suggested(nodes, flags["local_steps"], flags["outer.delay"])
+    assert (flags["outer.learning_rate"], flags["outer.momentum"]) == rates
+
+
+def test_muon_costs_the_products_of_five_iterations():
+    """Each multiplies a matrix by its transpose, squares that, and multiplies it back."""
+    sides = [88, 256, 256, 256, 264] * 2  # Of the hidden matrices, whose other side is 88.
+    muon = sum(5 * 2 * (2 * 88 * 88 * n + 88**3) for n in sides)
+    per_token = 6 * 88 * (sum(sides) + 256) + 2 * 12 * 32 * 88  # The head, and attention's scores.
+    assert tasks.TASKS["stdlib"].muon_cost == pytest.approx(muon / (128 * per_token))
+
+
+def test_a_link_that_is_too_slow_for_the_local_steps_is_refused():
+    with pytest.raises(ValueError, match="use at least 8"):
+        rows.Row("gossip", 16, "fast", "int8").flags({"local_steps": 7, "outer.fragments": 1})
 
 
 def test_the_search_for_worth_changes_the_best_setting_and_repeats_no_run(tmp_path, monkeypatch):
     trained = []
 
-    def final_loss(cell, own, seed, is_tuning):
-        trained.append((own.rate, own.decay, seed, is_tuning))
-        return 1 + abs(own.rate - 0.01)
+    def final_loss(words):
+        flags = dict(x.removeprefix("--config.").split("=") for x in words[2:])
+        rate = float(flags["algorithm.learning_rate"])
+        trained.append(
+            (rate, flags["local_steps"], flags["seed"], "data.validation_split" in flags)
+        )
+        return 1 + abs(rate - 0.01)
 
-    monkeypatch.setattr(worth_simulation, "final_loss", final_loss)
-    monkeypatch.setattr(search, "keep_compiled", lambda: None)
+    monkeypatch.setattr(search, "final_loss", final_loss)
     monkeypatch.setattr(search, "HERE", tmp_path)
-    for given in ("rate=0.01 momentum=0.8 warmup=0 decay=linear", "rate=0.02", "seeds=0,1"):
+    (tmp_path / "results.jsonl").touch()
+    rate = "algorithm.learning_rate"
+    for given in (f"{rate}=0.01 local_steps=7", f"{rate}=0.02", "seeds=0,1"):
         search.main(f"method=single machines=1 {given}".split())
-    expected = [(0.01, 0, True), (0.02, 0, True), (0.01, 1, False)]
-    assert trained == [(rate, "linear", *rest) for rate, *rest in expected]
+    assert trained == [(0.01, "7", "0", True), (0.02, "7", "0", True), (0.01, "7", "1", False)]
 
 
 @pytest.mark.weekly

@@ -1,0 +1,46 @@
+# The command of each row. Set SEED to 1, 2 or 3. run.py writes this file.
+
+# long: 4 nodes, home link, exact average in int2, Muon
+jaxdec train --config=pretrain:int2 --config.steps=3000 --config.local_steps=30 --config.outer.fragments=5 --config.outer.learning_rate=1.0 --config.outer.momentum=0.53 --config.algorithm.learning_rate=0.012 --config.outer.delay=4 --config.seed=$SEED --workdir=runs/worth/0-$SEED
+
+# stdlib: one machine, 1× the time in batches, Muon
+jaxdec train --config=pretrain:int2 --config.nodes=1 --config.wire_dtype=None --config.algorithm.learning_rate=0.007 --config.schedule.warmup_steps=48 --config.local_steps=16 --config.outer.learning_rate=0.5 --config.outer.momentum=0.65 --config.algorithm.weight_decay=0.08 --config.algorithm.adam_scale=2.0 --config.algorithm.embedding_scale=1.0 --config.seed=$SEED --workdir=runs/worth/1-$SEED
+
+# stdlib: one machine, 2× the time in batches, Muon
+jaxdec train --config=pretrain:int2 --config.nodes=1 --config.wire_dtype=None --config.batch_size=8 --config.algorithm.learning_rate=0.007 --config.schedule.warmup_steps=48 --config.local_steps=12 --config.outer.learning_rate=0.5 --config.outer.momentum=0.65 --config.algorithm.weight_decay=0.08 --config.algorithm.adam_scale=3.0 --config.algorithm.embedding_scale=1.0 --config.seed=$SEED --workdir=runs/worth/2-$SEED
+
+# stdlib: one machine, 4× the time in batches, Muon
+jaxdec train --config=pretrain:int2 --config.steps=1920 --config.nodes=1 --config.wire_dtype=None --config.batch_size=8 --config.algorithm.learning_rate=0.006 --config.schedule.warmup_steps=19 --config.local_steps=20 --config.outer.learning_rate=0.5 --config.outer.momentum=0.65 --config.algorithm.weight_decay=0.08 --config.algorithm.adam_scale=3.0 --config.algorithm.embedding_scale=1.0 --config.seed=$SEED --workdir=runs/worth/3-$SEED
+
+# stdlib: one machine, 8× the time in batches, Muon
+jaxdec train --config=pretrain:int2 --config.steps=2560 --config.nodes=1 --config.wire_dtype=None --config.batch_size=12 --config.algorithm.learning_rate=0.009 --config.schedule.warmup_steps=13 --config.local_steps=16 --config.outer.learning_rate=0.5 --config.outer.momentum=0.6 --config.algorithm.weight_decay=0.045 --config.seed=$SEED --workdir=runs/worth/4-$SEED
+
+# stdlib: one machine, 16× the time in batches, Muon
+jaxdec train --config=pretrain:int2 --config.steps=3840 --config.nodes=1 --config.wire_dtype=None --config.batch_size=16 --config.algorithm.learning_rate=0.009 --config.schedule.warmup_steps=19 --config.local_steps=16 --config.outer.learning_rate=0.5 --config.outer.momentum=0.6 --config.algorithm.weight_decay=0.035 --config.seed=$SEED --workdir=runs/worth/5-$SEED
+
+# stdlib: one machine, 32× the time in batches, Muon
+jaxdec train --config=pretrain:int2 --config.steps=3840 --config.nodes=1 --config.wire_dtype=None --config.batch_size=32 --config.algorithm.learning_rate=0.009 --config.schedule.warmup_steps=19 --config.local_steps=16 --config.outer.learning_rate=0.5 --config.outer.momentum=0.6 --config.algorithm.weight_decay=0.03 --config.seed=$SEED --workdir=runs/worth/6-$SEED
+
+# stdlib: one machine, 2× the time in FLOPs, Muon
+jaxdec train --config=pretrain:int2 --config.steps=302 --config.nodes=1 --config.wire_dtype=None --config.batch_size=16 --config.algorithm.learning_rate=0.012 --config.schedule.warmup_steps=15 --config.local_steps=10 --config.outer.learning_rate=0.5 --config.outer.momentum=0.6 --config.algorithm.weight_decay=0.07 --config.seed=$SEED --workdir=runs/worth/7-$SEED
+
+# stdlib: one machine, 4× the time in FLOPs, Muon
+jaxdec train --config=pretrain:int2 --config.steps=371 --config.nodes=1 --config.wire_dtype=None --config.batch_size=32 --config.algorithm.learning_rate=0.015 --config.schedule.warmup_steps=15 --config.local_steps=8 --config.outer.learning_rate=0.5 --config.outer.momentum=0.6 --config.algorithm.weight_decay=0.06 --config.seed=$SEED --workdir=runs/worth/8-$SEED
+
+# stdlib: one machine, 8× the time in FLOPs, Muon
+jaxdec train --config=pretrain:int2 --config.steps=677 --config.nodes=1 --config.wire_dtype=None --config.batch_size=36 --config.algorithm.learning_rate=0.013 --config.schedule.warmup_steps=15 --config.local_steps=12 --config.outer.learning_rate=0.5 --config.outer.momentum=0.6 --config.algorithm.weight_decay=0.05 --config.seed=$SEED --workdir=runs/worth/9-$SEED
+
+# stdlib: one machine, 16× the time in FLOPs, Muon
+jaxdec train --config=pretrain:int2 --config.steps=837 --config.nodes=1 --config.wire_dtype=None --config.batch_size=64 --config.algorithm.learning_rate=0.015 --config.schedule.warmup_steps=15 --config.local_steps=10 --config.outer.learning_rate=0.5 --config.outer.momentum=0.6 --config.seed=$SEED --workdir=runs/worth/10-$SEED
+
+# stdlib: 4 nodes, fast link, exact average in int2, Muon
+jaxdec train --config=pretrain:int2 --config.local_steps=5 --config.outer.fragments=5 --config.outer.learning_rate=1.0 --config.outer.momentum=0.53 --config.outer.delay=1 --config.seed=$SEED --workdir=runs/worth/11-$SEED
+
+# stdlib: 16 nodes, fast link, exact average in int2, Muon
+jaxdec train --config=pretrain:int2 --config.nodes=16 --config.local_steps=4 --config.outer.fragments=4 --config.outer.learning_rate=1.0 --config.outer.momentum=0.65 --config.outer.delay=1 --config.seed=$SEED --workdir=runs/worth/12-$SEED
+
+# stdlib: 16 nodes, fast link, exact average in int8, Muon
+jaxdec train --config=pretrain:int2 --config.nodes=16 --config.wire_dtype=int8 --config.local_steps=9 --config.outer.fragments=9 --config.outer.learning_rate=1.0 --config.outer.momentum=0.66 --config.outer.delay=2 --config.seed=$SEED --workdir=runs/worth/13-$SEED
+
+# stdlib: 16 nodes, fast link, gossip in int8, Muon
+jaxdec train --config=pretrain:int2 --config.nodes=16 --config.wire_dtype=int8 --config.topology.name=one_peer_exponential --config.outer.name=nesterov --config.local_steps=8 --config.outer.fragments=8 --config.outer.learning_rate=0.7 --config.outer.momentum=0.87 --config.outer.delay=2 --config.algorithm.learning_rate=0.012 --config.seed=$SEED --workdir=runs/worth/14-$SEED
