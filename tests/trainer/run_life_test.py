@@ -717,11 +717,14 @@ def test_a_lone_peer_keeps_its_meaning(outer, seed, tmp_path, monkeypatch):
     monkeypatch.setattr(reference, "OUTER_RATE", 1.0)
     rng = random.Random(f"{outer} {seed}")
     life, states = _first_decided(lambda: _draw_peer(rng, outer), _predict_peer)
+    # A peer that resumes or is restored keeps its inner optimizer, so it never warms up.
+    sharing = rng.choice([{}, {"join_warmup_steps": 4, "checkpoint_minutes": 0.001}])
     for call, state in zip(life.calls, states, strict=True):
         folders = {"workdir": tmp_path / "a"}
         if call.restores:
             folders = {"workdir": tmp_path / "b", "restore": tmp_path / "a"}
-        result = _fit(life, call, call.after, engine="peers", steps=call.steps, **folders)
+        fields = {"outer": _local_steps(call.setting)["outer"] | sharing, "steps": call.steps}
+        result = _fit(life, call, call.after, engine="peers", **fields, **folders)
         assert (result is None) == bool(call.interruption)
         for found in filter(None, [result, jaxdec.load(folders["workdir"], life.model.build())]):
             _check_mean(life.model, found, state)
