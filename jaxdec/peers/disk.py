@@ -53,6 +53,12 @@ async def disk_of(session: Session) -> Disk | None:
     return None if answer is None else records.parse(Disk, answer)
 
 
+async def is_full(session: Session) -> bool:
+    """Returns whether the hub says that its disk is full."""
+    disk = await disk_of(session)
+    return disk is not None and disk.is_full
+
+
 async def space_of(session: Session) -> Space:
     """Returns the space on a hub, from its budget, its disk and the limit of the NATS account."""
     disk = await disk_of(session)

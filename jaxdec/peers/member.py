@@ -170,6 +170,10 @@ class Member:
         return self._offers.transfers() > 0 or self._updates.uploads > 0
 
     async def _prepare(self, session: Session) -> None:
+        # On a full disk, a server can hang a connection at its first write. So ask before that.
+        with contextlib.suppress(ConnectionError):
+            if await disk.is_full(session):
+                self._warn(disk.FULL)
         await self._documents.watch(session, self._changed)
 
     async def start(self) -> tuple[Lease, str]:
@@ -229,7 +233,7 @@ class Member:
         connection = self._documents.connection
         if connection.since is None:
             return None
-        if (found := await connection.run(disk.disk_of)) is not None and found.is_full:
+        if await connection.run(disk.is_full):
             return disk.FULL
         return None if connection.refused_since is None else disk.OVER_BUDGET
 

@@ -274,6 +274,17 @@ async def test_a_full_disk_is_named_and_loses_nothing(kind):
 
 
 @simulated
+async def test_a_full_disk_is_named_though_the_server_hangs_at_each_write():
+    async with World() as world:
+        machines = await started(world, 2)
+        world.hub.hangs = True
+        full = spawn(world.fill_disk(None, 100))
+        await world.until(lambda: all(said(x, f"warning: {disk.FULL}") for x in machines), 15)
+        await full
+        await world.ends()
+
+
+@simulated
 async def test_a_deleted_run_frees_its_name_and_no_workdir_brings_it_back():
     async with World(steps=ENDLESS) as world:
         (old,) = await started(world, 1, step=50)

@@ -31,10 +31,13 @@ class _Stored:
 
 
 class MemoryHub:
-    """`limit` is the account's bytes. While `is_full`, the server stores and reads nothing."""
+    """`limit` is the account's bytes. While `is_full`, the server stores and reads nothing.
+
+    If it `hangs` too, a connection that uses a stream gets no more answers, until it times out.
+    """
 
     def __init__(self, limit=None):
-        self.limit, self.is_full, self.is_up = limit, False, True
+        self.limit, self.is_full, self.is_up, self.hangs = limit, False, True, False
         self.streams, self.sessions, self.handlers = {}, [], {}
         self.on_write = lambda subject, content: None
 
@@ -112,7 +115,7 @@ class MemorySession:
     max_payload = 2**20
 
     def __init__(self, link, is_bulk):
-        self._is_bulk = is_bulk
+        self._is_bulk, self._hangs = is_bulk, False
         self.link, self._hub, self._closed = link, link.hub, asyncio.Event()
         self._hub.sessions.append(self)
 
@@ -134,6 +137,9 @@ class MemorySession:
         self.drop()
 
     async def _cross(self, content, is_up):
+        if self._hangs:
+            await asyncio.sleep(8)
+            self.drop()
         if self.is_connected:
             await asyncio.sleep(self.link.delay(len(content), is_up, self._is_bulk))
         if not self.is_connected:
@@ -145,6 +151,7 @@ class MemorySession:
         try:
             found = act()
         except (ConnectionError, HubFullError):
+            self._hangs = self._hub.is_full and self._hub.hangs
             await self._cross(b"", is_up=False)
             raise
         await self._cross(found.content if isinstance(found, Message) else b"", is_up=False)
