@@ -253,7 +253,7 @@ class Placement:
         self, rows: np.ndarray, of_nodes: tuple[int, ...], sharding: NamedSharding | None
     ) -> jax.Array:
         if sharding is None:
-            return jnp.asarray(rows)
+            return jax.device_put(rows.copy())  # `jnp.asarray` would compile for each shape.
         at = {node: row for row, node in enumerate(of_nodes)}
 
         def part(index: Any) -> np.ndarray:

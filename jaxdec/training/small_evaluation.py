@@ -9,6 +9,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.flatten_util import ravel_pytree
 
 from jaxdec._typing import PyTree
 from jaxdec.training import evaluate
@@ -37,10 +38,11 @@ class SmallEvaluation(evaluate.Evaluation):
         ) -> Any:
             number, step, weights = others
             inputs = at_step(frozen, step), batch, number
+            flat = jax.vmap(lambda own: ravel_pytree(own)[0])(params)  # One array compiles faster.
             return (
                 of_mean(*evaluate.mean_of_nodes(params, statistics, weights), *inputs),
                 of_nodes(params, statistics, *inputs),
-                evaluate.consensus_distance(params),
+                evaluate.consensus_distance(flat),
             )
 
         placement = self._placement
