@@ -31,6 +31,7 @@ SIZES = {
 TINY = 12, 16, 2, 32, 256  # Shows the memory that does not depend on the model's size.
 FRAGMENTS = 4
 CYCLES = 3  # That are measured, after one that is not.
+PAIRS = 3  # The runs of four peers with each version. They take turns.
 STEP_SECONDS = 0.75
 COMMON = {"engine": "peers", "data.context": 8, "eval_examples": 4, "local_steps": 8}
 COMMON |= {"outer.delay": 2, "outer.fragments": FRAGMENTS}
@@ -63,9 +64,11 @@ def costs(size: str, peers: int, source: pathlib.Path = group.ROOT) -> Line:
 
 def times(old: str) -> Iterator[Line]:
     """Compares four peers with those of the checkout `old`, and one peer at two sizes."""
-    yield {"version": "640ccc7"} | costs("33 M", 4, pathlib.Path(old).resolve())
-    for size, peers in (("33 M", 4), ("12 M", 1), ("124 M", 1)):
-        yield {"version": "this"} | costs(size, peers)
+    for _ in range(PAIRS):
+        yield {"version": "640ccc7"} | costs("33 M", 4, pathlib.Path(old).resolve())
+        yield {"version": "this"} | costs("33 M", 4)
+    for size in ("12 M", "124 M"):
+        yield {"version": "this"} | costs(size, 1)
 
 
 def memory() -> Iterator[Line]:
@@ -136,7 +139,8 @@ def memory_table(lines: list[Line]) -> str:
 
 
 def predicted_table(lines: list[Line]) -> str:
-    (line,) = (x for x in lines if x["version"] == "this" and x["peers"] > 1)
+    groups = (x for x in lines if x["version"] == "this" and x["peers"] > 1)
+    line = max(groups, key=lambda x: x["blocked"])
     rows = []
     for mbit in (10, 20, 100):
         pace, share = predicted(line, mbit)

@@ -105,8 +105,8 @@ class Row:
         return delay
 
 
-def command(row: Row, flags: Flags, seed: int | str) -> list[str]:
-    """Returns the arguments of `jaxdec`, without a workdir and without the recipe's own values."""
+def command(row: Row, flags: Flags) -> list[str]:
+    """Returns the arguments of `jaxdec`, without a seed, a workdir and the recipe's own values."""
     task = TASKS[row.task]
     config, words = task.recipe_config(), ["train", f"--config={task.recipe}"]
     # Other fields of the recipes follow the steps and the nodes.
@@ -114,4 +114,4 @@ def command(row: Row, flags: Flags, seed: int | str) -> list[str]:
         if field == "local_steps" or config[field] != value:
             config.update_from_flattened_dict({field: value})
             words.append(f"--config.{field}={value}")
-    return [*words, f"--config.seed={seed}"]
+    return words

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 
 from experiments import study
 from experiments.worth import search
-from experiments.worth.rows import METHODS, SEEDS, TUNING_SEED, Row, command
+from experiments.worth.rows import METHODS, OPTIMIZERS, SEEDS, TUNING_SEED, Row, command
 from experiments.worth.search import HERE, Run
 
 NAMES = {
@@ -32,21 +32,16 @@ def reported() -> dict[Row, list[Run]]:
     """Returns each row's runs of the reported seeds, with the latest flags that have any."""
     runs = [x for x in search.recorded() if x.seed in SEEDS]
     latest = {x.row: x.flags for x in runs}
-    order = sorted(latest, key=_place)
+    order = sorted(latest, key=_table_order)
     own = {row: [x for x in runs if (x.row, x.flags) == (row, latest[row])] for row in order}
     return {row: sorted(each, key=lambda x: x.seed) for row, each in own.items()}
 
 
-def _place(row: Row) -> tuple[object, ...]:
+def _table_order(row: Row) -> tuple[object, ...]:
+    measure = MEASURES.index(row.counts)
+    optimizer = list(OPTIMIZERS).index(row.optimizer)
     method = list(METHODS).index(row.method)
-    return (
-        row.link,
-        row.counts != "batches",
-        row.machines,
-        row.optimizer != "Muon",
-        method,
-        row.wire,
-    )
+    return row.link, measure, row.machines, optimizer, method, row.wire
 
 
 @functools.cache
@@ -69,16 +64,21 @@ def time_to(loss: float, curve: dict[float, float]) -> float:
     return float(2 ** np.interp(loss, [curve[x] for x in times], np.log2(times), np.inf, -np.inf))
 
 
+def _single_rows(task: str) -> list[Row]:
+    """Returns the single machines that a task's groups are compared with."""
+    same_data = "stdlib" if task == "long" else task
+    return [x for x in reported() if x.method == "single" and x.task == same_data]
+
+
 def single_time(loss: float, task: str, seed: int, measure: str = "batches") -> float:
     """Returns the time in which one machine reaches a loss, on the best of its curves.
 
     The result is 0 if that is less than the curve's shortest time.
     """
     curves: dict[Row, dict[float, float]] = {}
-    for row, runs in reported().items():
-        if row.method == "single" and row.task == {"long": "stdlib"}.get(task, task):
-            curve = curves.setdefault(dataclasses.replace(row, machines=1), {})
-            curve |= {x.times[measure]: x.loss for x in runs if x.seed == seed}
+    for row in _single_rows(task):
+        curve = curves.setdefault(dataclasses.replace(row, machines=1), {})
+        curve |= {x.times[measure]: x.loss for x in reported()[row] if x.seed == seed}
     best = min(filter(None, curves.values()), key=lambda x: time_to(loss, x) or min(x))
     return time_to(loss, best)
 
@@ -103,15 +103,15 @@ def _worth_text(row: Row, measure: str) -> str:
     values = worth(row, measure)
     if values.all() and np.isfinite(values).all():
         return _text(values, 1)
-    singles = [x for x in reported() if x.method == "single" and x.task == row.task]
-    times = [reported()[x][0].times[measure] / reported()[row][0].times[measure] for x in singles]
+    own = reported()[row][0].times[measure]
+    times = [reported()[x][0].times[measure] / own for x in _single_rows(row.task)]
     return f"above {max(times):.2g}" if values.all() else f"below {min(times):.2g}"
 
 
 def _name(row: Row) -> str:
     if row.method == "single":
         return f"one machine, {row.machines}× the time in {row.counts}, {row.optimizer}"
-    method = NAMES[row.method] + f" in {row.wire}" * (row.method != "sparse")
+    method = NAMES[row.method] if row.method == "sparse" else f"{NAMES[row.method]} in {row.wire}"
     return f"{row.machines} nodes, {row.link} link, {method}, {row.optimizer}"
 
 
@@ -134,9 +134,8 @@ def _groups(is_shown: Callable[[Row], bool]) -> str:
 def _singles() -> str:
     rows = [
         [task, _name(x).removeprefix("one machine, "), str(tuning_runs(x)), _loss_text(x)]
-        for task in ("stdlib", "perl", "lora")
-        for x in reported()
-        if x.method == "single" and x.task == task
+        for task in ("stdlib", "lora")
+        for x in _single_rows(task)
     ]
     return study.markdown(["task", "one machine", "tuning runs", "test loss"], rows)
 
@@ -155,7 +154,7 @@ def commands() -> str:
     """Returns the text of commands.sh."""
     lines = ["# The command of each row. Set SEED to 1, 2 or 3. run.py writes this file."]
     for i, row in enumerate(sorted(reported(), key=lambda x: x.task)):
-        *words, _ = command(row, reported()[row][0].flags, seed=0)
+        words = command(row, reported()[row][0].flags)
         own = f"--config.seed=$SEED --workdir=runs/worth/{i}-$SEED"
         lines += ["", f"# {row.task}: {_name(row)}", f"jaxdec {shlex.join(words)} {own}"]
     return "\n".join(lines) + "\n"

@@ -67,7 +67,8 @@ def _cpu_seconds() -> float:
 def record(row: Row, flags: Flags, seed: int) -> None:
     """Trains a run, and appends it to results.jsonl."""
     began = _cpu_seconds()
-    loss = final_loss(command(row, flags | (VALIDATION if seed == TUNING_SEED else {}), seed))
+    split = VALIDATION if seed == TUNING_SEED else {}
+    loss = final_loss([*command(row, flags | split), f"--config.seed={seed}"])
     run = Run(row, flags, seed, round(loss, 5), row.times(flags), round(_cpu_seconds() - began))
     with (HERE / "results.jsonl").open("a") as file:
         print(json.dumps(dataclasses.asdict(run)), file=file)

@@ -1,12 +1,11 @@
 """The models and data that the study trains.
 
-Run: python -m experiments.worth.tasks    (writes the files of the tasks "perl" and "lora")
+Run: python -m experiments.worth.tasks    (writes the files of the task "lora")
 """
 
 import dataclasses
 import functools
 import pathlib
-import random
 from typing import Any
 
 import jax
@@ -21,8 +20,7 @@ from jaxdec.xla.jaxprs import work_of
 
 Flags = dict[str, Any]  # The values of --config.FIELD by field.
 
-FOLDER = pathlib.Path("runs/worth")
-PERL = pathlib.Path("/usr/share/perl/5.36")
+PAIRS = pathlib.Path("runs/worth/pairs")
 RECIPES = {"pretrain": pretrain, "finetune": finetune}
 
 
@@ -79,24 +77,12 @@ def _flops(function: Any, *arguments: Any) -> float:
 TASKS = {
     "stdlib": Task("pretrain:int2", {}, batches=960),
     "long": Task("pretrain:int2", {}, batches=3000),
-    "perl": Task(
-        "pretrain:int2",
-        {
-            "model.layers": 3,
-            "model.width": 56,
-            "data.name": "tokens",
-            "data.folder": f"{FOLDER}/perl",
-            "data.vocabulary": 256,
-            "data.context": 40,
-        },
-        batches=800,
-    ),
     "lora": Task(
         "finetune:fast",
         {
             "model.remat": False,
-            "data.files": f"{FOLDER}/pairs/train*.jsonl",
-            "data.test_files": f"{FOLDER}/pairs/test.jsonl",
+            "data.files": f"{PAIRS}/train*.jsonl",
+            "data.test_files": f"{PAIRS}/test.jsonl",
             "data.context": 64,
         },
         batches=40,
@@ -105,15 +91,5 @@ TASKS = {
 }
 
 
-def main() -> None:
-    pairs.configured(FOLDER / "pairs")
-    files = [x.read_bytes() for x in sorted(PERL.rglob("*.pm"))]
-    random.Random(0).shuffle(files)
-    (FOLDER / "perl").mkdir(exist_ok=True)
-    for split, part in {"test": files[:50], "train": files[50:]}.items():
-        tokens = np.frombuffer(b"".join(part), np.uint8).astype(np.uint16)
-        np.save(FOLDER / "perl" / f"{split}.npy", tokens)
-
-
 if __name__ == "__main__":
-    main()
+    pairs.configured(PAIRS)

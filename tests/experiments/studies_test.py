@@ -147,7 +147,8 @@ def test_the_commands_of_the_study_of_worth_are_those_of_its_runs():
 def test_the_readme_has_the_commands_and_losses_of_its_headline(row):
     own = MODULES["worth"].reported()[row]
     readme = (FOLDER.parent / "README.md").read_text().replace("\\\n", "")
-    assert " ".join(rows.command(row, own[0].flags, seed=1)) in " ".join(readme.split())
+    words = [*rows.command(row, own[0].flags), "--config.seed=1"]
+    assert " ".join(words) in " ".join(readme.split())
     assert f"{np.mean([x.loss for x in own]):.3f}" in readme
 
 
