@@ -68,8 +68,10 @@ class UpdateStore:
                 peer = records.convert(records.PeerId, peer)
                 if mark == _SKIPS:
                     found.skipping.add(peer)
-                else:
-                    found.marks[peer] = _parse_mark(mark)
+                else:  # The last round can have a late update, and the one that replaces it.
+                    new = _parse_mark(mark)
+                    old = found.marks.get(peer, new)
+                    found.marks[peer] = max(new, old, key=lambda x: x.origin)
         return found
 
     async def tally(self, name: str) -> Tally | None:
