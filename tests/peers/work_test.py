@@ -6,11 +6,15 @@ import numpy as np
 import pytest
 
 from jaxdec.peers import disk, member, tallied_averaging, tallies
+from jaxdec.peers.connection import Connection
+from jaxdec.peers.documents import Documents
 from jaxdec.peers.tallies import Closing, Mark, Sharing
 from jaxdec.peers.update_log import UpdateLog
+from jaxdec.peers.update_store import UpdateStore
 from jaxdec.peers.work import Account
 from tests.peers.averages_test import applied, replay
 from tests.peers.faults_test import ENDLESS, MODEL, kinds, said, shown, simulated, started, step_of
+from tests.peers.simulation.memory_hub import Link
 from tests.peers.simulation.world import World
 
 LONG = dict(steps=ENDLESS, checkpoint_every=ENDLESS)
@@ -265,3 +269,16 @@ async def test_given_local_steps_stay():
     async with World("exact", **LONG) as world:
         await started(world, 2, rate=MODEL / 6)
         assert world.record.timing is None
+
+
+@pytest.mark.parametrize("digests", ["ab", "ba"])
+@simulated
+async def test_a_last_update_replaces_the_late_one_that_its_peer_has_taken_back(digests):
+    """The hub lists marks in the order of their digests. A peer waits until its own is listed."""
+    await (connection := Connection(Link(World().hub))).open()
+    await (documents := Documents(connection, "default")).create()
+    store = UpdateStore(documents)
+    late, last = (Mark(x, 1.0, 1.0, 1.0, i, i) for i, x in enumerate(digests, start=4))
+    for mark in (late, last):
+        await store.mark("1-5", "member.0123abcd", mark)
+    assert (await store.listed("1-5")).marks == {"member.0123abcd": last}
