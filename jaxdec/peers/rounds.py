@@ -432,7 +432,8 @@ class Rounds:
         before = self.phase
         taken = self.taken if idle_since is None else math.inf
         self._averaging.apply(record, taken)
-        if self.phase != before:
+        if self.phase != before:  # It has caught up. After a slow step, it would be behind again.
+            self._reach()
             self._report()
         if self._averaging.holds_up(taken) and not self._stops:
             return False

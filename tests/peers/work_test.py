@@ -271,6 +271,15 @@ async def test_given_local_steps_stay():
         assert world.record.timing is None
 
 
+@simulated
+async def test_a_gossiping_peer_that_misses_rounds_in_every_step_still_saves_checkpoints():
+    async with World(delay=2, **LONG) as world:
+        (fast,) = await started(world, 1)
+        slow = world.add(step_seconds=25).start()
+        await asyncio.sleep(200)
+        assert slow.saved[0] > fast.rounds.step / 2 > 40
+
+
 @pytest.mark.parametrize("digests", ["ab", "ba"])
 @simulated
 async def test_a_last_update_replaces_the_late_one_that_its_peer_has_taken_back(digests):
