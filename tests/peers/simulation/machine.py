@@ -309,6 +309,7 @@ class Machine:
         self.saved = self.outcome = self.model = self._goal = self.speeds = self.pace = None
         self.is_running = self.is_ending = self.leaves = self.is_restored = False
         self.hangs = self.calm_since = 0
+        self.is_slowed = False
         self.notes, self.events = [], []
         self._awaited = collections.deque(maxlen=8)
 

@@ -156,10 +156,15 @@ class World(contextlib.AbstractAsyncContextManager):
         await asyncio.gather(self.hang(machine, seconds), self.cut(machine, seconds))
 
     async def slow(self, machine, seconds):
+        """It slows a link only once, since a message keeps the delay with which it was queued."""
+        if machine.is_slowed:
+            return
         machine.disturb(seconds)
+        machine.is_slowed = True
         machine.link.rate /= 30
         await asyncio.sleep(seconds)
         machine.link.rate *= 30
+        machine.is_slowed = False
 
     async def kill(self, machine, seconds):
         machine.kill()
