@@ -112,6 +112,15 @@ def drawn(kind, seed):
     return Schedule(world, machines, sorted(faults, key=lambda x: x.at))
 
 
+def _lacks_peers(world):
+    """Returns whether the first round waits for more peers than are left."""
+    running = [x for x in world.machines if x.is_running]
+    if world.record is None or world.record.round:
+        return False
+    has_trained = any(event == "step" for x in running for event, _ in x.events)
+    return not has_trained and all(x.options.min_peers > len(running) for x in running)
+
+
 async def _play(world, schedule):
     def start(traits):
         fields = traits._asdict()
@@ -131,7 +140,7 @@ async def _play(world, schedule):
         else:
             running.append(spawn(getattr(world, name)(world.machines[index], seconds)))
     await asyncio.gather(*running)
-    await world.ends()
+    await world.ends(or_until=lambda: _lacks_peers(world))
     for machine in world.machines:  # A peer that starts during a long outage gives up.
         if isinstance(machine.outcome, PeerTimeoutError | Killed | LeavingError):
             machine.start(min_peers=1)

@@ -118,13 +118,15 @@ class World(contextlib.AbstractAsyncContextManager):
         if self.errors:
             raise self.errors[0]
 
-    async def ends(self):
+    async def ends(self, or_until=lambda: False):
         """Allows for copying a large state over the slowest uplink, and for a slow peer alone."""
         size = 8 * self.ballast * self.width * self.plan.fragments
         copies = (len(self.machines) + 3) * size / min(x.link.rate for x in self.machines)
         slowest = max(x.step_seconds for x in self.machines)
         seconds = ENDS_WITHIN + copies + self.plan.steps * self.plan.nodes * slowest
-        await self.until(lambda: not any(x.is_running for x in self.machines), seconds)
+        await self.until(
+            lambda: not any(x.is_running for x in self.machines) or or_until(), seconds
+        )
 
     async def __aexit__(self, kind, error, traceback):
         for machine in self.machines:
