@@ -23,8 +23,8 @@ def suggested(nodes: int, every: int, delay: int = 0) -> tuple[float, float]:
     The momentum grows with the group, whose mean update is less noisy, and falls with the delay.
     The values are stable for every delay. With a delay of up to H / 2, they stay stable if half of
     the peers' updates are stale, because peers limit their share of the mean to (1 − μ) / η. They
-    are close to the best that experiments/worth found for 4 and 16 nodes with a short delay, and
-    are an extrapolation elsewhere.
+    are close to the best that experiments/worth found for 4 and 16 nodes with a short delay, also
+    in 100 rounds of 30 steps, and are an extrapolation elsewhere.
 
     Args:
       nodes: The number of nodes.
