@@ -16,12 +16,14 @@ class Audit:
         self._updates = {}  # The steps in each update, by its generation, round and fragment.
         self._latest = {}  # The key of each fragment's latest update.
         self._late = set()  # The keys of the gossiping peer's late updates.
-        self._round = self._replaced = 0
+        self._round = self._replaced = self._generation = 0
+        self._before_ends = 0  # The unsent steps at the ends of runs that the hub has lost.
 
     def note(self, event, fields, generation, world):
         fragment = fields.get("fragment")
         if event == "step":
             self.steps += 1
+            self._generation = generation
             self._unsent.update(range(world.plan.fragments))
         elif event == "encoded":
             self._latest[fragment] = generation, fields["round"], fragment
@@ -42,6 +44,8 @@ class Audit:
         elif event == "returned":
             self._unsent[fragment] += self._updates.pop(self._latest[fragment])
         elif event in ("joined", "revived", "matched"):
+            if self._generation in world.ended:
+                self._before_ends += self._unsent.total()
             self._unsent.clear()
 
     def steps_of(self, generation, fields):
@@ -57,7 +61,7 @@ class Audit:
         """Checks the account of a peer that has reached the run's end."""
         most = self.steps - self._replaced / world.plan.fragments  # Gossip has no tallies.
         if world.kind != "gossip":  # The final model of sparse updates has the unsent steps.
-            unsent = self._unsent.total() / world.plan.fragments
+            unsent = (self._unsent.total() + self._before_ends) / world.plan.fragments
             most = self.tallied(world) + unsent * (world.kind == "sparse")
         if (
             account.counted > most + 1e-6

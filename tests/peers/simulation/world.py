@@ -49,6 +49,7 @@ class World(contextlib.AbstractAsyncContextManager):
             self.plan = dataclasses.replace(self.plan, tuning=tuning)
         self.longest_cycle = self.plan.local_steps
         self.tallied = set()  # The generation, the origin and the peer of each counted update.
+        self.ended = set()  # The generations that have stored a final model.
         self.late_generations = {}  # Those of gossip's late updates, by their round and peer.
         self.hub.on_write = self._note_tally
         self.machines, self.errors, self.trace = [], [], []
@@ -66,10 +67,12 @@ class World(contextlib.AbstractAsyncContextManager):
         return 0 if self.kind == "gossip" else steps / self.plan.nodes
 
     def _note_tally(self, subject, content):
-        if subject.endswith(".record") and (
-            timing := records.parse(records.Record, content).timing
-        ):
-            self.longest_cycle = max(self.longest_cycle, timing.local_steps)
+        if subject.endswith(".record"):
+            record = records.parse(records.Record, content)
+            if record.timing:
+                self.longest_cycle = max(self.longest_cycle, record.timing.local_steps)
+            if record.result:
+                self.ended.add(record.generation)
         if subject.endswith(".all") and not (self.record and self.record.result):
             generation, round_ = map(int, subject.split(".")[-2].split("-"))
             tally = records.parse(records.Tally, content)
