@@ -19,11 +19,12 @@ from jaxdec.errors import ConfigError, HostsError, unsupported
 from jaxdec.peers import certificates
 from jaxdec.peers.invitation import Invitation
 from jaxdec.peers.session import Contents, Handler, HubFullError, Message, Stream
-from jaxdec.peers.tasks import first_of, spawn
+from jaxdec.peers.tasks import now, spawn
 
 T = TypeVar("T")
 
 CONNECT_SECONDS = 10
+CHECK_SECONDS = 0.25
 _NETWORK_ERRORS = (nats.errors.Error, aiohttp.ClientError, OSError)
 # The server's error codes.
 _UNAVAILABLE = (10008, 10039, 10076)  # JetStream is starting, or has stopped on a full disk.
@@ -108,7 +109,8 @@ class NatsSession:
         self._client = _Client()
         self._is_bulk = is_bulk
         self._streams = self._client.jetstream(timeout=120 if is_bulk else 5)
-        self._troubled = asyncio.Event()
+        self._ended = asyncio.Event()
+        self._calls = set[asyncio.Timeout]()  # Those that are running. Expiring one interrupts it.
         self.last_error: Exception | None = None
 
     async def connect(self, url: str, invitation: Invitation) -> None:
@@ -119,10 +121,10 @@ class NatsSession:
         async def on_error(error: Exception) -> None:
             self.last_error = error
             if self._refusal() is not None:
-                self._troubled.set()
+                self._end()
 
         async def on_close() -> None:
-            self._troubled.set()
+            self._end()
 
         await self._client.connect(
             [url],
@@ -138,6 +140,20 @@ class NatsSession:
             ping_interval=8 if self._is_bulk else 2,
             max_outstanding_pings=3,
         )
+        self._check()
+
+    def _check(self) -> None:
+        """Polls, because the library reports a loss only after TLS has closed, in up to 30 s."""
+        if self.is_connected and self._refusal() is None:
+            pause = CHECK_SECONDS - now() % CHECK_SECONDS  # All sessions wake up together.
+            asyncio.get_running_loop().call_later(pause, self._check)
+        else:
+            self._end()
+
+    def _end(self) -> None:
+        self._ended.set()
+        while self._calls:
+            self._calls.pop().reschedule(now())
 
     @property
     def is_connected(self) -> bool:
@@ -148,11 +164,7 @@ class NatsSession:
         return self._client.max_payload
 
     async def wait_closed(self) -> None:
-        # The library reports a lost connection only after TLS has closed, which can take 30 s.
-        while self.is_connected and self._refusal() is None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(0.2):
-                    await self._troubled.wait()
+        await self._ended.wait()
         if (refusal := self._refusal()) is not None:
             raise refusal
 
@@ -173,13 +185,8 @@ class NatsSession:
 
     async def _call(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a call of the library, and turns its errors into those that `Session` documents."""
-
-        async def interrupt() -> Any:
-            await self.wait_closed()
-            raise ConnectionError("the connection was closed")
-
         try:
-            return await first_of(work, interrupt())
+            return await self._until_ended(work)
         except nats.errors.MaxPayloadError:
             raise HostsError(
                 f"the hub's max_payload={self.max_payload} is too small for this run's records; "
@@ -194,6 +201,22 @@ class NatsSession:
             raise ConnectionError(text or "JetStream does not answer") from None
         except _NETWORK_ERRORS as error:
             raise self._refusal() or ConnectionError(str(error)) from None
+
+    async def _until_ended(self, work: Coroutine[Any, Any, T]) -> T:
+        """Awaits `work`, but raises TimeoutError once the session has ended."""
+        task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
+        call = asyncio.timeout(0 if self._ended.is_set() else None)
+        try:
+            async with call:
+                if not self._ended.is_set():
+                    self._calls.add(call)
+                return await work
+        finally:
+            self._calls.discard(call)
+            if task.cancelling() > cancellations:  # The library ignores that while it flushes.
+                raise asyncio.CancelledError
 
     async def _if_found(self, work: Coroutine[Any, Any, T]) -> T | None:
         async def attempt() -> T | None:

@@ -1,10 +1,12 @@
 """The hub in memory and a real server must answer alike, or the simulation proves nothing."""
 
 import asyncio
+import contextlib
 
 import pytest
 
 from jaxdec.peers import tasks
+from jaxdec.peers.nats_session import NatsSession
 from jaxdec.peers.session import HubFullError, Stream
 from tests import runs
 from tests.peers.simulation import clock
@@ -126,6 +128,37 @@ def test_a_restart_keeps_what_is_on_disk_and_ends_old_sessions(check):
         assert await new.write("jaxdec.notes.b", b"") == 2
 
     check(work)
+
+
+def test_a_restart_interrupts_a_request_that_waits_for_its_answer(check):
+    async def work(session, restart):
+        heard = asyncio.Event()
+
+        async def ignore(_):
+            heard.set()
+
+        await session.subscribe("jaxdec.ask", ignore)
+        request = asyncio.create_task(session.request("jaxdec.ask", b"", 10 * runs.HANGS))
+        await heard.wait()
+        await restart()
+        with pytest.raises(ConnectionError):
+            await request
+
+    check(work)
+
+
+def test_a_call_stays_cancelled_although_the_client_library_ignores_that():
+    async def flush():
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    async def work():
+        call = asyncio.create_task(NatsSession(is_bulk=True)._call(flush()))
+        await asyncio.sleep(0)
+        await tasks.cancel_all([call])
+        assert call.cancelled()
+
+    tasks.run(work())
 
 
 def test_a_full_hub_refuses_writes_until_a_stream_is_deleted(check):
