@@ -121,7 +121,8 @@ class Pieces:
             started = now()
             if give_way is not None:
                 await give_way()
-            return now() - started + await self._put(self.sending[lane], part, piece)
+            await self._put(self.sending[lane], part, piece)
+            return now() - started
 
         if give_way is None:
             self._first_bytes = await pipelined(put, parts, piece, LANES, self._first_bytes)
@@ -133,30 +134,36 @@ class Pieces:
         parts: Sequence[Part],
         piece: int,
         give_way: Callable[[], Awaitable[None]] | None = None,
-    ) -> None:
+    ) -> list[Part]:
         """Uploads pieces that other peers wait for, and may write too. The first write holds.
 
         It begins with the last lane, so that a few pieces do not queue behind those of `store`.
+
+        Returns:
+          The pieces that this peer is known to have written first.
         """
+        first = []
 
         async def put(lane: int, part: Part) -> float:
             started = now()
             if give_way is not None:
                 await give_way()
-            return now() - started + await self._put(self.sending[-1 - lane], part, piece, after=0)
+            if await self._put(self.sending[-1 - lane], part, piece, after=0):
+                first.append(part)
+            return now() - started
 
         await pipelined(put, parts, piece, 1 if give_way else LANES, self._first_bytes)
+        return first
 
     async def _put(
         self, lane: Connection, part: Part, piece: int, after: int | None = None
-    ) -> float:
-        """Uploads one piece, and returns the seconds that this took."""
-        started = now()
+    ) -> bool:
+        """Uploads one piece, and returns whether the hub has accepted it."""
         with open(part.path, "rb", buffering=0) as file:
             content = os.pread(file.fileno(), piece, part.number * piece)
-        await lane.run(lambda x: x.write(f"{part.subject}.{part.number}", content, after))
+        stored = await lane.run(lambda x: x.write(f"{part.subject}.{part.number}", content, after))
         self.sent += len(content)
-        return now() - started
+        return stored is not None
 
     async def fetch(self, stream: Stream, parts: Sequence[Part], size: int, piece: int) -> None:
         """Downloads pieces to their places in files of `size` bytes.

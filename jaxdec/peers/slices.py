@@ -3,7 +3,7 @@
 An owner downloads its slice of every update that counts, and uploads their weighted mean as
 `NAME.mean.i` for each piece i. The first write of a piece holds, and all peers apply what the hub
 has, so substitutes can compute the pieces that are missing. A peer uploads 1 + 1/n updates and
-downloads two, for any number n of peers. An owner adds its rounding error to its next update.
+downloads 2 − 2/n if there are n owners. An owner adds its rounding error to its next update.
 """
 
 import asyncio
@@ -84,6 +84,9 @@ class Slices:
         self._store = update_store.UpdateStore(documents)
         self._subject = self._store.subject(job.name(), update_store.MEAN)
         self._all = range(-(-job.size // piece))
+        self._provided = set[
+            int
+        ]()  # The pieces in `MEAN` that the hub has from this peer.
 
     async def gather(
         self,
@@ -92,7 +95,7 @@ class Slices:
         is_kept: Callable[[], bool],
         with_room: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
     ) -> None:
-        """Computes this peer's slices, and downloads all slices to the file `MEAN`.
+        """Computes this peer's slices, and gathers all slices in the file `MEAN`.
 
         Args:
           tally: The round's tally, which names the owners.
@@ -122,7 +125,9 @@ class Slices:
                 lacking = await self._documents.lacking(
                     self._documents.updates, self._subject, missing
                 )
-                parts = [Part(self._subject, path, i) for i in sorted({*missing} - {*lacking})]
+                self._provided -= {*lacking}  # The hub may have lost them.
+                new = {*missing} - {*lacking} - self._provided
+                parts = [Part(self._subject, path, i) for i in sorted(new)]
                 missing = lacking
                 await cancel_all(
                     [own.pop(s) for s in sorted({*own} - {i % count for i in missing})]
@@ -159,8 +164,16 @@ class Slices:
                 for values in self._rounded_mean(tally, i, is_owner=not self._turn(tally, index)):
                     file.write(values.data)
                 await asyncio.sleep(0)  # Other tasks renew the lease meanwhile.
-        parts = [Part(self._subject, path, i) for i in pieces]
-        await with_room(lambda: self._pieces.store_shared(parts, self._piece))
+        await with_room(lambda: self._upload([Part(self._subject, path, i) for i in pieces]))
+
+    async def _upload(self, parts: list[Part]) -> None:
+        """Uploads pieces of the mean. Those that hold need not be downloaded."""
+        first = await self._pieces.store_shared(parts, self._piece)
+        with messages.writing(self._job.path(MEAN), keeps=True) as file:
+            for part in first:
+                file.seek(part.number * self._piece)
+                file.write(self._read(part.path, part.number).data)
+                self._provided.add(part.number)
 
     def _rounded_mean(self, tally: Tally, i: int, is_owner: bool) -> Iterator[np.ndarray]:
         """Yields the bytes of one piece of the mean."""

@@ -252,5 +252,5 @@ async def test_traffic_does_not_grow_with_the_group(count):
         )
         assert 1 < sent.mean() <= 1.01 + 1 / count
         assert sent.max() <= 1.41
-        assert received.mean() <= 2
+        assert received.mean() <= 2.01 - 2 / count
         assert world.hub.used() < size * (1 + count / 2)  # Of old rounds, only the mean is kept.
