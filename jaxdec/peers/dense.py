@@ -169,20 +169,20 @@ def _factors() -> np.ndarray:
 def _packed(is_negative: np.ndarray, is_large: np.ndarray) -> np.ndarray:
     """Returns the bytes of int2. Working on words of eight bytes is several times faster."""
     codes = is_negative.view(np.uint64) << 1 | is_large.view(np.uint64)
-    a, b, c, d = codes.reshape(-1, 4, BLOCK // 32).swapaxes(0, 1).copy()
-    return (a | b << 2 | c << 4 | d << 6).view(np.uint8)
+    quarters = codes.view(f"V{BLOCK // 4}").T.copy()  # Each is copied as one item.
+    a, b, c, d = quarters.view(np.uint64)
+    return (a | b << 2 | c << 4 | d << 6).view(np.uint8).reshape(-1, BLOCK // 4)
 
 
 def _unpacked(packed: np.ndarray, magnitudes: np.ndarray) -> np.ndarray:
     """Returns the values of int2. It assembles their bits, because NumPy's lookups are slow."""
     codes = packed.astype(np.uint16) >> _SHIFTS  # [quarters, blocks, entries]
-    small, large = np.repeat(magnitudes.view(np.uint16).T[..., np.newaxis], BLOCK // 4, 2)
+    small, large = magnitudes.view(np.uint16).T[..., np.newaxis]
     bits = codes & 1
-    bits *= large - small
-    bits += small
-    codes &= 2
-    codes *= 2**14  # The sign of a bfloat16.
-    bits ^= codes
+    bits *= np.repeat(large - small - 2**14, BLOCK // 4, 1)
+    bits += np.repeat(small, BLOCK // 4, 1)
+    codes *= 2**14  # The sign of a bfloat16, and the 2¹⁴ that a large entry lacks so far.
+    bits += codes
     wide = bits.swapaxes(0, 1).astype(np.uint32, order="C")
     wide <<= 16
     return wide.view(np.float32)

@@ -94,24 +94,26 @@ class DenseFragment:
 
     @_quiet
     def add_change(self, step: OuterStep, x: np.ndarray, sign: int = 1) -> None:
-        """Adds to `x` the change that `take` would make to the anchor, or subtracts it."""
+        """Adds to `x` what `take` would add to the anchor before the last round, up to rounding.
+
+        That is −η ((1 + μ) d + μ² m). With `sign=-1`, it is subtracted.
+        """
+        mu = step.momentum
         for at, _, m in self._pieces():
-            descent = self._descent(step, at, m, np.empty_like(m))
-            (np.subtract if sign > 0 else np.add)(x[at], descent, out=x[at])
+            d = step.mean.values(step.start + at.start, step.start + at.stop)
+            d += mu**2 / (1 + mu) * m
+            d *= sign * self._rate * (1 + mu)
+            x[at] -= d
 
     def take(self, step: OuterStep) -> Iterator[np.ndarray]:
         """Takes the outer step, and yields each piece of the anchor while it is in the cache."""
         for at, z, m in self._pieces():
             with np.errstate(invalid="ignore", over="ignore"):
-                z -= self._descent(step, at, m, m)
+                d = step.mean.values(step.start + at.start, step.start + at.stop)
+                m *= step.momentum
+                m += d
+                if not step.is_last:
+                    d += step.momentum * m
+                    d *= self._rate
+                z -= d
             yield z
-
-    def _descent(self, step: OuterStep, at: slice, m: np.ndarray, new_m: np.ndarray) -> np.ndarray:
-        """Sets `new_m` to μ m + d for one piece, and returns η (d + μ `new_m`)."""
-        d = step.mean.values(step.start + at.start, step.start + at.stop)
-        np.multiply(m, step.momentum, out=new_m)
-        new_m += d
-        if not step.is_last:
-            d += step.momentum * new_m
-            d *= self._rate
-        return d

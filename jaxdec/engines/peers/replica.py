@@ -399,6 +399,8 @@ def _with_span(x: jax.Array, values: jax.Array, start: int) -> jax.Array:
 
 @functools.partial(jax.jit, donate_argnums=0)
 def _add_to_span(x: jax.Array, change: Any, start: int) -> jax.Array:
+    if change.size == x.size:  # This needs no temporary array.
+        return (x + change.reshape(x.shape)).astype(x.dtype)
     return _with_span(x, _slice(x, start, change.size) + change, start)
 
 
