@@ -45,19 +45,23 @@ class Request:
         """Returns this request, for `Trial.request`."""
         return self
 
-    def build(self, processes: Processes, folder: storage.Path | None) -> Run:
+    def build(
+        self, processes: Processes, folder: storage.Path | None, like: Run | None = None
+    ) -> Run:
         """Builds the run, and compares the user's modules with those of its workdir."""
-        run = self.checked(processes, folder)
+        run = self.checked(processes, folder, like)
         if folder is not None and self.config.check_workdir:
             self.changed = own_modules.changed(folder)
         return run
 
-    def checked(self, processes: Processes, folder: storage.Path | None) -> Run:
+    def checked(
+        self, processes: Processes, folder: storage.Path | None, like: Run | None = None
+    ) -> Run:
         """Builds the run without writing anything."""
         config = copy.deepcopy(self.config)
         if self.simulates:
             config.lift = "simulate"
-        run = consistency.build_alike(config, processes, folder)
+        run = consistency.build_alike(config, processes, folder, like)
         run.config.lift = self.config.lift  # The workdir stays that of `jaxdec train`.
         return run
 

@@ -66,8 +66,13 @@ class Request:
     outer: Factory | None = None
     graphs: Callable[[int], Any] | None = None  # The topology, if it is a function of the step.
 
-    def build(self, processes: Processes, folder: storage.Path | None = None) -> Run:
-        """Builds the run that these arguments describe for a workdir, on all processes."""
+    def build(
+        self, processes: Processes, folder: storage.Path | None = None, like: Run | None = None
+    ) -> Run:
+        """Builds the run that these arguments describe for a workdir, on all processes.
+
+        `like` is that of `build.build`.
+        """
         batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
         config = consistency.with_saved_rounds(self.config, folder, processes)
         config = elastic.fit_to_job(config, processes) if config.elastic else config
@@ -81,6 +86,7 @@ class Request:
             outer=self.outer,
             graphs=self.graphs,
             processes=processes,
+            like=like,
         )
         return consistency.built(config, make, processes)
 

@@ -86,6 +86,8 @@ class Run:
     processes: Processes = JAX_PROCESSES  # If each has one node, so do the placement and the state.
     # Builds the same task and optimizer for another config.
     rebuild: Callable[..., "Run"] = lambda config: build(config)
+    # A run with the same code and another seed, whose traced functions this one uses.
+    like: "Run | None" = dataclasses.field(default=None, kw_only=True, repr=False)
 
     @property
     def own_nodes(self) -> tuple[int, ...]:
@@ -312,6 +314,8 @@ class Run:
     @functools.cached_property
     def eval_rows(self) -> int:
         """The number of test examples that a node evaluates at a time."""
+        if self.like is not None:
+            return self.like.eval_rows
         replicas = self.placement.n if self.placement.mesh is None else 1
         return self.settings.eval_batch or eval_batches.default_rows(
             self.objective, self._microbatch, self._batch_shards, replicas
@@ -478,6 +482,8 @@ class Run:
 
     @functools.cached_property
     def _lifted_init(self) -> Lifted:
+        if self.like is not None:
+            return self.like._lifted_init
         shardings = self.placement.shardings(self.state_specs.opt_state)
         return self.placement.lift(self.tx.init, donate_argnums=(), out_shardings=shardings)
 
@@ -561,6 +567,7 @@ def build(
     processes: Processes = JAX_PROCESSES,
     user_data: sources.UserData | None = None,
     host_of: Mapping[jax.Device, int] | None = None,
+    like: Run | None = None,
 ) -> Run:
     """Validates a config and builds its run.
 
@@ -579,6 +586,8 @@ def build(
       processes: The processes of the run. If each has one node, it builds only that node.
       user_data: The task's data, if an earlier run has opened it and may have read from it.
       host_of: The host of each of `devices`. Defaults to the hosts of the running job.
+      like: A run whose model, loss and optimizer compute the same. If only the seeds of the configs
+        differ, the optimizer is not traced again. The weights and the data are never shared.
 
     Raises:
       ConfigError: The config or task is invalid.
@@ -635,7 +644,11 @@ def build(
     )
     gossip = make_gossip(settings)
     shapes = builtin.batch_shapes if builtin else 1
-    algorithm = make_algorithm(settings, optimizer, made, gossip, outer, shapes)
+    if like is not None and _without_seed(like.config) == _without_seed(settings.config):
+        algorithm = dataclasses.replace(like.algorithm, settings=settings)
+    else:
+        like = None
+        algorithm = make_algorithm(settings, optimizer, made, gossip, outer, shapes)
     if (chosen := hierarchy.chosen(algorithm, made, devices, host_of)) is not settings:
         settings = chosen
         gossip = make_gossip(settings)
@@ -656,6 +669,7 @@ def build(
         frozen_specs=frozen_specs if sharded else REPLICATED,
         processes=processes,
         rebuild=rebuild,
+        like=like,
     )
     if settings.algorithm.name in muon_run.NAMES:
         algorithm = muon_run.for_model(algorithm, made, run._microbatch)
@@ -674,6 +688,10 @@ def build(
     if pure.initialize is None:
         return run.with_frozen(placement.replicate(pure.frozen, frozen_specs))
     return run.with_frozen(frozen_initializer(pure, placement, frozen_specs)())
+
+
+def _without_seed(config: ConfigDict) -> dict[str, Any]:
+    return config.to_dict() | {"seed": None}
 
 
 def _with_starts(run: Run, model_of_node: Callable[[int], Any]) -> Run:

@@ -3,6 +3,7 @@
 A mismatch would hang or corrupt training.
 """
 
+import functools
 import hashlib
 import importlib.metadata
 import json
@@ -144,19 +145,24 @@ def with_saved_rounds(
 
 
 def build_alike(
-    config: ConfigDict, processes: Processes = JAX_PROCESSES, folder: storage.Path | None = None
+    config: ConfigDict,
+    processes: Processes = JAX_PROCESSES,
+    folder: storage.Path | None = None,
+    like: Run | None = None,
 ) -> Run:
     """Builds the run of a config, and checks that all processes have built the same run.
 
     If `config.elastic` is true, `config.nodes` is first set to fit the available processes or
-    devices. A pretrained model keeps the revision that it has in the workdir `folder`.
+    devices. A pretrained model keeps the revision that it has in the workdir `folder`. `like` is
+    that of `build`.
 
     Raises:
       ConfigError: The config is invalid on some process, or differs between processes.
     """
     config = corrected_recipes.as_started(config, folder, processes)
     config = elastic.fit_to_job(with_saved_rounds(config, folder, processes), processes)
-    return built(config, lambda: build(pinned(config, folder), processes=processes), processes)
+    make = functools.partial(build, processes=processes, like=like)
+    return built(config, lambda: make(pinned(config, folder)), processes)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:

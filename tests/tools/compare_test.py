@@ -75,6 +75,32 @@ def test_results_and_table_match_separate_fits(study, name):
     assert row["bytes_sent_per_node"] == 12 * 12 * (1.5 if name == "all-reduce" else 2)
 
 
+def test_seeds_share_the_traces_of_an_optimizer_but_not_their_weights_or_rates():
+    traced = []
+
+    def optimizer(rate):
+        sgd = optax.inject_hyperparams(optax.sgd)(rate)  # Its state holds the rate.
+
+        def init(params):
+            traced.extend([rate] * ("kernel" in str(params)))
+            return sgd.init(params)
+
+        return optax.GradientTransformation(init, sgd.update)
+
+    def traces(seeds):
+        traced.clear()
+        study = compare(**by_seed, optimizer=optimizer, learning_rates=[0.1, 0.0, 9.0], seeds=seeds)
+        return study, len(traced)
+
+    by_seed = dict(model=FROZEN_BY_SEED["model"], loss=FROZEN_BY_SEED["loss"])
+    by_seed |= dict(validation=DATA, test=None)
+    study, count = traces(3)
+    assert count == traces(1)[1] > 0
+    del by_seed["validation"]
+    expected = fit(**by_seed | dict(test={"validation": DATA}), optimizer=optimizer(0.1), seed=2)
+    assert_same(study.results["a"][2], expected)
+
+
 FROZEN_BY_SEED = dict(
     model=nn.Dense(1),
     loss=lambda model, batch: ((model(batch["x"])[:, 0] - batch["y"]) ** 2).mean(),

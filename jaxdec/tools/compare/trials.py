@@ -42,7 +42,9 @@ class Request(Protocol):
     @property
     def callbacks(self) -> Sequence[Callback]: ...
 
-    def build(self, processes: Processes, folder: storage.Path | None) -> Run: ...
+    def build(
+        self, processes: Processes, folder: storage.Path | None, like: Run | None = None
+    ) -> Run: ...
 
 
 @dataclasses.dataclass(eq=False)
@@ -95,6 +97,7 @@ class Family:
 
     Attributes:
       capacity: The most runs in one batch, or 0 if they must train one after another.
+      code_may_differ: As given.
     """
 
     def __init__(
@@ -113,7 +116,7 @@ class Family:
         self.idle_note = idle_devices.note(example.settings)
         fitting = min(most or MAX_RUNS, max(1, capacity(example)))
         self.capacity = fitting if batched.can_batch(example) else 0
-        self._code_may_differ = code_may_differ
+        self.code_may_differ = code_may_differ
         has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
         self._at_rate = at_rate if has_rates and at_rate(example) else None
         # `Programs` keep one run's frozen parameters in memory, beside those of the next.
@@ -130,7 +133,7 @@ class Family:
 
     def code_of(self, run: Run) -> Hashable:
         """Returns a value that is equal for runs that can share a compiled step."""
-        return batched.code_of(run) if self._shares and self._code_may_differ else None
+        return batched.code_of(run) if self._shares and self.code_may_differ else None
 
     def programs(self, run: Run) -> batched.Programs | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
@@ -281,9 +284,13 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
             scope = functools.partial(device.scope, batch.family)
             with scope():
                 alike = collections.defaultdict(list)
+                first_with: dict[float | None, Run] = {}  # By the learning rate.
                 for trial in batch.trials:
                     request = trial.request()
-                    run = device.moved(request.build(JAX_PROCESSES, trial.folder))
+                    like = first_with.get(trial.rate)
+                    run = device.moved(request.build(JAX_PROCESSES, trial.folder, like))
+                    if not batch.family.code_may_differ:
+                        first_with.setdefault(trial.rate, run)
                     stores[trial] = Store(run, trial.folder)
                     starting = lifecycle.start_run(stores[trial], request.callbacks)
                     if context := stack.enter_context(starting):
