@@ -84,9 +84,7 @@ class Slices:
         self._store = update_store.UpdateStore(documents)
         self._subject = self._store.subject(job.name(), update_store.MEAN)
         self._all = range(-(-job.size // piece))
-        self._provided = set[
-            int
-        ]()  # The pieces in `MEAN` that the hub has from this peer.
+        self._provided = set[int]()  # The pieces in `MEAN` that the hub has from this peer.
 
     async def gather(
         self,

@@ -7,7 +7,7 @@ import html
 import io
 import time
 from collections.abc import Iterator
-from typing import Self
+from typing import Any, Self
 
 from rich import progress
 from rich.console import Console
@@ -26,10 +26,15 @@ def silenced(enabled: bool = True) -> Iterator[None]:
         _IS_SILENCED.reset(token)
 
 
+class _Silent(Console):
+    def print(self, *objects: Any, **options: Any) -> None:
+        """Does nothing. Laying out a line would take longer than a small model's step."""
+
+
 def screen(*, quiet: bool = False) -> Console:
     """Returns a console that prints text literally, without interpreting markup or emoji codes."""
     if _IS_SILENCED.get():  # Not `quiet`, which also tells a process to write no files.
-        return Console(file=io.StringIO(), quiet=quiet, markup=False, force_jupyter=False)
+        return _Silent(file=io.StringIO(), quiet=quiet, markup=False, force_jupyter=False)
     return Console(quiet=quiet, markup=False, emoji=False, highlight=False)
 
 
