@@ -99,7 +99,8 @@ class StepLoop:
 
             def body(i: jax.Array, carry: tuple[TrainState, Metrics]) -> Any:
                 state, metrics = take_step(carry[0], i)
-                return state, {name: x.at[i].set(metrics[name]) for name, x in carry[1].items()}
+                put = functools.partial(lax.dynamic_update_index_in_dim, index=i, axis=0)
+                return state, jax.tree.map(put, carry[1], metrics)
 
             shapes = jax.eval_shape(take_step, state, 0)[1]
             metrics = jax.tree.map(lambda x: jnp.zeros((self.capacity, *x.shape), x.dtype), shapes)
