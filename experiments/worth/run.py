@@ -66,8 +66,8 @@ def time_to(loss: float, curve: dict[float, float]) -> float:
 
 def _single_rows(task: str) -> list[Row]:
     """Returns the single machines that a task's groups are compared with."""
-    same_data = "stdlib" if task == "long" else task
-    return [x for x in reported() if x.method == "single" and x.task == same_data]
+    name = TASKS[task].compared_with or task
+    return [x for x in reported() if x.method == "single" and x.task == name]
 
 
 def single_time(loss: float, task: str, seed: int, measure: str = "batches") -> float:

@@ -33,12 +33,14 @@ class Task:
       flags: What the task changes in the recipe.
       batches: The number of batches that each node of a group trains on.
       rows: The sequences of one batch.
+      compared_with: The task whose single machines its groups are compared with, if not its own.
     """
 
     recipe: str
     flags: Flags
     batches: int
     rows: int = 4
+    compared_with: str | None = None
 
     def recipe_config(self) -> ConfigDict:
         name, _, variant = self.recipe.partition(":")
@@ -76,7 +78,7 @@ def _flops(function: Any, *arguments: Any) -> float:
 
 TASKS = {
     "stdlib": Task("pretrain:int2", {}, batches=960),
-    "long": Task("pretrain:int2", {}, batches=3000),
+    "long": Task("pretrain:int2", {}, batches=3000, compared_with="stdlib"),
     "lora": Task(
         "finetune:fast",
         {
