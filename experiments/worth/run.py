@@ -16,6 +16,7 @@ from experiments import study
 from experiments.worth import search
 from experiments.worth.rows import METHODS, OPTIMIZERS, SEEDS, TUNING_SEED, Row, command
 from experiments.worth.search import HERE, Run
+from experiments.worth.tasks import TASKS
 
 NAMES = {
     "exact": "exact average",
