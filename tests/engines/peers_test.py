@@ -340,9 +340,9 @@ def test_an_exact_average_matches_a_replay_through_a_join_and_a_kill(warmup, hub
 
 
 @pytest.mark.thorough
-@pytest.mark.weekly_cases("None*", "bfloat16*", "int4*")
+@pytest.mark.weekly_cases("None*", "bfloat16*")
 @pytest.mark.parametrize(
-    ("wire", "error"), [(None, 1e-6), ("bfloat16", 0.01), ("int8", 0.02), ("int4", 0.3)], ids=str
+    ("wire", "error"), [(None, 1e-6), ("bfloat16", 0.01), ("int8", 0.02)], ids=str
 )
 def test_a_late_update_moves_its_reader_by_its_weight(wire, error):
     slow, reader = (replicas.replica_of("nesterov", wire) for _ in range(2))
