@@ -14,6 +14,8 @@ RUNS = {
     "all-reduce": {
         "algorithm.name": "allreduce",
         "algorithm.optimizer": "adamw",
+        # Otherwise Adam amplifies the rounding of sums that nearly cancel, until a ReLU flips.
+        "algorithm.eps": 1e-4,
         "algorithm.clip_norm": 0.5,
     },
 }
