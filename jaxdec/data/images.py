@@ -4,9 +4,12 @@ import io
 from collections.abc import Callable, Sequence
 
 import numpy as np
-from PIL import Image
+from etils import epy
 
 from jaxdec.data.dataset import Batch
+
+with epy.lazy_imports():
+    from PIL import Image
 
 Augment = Callable[[np.ndarray, np.random.Generator], np.ndarray]
 Box = tuple[float, float, float, float]  # left, upper, right, lower
@@ -87,7 +90,7 @@ class ImageExamples:
         }
 
 
-def decode(encoded: bytes) -> Image.Image:
+def decode(encoded: bytes) -> "Image.Image":
     """Decodes a JPEG or PNG to an RGB image."""
     return Image.open(io.BytesIO(encoded)).convert("RGB")
 
@@ -97,7 +100,7 @@ def size_of(encoded: bytes) -> tuple[int, int]:
     return Image.open(io.BytesIO(encoded)).size[::-1]
 
 
-def cropped(image: Image.Image, box: Box, size: int) -> np.ndarray:
+def cropped(image: "Image.Image", box: Box, size: int) -> np.ndarray:
     """Crops an image to `box` and resizes it to uint8 [size, size, 3]."""
     return np.asarray(image.resize((size, size), Image.Resampling.BILINEAR, box=box))
 

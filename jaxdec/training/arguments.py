@@ -71,7 +71,7 @@ class Request:
     ) -> Run:
         """Builds the run that these arguments describe for a workdir, on all processes.
 
-        `like` is that of `build.build`.
+        `like` is a run with the same code, whose traced functions can serve another seed.
         """
         batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
         config = consistency.with_saved_rounds(self.config, folder, processes)

@@ -153,8 +153,8 @@ def build_alike(
     """Builds the run of a config, and checks that all processes have built the same run.
 
     If `config.elastic` is true, `config.nodes` is first set to fit the available processes or
-    devices. A pretrained model keeps the revision that it has in the workdir `folder`. `like` is
-    that of `build`.
+    devices. A pretrained model keeps the revision that it has in the workdir `folder`. `like` is a
+    run with the same code, whose traced functions can serve another seed.
 
     Raises:
       ConfigError: The config is invalid on some process, or differs between processes.

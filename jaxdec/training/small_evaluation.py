@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
@@ -15,6 +16,7 @@ from jaxdec._typing import PyTree
 from jaxdec.training import evaluate
 from jaxdec.training.eval_batches import row_count
 from jaxdec.training.own_tests import OwnTests
+from jaxdec.training.tasks.objective import Objective
 from jaxdec.xla.per_node import Simulated
 from jaxdec.xla.small_programs import SmallProgram
 
@@ -24,30 +26,28 @@ Scores = dict[str, np.ndarray]
 class SmallEvaluation(evaluate.Evaluation):
     """An `Evaluation` that makes one call per test batch, where the model and the data allow it.
 
-    Each call computes the mean model and the consensus distance again, which costs little.
+    Each call computes the mean model and the consensus distance again, which costs little. The mean
+    model is evaluated as one more node, so that the model is compiled once.
     """
 
-    def __init__(self, *args: Any, **kwargs: Any):
-        super().__init__(*args, **kwargs)
-        at_step = self._at_step
-        of_mean = self._scores
-        of_nodes = self._node_scores
+    def __init__(self, objective: Objective, *args: Any, **kwargs: Any):
+        super().__init__(objective, *args, **kwargs)
+        node_scores = self._node_scores
 
         def evaluate_batch(
             params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, others: Any
         ) -> Any:
             number, step, weights = others
-            inputs = at_step(frozen, step), batch, number
+            mean = evaluate.mean_of_nodes(params, statistics, weights)
+            models = jax.tree.map(_appended, (params, statistics), mean)
+            scores = node_scores(*models, objective.at_step(frozen, step), batch, number)
             flat = jax.vmap(lambda own: ravel_pytree(own)[0])(params)  # One array compiles faster.
-            return (
-                of_mean(*evaluate.mean_of_nodes(params, statistics, weights), *inputs),
-                of_nodes(params, statistics, *inputs),
-                evaluate.consensus_distance(flat),
-            )
+            return scores, evaluate.consensus_distance(flat)
 
         placement = self._placement
         self._program = SmallProgram(evaluate_batch, placement.platform, placement.compiler_options)
-        self._can_merge: bool | None = None  # Unknown until it has seen the models.
+        # A collective in the model must not include the mean. Otherwise, the models will decide.
+        self._can_merge = False if objective.spans_nodes else None
 
     def __call__(
         self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None
@@ -82,9 +82,11 @@ class SmallEvaluation(evaluate.Evaluation):
         def finish() -> Scores:
             found: Scores = {}
             for name, started in calls.items():
-                of_mean, of_nodes, _ = zip(*(results() for results in started), strict=True)
+                scores = [jax.device_get(results()[0]) for results in started]
+                of_mean = [{metric: x[-1, ...] for metric, x in each.items()} for each in scores]
+                of_nodes = [{metric: x[:-1] for metric, x in each.items()} for each in scores]
                 found |= evaluate.named(name, self._averages(of_mean, of_nodes, rows[name]))
-            return found | {"consensus_distance": np.asarray(latest()[2])}
+            return found | {"consensus_distance": np.asarray(latest()[1])}
 
         return finish
 
@@ -104,3 +106,7 @@ class SmallEvaluation(evaluate.Evaluation):
         assert isinstance(self._node_scores, Simulated)
         frozen = self._at_step(self._frozen, np.int32(0))
         return self._node_scores.is_one_program(params, statistics, frozen, batch, np.uint32(0))
+
+
+def _appended(stacked: jax.Array, x: jax.Array) -> jax.Array:
+    return jnp.concatenate([stacked, x[None]])

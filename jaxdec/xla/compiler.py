@@ -74,6 +74,15 @@ KEEP_CPU_BARRIERS: Options = {"xla_disable_hlo_passes": "cse_barrier_expander"}
 # Overrides for sharded models. FSDP relies on barriers to gather only a few weights at a time.
 IF_SHARDED: dict[str, Options] = {"cpu": KEEP_CPU_BARRIERS}
 
+# Overrides for a program whose operations are so short that handing parts of them to other cores
+# takes longer than computing them. YNNPACK would divide every matrix product among the cores.
+IF_TINY: dict[str, Options] = {
+    "cpu": {
+        "xla_disable_hlo_passes": "cpu-parallel-task-assigner",
+        "xla_cpu_experimental_ynn_fusion_type": "LIBRARY_FUSION_TYPE_REDUCE",
+    },
+}
+
 # Overrides for `config.deterministic`. CPUs and TPUs are always deterministic.
 IF_DETERMINISTIC: dict[str, Options] = {"gpu": {"xla_gpu_deterministic_ops": True}}
 

@@ -9,8 +9,12 @@ from typing import Any
 import jax
 
 from jaxdec.xla import memory
-from jaxdec.xla.compiler import Options
+from jaxdec.xla.compiler import IF_TINY, Options
+from jaxdec.xla.jaxprs import bytes_written, has_convolution
 from jaxdec.xla.per_node import cores
+
+# A program whose operations write fewer bytes, with each loop counted once, is faster on one core.
+TINY_BYTES = 7e6
 
 
 class SmallProgram:
@@ -24,6 +28,7 @@ class SmallProgram:
 
     def __init__(self, f: Callable[..., Any], platform: str, options: Options | None):
         self._jitted = jax.jit(f, compiler_options=options)
+        self._options = options or {}
         self._is_cpu = platform == "cpu"
         self._compiled: dict[Hashable, Future[jax.stages.Compiled]] = {}
 
@@ -59,8 +64,15 @@ class SmallProgram:
         key = structure, tuple(map(jax.typeof, leaves)), placed
         if key not in self._compiled:
             memory.keep_freed()
-            self._compiled[key] = next(_threads()).submit(self._jitted.lower(*arguments).compile)
+            traced = self._jitted.trace(*arguments)
+            options = IF_TINY["cpu"] | self._options if _is_tiny(traced) else self._options
+            self._compiled[key] = next(_threads()).submit(traced.lower().compile, options)
         return self._compiled[key]
+
+
+def _is_tiny(traced: jax.stages.Traced) -> bool:
+    equations = traced.jaxpr.eqns
+    return bytes_written(equations) < TINY_BYTES and not has_convolution(equations)
 
 
 def _call(program: jax.stages.Compiled, arguments: tuple[Any, ...], x64: bool) -> Any:

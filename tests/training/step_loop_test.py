@@ -93,6 +93,15 @@ def test_one_program_evaluates_as_several_do(options):
         np.testing.assert_allclose(found[name], expected[name], 1e-5)
 
 
+def test_a_collective_in_the_loss_does_not_count_the_mean_model():
+    def counting(w, x):
+        return ((x @ w) ** 2).mean(), {"count": jax.lax.psum(1.0, "node")}
+
+    fields = dict(train=X, test=X, nodes=4, batch_size=8, steps=1, lift="simulate", verbose=False)
+    summary = jaxdec.fit(np.ones(3, "f"), counting, **fields).summary
+    assert (summary["eval/count"], summary["eval/count_nodes"]) == (1, [4] * 4)
+
+
 @pytest.mark.thorough
 @pytest.mark.usefixtures("undrawn")
 def test_the_bits_do_not_depend_on_where_calls_begin(tmp_path):

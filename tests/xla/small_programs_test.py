@@ -36,10 +36,10 @@ def test_consecutive_calls_come_from_one_thread_per_core(monkeypatch):
 def test_a_prepared_program_compiles_once_and_beside_the_caller(monkeypatch):
     may_compile, compiled = threading.Event(), []
 
-    def compile_later(lowered, compile=jax.stages.Lowered.compile):
+    def compile_later(lowered, options, compile=jax.stages.Lowered.compile):
         assert may_compile.wait(60)
         compiled.append(lowered)
-        return compile(lowered)
+        return compile(lowered, options)
 
     monkeypatch.setattr(jax.stages.Lowered, "compile", compile_later)
     program = SmallProgram(lambda x: -x, "cpu", None)
@@ -47,6 +47,16 @@ def test_a_prepared_program_compiles_once_and_beside_the_caller(monkeypatch):
     may_compile.set()
     np.testing.assert_allclose(program(X), -X, 1e-6)
     assert len(compiled) == 1
+
+
+@pytest.mark.parametrize(("width", "is_tiny"), [(256, True), (2048, False)])
+def test_only_a_tiny_program_stays_on_one_core(width, is_tiny):
+    x = np.random.default_rng(0).normal(size=(width, 64)).astype(np.float32)
+    program = SmallProgram(lambda x: jax.lax.tanh(x @ x.T / 64), "cpu", None)
+    np.testing.assert_allclose(program(x), np.tanh(x @ x.T / 64), atol=1e-5)
+    text = program._for_cpu((x,)).result().as_text()
+    is_divided = "ynn_fusion" in text or '"outer_dimension_partitions":["' in text
+    assert is_divided != is_tiny or cores() == 1
 
 
 def test_disable_jit_runs_the_python_code():

@@ -97,7 +97,7 @@ class Family:
 
     Attributes:
       capacity: The most runs in one batch, or 0 if they must train one after another.
-      code_may_differ: As given.
+      code_may_differ: Whether one run's traced functions may be wrong for another.
     """
 
     def __init__(

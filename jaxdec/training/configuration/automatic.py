@@ -4,12 +4,15 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
+from etils import epy
 from ml_collections import ConfigDict
 
 from jaxdec.algorithms import outer_rates
 from jaxdec.errors import ConfigError
-from jaxdec.peers.plan import MIN_ROUNDS
 from jaxdec.training.configuration.defaults import AUTO, Automatic
+
+with epy.lazy_imports():
+    from jaxdec.peers import plan
 
 # The fields of `config.outer` that are chosen if they have these values.
 OPEN = {"delay": 0, "fragments": 1, "learning_rate": None, "momentum": None}
@@ -50,7 +53,7 @@ def settled(config: ConfigDict) -> ConfigDict:
     if not is_open(config):
         return config
     delay, fragments = config.outer.delay, config.outer.fragments
-    every = max(min(int(AUTO), config.steps // MIN_ROUNDS), delay, fragments, 1)
+    every = max(min(int(AUTO), config.steps // plan.MIN_ROUNDS), delay, fragments, 1)
     return with_rounds(config, every, delay, fragments)
 
 
