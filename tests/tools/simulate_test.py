@@ -333,7 +333,8 @@ def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path, undrawn)
 
 @pytest.mark.thorough
 def test_synchronous_models_are_those_of_the_trainer(tmp_path):
-    fields = {"steps": 20, "engine": "spmd"}
+    # A loop over steps is compiled with other options, and rounds differently.
+    fields = {"steps": 20, "engine": "spmd", "disable_passes": "step_loop"}
     for name, method in (("one", ALLREDUCE), ("two", DPSGD)):
         found = simulate(_config(**method | fields), tmp_path / name)
         config = _config(**method | fields, lift="simulate")
