@@ -169,7 +169,7 @@ def _draw(axes: Axes, rows: list[Row], measure: str) -> None:
             face = color if tuning_runs(row) >= TUNED else "white"
             look = {"color": color, "markerfacecolor": face, "capsize": 3, "markersize": 5}
             axes.errorbar(values.mean(), place, xerr=error, fmt="o", **look)
-    axes.set(xlabel=f"worth in {measure}, in machines", xlim=(0, 12))
+    axes.set(xlabel=f"worth in {measure}, in machines", xlim=(0, 11))
     axes.grid(alpha=0.3)
 
 
