@@ -12,9 +12,9 @@ firewall, also set the port of JAX's coordination service with --service_port=PO
 
 from collections.abc import Sequence
 
-from jaxdec import engines, trainer
+from jaxdec import trainer
 from jaxdec.tools import command
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.run_context import keeping_compiled
 
 
 def main(_: Sequence[str]) -> None:
@@ -26,10 +26,7 @@ def main(_: Sequence[str]) -> None:
     config = command.CONFIG.value
     with command.failures():
         folder = command.workdir()
-    with command.connected(config.engine) as world:
-        processes = engines.processes_of(world)
-        if processes.is_first:
-            keep_compiled()
+    with command.connected(config.engine) as world, keeping_compiled():
         trainer.train_and_evaluate(config, folder, world)
 
 
