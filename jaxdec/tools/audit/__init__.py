@@ -270,17 +270,20 @@ def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compi
 def _compile(lowered: jax.stages.Lowered, run: Run, target: Target) -> Compiled:
     mesh = run.placement.mesh
     assert mesh is not None
+    return analyze(lowered, mesh, target)
+
+
+def analyze(lowered: jax.stages.Lowered, mesh: jax.sharding.Mesh, target: Target) -> Compiled:
+    """Compiles and analyzes a step that was lowered for a mesh of the target's devices."""
     start = time.perf_counter()
     compiled = lowered.compile(compiler_options=AHEAD_OF_TIME.get(target.platform))
     seconds = time.perf_counter() - start
-    schedule = read(hlo.Module(str(compiled.as_text())), mesh, _hosts(run, target))
+    schedule = read(hlo.Module(str(compiled.as_text())), mesh, _hosts(mesh, target))
     return Compiled(schedule, predict(schedule, target.chip), buffers(compiled), seconds)
 
 
-def _hosts(run: Run, target: Target) -> tuple[int, ...]:
-    """Returns the host index of each device of the run's mesh, in mesh order."""
-    mesh = run.placement.mesh
-    assert mesh is not None
+def _hosts(mesh: jax.sharding.Mesh, target: Target) -> tuple[int, ...]:
+    """Returns the host index of each device of a mesh, in mesh order."""
     host = {device.id: host for device, host in zip(target.devices, target.hosts, strict=True)}
     return tuple(host[device.id] for device in mesh.devices.flat)
 
@@ -306,7 +309,8 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
     if all_reduces:
         return all_reduce_bytes(params, hosts)
     flat = dataclasses.replace(run.gossip, local_axis=None, specs=None)
-    of_devices = _hosts(run, target)
+    assert run.placement.mesh is not None
+    of_devices = _hosts(run.placement.mesh, target)
     of_nodes = of_devices[:: len(of_devices) // topology.n]
 
     def least(round_: int, sent: float) -> float:

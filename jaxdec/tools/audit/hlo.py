@@ -80,7 +80,7 @@ class Instruction:
 
     def attribute(self, name: str) -> str:
         """Returns the text of an attribute's value, or "" if the attribute is absent."""
-        found = re.search(rf"\b{name}=(.*?)(?=, \w+=|$)", self.attributes)
+        found = re.search(rf"\b{name}=(.*?)(?=, (?!device_ids=)\w+=|$)", self.attributes)
         return "" if found is None else found[1]
 
 
@@ -395,6 +395,19 @@ def _products(
     """
     at = np.arange(outputs)[:, None] * stride + np.arange(taps)[None] * spread - low
     return int(np.sum((at >= 0) & (at <= (size - 1) * dilated) & (at % dilated == 0)))
+
+
+def stream_of(start: Instruction) -> str | None:
+    """Names the CUDA stream that XLA assigns to the start of an asynchronous collective.
+
+    Collectives share one stream, unless they have an annotation or a communication domain of their
+    own. The result is None for one that runs on the stream of the computation, and so blocks it.
+    """
+    if not start.opcode.endswith("-start") or '"is_sync":true' in start.attributes:
+        return None
+    if annotation := re.search(r'_xla_stream_annotation="(\d+)"', start.attributes):
+        return annotation[1]
+    return "scale-up" if "DOMAIN_SCALE_UP_FABRIC" in start.attributes else "0"
 
 
 def groups_of(instruction: Instruction, devices: int) -> list[list[int]]:

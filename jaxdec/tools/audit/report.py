@@ -44,6 +44,7 @@ def _phase(compiled: Compiled, link_rate: float) -> dict[str, Any]:
             {
                 "kind": transfer.kind,
                 "axis": "+".join(transfer.axes),
+                "stream": transfer.stream,
                 "bytes": transfer.bytes,
                 "host_bytes": transfer.host_bytes,
                 "flops_in_flight_share": schedule.share_in_flight([transfer]),

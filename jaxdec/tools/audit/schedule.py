@@ -3,7 +3,9 @@
 The order of the step's computations and collectives is read from its HLO.
 """
 
+import collections
 import dataclasses
+import functools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -37,6 +39,8 @@ class Transfer:
       host_bytes: the bytes that the busiest host sends to other hosts.
       start: index of the operation that starts it.
       done: index of the operation that waits for it; equal to `start` if it is synchronous.
+      stream: the CUDA stream on which it waits for earlier collectives. It is None if the
+        collective is synchronous, and on other platforms.
     """
 
     kind: str
@@ -46,6 +50,7 @@ class Transfer:
     host_bytes: float
     start: int
     done: int
+    stream: str | None = None
 
     @property
     def is_gossip(self) -> bool:
@@ -92,20 +97,35 @@ class Schedule:
         return sum(transfer.host_bytes for transfer in self.gossip)
 
     def share_in_flight(self, transfers: Iterable[Transfer]) -> float:
-        """Returns the fraction of the step's FLOPs that overlap at least one of `transfers`."""
+        """Returns the fraction of the step's FLOPs that overlap at least one of `transfers`.
+
+        The overlap ends where the step waits for the transfer, or for a later one on its stream.
+        """
         flops = np.array([operation.flops for operation in self.operations])
         covered = np.zeros(len(flops), bool)
         for transfer in transfers:
-            covered[transfer.start : transfer.done] = True
+            covered[transfer.start : self._awaited[transfer.start]] = True
         total = flops.sum()
         return float(flops[covered].sum() / total) if total else 0.0
+
+    @functools.cached_property
+    def _awaited(self) -> dict[int, int]:
+        """For the `start` of each transfer, the first operation that cannot run until it ends."""
+        awaited, earliest = {}, dict[str, int]()
+        for each in reversed(self.transfers):
+            awaited[each.start] = each.done
+            if each.stream is not None:
+                earliest[each.stream] = min(each.done, earliest.get(each.stream, each.done))
+                awaited[each.start] = earliest[each.stream]
+        return awaited
 
     def spans_all_products(self, transfers: Sequence[Transfer]) -> bool:
         """Returns whether the transfers start before the first matmul and end after the last."""
         products = [i for i, operation in enumerate(self.operations) if operation.flops]
         if not products or not transfers:
             return False
-        starts, ends = zip(*((each.start, each.done) for each in transfers), strict=True)
+        starts = [each.start for each in transfers]
+        ends = [self._awaited[start] for start in starts]
         return min(starts) < products[0] and max(ends) > products[-1]
 
 
@@ -182,7 +202,11 @@ def _transfer(
         for host, sent in _host_traffic(kind, size, [hosts[device] for device in group]):
             leaving[host] += sent
     device_bytes = max(_sent(kind, size, len(group)) for group in groups)
-    return Transfer(kind, axes, size, device_bytes, float(leaving.max()), start, done)
+    stream = None
+    if mesh.devices.flat[0].platform == "gpu":
+        stream = hlo.stream_of(instruction)
+        done = start if stream is None else done
+    return Transfer(kind, axes, size, device_bytes, float(leaving.max()), start, done, stream)
 
 
 def _sent(kind: str, size: float, members: int) -> float:
@@ -237,7 +261,7 @@ class Prediction(NamedTuple):
 
     Attributes:
       step_s: the total time.
-      exposed_s: the time spent waiting for gossip.
+      exposed_s: the time that gossip adds, also by delaying other collectives.
       compute_s: the time spent computing.
       transfer_s: the time that gossip would take on its own.
       ideal_s: the step time if gossip overlapped perfectly with everything else.
@@ -256,42 +280,45 @@ def predict(schedule: Schedule, chip: Chip) -> Prediction:
     """Predicts how long the operations of a compiled training step (`schedule`) take on `chip`.
 
     Operations run in sequence, each limited by either peak FLOP/s or memory bandwidth. Transfers
-    run concurrently with them, take latency + bytes / bandwidth, and queue on each link.
+    run concurrently with them, take latency + bytes / bandwidth, and queue on each link and stream.
     """
-    begins = {transfer.start: i for i, transfer in enumerate(schedule.transfers)}
-    ends: dict[int, list[int]] = {}
-    for i, transfer in enumerate(schedule.transfers):
-        ends.setdefault(transfer.done, []).append(i)
-    durations = [seconds(transfer, chip) for transfer in schedule.transfers]
-    free: dict[str, float] = {}
-    until = [0.0] * len(durations)
-    now = exposed = other = 0.0
-    spans: list[Span] = []
-    for index, operation in enumerate(schedule.operations):
-        busy = max(operation.flops / chip.flops, operation.bytes / chip.memory_rate)
-        if busy:
+    step, spans = _timeline(schedule.operations, schedule.transfers, chip)
+    others = [each for each in schedule.transfers if not each.is_gossip]
+    alone, _ = _timeline(schedule.operations, others, chip)
+    compute = sum(span.seconds for span in spans if span.lane == "compute")
+    gossip = sum(seconds(each, chip) for each in schedule.gossip)
+    return Prediction(step, step - alone, compute, gossip, max(alone, gossip), spans)
+
+
+def _timeline(
+    operations: Sequence[Operation], transfers: Sequence[Transfer], chip: Chip
+) -> tuple[float, list[Span]]:
+    """Returns the duration of a step, and its intervals of computation and communication."""
+    starting = {transfer.start: transfer for transfer in transfers}
+    free: dict[str, float] = collections.defaultdict(float)  # When each link and stream is idle.
+    arrival: dict[int, float] = collections.defaultdict(float)  # By the operation that waits.
+    now, spans = 0.0, []
+    for index, operation in enumerate(operations):
+        if busy := max(operation.flops / chip.flops, operation.bytes / chip.memory_rate):
             spans.append(Span("compute", now, busy))
             now += busy
-        if index in begins:
-            i = begins[index]
-            lane = _lane(schedule.transfers[i])
-            start = max(now, free.get(lane, 0.0))
-            until[i] = free[lane] = start + durations[i]
-            spans.append(Span(lane, start, durations[i]))
-        for i in ends.get(index, ()):
-            wait = max(0.0, until[i] - now)
-            now += wait
-            if schedule.transfers[i].is_gossip:
-                exposed += wait
-            else:
-                other += wait
-    compute = now - exposed - other
-    gossip = sum(
-        last
-        for transfer, last in zip(schedule.transfers, durations, strict=True)
-        if transfer.is_gossip
-    )
-    return Prediction(now, exposed, compute, gossip, max(compute + other, gossip), spans)
+        if (transfer := starting.get(index)) is not None:
+            queues = _queues(transfer, chip)
+            start = max(now, *(free[queue] for queue in queues))
+            spans.append(Span(_lane(transfer), start, seconds(transfer, chip)))
+            end = start + spans[-1].seconds
+            free.update(dict.fromkeys(queues, end))
+            arrival[transfer.done] = max(arrival[transfer.done], end)
+        now = max(now, arrival[index])
+    return now, spans
+
+
+def _queues(transfer: Transfer, chip: Chip) -> list[str]:
+    """Names the link and the stream that a transfer occupies."""
+    if chip.gpu is None:  # Each axis of a TPU mesh has links of its own.
+        return [_lane(transfer)]
+    link = "network" if transfer.host_bytes else "local"
+    return [link] if transfer.stream is None else [link, transfer.stream]
 
 
 def seconds(transfer: Transfer, chip: Chip) -> float:
