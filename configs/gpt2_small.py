@@ -22,7 +22,11 @@ from ml_collections import ConfigDict
 import jaxdec
 
 
-def get_config() -> ConfigDict:
+def get_config(variant: str = "paper") -> ConfigDict:
+    if variant not in ("paper", "fast"):
+        raise ValueError(
+            f"variant {variant!r} is unknown; append :fast to the config name, or none"
+        )
     config = jaxdec.default_config()
     config.nodes = 16
     config.batch_size = 480
@@ -57,6 +61,17 @@ def get_config() -> ConfigDict:
     config.eval_every = 2000
     config.eval_batch = 8
     config.checkpoint_every = 2000
+    if variant == "fast":
+        config.nodes = 4
+        config.mesh.data = 4
+        config.accumulate = 1
+        config.wire_dtype = "bfloat16"
+        config.topology.name = "one_peer_exponential"
+        config.topology.local = None
+        config.algorithm.name = "decentralized_adamw"
+        config.algorithm.window = None
+        config.eval_batch = 32
+        config.eval_nodes = False
     return config
 
 

@@ -9,7 +9,7 @@ from jax import lax
 
 from jaxdec.algorithms import blocks
 from jaxdec.algorithms.blocks import Decay
-from jaxdec.gossip import Gossip, axis_size, stack_inspection
+from jaxdec.gossip import Gossip, all_reduce_bytes, axis_size, permute, stack_inspection
 
 
 def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
@@ -19,6 +19,9 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
     the weighted mean of the nodes' gradients, which is the gradient of their combined batch. The
     result is zero if all weights are zero.
 
+    If `gossip.wire_dtype` is "bfloat16", arrays are sent and summed in that dtype, which halves
+    the traffic. Scalars keep their dtype. No other format applies to an all-reduce.
+
     Examples:
       >>> import jax, jax.numpy as jnp, jaxdec
       >>> from jaxdec.algorithms.allreduce import mean_gradients
@@ -26,6 +29,14 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
       >>> jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="node")(jnp.array([1.0, 3.0]))
       Array([2., 2.], dtype=float32)
     """
+
+    def total(x: jax.Array) -> jax.Array:
+        if not is_rounded(gossip, x):
+            return permute.psum(x, gossip.axes)
+        message = x.astype(jnp.bfloat16)
+        if _is_on_cpu_mesh():  # XLA widens such a sum itself, but aborts if the node is sharded.
+            message = message.astype(jnp.float32)
+        return permute.psum(message, gossip.axes).astype(jnp.bfloat16).astype(x.dtype)
 
     def update_fn(
         updates: optax.Updates,
@@ -41,12 +52,34 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
         for axis in gossip.axes:
             axis_size(axis)
         if weight is None:
-            return jax.tree.map(lambda g: lax.pmean(g, gossip.axes), updates), state
-        return divided_by_weight(
-            *lax.psum((blocks.scale(weight, updates), weight), gossip.axes)
-        ), state
+            return jax.tree.map(lambda g: total(g) / lax.axis_size(gossip.axes), updates), state
+        sums = jax.tree.map(total, blocks.scale(weight, updates))
+        return divided_by_weight(sums, lax.psum(weight, gossip.axes)), state
 
     return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
+
+
+def _is_on_cpu_mesh() -> bool:
+    mesh = jax.sharding.get_abstract_mesh()
+    device = mesh.abstract_device
+    return bool(mesh.manual_axes) and device is not None and device.device_kind == "cpu"
+
+
+def is_rounded(gossip: Gossip, x: Any) -> bool:
+    """Returns whether `mean_gradients` sends an array like `x` in bfloat16."""
+    if gossip.wire_dtype is None or jnp.dtype(gossip.wire_dtype) != jnp.bfloat16:
+        return False
+    return bool(getattr(x, "shape", ())) and jnp.issubdtype(x.dtype, jnp.floating)
+
+
+def bytes_reduced(gossip: Gossip, params: optax.Params, n: int) -> float:
+    """Returns the bytes that each of `n` members of a ring sends for `mean_gradients`."""
+    return sum(
+        all_reduce_bytes(jax.ShapeDtypeStruct(x.shape, jnp.float32), n) / 2
+        if is_rounded(gossip, x)
+        else all_reduce_bytes(x, n)
+        for x in jax.tree.leaves(params)
+    )
 
 
 def divided_by_weight(sums: optax.Updates, weight: jax.Array) -> optax.Updates:
@@ -71,7 +104,8 @@ def allreduce(
     """Creates a synchronous data-parallel optimizer, which averages gradients over all nodes.
 
     Args:
-      gossip: The gossip operator, which supplies the axis names. Its topology is not used.
+      gossip: The gossip operator, which supplies the axis names. Its topology is not used. With
+        `wire_dtype="bfloat16"`, gradients are sent and summed in that dtype.
       learning_rate: The learning rate γ, a number or an optax schedule.
       optimizer: "momentum" (SGD with momentum), "lars", "lamb" or "adamw".
       momentum: The momentum coefficient for "momentum" and "lars". The default is 0.9.

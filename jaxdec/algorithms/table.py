@@ -10,7 +10,7 @@ import optax
 from jaxdec import errors
 from jaxdec.algorithms import linear
 from jaxdec.algorithms.adam import accumulated_adamw, decentralized_adamw
-from jaxdec.algorithms.allreduce import allreduce
+from jaxdec.algorithms.allreduce import allreduce, bytes_reduced
 from jaxdec.algorithms.choco import choco
 from jaxdec.algorithms.d2_dmsgd import d2_dmsgd, exact_diffusion
 from jaxdec.algorithms.da_dmsgd import da_dmsgd
@@ -25,7 +25,7 @@ from jaxdec.algorithms.qg_dmsgd import qg_dmsgd
 from jaxdec.algorithms.relay_sgd import relay_sgd
 from jaxdec.algorithms.sgp import sgp
 from jaxdec.algorithms.slowmo import slowmo
-from jaxdec.gossip import Gossip, all_reduce_bytes, wire
+from jaxdec.gossip import Gossip, wire
 
 
 class Row(NamedTuple):
@@ -311,7 +311,7 @@ def bytes_sent(
     """
     row = TABLE[name]
     if not row.models_sent:
-        return all_reduce_bytes(params, gossip.topology.n)
+        return bytes_reduced(gossip, params, gossip.topology.n)
     if row.compresses:
         return gossip.bytes_sent(params, phase, wire.compressor(compressor, keep))
     if row.push_sum and gossip.topology.column_stochastic:

@@ -14,7 +14,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import wire
 from jaxdec.gossip.gossip import Gossip
-from jaxdec.gossip.permute import Link, difference, select_for_node
+from jaxdec.gossip.permute import Link, difference, psum, select_for_node
 from jaxdec.topology.blocks import Edges
 
 # Up to this many neighbours, a node reads one after the other, in a single pass over its model.
@@ -132,7 +132,7 @@ class Given(Gossip):
             return super()._mean(x)
         shares = (self.mass / self.mass.sum()).astype(x.dtype)
         if self.graph is None:
-            return lax.psum(shares[lax.axis_index(self.axis_name)] * x, self.axis_name)
+            return psum(shares[lax.axis_index(self.axis_name)] * x, self.axis_name)
         # For simulated nodes, a matrix product is faster than a sum of products.
         return jnp.tensordot(shares, lax.all_gather(x, self.axis_name), 1, precision="highest")
 

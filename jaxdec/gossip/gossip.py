@@ -7,6 +7,7 @@ on one device, and under `jax.shard_map`, which gives each node its own devices.
 import dataclasses
 import functools
 import re
+import warnings
 from collections.abc import Callable, Sequence
 
 import jax
@@ -28,7 +29,7 @@ from jaxdec.gossip.packing import (
 )
 from jaxdec.gossip.permute import Link, Links, axis_size, links_of, mixed_messages
 from jaxdec.topology import Topology
-from jaxdec.xla import dispatch
+from jaxdec.xla import dispatch, streams
 
 # Begins the name of the `jax.named_scope` of gossip with a period.
 _SCOPE = "gossip_every_"
@@ -80,6 +81,9 @@ class Gossip:
         then run every update on every node, and pass the correct step number as `phase`.
       always_sums: Whether the complete graph uses a `psum` whatever the `wire_dtype`. The values
         are then rounded, but no bytes are saved.
+      safeguards: Whether to protect a hand-written loop. Algorithms then keep overflowed gradients
+        out of their messages, agree on step counts, and warn if they are unstable or cannot
+        overlap. `fit` turns this off, because it checks its own runs.
 
     Raises:
       ValueError: If `wire_dtype` is unknown, or `local_axis` is set and the topology is not
@@ -102,6 +106,7 @@ class Gossip:
     by_permutes: bool = False
     explicit_phase: bool = dataclasses.field(default=False, kw_only=True)
     always_sums: bool = dataclasses.field(default=False, kw_only=True)
+    safeguards: bool = dataclasses.field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.wire_dtype is not None:
@@ -426,11 +431,15 @@ class Gossip:
         self._check_tree(())
         if self.topology.n == 1 or not message.size:
             return jnp.broadcast_to(message, (self.topology.n, message.size))
-        gather = functools.partial(lax.all_gather, axis_name=self.axis_name)
+
+        def gather(columns: jax.Array) -> jax.Array:
+            with streams.between_nodes():
+                return lax.all_gather(columns, self.axis_name, axis=1, tiled=True)
+
         mesh = jax.sharding.get_abstract_mesh()
         if self.axis_name in mesh.manual_axes and mesh.auto_axes:
-            return on_own_rows(functools.partial(gather, axis=1), message).T
-        return gather(message)
+            return on_own_rows(gather, message[:, None]).T
+        return lax.all_gather(message, self.axis_name)
 
     def bytes_sent(self, tree: PyTree, phase: int, compressor: wire.Format | None = None) -> float:
         """Counts the bytes that a node sends in one round.
@@ -534,7 +543,7 @@ class Gossip:
         return links_of(self.between.rounds[phase % self.between.period], self.axis_name)
 
     def _mean(self, x: jax.Array) -> jax.Array:
-        return lax.pmean(x, self.axis_name)
+        return permute.psum(x, self.axis_name) / lax.axis_size(self.axis_name)
 
     def _combine(
         self, x: jax.Array, form: wire.Format, links: list[Link], key: jax.Array | None, lossy: bool
@@ -605,6 +614,13 @@ class Gossip:
     def _unbatched(self, phase: int | jax.Array) -> int | jax.Array:
         """Returns a traced phase with which `vmap` runs one branch, instead of all of them."""
         is_mapped = self.axis_name in jax.sharding.get_abstract_mesh().manual_axes
+        if is_mapped and self.safeguards:
+            warnings.warn(
+                f"gossip on {self.topology.name} cannot overlap with computation, because the "
+                "step selects its round while it runs; pass a Python int as phase, or compile "
+                "the step with jaxdec.Nodes",
+                stacklevel=2,
+            )
         return phase if is_mapped else lax.pmax(phase, self.axes)
 
     def _mix_hierarchical(self, x: jax.Array, links: Links, key: jax.Array | None) -> jax.Array:

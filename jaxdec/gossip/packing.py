@@ -137,5 +137,30 @@ def on_own_rows(f: Callable[..., PyTree], *arrays: jax.Array) -> PyTree:
     return jax.tree.map(lambda x: x[:rows], results)
 
 
+def in_shares(send: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+    """Computes `send(x)`, an elementwise collective, so that a node sends `x` only once.
+
+    The devices along the automatic mesh axis "data" all hold `x`. Each sends a share of it, and
+    they gather the results. The shares are interleaved, so that any sharding over "model" stays.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    devices = mesh.shape["data"] if "data" in mesh.auto_axes and mesh.manual_axes else 1
+    if devices == 1 or jnp.size(x) < devices:
+        return send(x)
+    unit = math.prod(mesh.shape[name] for name in mesh.auto_axes)
+    axis = int(np.argmin([-size % unit / size for size in x.shape]))  # It needs the least padding.
+    padded = jnp.pad(x, [(0, -size % unit * (i == axis)) for i, size in enumerate(x.shape)])
+
+    def placed(shares: jax.Array, name: str | None) -> jax.Array:
+        others = None if unit == devices else jax.P.UNCONSTRAINED
+        return lax.with_sharding_constraint(shares, jax.P(name, *[others] * x.ndim))
+
+    split = padded.reshape(*x.shape[:axis], -1, devices, *x.shape[axis + 1 :])
+    shares = placed(jnp.moveaxis(split, axis + 1, 0), None)
+    results = placed(placed(send(placed(shares, "data")), "data"), None)
+    joined = jnp.moveaxis(results, 0, axis + 1).reshape(padded.shape)
+    return lax.slice_in_dim(joined, 0, x.shape[axis], axis=axis)
+
+
 def _axes_of(spec: jax.sharding.PartitionSpec) -> list[str]:
     return [axis for part in spec if part for axis in ((part,) if isinstance(part, str) else part)]

@@ -10,8 +10,10 @@ import numpy as np
 from jax import lax
 from jax.experimental.xla_metadata import set_xla_metadata
 
+from jaxdec.gossip.packing import in_shares
 from jaxdec.gossip.wire import Format
 from jaxdec.topology.core import Round
+from jaxdec.xla import streams
 
 
 def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:
@@ -92,10 +94,19 @@ def _permute(x: jax.Array, pairs: list[tuple[int, int]], axis_name: str) -> jax.
     if jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize == 2:
         bits = _permute(lax.bitcast_convert_type(x, jnp.uint16), pairs, axis_name)
         return lax.bitcast_convert_type(bits, x.dtype)
-    # Ask the TPU scheduler to start the transfer early and wait for it late. Otherwise a transfer
-    # that depends on another one overlaps with no computation.
-    with set_xla_metadata(scheduler_hint="force_delay_async"):
-        return lax.ppermute(x, axis_name, pairs)
+
+    def send(x: jax.Array) -> jax.Array:
+        # Ask the TPU scheduler to start the transfer early and wait for it late. Otherwise a
+        # transfer that depends on another one overlaps with no computation.
+        with set_xla_metadata(scheduler_hint="force_delay_async"), streams.between_nodes():
+            return lax.ppermute(x, axis_name, pairs)
+
+    return in_shares(send, x)
+
+
+def psum(x: jax.Array, axes: str | tuple[str, ...]) -> jax.Array:
+    """Computes `lax.psum` over nodes, each of which sends `x` once however many devices it has."""
+    return in_shares(lambda share: lax.psum(share, axes), x)
 
 
 class Link(NamedTuple):

@@ -13,6 +13,7 @@ from jax import lax
 
 from jaxdec.gossip import wire
 from jaxdec.gossip.packing import on_own_rows
+from jaxdec.xla import streams
 
 # An array with fewer entries per node is not worth slicing, and is summed by an all-reduce.
 SMALLEST = 16
@@ -88,7 +89,8 @@ def _all_to_all(rows: jax.Array, axis_name: str) -> jax.Array:
 
 def _swap_rows(rows: jax.Array, axis_name: str) -> jax.Array:
     def swap(x: jax.Array, axis: int) -> jax.Array:
-        return lax.all_to_all(x, axis_name, axis, axis, tiled=True)
+        with streams.between_nodes():
+            return lax.all_to_all(x, axis_name, axis, axis, tiled=True)
 
     mesh = jax.sharding.get_abstract_mesh()
     if axis_name in mesh.manual_axes and mesh.auto_axes:

@@ -280,8 +280,12 @@ class Gpt(nnx.Module):
 
     def logits(self, features_BxTxD: jax.Array) -> jax.Array:
         """Computes logits from the final hidden states, which may cover any number of positions."""
+        return tied_logits(features_BxTxD, self.output_weights()).astype(jnp.float32)
+
+    def output_weights(self) -> jax.Array:
+        """Returns the output layer's matrix [vocabulary, width] in the compute dtype."""
         head = self.embed if self.head is None else self.head
-        return tied_logits(features_BxTxD, head.embedding.astype(self.dtype)).astype(jnp.float32)
+        return head.embedding.astype(self.dtype)
 
     def block_at(self, path: Sequence[Any]) -> nnx.Module:
         """Returns the block that holds the parameter at `path`, or the stack of all blocks."""

@@ -6,10 +6,12 @@ Layers that do need the mesh, for example to run a kernel on each device, get it
 
 import contextlib
 import contextvars
+import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 from flax import nnx
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
@@ -74,20 +76,44 @@ def attend_per_device(
     mesh, fsdp = _layout()
     if not mesh.manual_axes or not mesh.auto_axes:
         return attend(q, k, v)
-
-    def dividing(size: int, *names: str) -> tuple[str, ...]:
-        axes = []
-        for name in names:
-            if name in mesh.auto_axes and size % mesh.shape[name] == 0:
-                axes.append(name)
-                size //= mesh.shape[name]
-        return tuple(axes)
-
-    if fsdp:
-        spec = PartitionSpec(dividing(len(k), "data", "model"))
-    else:
-        spec = PartitionSpec(dividing(len(k), "data"), None, dividing(k.shape[2], "model"))
+    heads = () if fsdp else _dividing(k.shape[2], "model")
+    spec = PartitionSpec(_batch_axes(len(k)), None, heads)
     with jax.sharding.use_abstract_mesh(mesh):
         return jax.shard_map(
             attend, in_specs=spec, out_specs=spec, axis_names=set(mesh.auto_axes), check_vma=False
         )(q, k, v)
+
+
+def sum_per_device(f: Callable[..., PyTree], weights: jax.Array, *batch: jax.Array) -> PyTree:
+    """Calls `f(weights, *batch)` on each device's share of the examples, and adds the results.
+
+    Each device has its own gradient of `weights` until `f` is done. If `f` has a loop, the devices
+    therefore reduce that gradient once, and not in every iteration.
+    """
+    mesh, axes = _layout().mesh, _batch_axes(len(batch[0]))
+    devices = math.prod(mesh.shape[axis] for axis in axes)
+    if devices == 1:
+        return f(weights, *batch)
+
+    def divided(x: jax.Array) -> jax.Array:
+        spec = PartitionSpec(axes, *[PartitionSpec.UNCONSTRAINED] * (x.ndim - 1))
+        return jax.lax.with_sharding_constraint(x, NamedSharding(mesh, spec))
+
+    copies = jax.lax.broadcast(weights, (devices,))
+    shares = (x.reshape(devices, -1, *x.shape[1:]) for x in batch)
+    return jax.tree.map(jnp.sum, jax.vmap(f)(divided(copies), *map(divided, shares)))
+
+
+def _batch_axes(rows: int) -> tuple[str, ...]:
+    """Returns the mesh axes over which a node's batch of so many examples is split."""
+    return _dividing(rows, "data", "model") if _layout().fsdp else _dividing(rows, "data")
+
+
+def _dividing(size: int, *names: str) -> tuple[str, ...]:
+    """Returns those of a node's mesh axes `names` that together divide `size`."""
+    mesh, axes = _layout().mesh, []
+    for name in names:
+        if name in mesh.auto_axes and size % mesh.shape[name] == 0:
+            axes.append(name)
+            size //= mesh.shape[name]
+    return tuple(axes)

@@ -8,6 +8,9 @@ against NumPy, and times them. Then it times each link between two processes, an
 with and without gossip, and compares a few steps with and without jaxdec's optimization passes. It
 writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and 2 if the config cannot run.
 
+If a node has several GPUs, it first tries a step on two CUDA streams, and gives up after
+config.watchdog_seconds.
+
 --sizes=64,1024,16384,65536 lists the message sizes in KiB. --repeats=10 sets the number of timings
 per size, of which the fastest is used. --steps=20 sets the number of training steps to time.
 --slow=0.5 sets the fraction of the median speed below which a link is reported as slow.
@@ -38,7 +41,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.tools import check_steps, command
 from jaxdec.training import build as runs
-from jaxdec.training import consistency
+from jaxdec.training import communication, consistency
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.placement import Placement
@@ -234,8 +237,11 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
         console.print("one device simulates all nodes, so there are no links to test")
     else:
         checks.problems += _check_links(run, sizes, repeats, slow, console)
+    train_step = run.train_step()  # All parts use it, so that it is compiled once.
+    if communication.has_second_stream(run.settings, run.placement.platform):
+        console.print("trying two streams; --config.disable_passes=second_stream uses one")
+        check_steps.try_second_stream(run, train_step)
     console.print("measuring training steps", style="dim")
-    train_step = run.train_step()  # Both parts use it, so that it is compiled once.
     console.print(checks.gossip_cost(run, steps, train_step), soft_wrap=True)
     console.print("comparing steps with and without optimization passes", style="dim")
     console.print(checks.passes(run, train_step), soft_wrap=True)
@@ -282,7 +288,7 @@ def _check_links(
     assert mesh is not None
     # The run's own device order. All devices of a node exchange with their counterparts.
     by_node = mesh.devices.reshape(config.nodes, -1)
-    flat = Placement(config.nodes, Mesh(by_node, ("node", "data"), (AxisType.Auto,) * 2))
+    flat = Placement(config.nodes, Mesh(by_node, ("node", "copy"), (AxisType.Auto,) * 2))
     process_of = [device.process_index for device in by_node[:, 0]]
     table = Table(title="pod check", title_justify="left")
     table.add_column("collective")

@@ -1,6 +1,9 @@
 """The parts of `jaxdec check` that run training steps."""
 
 import itertools
+import os
+import sys
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -8,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdec.distributed.watchdog import MainThread
 from jaxdec.training.build import Run, TrainStep, build
 from jaxdec.training.evaluate import consensus_distance
 
@@ -30,6 +34,34 @@ def difference_without_passes(run: Run, train_step: TrainStep | None = None) -> 
     pairs = zip(_measurements(run, train_step), _measurements(build(config)), strict=True)
     # With all-reduce, the consensus distance is zero up to rounding.
     return float(np.max([np.abs(x - y).max() / max(np.abs(y).max(), 1e-4) for x, y in pairs]))
+
+
+def try_second_stream(run: Run, train_step: TrainStep) -> None:
+    """Takes a step of each phase, and ends the process with the exit code 1 if one hangs.
+
+    The limit is `config.watchdog_seconds` for each wait. Compilation does not count.
+    """
+    main, finished, limit = MainThread(), threading.Event(), run.settings.watchdog_seconds
+
+    def watch() -> None:
+        while not finished.wait(min(1.0, limit / 10)):
+            if main.waits() > limit:
+                print(
+                    f"not healthy: a step on two streams has hung for {limit:g} s; set "
+                    "--config.disable_passes=second_stream, or raise config.watchdog_seconds if "
+                    "a step takes that long",
+                    file=sys.stderr,
+                    flush=True,
+                )
+                os._exit(1)  # No exception can interrupt a collective.
+
+    state, batch = run.initial_state(), run.placement.put_batch(next(run.batches()))
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        for phase in dict.fromkeys(run.phases):
+            state, _ = jax.block_until_ready(train_step(state, batch, phase=phase))
+    finally:
+        finished.set()
 
 
 def _measurements(run: Run, train_step: TrainStep | None = None) -> list[np.ndarray]:

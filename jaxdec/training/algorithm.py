@@ -121,7 +121,8 @@ class Algorithm:
 
         `schedule` overrides the learning rate of a built-in algorithm.
         """
-        tx = self._transform(dataclasses.replace(gossip, explicit_phase=True), schedule)
+        gossip = dataclasses.replace(gossip, explicit_phase=True, safeguards=False)
+        tx = self._transform(gossip, schedule)
         if self.found is not None:
             tx = _following(dispatch.Cycle(self.found.phases), tx)
         if self.has_infinite:

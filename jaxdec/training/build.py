@@ -37,7 +37,7 @@ from jaxdec.training import (
 from jaxdec.training.algorithm import Algorithm, Factory, averages_gradients, make_algorithm
 from jaxdec.training.configuration import factories, serialization, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
-from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.evaluate import Evaluation, NodeMetrics
 from jaxdec.training.given_rounds import GivenRounds
 from jaxdec.training.initialization import (
     frozen_initializer,
@@ -55,7 +55,7 @@ from jaxdec.training.tasks.builtin import make_task
 from jaxdec.training.tasks.objective import MeshObjective, Objective, objective
 from jaxdec.training.tasks.task import Task, load
 from jaxdec.training.tasks.used_columns import columns_read
-from jaxdec.xla import compiler, overlap
+from jaxdec.xla import compiler, overlap, streams
 from jaxdec.xla.dispatch import Lifted
 from jaxdec.xla.per_node import Simulated
 
@@ -199,7 +199,10 @@ class Run:
         step = (
             make(self.tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
         )
-        has_stages = hierarchical or self.gossip.parts > 1
+        if communication.has_second_stream(self.settings, platform):
+            step = streams.separated(step, communication.max_exchanges(self.settings))
+        sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
+        has_stages = hierarchical or self.gossip.parts > 1 or sends_shares
         if has_stages and "overlap" not in self.settings.disable_passes:
             step = interleave(step)
         # The output keeps the input's sharding, so the next step does not recompile.
@@ -426,7 +429,10 @@ class Run:
         self, batches: dict[str, Iterable[data.Batch]], recalibration: Iterable[data.Batch] = ()
     ) -> Evaluation:
         make = self.processes.make_evaluation
-        if make is Evaluation and self.is_small:
+        node_metrics: NodeMetrics = "none" if self.settings.eval_nodes is False else "own"
+        if self.settings.eval_nodes is None and not self.settings.algorithm.gossips:
+            node_metrics = "mean"
+        if make is Evaluation and self.is_small and node_metrics == "own":
             make = SmallEvaluation
         return make(
             self.mesh_objective,
@@ -435,6 +441,7 @@ class Run:
             recalibration,
             specs=self.state_specs.params,
             frozen_specs=self.frozen_specs,
+            node_metrics=node_metrics,
         )
 
     @property

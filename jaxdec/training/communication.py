@@ -15,7 +15,7 @@ from jaxdec.training.configuration.factories import (
     as_config_error,
 )
 from jaxdec.training.configuration.settings import Settings
-from jaxdec.xla import compiler
+from jaxdec.xla import compiler, streams
 
 
 def make_gossip(
@@ -39,11 +39,13 @@ def make_gossip(
     is_mesh = settings.lift == "mesh"
     hierarchical = is_mesh and settings.mesh.local > 1
     by_permutes = hierarchical and platform in compiler.ONLY_PERMUTES_OVERLAP
-    exchanges = _max_exchanges(settings)
+    exchanges = max_exchanges(settings)
     if by_permutes:
         exchanges = max(exchanges, settings.topology.local - 1)
     parts = 1
-    if overlaps_gradient(settings, platform) and not hierarchical and not scans_layers:
+    # A device that receives only a share of the model needs no smaller buffers.
+    has_share = hierarchical or settings.mesh.data > 1
+    if overlaps_gradient(settings, platform) and not has_share and not scans_layers:
         shard_size = size / settings.mesh.model
         parts = compiler.parts(platform, exchanges, shard_size)
         if settings.accumulate > MAX_UNROLLED_MICROBATCHES:
@@ -59,6 +61,7 @@ def make_gossip(
             parts=parts,
             by_permutes=by_permutes,
             explicit_phase=True,
+            safeguards=False,
             always_sums=settings.has_masses,  # An absent node could not average its slice.
         )
 
@@ -86,15 +89,29 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
     )
 
 
+def has_second_stream(settings: Settings, platform: str) -> bool:
+    """Returns whether transfers between nodes and within a node get separate CUDA streams."""
+    return (
+        platform == "gpu"
+        and settings.lift == "mesh"
+        and settings.nodes > 1
+        and settings.mesh.devices_per_node > 1
+        and "second_stream" not in settings.disable_passes
+    )
+
+
 def compiler_options(settings: Settings, platform: str = "") -> compiler.Options:
     """Returns the XLA options for a mesh on `platform`, including those that the user set."""
     mesh, gossips = settings.mesh, settings.algorithm.gossips
+    options = _deterministic(settings, platform)
+    if has_second_stream(settings, platform):
+        options = options | streams.options(max_exchanges(settings))
     with as_config_error():
-        return _deterministic(settings, platform) | compiler.options(
+        return options | compiler.options(
             platform,
             settings.compiler_options,
             waits=settings.algorithm.sends_after_gradient,
-            many=(gossips and _max_exchanges(settings) > 2) or mesh.devices_per_node > 1,
+            many=max_exchanges(settings) > 2 or mesh.devices_per_node > 1,
             chained=mesh.local > 1 and mesh.model == 1,
             grouped=platform in compiler.IF_IN_GROUPS
             and gossips
@@ -132,11 +149,13 @@ def _deterministic(settings: Settings, platform: str) -> compiler.Options:
     return compiler.IF_DETERMINISTIC.get(platform, {}) if settings.deterministic else {}
 
 
-def _max_exchanges(settings: Settings) -> int:
+def max_exchanges(settings: Settings) -> int:
     """Returns the largest number of `ppermute`s that any gossip step needs for one array.
 
     For hierarchical gossip, only those between hosts count.
     """
+    if not settings.algorithm.gossips:
+        return 0
     topology = settings.topology
     if settings.mesh.local > 1 and topology.outer is not None:
         topology = topology.outer

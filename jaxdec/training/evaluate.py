@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -21,6 +21,7 @@ from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Objective
 
+NodeMetrics = Literal["own", "mean", "none"]
 _Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.
 _OfBatches = Sequence[dict[str, jax.Array]]  # The metrics of each test batch.
 
@@ -42,6 +43,8 @@ class Evaluation:
         statistics. If there are no batches, the nodes' statistics are only averaged.
       specs: The PartitionSpecs of the parameters within a node. They also apply to the mean model.
       frozen_specs: The PartitionSpecs of the frozen parameters.
+      node_metrics: What the nodes report on shared test sets: the metrics of their "own" models,
+        which takes one more pass per node, those of the "mean" model, or "none".
     """
 
     def __init__(
@@ -53,7 +56,9 @@ class Evaluation:
         *,
         specs: PyTree = REPLICATED,
         frozen_specs: PyTree = REPLICATED,
+        node_metrics: NodeMetrics = "own",
     ):
+        self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
         self.batches = self.test_sets.get("", ())
@@ -189,25 +194,28 @@ class Evaluation:
         of_mean, of_nodes = [], list[dict[str, jax.Array]]()
 
         def score_nodes(batch: PyTree, number: jax.Array) -> None:
-            weights.append(row_count(batch))
             # Two batches in flight would need twice the temporary memory.
             jax.block_until_ready(of_nodes[-1:])
             of_nodes.append(self._node_scores(params, statistics, frozen, batch, number))
 
+        scores_nodes = self._node_metrics == "own"
         is_divided = len(placement.own) < placement.n
         if is_divided and isinstance(batches, InOrder) and batches.is_on_demand:
             for stacked, holders in shared_tests.groups(batches, placement):
-                for node in holders:
+                one_batch = jax.eval_shape(lambda b: jax.tree.map(lambda x: x[0], b), stacked[0])
+                weights += [row_count(one_batch)] * len(holders)
+                for node in holders if scores_nodes else ():
                     jax.block_until_ready(of_nodes[-1:])  # Collectives must keep their order.
                     score_nodes(*shared_tests.broadcast(stacked, node, placement))
-                jax.block_until_ready(of_nodes[-1])
+                jax.block_until_ready(of_nodes[-1:])
                 of_mean += self._score_stacked(mean(), frozen, stacked, holders)
         else:
             for group in _groups(batches, 1 if placement.mesh is None else placement.n):
+                weights += [row_count(batch) for batch, _ in group]
                 specs = placement.row_specs(group[0][0]), REPLICATED
-                for numbered in group:
+                for numbered in group if scores_nodes else ():
                     score_nodes(*placement.replicate(numbered, specs))
-                jax.block_until_ready(of_nodes[-1])
+                jax.block_until_ready((of_mean[-1:], of_nodes[-1:]))
                 of_mean += self._score_mean(mean(), frozen, group, specs)
         return self._averages(of_mean, of_nodes, weights)
 
@@ -215,11 +223,16 @@ class Evaluation:
         self, of_mean: _OfBatches, of_nodes: _OfBatches, rows: Sequence[int]
     ) -> dict[str, np.ndarray]:
         """Returns the metrics of the mean model and of each node, given those of each batch."""
-        found = {}
-        for suffix, scores in (("", of_mean), ("_nodes", of_nodes)):
-            for name, value in self._weighted_means(scores, rows).items():
-                found[name + suffix] = value
-        return found
+        found = self._weighted_means(of_mean, rows)
+        if self._node_metrics != "own":
+            return self._without_own_metrics(found, self._placement.n)
+        return found | {f"{k}_nodes": x for k, x in self._weighted_means(of_nodes, rows).items()}
+
+    def _without_own_metrics(self, of_mean: dict[str, np.ndarray], n: int) -> dict[str, np.ndarray]:
+        """Returns all metrics of a test set on which only the mean of `n` nodes was evaluated."""
+        if self._node_metrics == "none":
+            return of_mean
+        return of_mean | {f"{name}_nodes": np.full(n, x) for name, x in of_mean.items()}
 
     def _evaluate_own(
         self,

@@ -189,6 +189,9 @@ def _followed_by_barrier(layer: core.JaxprEqn, delayed: dict[Any, Any]) -> list[
 
 def _transforms_weights(equation: core.JaxprEqn, used: list[Any]) -> bool:
     """Returns whether an equation's outputs are weights again, rather than activations."""
+    spec = getattr(equation.params.get("sharding"), "spec", None)
+    if equation.primitive.name == "sharding_constraint" and spec == jax.P():
+        return False  # The model gathers this weight itself, once for all its uses.
     if all(v in used or not _shape(v) for v in inputs_of(equation)):
         # A broadcast over the batch at least doubles the size.
         return size_of(equation.outvars) < 2 * size_of(used)

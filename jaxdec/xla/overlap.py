@@ -50,6 +50,9 @@ def interleave_collectives(
     runs alongside its part. The division also counts the final optimizer update, whose cost is
     estimated from its memory traffic. Loops are not split. The results of `step` do not change.
 
+    If a node's devices each receive a share of the last stage, they gather the shares after the
+    last matrix product. This also applies to a single stage.
+
     Args:
       step: A function of one node's arrays. Its keyword arguments are static.
       edge: The fraction of the computation that overlaps with the first stage of a three-stage
@@ -118,7 +121,9 @@ def _evaluate(
     # Remove dead code first. XLA will drop it, so nothing can overlap with it.
     jaxpr, _ = internals.dce_jaxpr(closed.jaxpr, instantiate=True)
     parts = _group_equations(jaxpr.eqns)
-    if len(parts.stages) < 2 or not any(parts.work):
+    resharding = [each for each in parts.after if each.primitive.name == "sharding_constraint"]
+    shares = _needed(outputs_of(itertools.chain(*parts.stages[-1:])), resharding)
+    if not any(parts.work) or (len(parts.stages) < 2 and not shares):
         return core.jaxpr_as_fun(closed)(*arguments)
     values = dict(zip(jaxpr.constvars, closed.consts, strict=True))
     values |= zip(jaxpr.invars, arguments, strict=True)
@@ -170,6 +175,11 @@ def _evaluate(
             run(stage)
         # Exclude psum results, because a barrier would mark them as varying across nodes.
         received = [v for each in stage if each.primitive.name not in SUMS for v in each.outvars]
+        begin = end
+    if shares:  # XLA would wait for them early, so as to gather them early.
+        end, frontier = cuts.at(cuts.done[-1])
+        run(parts.independent[begin:end])
+        barrier([*shares, *frontier])
         begin = end
     run(parts.independent[begin:])
     if parts.preparing and prepares_again:
@@ -320,6 +330,8 @@ def _starts(
     This could leave the last stage with none of `work`, so the starts are moved earlier if needed:
     a last stage that sends a fraction p of the bytes overlaps with at least `work * p / 2`.
     """
+    if len(stages) == 1:
+        return [0.0]
     if edge is not None:
         return [0.0, *(work * np.linspace(1 - edge, edge, len(stages) - 1)[::-1]).tolist()]
     sizes = [sum(_bytes(each) for each in stage) for stage in stages]

@@ -18,6 +18,7 @@ NAMES = (
     "late_gather",
     "node_by_node",
     "overlap",
+    "second_stream",
     "sequential_products",
     "shared_executables",
     "step_loop",

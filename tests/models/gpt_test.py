@@ -13,7 +13,7 @@ from scipy import special
 import jaxdec
 from jaxdec.algorithms.blocks import decay_mask
 from jaxdec.models import Gpt, attention
-from jaxdec.training.tasks import classification
+from jaxdec.training.tasks import chunked, classification
 from tests.models.models_test import compiled
 
 LLAMA = dict(style="llama", kv_heads=2, mlp=24, rope_base=50.0, tie_embeddings=False)
@@ -115,7 +115,9 @@ def test_a_scanned_program_does_not_grow_with_depth():
 
 def _lower_the_limits(monkeypatch):
     """Makes tiny models chunk their logits and recompute their attention."""
-    monkeypatch.setattr(classification, "MAX_LOGITS", 100)  # four chunks, the last one padded
+    monkeypatch.setattr(
+        classification, "MAX_LOGITS", 12
+    )  # 4 chunks in training, the last one padded
     monkeypatch.setattr(attention, "MAX_STORED_SCORES", 0)
 
 
@@ -206,3 +208,21 @@ def test_the_logged_attention_is_the_one_that_is_traced(capability, fields, desc
 def test_invalid_sizes_are_named(fields, message):
     with pytest.raises(ValueError, match=message):
         _initialized(**fields)
+
+
+@pytest.mark.parametrize("trained", [(0, 1), (0,), (1,)])
+def test_chunks_give_the_gradient_of_whatever_is_trained(trained):
+    rng = np.random.default_rng(0)
+    inputs = [np.float32(rng.normal(size=shape)) for shape in ((12, 5), (4, 7, 5))]
+
+    def score(logits, labels):
+        total, correct = classification.token_scores(logits, labels)
+        return {"loss": total, "accuracy": correct}
+
+    def whole(head, x):
+        return score(jnp.einsum("btd,vd->btv", x, head), BATCH["labels"])["loss"] / 3
+
+    def in_chunks(head, x):
+        return chunked.sums(score, (50, 100), head, x, BATCH["labels"])["loss"] / 3
+
+    _assert_close(*(jax.jit(jax.value_and_grad(f, trained))(*inputs) for f in (in_chunks, whole)))

@@ -75,14 +75,18 @@ class MpiEvaluation(Evaluation):
         world = self._world
         own_share = slice(world.members.index(world.rank), None, len(world.members))
         of_mean = self._score(self.mean_model(params, statistics), frozen, batches, own_share)
-        own_model = jax.tree.map(lambda x: np.asarray(x)[0], (params, statistics))
-        of_own = self._score(self._place(own_model), frozen, batches, slice(None))
+        of_own = []
+        if self._node_metrics == "own":
+            own_model = jax.tree.map(lambda x: np.asarray(x)[0], (params, statistics))
+            of_own = self._score(self._place(own_model), frozen, batches, slice(None))
 
         def means(scored: list[Any]) -> dict[str, np.ndarray]:
             return self._weighted_means([x for _, x in scored], [rows for rows, _ in scored])
 
         def combine(reports: list[Any]) -> dict[str, np.ndarray]:
             found = means([each for _, share in reports for each in share])
+            if self._node_metrics != "own":
+                return self._without_own_metrics(found, len(reports))
             return found | {f"{k}_nodes": np.array([own[k] for own, _ in reports]) for k in found}
 
         return world.reduce((means(of_own), of_mean), combine)

@@ -17,6 +17,7 @@ import jax
 import numpy as np
 from ml_collections import ConfigDict
 
+from jaxdec.algorithms.allreduce import bytes_reduced
 from jaxdec.distributed import engine_table
 from jaxdec.engines.peers import states as peer_states
 from jaxdec.engines.peers import step as peer_step
@@ -229,7 +230,7 @@ def build_for(
 
 
 def with_allreduce(config: ConfigDict) -> ConfigDict:
-    """Returns the baseline config: the same optimizer, with gradients averaged over all nodes."""
+    """Returns the baseline config: the same optimizer, with an all-reduce in bfloat16."""
     config = config.copy_and_resolve_references()
     own = config.algorithm.to_dict()
     optimizer = "adamw" if "adam" in own["name"] else "momentum"
@@ -246,7 +247,7 @@ def with_allreduce(config: ConfigDict) -> ConfigDict:
     )
     config.algorithm.update({field: None for field in own if field not in kept})
     config.algorithm.update({"name": "allreduce", "optimizer": optimizer})
-    config.wire_dtype = None
+    config.wire_dtype = "bfloat16"
     config.local_steps, config.outer = None, default_config().outer
     return config
 
@@ -307,7 +308,7 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
         models = run.bytes_sent(phase) / one if run.algorithm.has_method else 1
         return models * between.bytes_sent(params, 0)
     if all_reduces:
-        return all_reduce_bytes(params, hosts)
+        return bytes_reduced(run.gossip, params, hosts)
     flat = dataclasses.replace(run.gossip, local_axis=None, specs=None)
     assert run.placement.mesh is not None
     of_devices = _hosts(run.placement.mesh, target)

@@ -200,7 +200,7 @@ class Module:
                 return _bytes(instruction.result)
             case "dynamic-update-slice":
                 return sum(sizes[1:])
-            case "fusion":
+            case "fusion" | "fusion-start":
                 inside = instruction.called[0]
                 taken = [self._bytes_taken(inside, str(number)) for number in range(len(sizes))]
                 pairs = zip(sizes, taken, strict=True)
@@ -233,7 +233,7 @@ class Module:
     def bytes_written(self, computation: str, instruction: Instruction) -> int:
         """Returns the bytes written. For an in-place update, only the updated part counts."""
         match instruction.opcode:
-            case "fusion":
+            case "fusion" | "fusion-start":
                 inside = instruction.called[0]
                 return self._bytes_made(inside, next(reversed(self.computations[inside])))
             case "dynamic-update-slice":

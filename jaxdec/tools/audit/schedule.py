@@ -21,7 +21,7 @@ _FREE = frozenset(
     (
         *("parameter", "constant", "tuple", "get-tuple-element", "bitcast", "after-all"),
         *("partition-id", "iota", "copy-start", "copy-done", "slice-start", "slice-done"),
-        *("async-update", "async-done"),
+        *("async-update", "async-done", "fusion-done"),
     )
 )
 

@@ -219,7 +219,14 @@ def locked(workdir: storage.Path) -> Iterator[None]:
 
 def _compared(config: dict[str, Any]) -> dict[str, Any]:
     """Returns a config without the fields that may change when its run is resumed."""
-    ignored = ("elastic", "check_workdir", "eval_batch", "disable_passes", "deterministic")
+    ignored = (
+        "elastic",
+        "check_workdir",
+        "eval_batch",
+        "eval_nodes",
+        "disable_passes",
+        "deterministic",
+    )
     return config | dict.fromkeys(ignored) | {"task": task.label(config["task"])}
 
 

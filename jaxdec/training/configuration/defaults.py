@@ -66,7 +66,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     "wire_dtype": (
         str,
         "Format of gossip messages: 'bfloat16', 'float16', or 'int8' with stochastic rounding. "
-        "'int4' and 'int2' are for the updates of diloco. None keeps the dtype of the parameters.",
+        "'int4' and 'int2' are for the updates of diloco, and allreduce takes only 'bfloat16'. "
+        "None keeps the dtype of the parameters.",
     ),
     "wire_compression": (
         False,
@@ -469,6 +470,11 @@ FIELDS: dict[str, tuple[object, str]] = {
         f"microbatch, or up to {MAX_EVAL_BATCH} if that needs little memory.",
     ),
     "eval_examples": (int, "Evaluate only this many evenly spaced test examples. None uses all."),
+    "eval_nodes": (
+        bool,
+        "Whether each node's model is evaluated on the shared test sets, besides the mean model. "
+        "None does so except with all-reduce, whose nodes report the mean model's metrics.",
+    ),
     "recalibrate_batches": (
         0,
         "Number of global training batches on which the mean model updates its batch statistics. "

@@ -204,6 +204,7 @@ class Settings:
     is_one_node: bool = False  # Whether this process holds only its own node.
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
+    eval_nodes: bool | None = None
     assigns: bool = False  # Whether the loss assigns to trained parameters.
     has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
 
@@ -227,7 +228,8 @@ class Settings:
         name = self.algorithm.name
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
         is_plain = self.sync is None and self.mesh.devices_per_node == 1 and not self.assigns
-        return self.traits.is_synchronous_mpi and is_plain and (overlaps or name == "allreduce")
+        sums = name == "allreduce" and self.wire_dtype is None
+        return self.traits.is_synchronous_mpi and is_plain and (overlaps or sums)
 
     @property
     def has_masses(self) -> bool:

@@ -229,13 +229,11 @@ def _check_fields(config: ConfigDict) -> None:
             f"config.schedule.boundaries={boundaries} must be increasing and lie between "
             f"config.schedule.warmup_steps={bounds[0]} and config.steps={config.steps}"
         )
-    if config.wire_dtype is not None and config.algorithm.name in (
-        "allreduce",
-        factories.ALLREDUCED,
-    ):
+    all_reduces = config.algorithm.name in factories.ALL_REDUCING
+    if all_reduces and config.wire_dtype not in (None, "bfloat16"):
         raise ConfigError(
             f"config.wire_dtype={config.wire_dtype!r} only applies to gossip, which algorithm "
-            "'allreduce' does not use; set it to None"
+            "'allreduce' does not use; set it to 'bfloat16' or None"
         )
     if config.wire_compression:
         what = "config.wire_compression=True"

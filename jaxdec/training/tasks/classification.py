@@ -1,5 +1,6 @@
 """The cross-entropy loss of the built-in tasks, for image classes and text tokens."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -7,10 +8,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jaxdec.models import node_mesh
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.pure import outputs
+from jaxdec.models.tied import tied_logits
+from jaxdec.training.tasks import chunked
 
-# A GPT computes at most this many logits at a time (128 MB in float32), or those of one position.
+# A device computes this many of a GPT's logits at a time (128 MB in float32), or those of one
+# position. While it trains a large output layer, it takes up to eight times as many.
 MAX_LOGITS = 2**25
 
 
@@ -46,7 +51,7 @@ def make_loss(
 
     Training differentiates the label-smoothed loss, but reports the loss without smoothing. If the
     logits of a `Gpt` would take much memory, they are computed for a few sequence positions at a
-    time, and recomputed in the backward pass.
+    time.
 
     A batch of packed sequences also has "segments", which are passed to the model, and may have
     "scored", the only positions at which a `Gpt` then computes logits. See `data.packing.pack`.
@@ -79,9 +84,7 @@ def make_loss(
         if "scored" in batch:
             features = jnp.take_along_axis(features, batch["scored"][..., jnp.newaxis], axis=1)
             labels = jnp.take_along_axis(labels, batch["scored"], axis=1)
-        if labels.shape[1] > _chunk_size(model, len(labels)):
-            return _means(_chunked_sums(model, features, labels, smoothing), labels)
-        return scores(model.logits(features), labels, smoothing)
+        return _means(_gpt_sums(model, features, labels, smoothing), labels)
 
     return cross_entropy
 
@@ -117,31 +120,15 @@ def _means(sums: dict[str, jax.Array], labels: jax.Array) -> tuple[jax.Array, di
     return loss, means | {"weight": weight}
 
 
-def _chunk_size(model: Gpt, batch: int) -> int:
-    """Returns the number of sequence positions whose logits are computed at a time."""
-    longest = max(1, MAX_LOGITS // (batch * model.embed.num_embeddings))
-    return 2 ** (longest.bit_length() - 1)  # a power of two divides most sequence lengths
-
-
-def _chunked_sums(
+def _gpt_sums(
     model: Gpt, features_BxTxD: jax.Array, labels_BxT: jax.Array, label_smoothing: float
 ) -> dict[str, jax.Array]:
-    """Sums cross-entropy and correct predictions over a few sequence positions at a time.
-
-    This avoids holding all logits in memory. The batch axis is not split, as it may be sharded.
-    """
-    batch, length = labels_BxT.shape
-    size = _chunk_size(model, batch)
-
-    def chunks(x: jax.Array, fill: int) -> jax.Array:
-        padding = [(0, 0), (0, -length % size), (0, 0)][: x.ndim]
-        x = jnp.pad(x, padding, constant_values=fill)
-        return x.reshape(batch, -1, size, *x.shape[2:]).swapaxes(0, 1)
-
-    def chunk_sums(chunk: tuple[jax.Array, jax.Array]) -> dict[str, jax.Array]:
-        features, labels = chunk
-        return _sums(model.logits(features), labels, label_smoothing)
-
-    recomputed = jax.checkpoint(chunk_sums, prevent_cse=False)
-    sums = jax.lax.map(recomputed, (chunks(features_BxTxD, 0), chunks(labels_BxT, -1)))
-    return jax.tree.map(jnp.sum, sums)
+    """Like `_sums`, for the inputs of a GPT's output layer, which FSDP gathers only once."""
+    head = node_mesh.gather(model.output_weights())
+    score = functools.partial(_sums, label_smoothing=label_smoothing)
+    if labels_BxT.size * len(head) <= MAX_LOGITS:
+        return score(tied_logits(features_BxTxD, head).astype(jnp.float32), labels_BxT)
+    # Each chunk reads and writes the layer's whole gradient, which would dominate a smaller chunk.
+    if_trained = min(max(MAX_LOGITS, 6 * head.size), 8 * MAX_LOGITS)
+    sums = functools.partial(chunked.sums, score, (MAX_LOGITS, if_trained))
+    return node_mesh.sum_per_device(sums, head, features_BxTxD, labels_BxT)
