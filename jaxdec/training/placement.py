@@ -61,7 +61,8 @@ class Placement:
         kwargs |= dict(compiler_options=self.compiler_options, disable_passes=self.disable_passes)
         if self.mesh is None:
             return nodes.simulate(f, vmapped=self.vmapped, **kwargs)
-        kwargs["disable_passes"] = {*self.disable_passes, "overlap"}  # `Run` has applied it.
+        # `Run` applies these two passes itself.
+        kwargs["disable_passes"] = {*self.disable_passes, "overlap", "second_stream"}
         return nodes.on_mesh(f, self.mesh, out_shardings=out_shardings, **kwargs)
 
     def jit(self, f: Callable[..., Any]) -> Any:
