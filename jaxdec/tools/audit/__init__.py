@@ -76,12 +76,13 @@ class Audit:
         share one more.
       least_host_bytes: for each entry of `phases`, a lower bound on the bytes that the busiest host
         sends.
-      allreduce: the same step with all-reduce instead of gossip. None if the comparison was
+      allreduce: the same step with an all-reduce in bfloat16. None if the comparison was
         skipped, or if the config already uses all-reduce.
       memory: the peak memory of initialization, the step and evaluation, or None if only the step
         was compiled.
       cycle: the order in which the variants run, as keys of `phases`. Training repeats this cycle.
         It is empty if a variant chooses its communication while it runs.
+      nodes: the number of nodes, on which the cost of gossip in tokens depends.
     """
 
     target: Target
@@ -91,6 +92,18 @@ class Audit:
     allreduce: Compiled | None
     memory: Memory | None = None
     cycle: tuple[int, ...] = ()
+    nodes: int = 1
+
+    @property
+    def speedup(self) -> float | None:
+        """The time of all-reduce's step divided by gossip's, or None without that baseline.
+
+        If the mean step is not known, the slowest compiled one counts.
+        """
+        if self.allreduce is None:
+            return None
+        slowest = max(step.prediction.step_s for step in self.phases.values())
+        return self.allreduce.prediction.step_s / (self.per_step or {}).get("step_s", slowest)
 
     @property
     def per_step(self) -> dict[str, float] | None:
@@ -167,6 +180,7 @@ def audit_run(
         allreduce=None if baseline is None else compiled[-1],
         memory=memory,
         cycle=() if run.algorithm.pattern.branches else run.phases,
+        nodes=run.settings.nodes,
     )
 
 

@@ -39,6 +39,7 @@ def main(_: Sequence[str]) -> None:
         found = audit(command.CONFIG.value, target, all_stages=True)
         for table in report.tables(found):
             screen().print(table, "")
+        screen().print(report.verdict(found), soft_wrap=True)
         for sentence in found.memory.advice if found.memory else ():
             screen().print(sentence, soft_wrap=True)
         if engine_table.row(command.CONFIG.value.engine).uses_hub:

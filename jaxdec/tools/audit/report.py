@@ -6,6 +6,7 @@ from typing import Any
 from matplotlib.figure import Figure
 from rich.table import Table
 
+from jaxdec.tools import token_cost
 from jaxdec.tools.audit import Audit, Compiled
 from jaxdec.tools.audit.memory import Memory
 from jaxdec.tools.audit.schedule import Transfer
@@ -32,6 +33,8 @@ def to_json(audit: Audit) -> dict[str, Any]:
         ],
         "allreduce": None if audit.allreduce is None else _phase(audit.allreduce, link_rate),
         "per_step": audit.per_step,
+        "speedup": audit.speedup,
+        "verdict": verdict(audit),
         "memory": None if audit.memory is None else audit.memory._asdict(),
     }
 
@@ -123,6 +126,21 @@ def tables(audit: Audit) -> list[Table]:
             f"{compiled.seconds:.0f} s",
         )
     return [sent, timing] if audit.memory is None else [sent, timing, _memory_table(audit.memory)]
+
+
+def verdict(audit: Audit) -> str:
+    """Returns a few sentences that state the assumptions, and say whether gossip pays."""
+    compute = max(step.prediction.compute_s for step in audit.phases.values())
+    text = (
+        f"This assumes links of {audit.target.chip.leaving_rate * 8 / 1e9:.4g} Gbit/s, and "
+        f"{1e3 * compute:.4g} ms of computation per step, at the device's peak rates."
+    )
+    if audit.speedup is None:
+        return text
+    return (
+        f"{text} Gossip's steps are {audit.speedup:.2f} times as fast as those of an all-reduce "
+        f"in bfloat16. {token_cost.verdict(audit.speedup, audit.nodes)}"
+    )
 
 
 def _mean(audit: Audit) -> str:

@@ -20,6 +20,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, sparse
 from jaxdec.gossip.wire import Int2, Int8, message_bytes
 from jaxdec.peers import pacing
+from jaxdec.tools import token_cost
 from jaxdec.tools.runtime import local_steps, pairs, peers
 from jaxdec.tools.runtime.model import Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
@@ -98,6 +99,7 @@ class Load(NamedTuple):
     obstacles: tuple[tuple[str | None, str], ...] = ()
     # For a registered algorithm: each number of models that a step sends, and its share of steps.
     models: tuple[tuple[float, float], ...] = ()
+    summed: float = 0.5  # `wire` for the baseline, an all-reduce in bfloat16
 
     def overlap(self, engine: str) -> str:
         """Returns when transfers start. Only built-in algorithms send during the step before."""
@@ -205,18 +207,17 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     int8, int2 = (sum(message_bytes(form, x) for x in leaves) / model.bytes for form in forms)
     packed = int8, codec.message_bytes(model.params) / model.bytes
 
-    mesh = resolve_mesh(config)
-    # In one XLA program, each data-parallel device of a node sends its own copy.
-    copies = mesh.data if engine_table.row(config.engine).is_one_program else 1
+    halving = Gossip(topologies.complete(2), wire_dtype="bfloat16")
+    summed = algorithms.bytes_sent("allreduce", halving, model.params, 0) / model.bytes
 
     def relative_size(dtype: str | None) -> float:
         if is_sparse:
             return packed[1]
         if sender == "allreduce":
-            return 1.0
+            return summed if dtype == "bfloat16" else 1.0
         gossip = Gossip(topologies.ring(3), wire_dtype=dtype)
         sent = algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2
-        return copies * per_exchange * sent / model.bytes
+        return per_exchange * sent / model.bytes
 
     dtypes = (*WIRE_FORMATS, *UPDATE_FORMATS) if algorithm.name == "diloco" else WIRE_FORMATS
     uses_hub = engine_table.row(config.engine).uses_hub
@@ -231,10 +232,11 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         peers=Peers(given, model.params, kinds.of(optimizer.settings)) if uses_hub else None,
         packed=packed,
         int2=int2,
-        devices_per_node=mesh.devices_per_node,
+        devices_per_node=resolve_mesh(config).devices_per_node,
         accumulate=config.accumulate,
         obstacles=tuple(_obstacles(optimizer, objective)),
         models=models,
+        summed=summed,
     )
 
 
@@ -291,6 +293,7 @@ def options(
     """Predicts step times of all-reduce, gossip topologies, local steps and AD-PSGD.
 
     The result lists the best candidate first, judged mainly by step time (see `ranked`).
+    All-reduce sends bfloat16, and comes first if gossip's cost in tokens would use up its gain.
 
     For a config with local steps, the candidates also differ in the number of local steps and in
     the dtype of their messages.
@@ -365,10 +368,11 @@ def options(
         )
 
     once = load._replace(models=())
-    baseline = spread(complete, summing, step, None, once)
+    baseline = spread(complete, summing, dataclasses.replace(step, wire=load.summed), None, once)
     found = [
         dataclasses.replace(
-            option(ALL_REDUCE, complete, summing, wire=1.0, load=once), speedup=(1.0, 1.0, 1.0)
+            option(ALL_REDUCE, complete, summing, wire=load.summed, load=once),
+            speedup=(1.0, 1.0, 1.0),
         ),
     ]
     overlap = load.overlap(profile.engine)
@@ -404,7 +408,10 @@ def options(
         found.append(option(name, rare, "none"))
         found += _asynchronous(work, network, nodes, float(np.median(baseline[0])), profile.nics)
     # Peers give up that share of their time for fewer local steps.
-    return ranked(found, TIE if load.peers is None else pacing.OVERHEAD)
+    found = ranked(found, TIE if load.peers is None else pacing.OVERHEAD)
+    if found[0].speedup[0] <= token_cost.measured(nodes):
+        found.sort(key=lambda each: each.name != ALL_REDUCE)
+    return found
 
 
 def _paces(

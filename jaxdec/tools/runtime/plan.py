@@ -123,6 +123,9 @@ def main(_: Sequence[str]) -> None:
             console.print(report.reasons(profile, n, found), soft_wrap=True)
             if sent.sync is not None:
                 console.print(advice.method(profile, sent, n), soft_wrap=True)
+        if min(nodes) > network.devices > 1:
+            layout = "one node per host, which splits its batch over config.mesh.data devices"
+            console.print(f"note: fewer nodes need fewer tokens; try {layout}", soft_wrap=True)
         if note := report.hierarchy_note(config, sent, network.devices):
             console.print(f"note: {note}", soft_wrap=True)
         for warning in report.warnings(profile, nodes):

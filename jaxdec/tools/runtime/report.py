@@ -11,6 +11,7 @@ from ml_collections import ConfigDict
 from rich.table import Table
 
 from jaxdec import topology as topologies
+from jaxdec.tools import token_cost
 from jaxdec.tools.runtime import local_steps
 from jaxdec.tools.runtime.model import step_seconds
 from jaxdec.tools.runtime.options import ALL_REDUCE, TIE, Load, Option
@@ -28,8 +29,8 @@ def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
     """
     title = f"{nodes} nodes"
     caption = (
-        "speed-up: relative to all-reduce; mixing: the fraction of the consensus distance that "
-        "remains after one exchange"
+        "speed-up: of a step, relative to all-reduce in bfloat16; mixing: the fraction of the "
+        "consensus distance that remains after one exchange"
     )
     if nodes > devices > 1:
         title += f" on {nodes // devices} hosts"
@@ -63,21 +64,18 @@ def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
     mean, update = profile.compute.mean, profile.update
     waits = profile.compute.slowest(nodes) - mean
     exposed = max(0.0, baseline.seconds - mean - update - waits)
+    assumed = f" This assumes {1e3 * (mean + update):.4g} ms of computation per step. "
     if best.name == ALL_REDUCE:
-        others = [each for each in found[1:] if each.problem is None]
-        rival = min(others, key=lambda each: each.seconds)
-        gain = 1 - rival.seconds / best.seconds
-        why = (
-            f"the fastest gossip, {rival.name}, would save {100 * gain:.1f} % of a step, and a "
-            f"global average is preferred unless gossip saves over {100 * TIE:.0f} %"
-            if gain > 0
-            else f"the fastest gossip, {rival.name}, would take {-100 * gain:.1f} % longer"
+        rival = next(each for each in found[1:] if each.problem is None)
+        return (
+            f"{nodes} nodes: all-reduce wins. Its step takes {1e3 * best.seconds:.4g} ms, and that "
+            f"of the best gossip, {rival.name}, {1e3 * rival.seconds:.4g} ms.{assumed}"
+            f"{token_cost.verdict(rival.speedup[0], nodes)}{_config_topology_note(found)}"
         )
-        return f"{nodes} nodes: all-reduce wins: {why}.{_config_topology_note(found)}"
     here = max(0.0, best.seconds - mean - update)
     text = (
-        f"{nodes} nodes: use {best.name}, {best.speedup[0]:.2f} times as fast as all-reduce. An "
-        f"all-reduce step takes {1e3 * baseline.seconds:.4g} ms, including {1e3 * exposed:.3g} ms "
+        f"{nodes} nodes: use {best.name}, {best.speedup[0]:.2f} times as fast as all-reduce per "
+        f"step. All-reduce takes {1e3 * baseline.seconds:.4g} ms, including {1e3 * exposed:.3g} ms "
         f"of exposed communication and {1e3 * waits:.3g} ms of waiting for the slowest node. With "
         f"{best.name}, these add up to {1e3 * here:.3g} ms."
     )
@@ -87,6 +85,7 @@ def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
         text += f" {faster[0].name} is at most {percent} % faster, but mixes more slowly."
     if best.speedup[1] < 1:
         text += " Within the calibration error, it could also be slower than all-reduce."
+    text += assumed + token_cost.verdict(best.speedup[0], nodes)
     return text + _config_topology_note(found)
 
 
@@ -153,6 +152,7 @@ def to_json(profile: Profile, plans: dict[int, list[Option]]) -> dict[str, Any]:
             {
                 "nodes": nodes,
                 "recommended": found[0].name,
+                "token_cost": token_cost.measured(nodes),
                 "reasons": reasons(profile, nodes, found),
                 "options": [dataclasses.asdict(each) for each in found],
             }
@@ -185,7 +185,7 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
         for column, rate in enumerate(rates):
             link = dataclasses.replace(network.between, bandwidth=nics * rate)
             linked = dataclasses.replace(network, between=link)
-            summed = dataclasses.replace(drawn, wire=1.0)
+            summed = dataclasses.replace(drawn, wire=1.0 if load is None else load.summed)
             slow = step_seconds(summed, linked, complete, summing, steps=60, draws=16)
             if load is None or load.sync is None:
                 predict = step_seconds if load is None else load.step_seconds
@@ -206,6 +206,6 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
     axes.set_xscale("log")
     axes.set_xlabel("bandwidth per NIC (Gbit/s)")
     axes.set_ylabel("standard deviation / mean of a gradient's time")
-    axes.set_title(f"{graph.name}: speed-up over all-reduce", fontsize=11)
+    axes.set_title(f"{graph.name}: speed-up of a step over all-reduce", fontsize=11)
     axes.legend(frameon=False, fontsize=9, loc="upper right")
     return figure
