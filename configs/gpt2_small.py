@@ -2,6 +2,7 @@
 
 Claim: a language model can be pretrained without all-reduce.
 Run: jaxdec train --config=gpt2_small --workdir=DIR
+     gpt2_small:fast has one node per host, and is predicted to reach a loss sooner
      data: jaxdec data prepare tokens --source='corpus/*.parquet' --folder=openwebtext
                --tokenizer=openai-community/gpt2
      nanoGPT's train.bin and val.bin also work, if you rename the latter to test.bin
@@ -15,6 +16,9 @@ nodes to the global average at each evaluation, like --config.topology.mean_ever
 
 Differences from their code: this recipe uses two microbatches, keeps GPT-2's biases, and clips each
 node's whole gradient instead of each bucket.
+
+The variant :fast has the same hardware and batch size. Each host is one node, which sends one peer
+its model in bfloat16 (see experiments/token_cost). It keeps the paper's learning rate and betas.
 """
 
 from ml_collections import ConfigDict
@@ -22,8 +26,8 @@ from ml_collections import ConfigDict
 import jaxdec
 
 
-def get_config(variant: str = "paper") -> ConfigDict:
-    if variant not in ("paper", "fast"):
+def get_config(variant: str = "") -> ConfigDict:
+    if variant not in ("", "fast"):
         raise ValueError(
             f"variant {variant!r} is unknown; append :fast to the config name, or none"
         )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from jaxdec._compat import imports as _imports
 
-__version__ = "0.3.0"
+__version__ = "0.4.0.dev0"
 
 _imports.install()
 

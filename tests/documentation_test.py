@@ -179,7 +179,7 @@ def test_the_plan_says_what_its_page_shows(rate, tmp_path):
     assert done.returncode == 0, done.stderr
     (plan,) = json.loads(path.read_text())["plans"]
     seconds = {each["name"]: each["seconds"] for each in plan["options"]}
-    allreduce, gossip = seconds["all-reduce"], seconds["alternating_exponential_ring"]
+    allreduce, gossip = seconds["all-reduce"], seconds["one_peer_exponential"]
     row = f"| {rate} | {1e3 * allreduce:.0f} | {1e3 * gossip:.0f} | {allreduce / gossip:.2f} |"
     assert row in PAGES["pays"]
 

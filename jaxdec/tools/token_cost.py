@@ -2,9 +2,9 @@
 
 import numpy as np
 
-# By the number of nodes, the tokens of the best gossip layout as a multiple of all-reduce's.
+# By the number of nodes, the tokens of one-peer gossip as a multiple of all-reduce's.
 # experiments/token_cost measures them.
-MEASURED = {1: 1.0, 4: 1.2, 16: 1.6}
+MEASURED = {1: 1.0, 4: 1.16, 16: 1.69}
 
 
 def measured(nodes: int) -> float:
@@ -24,4 +24,4 @@ def verdict(speedup: float, nodes: int) -> str:
     )
     if speedup <= cost:
         return f"{text}, which uses up the gain: use all-reduce, or measure your model's cost."
-    return f"{text}. At that cost, gossip reaches a loss {speedup / cost:.2f} times as fast."
+    return f"{text}, which leaves a gain. Other models, and local steps, can cost more."

@@ -1,5 +1,7 @@
 """Compiles steps for NVIDIA GPUs, and reads their overlap from XLA's schedule. No GPU is needed."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,7 +10,7 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 import jaxdec
-from configs import pretrain
+from configs import llama, pretrain
 from jaxdec.tools.audit import AHEAD_OF_TIME, audit, audit_run, build_for, hlo, schedule, targets
 from jaxdec.training import arguments
 from tests import methods
@@ -134,3 +136,58 @@ def test_the_step_of_a_billion_parameters_holds_two_gradients_and_little_more():
     config.engine = "peers"
     (step,) = audit(config, targets.find("cuda:a100:1x1"), compares=False).phases.values()
     assert step.memory["temporary"] < 2.35 * 4 * 1.072e9
+
+
+def with_streams(run, target, dump):
+    """Returns the step's schedule, after comparing its streams with those in XLA's own dump."""
+    options = AHEAD_OF_TIME["cuda"] | {"xla_dump_to": str(dump), "xla_dump_hlo_as_text": True}
+    module = hlo.Module(run.lower(0).compile(compiler_options=options).as_text())
+    [thunks], [names] = (dump.glob(f"*.thunk_{kind}.txt") for kind in ("sequence", "metadata"))
+    started = re.findall(r"(\d+): kAsyncStart .*stream=(\w+\[\d+\])", thunks.read_text())
+    streams = {int(thunk): stream for thunk, stream in started}
+    numbered = re.findall(r'annotation: "(.*)"\s+thunk_id: (\d+)', names.read_text())
+    by_name = {name: streams[int(thunk)] for name, thunk in numbered if int(thunk) in streams}
+    theirs = [by_name.get(x.name) for _, x in module.scheduled() if module.collective(x)]
+    found = schedule.read(module, run.placement.mesh, target.hosts)
+    ours = [x.stream for x in found.transfers]
+    assert [x and ours.index(x) for x in ours] == [x and theirs.index(x) for x in theirs]
+    return found
+
+
+def exposed_share(found, chip):
+    """Returns the share of gossip that delays a step, if it takes half of the compute time."""
+    seconds = schedule.predict(found, chip).compute_s / 2
+    return schedule.predict(found, chip.leaving_at(found.host_bytes / seconds)).exposed_s / seconds
+
+
+@pytest.mark.parametrize("mesh", [{"model": 4}, {"data": 2, "model": 2}], ids=str)
+def test_a_sharded_gpt_hides_one_model_per_host_and_moves_its_output_layer_once(mesh, tmp_path):
+    config, target = llama.get_config(), targets.find("cuda:a100:4x4")
+    config.update(mesh=mesh, batch_size=2048, data={"context": 128})
+    config.model.update(layers=2, width=512, heads=4, mlp=1024)
+    run = build_for(config, target)
+    found = with_streams(run, target, tmp_path)
+    assert found.host_bytes == pytest.approx(run.model.bytes, rel=0.01)
+    assert exposed_share(found, target.chip) < 0.05
+    assert sum(x.device_bytes for x in found.transfers if not x.is_gossip) < 2 * run.model.bytes
+    if "data" not in mesh:
+        shard = 2 * 32_000 * 512 // 4
+        assert sum(x.kind == "all-gather" and x.bytes == shard for x in found.transfers) == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "models", "is_hidden"),
+    [
+        (dict(mesh={"data": 4}), 1, True),
+        (dict(mesh={"data": 4}, topology="ring"), 2, True),
+        (dict(mesh={"model": 4}, disable_passes="second_stream"), 1, False),
+        (dict(mesh={"data": 4}, algorithm="allreduce", wire_dtype="bfloat16"), 0.75, False),
+    ],
+    ids=str,
+)
+def test_the_streams_and_traffic_of_a_users_model(options, models, is_hidden, tmp_path):
+    target = targets.find("cuda:a100:4x4")
+    run = built(target, nodes=4, **options)
+    found = with_streams(run, target, tmp_path)
+    assert found.host_bytes == models * run.model.bytes == run.bytes_sent(0)
+    assert (exposed_share(found, target.chip) < 0.05) == is_hidden

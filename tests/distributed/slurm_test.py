@@ -30,7 +30,6 @@ SMALL = {
     "model.dtype": "float32",
     "data.context": 8,
     "batch_size": 16,
-    "accumulate": 1,
     "steps": STEPS,
     "schedule.warmup_steps": 2,
     "algorithm.learning_rate": 0.05,
@@ -108,14 +107,13 @@ def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(clus
     subprocess.run(["bash", "-ec", f"{prepare}\n{launch}"], cwd=tmp_path, env=login, check=True)
 
     # Every host compiles three programs for each round, so the check gets a graph with one.
-    quickly = "--sizes=1 --repeats=1 --steps=1 --slow=0 --config.topology.name=hierarchical"
-    quickly += " --config.topology.outer=ring"
+    quickly = "--sizes=1 --repeats=1 --steps=1 --slow=0 --config.topology.name=ring"
     output = _finish(cluster, tmp_path, _submit(cluster, tmp_path, f"{check} {FLAGS} {quickly}"))
-    assert "16 nodes on 4 processes × 4 cpu, with hierarchical gossip" in output
+    assert "4 nodes on 4 processes × 4 cpu" in output
     assert "0: healthy" in output
 
     number = _submit(cluster, tmp_path, f"{train} {FLAGS}")
-    step, output = _requeue_and_finish(cluster, tmp_path, number, f"{number}.0")
+    step, _ = _requeue_and_finish(cluster, tmp_path, number, f"{number}.0")
     assert 0 < step < STEPS
     assert runs.summary(tmp_path / "run")["processes"] == 4
 
@@ -128,7 +126,6 @@ def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(clus
     assert losses == pytest.approx(_losses(tmp_path / "simulated"), rel=1e-4)
     assert final == pytest.approx(simulated, rel=1e-4)
     assert final < losses[2] - 1
-    assert "hierarchical gossip" in output
 
 
 def test_the_readme_program_matches_its_single_process_loss(cluster, tmp_path):

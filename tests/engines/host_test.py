@@ -113,6 +113,11 @@ def test_all_reduce_and_its_metrics_are_weighted(tmp_path, start):
     found, (y, counts) = load_arrays(tmp_path), host_weights.DATA.values()
     assert found.params["value"] == pytest.approx(np.average(y, weights=counts))
     assert found.history["train/loss"][1] == pytest.approx(np.average(y**2, weights=counts))
+    rounded = load_arrays(tmp_path / "bfloat16")
+    # The weighted gradients are −2 and −294. Both they and their sum are exact in bfloat16.
+    assert rounded.params["value"] == pytest.approx(np.average(y, weights=counts))
+    assert rounded.summary["bytes_sent_per_node"] == 2
+    assert rounded.summary["eval/loss_nodes"] == [rounded.summary["eval/loss"]] * 2
 
 
 @pytest.mark.slow

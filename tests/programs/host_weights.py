@@ -21,3 +21,5 @@ if __name__ == "__main__":
     fields = {"optimizer": "allreduce", "algorithm": {"learning_rate": 0.5}}
     fields |= {"nodes": 2, "batch_size": 4, "steps": 1, "workdir": sys.argv[1]}
     jaxdec.fit(np.zeros((), np.float32), loss, train=iter([DATA]), **fields)
+    fields |= {"wire_dtype": "bfloat16", "workdir": f"{sys.argv[1]}/bfloat16"}
+    jaxdec.fit(np.zeros(1, np.float32), loss, train=iter([DATA]), test=DATA, **fields)

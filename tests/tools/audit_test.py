@@ -285,6 +285,48 @@ def test_a_replay_takes_the_time_worked_out_by_hand(transfers, step, exposed):
     assert sum(span.seconds for span in found.spans if span.lane == "compute") == pytest.approx(3)
 
 
+@pytest.mark.parametrize(("stream", "exposed", "overlap"), [("0", 2.5, 0.0), ("1", 0.0, 1.0)])
+def test_a_gather_waits_for_gossip_on_its_stream(stream, exposed, overlap):
+    gossip = dataclasses.replace(_transfer(0, 4), stream=stream)
+    gather = dataclasses.replace(_transfer(1, 2, 0.0, ("model",)), stream="0")
+    step = Schedule([*[Operation()] * 3, Operation(300.0), Operation()], [gossip, gather])
+    assert predict(step, dataclasses.replace(CHIP, gpu={})).exposed_s == pytest.approx(exposed)
+    assert step.share_in_flight([gossip]) == overlap
+
+
+@pytest.mark.parametrize(
+    ("text", "groups"),
+    [
+        ("{}", [[0, 1, 2, 3]]),
+        ("{{0, 3}, {1, 2}}", [[0, 3], [1, 2]]),
+        ("[2,2]<=[4]", [[0, 1], [2, 3]]),
+        ("mesh['a'=2,'b'=1,'c'=2] {'c','b','a'}", [[0, 2, 1, 3]]),
+        ("mesh['a'=2,'b'=2], device_ids=([2,2]T(1,0)) {'b'}", [[0, 2], [1, 3]]),
+        ("mesh['a'=2,'b'=2], device_ids=(3,0,1,2) {'a'}", [[3, 1], [0, 2]]),
+        ("mesh['a'=4] {'a':(1)2}", [[0, 2], [1, 3]]),
+        ("mesh['a'=4] {'a':(2)2}", [[0, 1], [2, 3]]),
+        ("mesh['a'=4] {}", [[0], [1], [2], [3]]),
+    ],
+)
+def test_every_form_of_replica_groups_is_read(text, groups):
+    line = hlo.Instruction("r", "all-reduce", (), (), f"replica_groups={text}, to_apply=%sum")
+    assert hlo.groups_of(line, 4) == groups
+
+
+def test_an_asynchronous_fusion_costs_only_the_slice_that_it_reads():
+    module = hlo.Module("""HloModule m, is_scheduled=true
+%row (p: f32[9,2]) -> f32[1,2] {
+  %p = f32[9,2] parameter(0)
+  ROOT %s = f32[1,2] slice(%p), slice={[0:1], [0:2]}
+}
+ENTRY %main (x: f32[9,2]) -> f32[1,2] {
+  %x = f32[9,2] parameter(0)
+  %a = ((f32[9,2]), f32[1,2], u32[]) fusion-start(%x), kind=kLoop, calls=%row
+  ROOT %b = f32[1,2] fusion-done(%a)
+}""")
+    assert read(module, nodes.make_mesh(1), [0]).operations == [Operation(0, 16)]
+
+
 @pytest.mark.thorough
 def test_audit_of_a_cpu_mesh_matches_expected_counts():
     config = quickstart.get_config()
@@ -305,6 +347,8 @@ def test_audit_of_a_cpu_mesh_matches_expected_counts():
         assert entry["predicted"]["exposed_s"] > 0
     assert set(report.to_json(found)["allreduce"]["counts"]["gossip"]) == {"all-reduce"}
     assert report.timeline(found).axes[0].get_title(loc="left") == "phase 0"
+    speedup = found.allreduce.prediction.step_s / found.phases[0].prediction.step_s
+    assert f"{speedup:.2f} times as fast as those of an all-reduce" in report.verdict(found)
 
 
 @pytest.mark.thorough

@@ -1,11 +1,16 @@
 """`jaxdec check` compares training with and without passes. `launch_test.py` tests its links."""
 
+import os
+import queue
 import re
+import sys
 
 import jax
 import pytest
 
-from jaxdec.xla import late_gather
+from jaxdec.training import communication
+from jaxdec.training.build import TrainStep
+from jaxdec.xla import late_gather, streams
 from tests import runs
 
 CHECK = ("check", "--config=quickstart", "--config.model.hidden=()")
@@ -41,3 +46,20 @@ def test_a_pass_that_changes_results_is_found(monkeypatch):
     done = runs.call(*CHECK, *QUICK, "--config.nodes=2", "--config.mesh.model=2")
     assert done.returncode == 1
     assert "not healthy: the optimization passes change the results" in done.stdout
+
+
+@pytest.mark.thorough
+def test_a_step_that_hangs_on_two_streams_names_the_switch(monkeypatch):
+    codes, call = queue.SimpleQueue(), TrainStep.__call__
+
+    def hanging(*args, **kwargs):
+        call(*args, **kwargs)
+        sys.exit(codes.get(timeout=runs.HANGS))
+
+    monkeypatch.setattr(communication, "has_second_stream", lambda *_: True)
+    monkeypatch.setattr(streams, "options", lambda _: {})
+    monkeypatch.setattr(TrainStep, "__call__", hanging)
+    monkeypatch.setattr(os, "_exit", codes.put)
+    done = runs.call(*CHECK, *QUICK, "--config.nodes=2", "--config.watchdog_seconds=1")
+    assert done.returncode == 1
+    assert "hung for 1 s; set --config.disable_passes=second_stream" in done.stderr

@@ -66,7 +66,7 @@ def test_the_plan_finds_the_shortest_interval_for_each_format(tmp_path):
     ]
     [own] = [x for x in found if x.is_own]
     assert (own.seconds, own.nic_bytes) == pytest.approx((0.340008 / 4, 340008 / 4))
-    assert "H=10, delay=10, int8, 52.00 times as fast" in report.reasons(profile, 4, found)
+    assert "H=10, delay=10, int8, 26.50 times as fast" in report.reasons(profile, 4, found)
 
 
 def test_the_plan_shrinks_a_global_average_but_not_the_all_reduce_baseline(tmp_path):
@@ -74,7 +74,7 @@ def test_the_plan_shrinks_a_global_average_but_not_the_all_reduce_baseline(tmp_p
     fields = {"local_steps": 4, "outer.name": "diloco", "topology.name": "complete"}
     _, found = planned(tmp_path, 4, fields | {"wire_dtype": "bfloat16"}, **link)
     sent = {x.name: x.nic_bytes for x in found}
-    assert sent["all-reduce"] == pytest.approx(1.5 * 340008)
+    assert sent["all-reduce"] == pytest.approx(1.5 * 340008 / 2)  # Always in bfloat16.
     assert sent["complete, H=4, delay=0, bfloat16"] == pytest.approx(1.5 * 340008 / 2 / 4)
 
 

@@ -7,6 +7,7 @@ import pytest
 
 import jaxdec
 from configs import quickstart
+from jaxdec.tools import token_cost
 from jaxdec.tools.audit import audit, targets
 from jaxdec.tools.runtime import options, report
 from jaxdec.tools.runtime.compute import Compute
@@ -102,3 +103,17 @@ def test_all_reduce_overlaps_only_with_the_last_backward_pass():
 
     # The first of four buckets is ready 0.15 s before the end of the gradient, or half of that.
     assert seconds(2) - seconds(1) == pytest.approx(0.075)
+
+
+@pytest.mark.parametrize(("cost", "pays"), [(1.05, True), (2.0, False)])
+def test_all_reduce_is_recommended_if_tokens_use_up_the_gain(cost, pays, monkeypatch):
+    monkeypatch.setitem(token_cost.MEASURED, 4, cost)
+    profile = profile_of(1, between=Link(BYTES / 0.3))
+    found = planned(config_of({"nodes": 4, "wire_dtype": "bfloat16"}), profile)
+    baseline = next(each for each in found if each.name == options.ALL_REDUCE)
+    assert baseline.nic_bytes == pytest.approx(1.5 * BYTES / 2)
+    assert (found[0] is not baseline) == pays
+    # The all-reduce takes 0.225 s, and starts 0.15 s before the end of the gradient.
+    text = report.reasons(profile, 4, found)
+    assert "300 ms of computation per step. Gossip may take 25 % more tokens" in text
+    assert ("use all-reduce" in text) != pays

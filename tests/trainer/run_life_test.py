@@ -319,6 +319,7 @@ def _draw_life(rng, model):
         if (workers := rng.choice([None, None, None, 0, 0, 1])) is not None:
             options["data"] = {"workers": workers}
         steps, after, shift = rng.randint(5, 12), rng.randint(1, 10), rng.choice([0.0, -1.0, 1.0])
+        options["eval_nodes"] = (None, False, True)[after % 3]
         calls.append(Call(restores, setting, steps, interruption, after, shift, options))
     life = Life(model, algorithm, flip(), flip(), rng.random() < 2 / 3, flip(), calls)
     needs_one_start = any(x.setting.local_steps and x.setting.graph == "complete" for x in calls)

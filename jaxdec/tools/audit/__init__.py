@@ -263,6 +263,11 @@ def with_allreduce(config: ConfigDict) -> ConfigDict:
     config.algorithm.update({"name": "allreduce", "optimizer": optimizer})
     config.wire_dtype = "bfloat16"
     config.local_steps, config.outer = None, default_config().outer
+    if config.mesh.data > 1:  # One all-reduce over all devices overlaps better than two in a row.
+        config.nodes *= config.mesh.data
+        config.mesh.update(node=None, local=1, data=1)
+        config.topology = default_config().topology
+        config.topology.name = "complete"
     return config
 
 

@@ -100,10 +100,13 @@ class Schedule:
         """Returns the fraction of the step's FLOPs that overlap at least one of `transfers`.
 
         The overlap ends where the step waits for the transfer, or for a later one on its stream.
+        Transfers of under a thousandth of the largest one's size, such as counters, do not count.
         """
+        transfers = list(transfers)
+        least = max((each.bytes for each in transfers), default=0) / 1000
         flops = np.array([operation.flops for operation in self.operations])
         covered = np.zeros(len(flops), bool)
-        for transfer in transfers:
+        for transfer in (each for each in transfers if each.bytes >= least):
             covered[transfer.start : self._awaited[transfer.start]] = True
         total = flops.sum()
         return float(flops[covered].sum() / total) if total else 0.0

@@ -33,7 +33,7 @@ CASES = [
     (name, *arguments)
     for name in FILES
     for arguments in ([(a,) for a in ARGUMENTS[name]] if name in ARGUMENTS else [()])
-] + [("pretrain", "124m"), ("pretrain", "1b")]
+] + [("gpt2_small", "fast"), ("pretrain", "124m"), ("pretrain", "1b")]
 # The recipes for clusters. recipe_runs_test.py trains all recipes, but with small sizes.
 LARGE = [
     ("gpt2_small",),
@@ -68,6 +68,7 @@ PARAMETERS = {
 def _config(name, *arguments, **fields):
     config = importlib.import_module(f"configs.{name}").get_config(*arguments)
     config.mesh.model = min(config.mesh.model, 2)  # the tests have only eight devices
+    config.mesh.data = min(config.mesh.data, 2)
     if config.model.pretrained:
         config.model.pretrained, config.data.context = tiny_llama.folder(), 64
     config.update_from_flattened_dict(fields)
