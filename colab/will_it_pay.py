@@ -141,6 +141,7 @@ def get_config():
     config.nodes, config.batch_size = 8, 512
     config.topology.name = "one_peer_exponential"
     config.algorithm.name = "decentralized_adamw"
+    config.wire_dtype = "bfloat16"
     config.schedule.warmup_steps = 100
     return config
 
@@ -173,13 +174,13 @@ def task(config):
 # `pip install '.[audit-cuda]'` in a clone.
 
 # %% language="bash"
-# COLUMNS=110 jaxdec audit --config=mine.py --target=cpu:8 --link=10Gbit/s
+# COLUMNS=110 jaxdec audit --config=mine.py --target=cpu:8 --link=5Gbit/s
 
 # %% [markdown]
 # The table has one row per round of the graph, and one for the same step with all-reduce.
 #
 # - **MB/host** is the data that leaves a host per step. Gossip sends the model once, and
-#   all-reduce nearly twice.
+#   all-reduce nearly twice. On GPUs both send bfloat16, but CPUs all-reduce in float32.
 # - **overlap** is the fraction of the computation that runs while models are being sent. It is
 #   zero on CPUs, and close to 100 % on GPUs.
 # - **step** is the compute time plus the exposed communication time, in milliseconds. **ideal** is
@@ -196,7 +197,7 @@ import json
 
 profile = {
     "version": 1,
-    "machine": "8 hosts with a GPU each, 10 Gbit/s",
+    "machine": "8 hosts with a GPU each, 5 Gbit/s",
     "engine": "spmd",  # transfers overlap with computation, as on GPUs and TPUs
     "model": {
         "name": "Mine",  # the model's class name
@@ -204,7 +205,7 @@ profile = {
         "buckets": 4,  # the number of chunks in which it is sent
     },
     "compute": {"mean": 0.06, "std": 0.05},
-    "between": {"bandwidth": "10Gbit/s", "latency": 5e-5},
+    "between": {"bandwidth": "5Gbit/s", "latency": 5e-5},
 }
 with open("cluster.json", "w") as file:
     json.dump(profile, file, indent=1)
@@ -213,9 +214,10 @@ with open("cluster.json", "w") as file:
 # COLUMNS=110 jaxdec plan --config=mine.py --profile=cluster.json --png=plan.png
 
 # %% [markdown]
-# The best option comes first, and the last lines explain the ranking.
+# The best option comes first, and the last lines explain the ranking. Gossip needs more examples
+# for the same loss, so they also say how many more it may take before all-reduce wins.
 #
-# - **speed-up** is relative to all-reduce. Graphs with many neighbours fall below 1.
+# - **speed-up** compares steps with all-reduce in bfloat16. Graphs with many neighbours lose.
 # - **mixing** is the fraction of the nodes' disagreement that remains after a step. It breaks ties
 #   between options of similar speed. Here the first three are equally good.
 #
@@ -231,10 +233,10 @@ Image("plan.png", width=700)
 # %% [markdown]
 # ## A rule of thumb
 #
-# Compare the time of a gradient with the time to send the model once. Here they are 60 ms and 67
-# MB / 10 Gbit/s = 54 ms, so gossip overlaps fully. All-reduce does not, because it sends nearly
+# Compare the time of a gradient with the time to send the model once. Here they are 60 ms and 34
+# MB / 5 Gbit/s = 54 ms, so gossip overlaps fully. All-reduce does not, because it sends nearly
 # twice as much and can overlap only with the backward pass. If sending takes a tenth of the
-# gradient time, both overlap. In that case keep all-reduce, which is slightly more accurate after
-# the same number of steps.
+# gradient time, both overlap. In that case keep all-reduce, which needs fewer steps for the
+# same loss.
 #
 # To measure a profile, run `jaxdec calibrate --config=mine.py --out=cluster.json` on your hosts.

@@ -1,4 +1,4 @@
-"""Audits how gossip and all-reduce overlap computation on clusters of NVIDIA GPUs.
+"""Predicts the steps of gossip, of our all-reduce and of plain JAX on clusters of NVIDIA GPUs.
 
 Run: python -m experiments.overlap.run   (pip install 'jaxdec[audit-cuda]')
 
@@ -8,109 +8,146 @@ tables.
 """
 
 import dataclasses
+import functools
 import json
 import pathlib
+from collections.abc import Callable, Iterable
 from typing import Any
+from unittest import mock
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 import optax
 from ml_collections import ConfigDict
 from rich.progress import track
 
 import jaxdec
-from configs import gpt2_small, imagenet_accumulated_adam, llama, transformer_wmt14
-from experiments.overlap import own_model
+from configs import (
+    gpt2_small,
+    imagenet_accumulated_adam,
+    imagenet_decentlam,
+    llama,
+    transformer_wmt14,
+)
+from experiments.overlap import own_model, plain
 from experiments.study import in_new_process, markdown, measure_or_run, read_lines, report
-from jaxdec.tools.audit import Compiled, audit_run, build_for, targets, with_allreduce
-from jaxdec.tools.audit.report import to_json
-from jaxdec.tools.audit.schedule import predict, seconds
+from experiments.token_cost.run import EXACT, LAYOUTS
+from jaxdec.models.attention import CausalAttention
+from jaxdec.tools.audit import analyze, audit_run, build_for, targets, with_allreduce
+from jaxdec.tools.audit.schedule import predict
 from jaxdec.tools.runtime import options
 from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Model, Profile
 from jaxdec.training import arguments
 from jaxdec.training.build import Run
-from jaxdec.training.device_memory import DEFAULT_GPU_FRACTION
 
 HERE = pathlib.Path(__file__).parent
+GBITS = (5, 7, 10, 14, 18, 25, 35, 50, 70, 100, 200, 400, 800, 3200)  # Per host.
+SHOWN = (25, 100, 400, 3200)
+METHODS = ("gossip", "all-reduce", "plain JAX")
 OWN = "your model in `fit`"
-GPT = "`gpt2_small`"
-# The config of each model, and the hosts × GPUs that it names.
-MODELS = {
-    GPT: (gpt2_small.get_config, "4x4"),
-    "ResNet-50": (imagenet_accumulated_adam.get_config, "8x4"),
-    "WMT base": (transformer_wmt14.get_config, "4x4"),
-    "`llama:1b`": (llama.get_config, "4x8"),
-    OWN: (jaxdec.default_config, "4x4"),
-}
 OWN_FIELDS = {
     "nodes": 16,
     "batch_size": own_model.ROWS,
     "topology": {"name": "alternating_exponential_ring", "local": 4},
 }
-# The changes of `gpt2_small` in the last table.
-VARIANTS: dict[str, dict[str, Any]] = {
-    "without the scheduler": {"compiler_options": "xla_gpu_enable_latency_hiding_scheduler=false"},
-    # Clipping by the global norm would delay every transfer until all gradients are ready.
-    "DecentLaM on a ring": {"topology.name": "ring", "topology.local": None}
-    | {"algorithm.name": "decentlam", "algorithm.momentum": 0.9}
-    | {f"algorithm.{field}": None for field in ("window", "b1", "b2", "decay", "clip_norm")},
+
+
+@dataclasses.dataclass(frozen=True)
+class Row:
+    """A config on a cluster. `like` names the row that has its baselines, if that is another."""
+
+    get_config: Callable[[], ConfigDict]
+    target: str
+    fields: dict[str, Any] = dataclasses.field(default_factory=dict)
+    like: str | None = None
+
+
+_FAST = functools.partial(gpt2_small.get_config, "fast")
+ROWS = {
+    "`gpt2_small`": Row(gpt2_small.get_config, "a100:4x4"),
+    "`gpt2_small:fast`": Row(_FAST, "a100:4x4", like="`gpt2_small`"),
+    "`gpt2_small:fast`, exact average": Row(
+        _FAST, "a100:4x4", LAYOUTS[EXACT] | {"model.scan_layers": True}, "`gpt2_small`"
+    ),
+    "`llama:1b`": Row(llama.get_config, "h100:4x8"),
+    "`llama:1b`, bfloat16": Row(
+        llama.get_config, "h100:4x8", {"wire_dtype": "bfloat16"}, "`llama:1b`"
+    ),
+    "`imagenet_decentlam`, atc": Row(imagenet_decentlam.get_config, "a100:8x1"),
+    "`imagenet_decentlam`, awc": Row(
+        imagenet_decentlam.get_config,
+        "a100:8x1",
+        {"algorithm.order": "awc"},
+        "`imagenet_decentlam`, atc",
+    ),
+    "`imagenet_accumulated_adam`": Row(imagenet_accumulated_adam.get_config, "a100:8x4"),
+    "`transformer_wmt14`": Row(transformer_wmt14.get_config, "a100:4x4"),
+    OWN: Row(jaxdec.default_config, "a100:4x4"),
 }
 
 
 @dataclasses.dataclass(frozen=True)
 class Case:
-    """One audit. `method` is "gossip", "all-reduce" or a key of `VARIANTS`."""
+    """One audit, of a key of `ROWS` and one of `METHODS`."""
 
     model: str
-    gpu: str
-    method: str = "gossip"
-
-    @property
-    def key(self) -> str:
-        return json.dumps(dataclasses.astuple(self))
+    method: str
 
     def config(self) -> ConfigDict:
-        config = MODELS[self.model][0]()
-        config.update_from_flattened_dict(VARIANTS.get(self.method, {}))
+        config = ROWS[self.model].get_config()
+        config.update_from_flattened_dict(ROWS[self.model].fields)
         if self.model == OWN:  # `jaxdec plan` reads a config, so it gets the model from its file.
             config.update(OWN_FIELDS)
             config.task.file = own_model.__file__
-        return with_allreduce(config) if self.method == "all-reduce" else config
-
-    def target(self) -> targets.Target:
-        return targets.find(f"cuda:{self.gpu}:{MODELS[self.model][1]}")
+        if self.method == "all-reduce":
+            config.accumulate = 1  # All these batches fit, and more of the all-reduce overlaps.
+            return with_allreduce(config)
+        return config
 
     def run(self, target: targets.Target) -> Run:
         if self.model != OWN:
             return build_for(self.config(), target)
-        task = own_model.task()
+        task, summed = own_model.task(), {"algorithm": "allreduce", "wire_dtype": "bfloat16"}
         request = arguments.parse(
             task.model,
             task.loss,
             train=task.train,
             optimizer=optax.adamw(1e-3),
-            algorithm="allreduce" if self.method == "all-reduce" else None,
+            **(summed if self.method == "all-reduce" else {}),
             **OWN_FIELDS,
         )
         return build_for(request.config, target, request.task, request.own)
 
 
-def measure(key: str) -> dict[str, Any]:
+def _no_attention(self: Any, q: jax.Array, k: jax.Array, v: jax.Array, *_: Any) -> jax.Array:
+    """Stands in for cuDNN's flash attention, which cannot be compiled without a GPU."""
+    k, v = (jnp.repeat(x, q.shape[2] // x.shape[2], axis=2) for x in (k, v))
+    return jax.lax.optimization_barrier(q * k + v)
+
+
+@mock.patch.object(CausalAttention, "__call__", _no_attention)
+def measure(model: str, method: str) -> dict[str, Any]:
     """Audits the first round of a case's graph."""
-    case = Case(*json.loads(key))
-    target = case.target()
+    case, target = Case(model, method), targets.find(f"cuda:{ROWS[model].target}")
     run = case.run(target)
-    found = audit_run(run, target, [0], all_stages=case.method == "gossip" and case.gpu == "a100")
-    (line,) = to_json(found)["phases"]
-    del line["collectives"]
-    line["slow_exposed_share"] = slow_exposed_share(found.phases[0], target.chip)
-    if found.memory is not None:
-        line["peak_memory_bytes"] = max(found.memory.peaks.values())
-    line["available_bytes"] = DEFAULT_GPU_FRACTION * target.chip.memory
-    if case.method == "gossip":
+    line = dataclasses.asdict(case) | {"jax": jax.__version__}
+    if method == "plain JAX":
+        step = analyze(plain.lower(run), run.placement.mesh, target)
+    else:
+        found = audit_run(run, target, run.phases[:1])
+        [step], [line["least_host_bytes"]] = found.phases.values(), found.least_host_bytes.values()
+    schedule = step.schedule
+    if method == "gossip":
+        line["overlap"] = schedule.share_in_flight(schedule.gossip)
         line["planned_host_bytes"] = planned_bytes(case.config(), run, target)
-    return {"key": key, "jaxdec": jaxdec.__version__, "jax": jax.__version__} | line
+    return line | {
+        "host_bytes": schedule.host_bytes,
+        "peak_memory_bytes": step.peak_memory,
+        "step_s": {x: predict(schedule, target.chip.leaving_at(x * 1e9 / 8)).step_s for x in GBITS},
+    }
 
 
 def planned_bytes(config: ConfigDict, run: Run, target: targets.Target) -> float:
@@ -123,68 +160,50 @@ def planned_bytes(config: ConfigDict, run: Run, target: targets.Target) -> float
     return next(each.nic_bytes for each in found if each.is_own)
 
 
-def slow_exposed_share(compiled: Compiled, chip: targets.Chip, load: float = 0.9) -> float:
-    """Returns the fraction of a step spent waiting for transfers on slow links between hosts.
-
-    The links are set so that the transfers alone take the fraction `load` of the compute time.
-    """
-    now, gossip = compiled.prediction, compiled.schedule.gossip
-    between = [each for each in gossip if each.host_bytes]
-    inside_s = now.transfer_s - sum(seconds(each, chip) for each in between)
-    sending_s = load * now.compute_s - inside_s - len(between) * chip.latency
-    sent = sum(each.host_bytes for each in between)
-    then = predict(compiled.schedule, chip.leaving_at(sent / sending_s))
-    return then.exposed_s / then.step_s
+def cases(model: str) -> list[Case]:
+    """Returns a row's audits, in the order of `METHODS`."""
+    return [Case(model, "gossip"), *(Case(ROWS[model].like or model, x) for x in METHODS[1:])]
 
 
-RECIPES = [Case(model, gpu) for model in MODELS for gpu in ("a100", "h100")]
-RECIPES += [Case(GPT, gpu) for gpu in ("t4", "v100", "a40", "l4", "b200")]
-BASELINES = [dataclasses.replace(case, method="all-reduce") for case in RECIPES]
-OTHERS = [Case(GPT, "a100", method) for method in VARIANTS]
+def results() -> dict[Case, dict[str, Any]]:
+    lines = read_lines(HERE) if (HERE / "results.jsonl").exists() else []
+    return {Case(line["model"], line["method"]): line for line in lines}
 
 
 def tables() -> dict[str, str]:
     """Returns the README's tables for the audits in results.jsonl."""
-    lines = {line["key"]: line for line in read_lines(HERE)}
-    overlap, traffic = [], []
-    for case, baseline in zip(RECIPES, BASELINES, strict=True):
-        ours, theirs = lines[case.key], lines[baseline.key]
-        names = [case.model, case.gpu.upper()]
-        columns = zip(_columns(ours), _columns(theirs), strict=True)
-        available = f"{ours['available_bytes'] / 1e9:.0f}"
-        overlap.append([*names, *(f"{a} / {b}" for a, b in columns), available])
-        if case.gpu == "a100":
-            sizes = [ours[f"{kind}host_bytes"] for kind in ("", "least_", "planned_")]
-            traffic.append(
-                [case.model, *(f"{x / 1e6:.0f}" for x in [*sizes, theirs["host_bytes"]])]
-            )
-    header = ["overlap, %", "step, ms", "waiting, ms", "waiting on slow links, %", "GB"]
-    others = [[case.method, *_columns(lines[case.key])] for case in OTHERS]
+    steps, traffic, found = [], [], results()
+    for model in ROWS:
+        lines = [found[case] for case in cases(model)]
+        ms = np.array([[1e3 * line["step_s"][str(x)] for x in SHOWN] for line in lines])
+        speedup = ms[1:].min(axis=0) / ms[0]
+        steps.append([model, *(_joined(row, 0) for row in ms), _joined(speedup, 2)])
+        traffic.append(
+            [
+                model,
+                f"{100 * lines[0]['overlap']:.0f}",
+                _joined([line["peak_memory_bytes"] / 1e9 for line in lines], 1),
+                _joined([line["host_bytes"] / 1e6 for line in lines], 0),
+                *(f"{lines[0][f'{kind}_host_bytes'] / 1e6:.0f}" for kind in ("least", "planned")),
+            ]
+        )
+    header = ["overlap, %", "GB per GPU", "MB per host", "least MB", "planned MB"]
     return {
-        "overlap": markdown(["model", "GPU", *header, "GB available"], overlap),
-        "traffic": markdown(["model", "gossip", "least", "`jaxdec plan`", "all-reduce"], traffic),
-        "variants": markdown(["change", *header], others),
+        "steps": markdown(["config", *METHODS, "speed-up"], steps),
+        "traffic": markdown(["config", *header], traffic),
     }
 
 
-def _columns(line: dict[str, Any]) -> list[str]:
-    return [
-        f"{100 * line['flops_in_flight_share']:.0f}",
-        f"{1e3 * line['predicted']['step_s']:.1f}",
-        f"{1e3 * line['predicted']['exposed_s']:.1f}",
-        f"{100 * line['slow_exposed_share']:.0f}",
-        f"{line['peak_memory_bytes'] / 1e9:.1f}",
-    ]
+def _joined(values: Iterable[float], digits: int) -> str:
+    return " / ".join(f"{x:.{digits}f}" for x in values)
 
 
 def main() -> None:
-    path = HERE / "results.jsonl"
-    done = {line["key"] for line in read_lines(HERE)} if path.exists() else set()
-    cases = [case for case in (*RECIPES, *BASELINES, *OTHERS) if case.key not in done]
-    for case in track(cases, "audits"):
-        line = in_new_process("experiments.overlap.run", case.key)
-        with path.open("a") as file:
-            file.write(json.dumps(line) + "\n")
+    for case in track([case for model in ROWS for case in cases(model)], "audits"):
+        if case not in results():
+            line = in_new_process("experiments.overlap.run", case.model, case.method)
+            with (HERE / "results.jsonl").open("a") as file:
+                file.write(json.dumps(line) + "\n")
     report(HERE, tables())
 
 

@@ -17,7 +17,7 @@ from experiments.small_runs import plain, problem, with_jaxdec
 from experiments.throughput import simulated
 from experiments.worth import rows, search, tasks
 from jaxdec.algorithms import outer_rates
-from jaxdec.tools import sweep
+from jaxdec.tools import sweep, token_cost
 from tests import runs
 
 FOLDER = pathlib.Path(studies.__file__).parent
@@ -319,3 +319,10 @@ def test_every_study_is_among_the_claims_or_says_that_it_tests_none():
         readme = (FOLDER / name / "README.md").read_text()
         assert f"({name}/README.md)" in claims or "none of a paper's" in readme
     assert "RESULT" not in claims
+
+
+def test_plan_and_audit_use_the_measured_cost_in_tokens():
+    study = MODULES["token_cost"]
+    for nodes, layout in (4, study.FOUR), (16, study.SIXTEEN):
+        costs = study.costs(study.Cell(study.BASE, layout), studies.Results(study.HERE))
+        assert token_cost.measured(nodes) == pytest.approx(costs.mean(), abs=0.005)

@@ -133,7 +133,7 @@ def verdict(audit: Audit) -> str:
     compute = max(step.prediction.compute_s for step in audit.phases.values())
     text = (
         f"This assumes links of {audit.target.chip.leaving_rate * 8 / 1e9:.4g} Gbit/s, and "
-        f"{1e3 * compute:.4g} ms of computation per step, at the device's peak rates."
+        f"{1e3 * compute:,.1f} ms of computation per step, at the device's peak rates."
     )
     if audit.speedup is None:
         return text
