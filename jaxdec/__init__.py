@@ -17,6 +17,7 @@ __all__ = [
     "EarlyStopping",
     "Gossip",
     "KeepBest",
+    "Nodes",
     "Progress",
     "Result",
     "RunArrays",
@@ -55,6 +56,7 @@ _MODULES = {
     "EarlyStopping": "jaxdec.training.callbacks",
     "Gossip": "jaxdec.gossip",
     "KeepBest": "jaxdec.training.callbacks",
+    "Nodes": "jaxdec.replicas",
     "Progress": "jaxdec.training.callbacks",
     "Result": "jaxdec.training.results.result",
     "RunArrays": "jaxdec.training.results.arrays",
@@ -84,6 +86,7 @@ if TYPE_CHECKING:
     from jaxdec.distributed.script import initialize, is_first_process
     from jaxdec.gossip import Gossip, exchange, wire
     from jaxdec.models import Stateful
+    from jaxdec.replicas import Nodes
     from jaxdec.tools.benchmark import benchmark
     from jaxdec.tools.compare.comparison import Comparison
     from jaxdec.tools.compare.training import compare

@@ -1,13 +1,11 @@
 """Measures how fast a topology reaches consensus, and whether an algorithm is stable on it."""
 
-import functools
 import inspect
-from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from jaxdec import algorithms
-from jaxdec.algorithms import linear
+from jaxdec.algorithms import linear, stability
 from jaxdec.algorithms.linear import Step
 from jaxdec.topology import Topology, by_name, is_connected, iteration, lazy, spectrum, trees
 from jaxdec.topology.blocks import edges
@@ -108,7 +106,7 @@ def spectral_radius(
         momentum = _default_momentum(algorithm)
     if topology.column_stochastic and algorithm in algorithms.having(push_sum=True):
         return max(momentum, 1 - spectral_gap(topology))
-    return _radii(_step(algorithm, nesterov), topology, mu)(momentum)
+    return stability.radii(_step(algorithm, nesterov), topology, mu)(momentum)
 
 
 def _step(algorithm: str, nesterov: bool) -> Step:
@@ -119,52 +117,6 @@ def _step(algorithm: str, nesterov: bool) -> Step:
         choices = [name for name, row in algorithms.TABLE.items() if row.zero_gradient is not None]
         raise ValueError(f"{name!r} is not a gossip algorithm; choices: {', '.join(choices)}")
     return step
-
-
-def _bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:
-    """Returns the function `W -> step(W, beta, mu)`, where W is a mixing matrix.
-
-    `step` returns an algorithm's transition matrix, which maps the current parameters and optimizer
-    state to the next ones. `beta` is the momentum coefficient. `mu` is the decay rate of
-    quasi-global momentum, and defaults to `beta`.
-    """
-    return lambda W: step(W, beta, beta if mu is None else mu)
-
-
-def _radii(step: Step, topology: Topology, mu: float | None) -> Callable[[float], float]:
-    """Returns a function from the momentum coefficient to the algorithm's spectral radius.
-
-    `step(W, beta, mu)` returns the algorithm's transition matrix for a mixing matrix W and momentum
-    `beta`. `mu` is the decay rate of quasi-global momentum, and defaults to `beta`.
-    """
-    modes = functools.cache(lambda: spectrum.disagreement(topology))
-    iterates = iteration.is_faster(topology)
-
-    def radius(beta: float) -> float:
-        map_ = _bind_momentum(step, beta, mu)
-        found = iteration.radius(topology, map_) if iterates else None
-        return _radius(map_, modes()) if found is None else found
-
-    return radius
-
-
-def _radius(step: iteration.Step, modes: Sequence[np.ndarray]) -> float:
-    """Returns the factor by which an algorithm scales differences between nodes per step.
-
-    This is the spectral radius per step. `step` maps mixing matrices to the algorithm's transition
-    matrices.
-
-    `modes` comes from `spectrum.disagreement`, which restricts the mixing matrices to vectors with
-    zero mean over nodes, and then block-diagonalizes them. Each array in `modes` holds blocks of
-    one size b, and has the shape [blocks, steps, b, b].
-    """
-    largest = 0.0
-    for matrices in modes:
-        product = spectrum.product(step(matrices))
-        if product.size:
-            found = float(np.abs(np.linalg.eigvals(product)).max())
-            largest = max(largest, found ** (1 / matrices.shape[1]))
-    return largest
 
 
 def _default_momentum(algorithm: str) -> float:
@@ -196,15 +148,7 @@ def largest_stable_momentum(
       >>> round(largest_stable_momentum("decentlam", jaxdec.topology.one_peer_exponential(8)), 2)
       0.71
     """
-    return _largest_stable(_radii(_step(algorithm, nesterov), topology, mu))
-
-
-def _largest_stable(radius: Callable[[float], float]) -> float:
-    low, high = 0.0, 1.0
-    while high - low > 1e-3:
-        beta = (low + high) / 2
-        low, high = (beta, high) if radius(beta) < 1 - TOLERANCE else (low, beta)
-    return low
+    return stability.largest_stable(stability.radii(_step(algorithm, nesterov), topology, mu))
 
 
 def check(
@@ -256,14 +200,14 @@ def check(
     if momentum is None:
         momentum = _default_momentum(algorithm)
     map_, iterates = (
-        _bind_momentum(_step(algorithm, nesterov), momentum, mu),
+        stability.bind_momentum(_step(algorithm, nesterov), momentum, mu),
         iteration.is_faster(topology),
     )
     if iterates and iteration.surely_decays(topology, map_):
         return
     radius = spectral_radius(algorithm, topology, momentum, mu=mu, nesterov=nesterov)
     if iterates and radius < 1 - TOLERANCE:  # The iterative estimate may be too low.
-        radius = _radius(map_, spectrum.disagreement(topology))
+        radius = stability.exact_radius(map_, spectrum.disagreement(topology))
     if radius >= 1 - TOLERANCE:
         raise ValueError(
             f"{algorithm} with momentum={momentum:g} is unstable on {topology.name}: the spectral "
@@ -303,15 +247,11 @@ def check_outer(
     defaults = inspect.signature(algorithms.outer.NAMES[name]).parameters
     rate = defaults["learning_rate"].default if learning_rate is None else learning_rate
     momentum = defaults["momentum"].default if momentum is None else momentum
-    share = rate if name == "noloco" else 1.0
-
-    def step(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
-        # At zero gradient, GASLoC is DecentLaM on W, and NoLoCo is DecentLaM on I + η (W − I).
-        return linear.decentlam(share * W + (1 - share) * np.eye(W.shape[-1]), beta, mu)
-
-    radius = _radii(step, topology, None)
+    # At zero gradient, GASLoC is DecentLaM.
+    step = linear.noloco(rate) if name == "noloco" else linear.decentlam
+    radius = stability.radii(step, topology, None)
     if (growth := radius(momentum)) >= 1 - TOLERANCE:
-        largest = int(100 * _largest_stable(radius)) / 100
+        largest = int(100 * stability.largest_stable(radius)) / 100
         lower = f"an outer momentum up to {largest:g}, or " if 0 < largest < momentum else ""
         raise ValueError(
             f"{name} with momentum={momentum:g} is unstable on {topology.name}: the spectral "

@@ -9,6 +9,7 @@ caller's objects. Objects that the function returns are the exception: the calle
 
 import functools
 import math
+import re
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
@@ -16,9 +17,10 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
+from jaxdec import stacking
 from jaxdec._typing import PyTree
 from jaxdec.gossip.wire import sum_dtype
-from jaxdec.xla import compiler, cudnn, device_order, in_place, passes, replicated
+from jaxdec.xla import compiler, cudnn, device_order, in_place, overlap, passes, replicated
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.per_node import Simulated
 
@@ -129,12 +131,22 @@ def on_mesh(
         if any(axis < 0 for axis in jax.tree.leaves(axes)):
             raise ValueError(f"{field}={axes} has a negative axis; on a mesh, count axes from 0")
     f, out_axes = in_place.reporting(f, in_axes, donate_argnums), (out_axes, in_axes)
+    platform = mesh.devices.flat[0].platform
+    disabled = passes.parse(disable_passes)
 
     def lifted(*args: Any, **static: Any) -> Any:
         def per_device(*blocks: Any) -> Any:
             args = _map_prefix(lambda axis, x: jnp.squeeze(x, axis), in_axes, blocks)
             per_node = bind_keywords(f, static, manual)
-            result = replicated.call(per_node, args, in_axes, out_axes, manual)
+            if "local" in manual and "overlap" not in disabled:
+                shares = compiler.INTERLEAVE_ARGS.get(platform, {})
+                per_node = overlap.interleave_collectives(per_node, **shares)
+            try:
+                result = replicated.call(per_node, args, in_axes, out_axes, manual)
+            except Exception as error:
+                if mesh.axis_names != manual and re.search("(?i)shard|mesh", str(error)):
+                    error.add_note("For a step with shardings of its own, use jaxdec.Nodes.")
+                raise
             return _map_prefix(lambda axis, x: jnp.expand_dims(x, axis), out_axes, result)
 
         result, changed = jax.shard_map(
@@ -152,8 +164,8 @@ def on_mesh(
             )
         return in_place.joined(result, changed)
 
-    options = compiler.SCHEDULER.get(mesh.devices.flat[0].platform, {}) | (compiler_options or {})
-    return Lifted(lifted, donate_argnums, out_shardings, options, passes.parse(disable_passes))
+    options = compiler.SCHEDULER.get(platform, {}) | (compiler_options or {})
+    return Lifted(lifted, donate_argnums, out_shardings, options, disabled)
 
 
 def xla_options(mesh: Mesh, *, waits_for_gradient: bool = False) -> dict[str, Any]:
@@ -238,7 +250,9 @@ def make_mesh(
 def stack(tree: PyTree, n: int) -> PyTree:
     """Replicates a pytree for `n` nodes.
 
-    Typed PRNG keys are not copied. Node i gets `fold_in(key, i)`, so dropout masks differ.
+    Typed PRNG keys are not copied. Node i gets `fold_in(key, i)`, so dropout masks differ. Raw
+    keys, from `jax.random.PRNGKey`, are copied with a warning. An array on a mesh of `n` nodes
+    keeps its sharding within a node, and each node holds only its own copy.
 
     Args:
       tree: One node's pytree.
@@ -253,12 +267,15 @@ def stack(tree: PyTree, n: int) -> PyTree:
       >>> stack(jnp.ones(2), 3).shape
       (3, 2)
     """
+    stacking.warn_of_raw_keys(tree)
 
     def replicas(x: Any) -> jax.Array:
-        if _is_key(x):
-            fold_in = functools.partial(jax.vmap(jax.random.fold_in, (0, None)), x.reshape(-1))
-            return jax.vmap(fold_in)(jnp.arange(n)).reshape(n, *x.shape)
-        return jnp.broadcast_to(x, (n, *jnp.shape(x)))
+        mesh = getattr(getattr(x, "sharding", None), "mesh", None)
+        if isinstance(mesh, Mesh) and "node" in mesh.axis_names:
+            manual = _manual_axes(mesh)
+            if n == math.prod(mesh.shape[axis] for axis in manual):
+                return stacking.placed_copies(x, mesh, manual)
+        return stacking.copies(x, n)
 
     return jax.tree.map(replicas, tree)
 
@@ -283,14 +300,14 @@ def mean(tree: PyTree) -> PyTree:
     """
 
     def leaf_mean(x: jax.Array) -> jax.Array:
-        if _is_key(x) or x.dtype == bool:
+        if stacking.is_key(x) or x.dtype == bool:
             return x[0]
         if not jnp.issubdtype(x.dtype, jnp.integer):
             return jnp.mean(x, axis=0, dtype=sum_dtype(x.dtype)).astype(x.dtype)
         nearest = jnp.round(jnp.mean(x, axis=0, dtype=jnp.result_type(float))).astype(x.dtype)
         return jnp.where(jnp.all(x == x[:1], axis=0), x[0], nearest)
 
-    return jax.tree.map(leaf_mean, tree)
+    return jax.tree.map(functools.partial(stacking.reduce, leaf_mean), tree)
 
 
 def shard(tree: PyTree, mesh: Mesh, specs: PyTree | None = None) -> PyTree:
@@ -299,8 +316,8 @@ def shard(tree: PyTree, mesh: Mesh, specs: PyTree | None = None) -> PyTree:
     Args:
       tree: A pytree whose leaves have a leading node axis.
       mesh: A mesh with an axis "node".
-      specs: A prefix tree with the `PartitionSpec` of each leaf's remaining axes. By default,
-        leaves are replicated over the devices of a node.
+      specs: A prefix tree with the `PartitionSpec` of each leaf's remaining axes. By default, a
+        leaf stays sharded over the mesh axes within a node that it is sharded over already.
 
     Returns:
       The tree of sharded arrays.
@@ -315,17 +332,15 @@ def shard(tree: PyTree, mesh: Mesh, specs: PyTree | None = None) -> PyTree:
       >>> shard(jnp.zeros((n, 3)), make_mesh(node=n)).addressable_shards[0].data.shape
       (1, 3)
     """
-    nodes = _axis_spec(0, _manual_axes(mesh))
+    manual = _manual_axes(mesh)
+    nodes = _axis_spec(0, manual)
 
     def put(spec: PartitionSpec, subtree: PyTree) -> PyTree:
         return jax.device_put(subtree, NamedSharding(mesh, PartitionSpec(*nodes, *spec)))
 
-    specs = PartitionSpec() if specs is None else specs
+    if specs is None:
+        return jax.tree.map(lambda x: put(stacking.inner_spec(x, mesh, manual, start=1), x), tree)
     return jax.tree.map(put, specs, tree, is_leaf=lambda x: isinstance(x, PartitionSpec))
-
-
-def _is_key(x: Any) -> bool:
-    return isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def _manual_axes(mesh: Mesh) -> tuple[str, ...]:

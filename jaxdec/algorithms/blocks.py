@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip import Gossip, stack_inspection, wire
+from jaxdec.gossip import Gossip, stack_inspection, stacked, wire
 from jaxdec.xla import replicated
 
 Decay = Literal["all", "matrices"]
@@ -81,6 +81,8 @@ def stepped(
     step_fn: Callable[..., tuple[optax.Updates, Any]],
     learning_rate: optax.ScalarOrSchedule,
     explicit_phase: bool = False,
+    *,
+    gossip: Gossip | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Builds an optax transform from an algorithm's step function.
 
@@ -96,7 +98,11 @@ def stepped(
       explicit_phase: Matters only if the transform is wrapped in `optax.MultiSteps`. Normally, the
         step number passed as `update(..., phase=...)` selects the mixing matrix. A wrapped
         transform uses its own step count instead, unless `explicit_phase` is True.
+      gossip: The operator that `step_fn` calls. It supplies `explicit_phase` and the safeguards.
     """
+    if gossip is not None:
+        explicit_phase = gossip.explicit_phase
+        step_fn = keep_overflow(step_fn, gossip)
 
     def init(params: optax.Params) -> SteppedState:
         return SteppedState(jnp.zeros([], jnp.int32), init_fn(params))
@@ -113,13 +119,47 @@ def stepped(
         del extra
         need_params(name, params)
         if phase is None or (not explicit_phase and stack_inspection.completed_steps() is not None):
-            phase = replicated.assume_equal(state.steps)
+            phase = common_step(gossip, state.steps)
         updates = jax.tree.map(lambda g, x: jnp.asarray(g, jnp.result_type(x)), updates, params)
         rate = learning_rate(state.steps) if callable(learning_rate) else learning_rate
         updates, inner = step_fn(updates, state.inner, params, rate, phase, key)
         return updates, SteppedState(optax.safe_increment(state.steps), inner)
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+def common_step(gossip: Gossip | None, count: jax.Array) -> int | jax.Array:
+    """Returns a step number on which all nodes agree, given this node's `count` of updates.
+
+    The count of a node that has discarded an update lags behind.
+    """
+    if isinstance(gossip, stacked.Stacked):
+        return gossip.phase
+    if gossip is None or not gossip.safeguards or len(gossip.topology.distinct_phases) == 1:
+        return replicated.assume_equal(count)
+    return replicated.largest(count, gossip.axes)
+
+
+def keep_overflow(update: Callable[..., Any], gossip: Gossip) -> Callable[..., Any]:
+    """Keeps gradients that are not finite out of the messages of `update(gradients, ...)`.
+
+    Such entries count as zero, and their updates become NaN on this node only. The caller can then
+    discard the update, as loss scaling does, and otherwise sees the divergence.
+    """
+
+    def guarded(gradients: PyTree, *args: Any, **kwargs: Any) -> tuple[optax.Updates, Any]:
+        updates, state = update(finite_or(gradients, zeros_like(gradients)), *args, **kwargs)
+        marked = jax.tree.map(
+            lambda g, u: jnp.where(jnp.isfinite(g), u, jnp.nan), gradients, updates
+        )
+        return marked, state
+
+    return guarded if gossip.safeguards else update
+
+
+def finite_or(tree: PyTree, fallback: PyTree) -> PyTree:
+    """Returns the entries of `tree` where they are finite, and those of `fallback` elsewhere."""
+    return jax.tree.map(lambda x, y: jnp.where(jnp.isfinite(x), x, y), tree, fallback)
 
 
 def compressor(
@@ -143,6 +183,7 @@ def compressor(
             "them"
         )
     need_flat(algorithm, gossip)
+    need_node_axis(algorithm, gossip)
     return wire.compressor(name, keep)
 
 
@@ -153,6 +194,12 @@ def need_flat(algorithm: str, gossip: Gossip) -> None:
             f"local_axis={gossip.local_axis!r} is set, but {algorithm} does not support "
             "hierarchical gossip; set local_axis=None (config.mesh.local=1)"
         )
+
+
+def need_node_axis(algorithm: str, gossip: Gossip) -> None:
+    """Raises ValueError if `gossip` supports only plain calls. `algorithm` names the caller."""
+    if isinstance(gossip, stacked.Stacked):
+        stacked.refuse(algorithm)
 
 
 def gradient_barrier(gradients: PyTree) -> PyTree:

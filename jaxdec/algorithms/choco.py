@@ -112,5 +112,5 @@ def choco(
             state = send_changes(optax.apply_updates(params, step), state, phase, key)
         return step, state
 
-    core = blocks.stepped("choco", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("choco", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

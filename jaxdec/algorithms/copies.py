@@ -10,6 +10,7 @@ import jax
 import optax
 from jax.extend import core
 
+from jaxdec.algorithms import blocks
 from jaxdec.gossip import Gossip
 
 # Primitives that preserve values, up to rounding.
@@ -80,6 +81,15 @@ def find(
             "optax.adamw or optax.contrib.schedule_free"
         )
     return evolving
+
+
+def finite_or(state: optax.OptState, old: optax.OptState, copies: dict[int, int]) -> optax.OptState:
+    """Returns `state`, with the entries of `old` where a copy of the parameters is not finite."""
+    leaves, structure = jax.tree.flatten(state)
+    old_leaves = jax.tree.leaves(old)
+    for i in copies:
+        leaves[i] = blocks.finite_or(leaves[i], old_leaves[i])
+    return jax.tree.unflatten(structure, leaves)
 
 
 def mix(

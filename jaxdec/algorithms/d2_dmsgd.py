@@ -8,7 +8,7 @@ from typing import NamedTuple
 import jax
 import optax
 
-from jaxdec.algorithms import blocks
+from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.gossip import Gossip
 
 
@@ -65,6 +65,7 @@ def d2_dmsgd(
       [1. 1.]
     """
     core = _d2("d2_dmsgd", gossip, learning_rate, momentum, lazy=False)
+    stability.warn_if_unstable("d2_dmsgd", gossip, linear.d2, momentum)
     return blocks.prepared(core, weight_decay, clip_norm)
 
 
@@ -105,6 +106,7 @@ def exact_diffusion(
       [0.75 1.25]
     """
     core = _d2("exact_diffusion", gossip, learning_rate, momentum, lazy=True)
+    stability.warn_if_unstable("exact_diffusion", gossip, linear.exact_diffusion, momentum)
     return blocks.prepared(core, weight_decay, clip_norm)
 
 
@@ -132,4 +134,4 @@ def _d2(
         step = blocks.add(step, blocks.scale(0.5, delta) if lazy else delta)
         return step, D2DmsgdState(new_momentum, blocks.add(step, descent))
 
-    return blocks.stepped(name, init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    return blocks.stepped(name, init_fn, step_fn, learning_rate, gossip=gossip)

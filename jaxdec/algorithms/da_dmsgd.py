@@ -72,5 +72,5 @@ def da_dmsgd(
         delta = gossip(optax.apply_updates(params, step), phase, second)
         return blocks.add(step, delta), DaDmsgdState(mixed)
 
-    core = blocks.stepped("da_dmsgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("da_dmsgd", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import jax
 import optax
 
-from jaxdec.algorithms import blocks
+from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.gossip import Gossip
 
 
@@ -77,6 +77,8 @@ def decentlam(
     """
     blocks.check_momentum(momentum=momentum)
     blocks.check_order(order)
+    transition = linear.decentlam_nesterov if nesterov else linear.decentlam
+    stability.warn_if_unstable("decentlam", gossip, transition, momentum)
 
     def init_fn(params: optax.Params) -> DecentlamState:
         return DecentlamState(blocks.zeros_like(params))
@@ -101,7 +103,7 @@ def decentlam(
             moved = blocks.subtract(step, blocks.scale(momentum, velocity))
         return moved, DecentlamState(velocity)
 
-    core = blocks.stepped("decentlam", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("decentlam", init_fn, step_fn, learning_rate, gossip=gossip)
     if lars:
         core = optax.with_extra_args_support(
             optax.chain(optax.scale_by_trust_ratio(trust_coefficient=0.001), core)

@@ -74,9 +74,13 @@ def decentralize(
             updates = blocks.gradient_barrier(updates)
             updates, state = inner_.update(updates, state, mixed, **extra)
         else:
-            updates, state = inner_.update(updates, state, params, **extra)
-            delta = gossip(optax.apply_updates(params, updates), phase, key)
-            state = copies.mix(gossip, state, param_copies, phase, key)
+            updates, new_state = inner_.update(updates, state, params, **extra)
+            sent = optax.apply_updates(params, updates)
+            if gossip.safeguards:  # An overflow stays in `updates`, which the caller may discard.
+                sent = blocks.finite_or(sent, params)
+                new_state = copies.finite_or(new_state, state, param_copies)
+            delta = gossip(sent, phase, key)
+            state = copies.mix(gossip, new_state, param_copies, phase, key)
         # Add in the dtypes of the parameters, so that bfloat16 updates do not round the average.
         return blocks.add(delta, updates), state
 

@@ -83,5 +83,5 @@ def deep_squeeze(
         step = blocks.add(step, blocks.scale(consensus_rate, mixing))
         return step, DeepSqueezeState(blocks.subtract(value, c))
 
-    core = blocks.stepped("deep_squeeze", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("deep_squeeze", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

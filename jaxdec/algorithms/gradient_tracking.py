@@ -73,7 +73,5 @@ def gradient_tracking(
         delta = gossip(optax.apply_updates(params, step), phase, second)
         return blocks.add(step, delta), GradientTrackingState(tracker, updates)
 
-    core = blocks.stepped(
-        "gradient_tracking", init_fn, step_fn, learning_rate, gossip.explicit_phase
-    )
+    core = blocks.stepped("gradient_tracking", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

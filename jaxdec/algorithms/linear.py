@@ -136,5 +136,10 @@ def decentlam_nesterov(W: np.ndarray, beta: float, mu: float) -> np.ndarray:
     return np.block([[W - beta * (eye - W), -(beta**2) * eye], [eye - W, beta * eye]])
 
 
+def noloco(rate: float) -> Step:
+    """Returns the function for NoLoCo, which is DecentLaM on I + `rate` (W − I)."""
+    return lambda W, beta, mu: decentlam(rate * W + (1 - rate) * _eye(W), beta, mu)
+
+
 def _eye(W: np.ndarray) -> np.ndarray:
     return np.broadcast_to(np.eye(W.shape[-1]), W.shape)

@@ -14,7 +14,7 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
-from jaxdec.gossip import stack_inspection
+from jaxdec.gossip import stack_inspection, stacked
 from jaxdec.xla import dispatch, replicated
 
 MAX_PERIOD = 10**7  # `SyncSchedule.phases` has an entry for each step of a period.
@@ -248,7 +248,8 @@ class LocalSteps:
         """
         blocks.need_params("local_steps", params)
         every, delay = self.schedule.every, self.schedule.delay
-        step = replicated.assume_equal(state.steps) if phase is None else phase
+        axes = jax.sharding.get_abstract_mesh().manual_axes or ("node",)
+        step = replicated.largest(state.steps, axes) if phase is None else phase
         forwarded = {"phase": step, "key": key} if self.inner_takes_phase else {}
         if isinstance(step, int) and dispatch.is_recording():
             step = self._share_executables(step, state.fragments[0], key, extra)
@@ -360,6 +361,8 @@ def local_steps(
     )
 
     def update(*args: Any, **kwargs: Any) -> tuple[optax.Updates, LocalStepsState]:
+        if stacked.current_round.value is not None:
+            stacked.refuse("local_steps")
         if stack_inspection.completed_steps() is not None:
             raise ValueError(
                 "optax.MultiSteps around local_steps would discard outer steps; wrap the inner "

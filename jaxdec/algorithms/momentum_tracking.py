@@ -77,7 +77,5 @@ def momentum_tracking(
         correction = blocks.add(state.correction, gossip(direction, phase, second))
         return step, MomentumTrackingState(buffer, correction)
 
-    core = blocks.stepped(
-        "momentum_tracking", init_fn, step_fn, learning_rate, gossip.explicit_phase
-    )
+    core = blocks.stepped("momentum_tracking", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdec.algorithms import blocks
+from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.algorithms.decentralize import decentralize
 from jaxdec.algorithms.table import Row
 from jaxdec.gossip import Gossip, sparse, wire
@@ -112,7 +112,7 @@ def diloco(
         updates, new = sgd.update(optax.tree.cast_like(mean, gradient), state[:-1])
         return updates, (*new, RoundingState(error))
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return optax.GradientTransformationExtraArgs(init_fn, blocks.keep_overflow(update_fn, gossip))
 
 
 def _wide_zeros(params: optax.Params) -> optax.Updates:
@@ -188,6 +188,7 @@ def sparseloco(
             "wire_dtype=None"
         )
     blocks.need_flat("sparseloco", gossip)
+    blocks.need_node_axis("sparseloco", gossip)
     codec = sparse.Codec(keep)
 
     def init_fn(params: optax.Params) -> SparseLocoState:
@@ -205,7 +206,7 @@ def sparseloco(
         step = codec.add(blocks.zeros_like(gradient), gossip.gathered(message), -rate)
         return step, SparseLocoState(unsent)
 
-    return blocks.stepped("sparseloco", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    return blocks.stepped("sparseloco", init_fn, step_fn, learning_rate, gossip=gossip)
 
 
 def local_sgd(
@@ -289,6 +290,8 @@ def noloco(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     blocks.check_momentum(momentum=momentum)
+    if isinstance(learning_rate, int | float):
+        stability.warn_if_unstable("noloco", gossip, linear.noloco(learning_rate), momentum)
 
     def step_fn(
         gradient: optax.Updates,
@@ -303,9 +306,7 @@ def noloco(
         velocity = blocks.add(blocks.scale(momentum, velocity), step)
         return velocity, velocity
 
-    return blocks.stepped(
-        "noloco", blocks.zeros_like, step_fn, learning_rate, gossip.explicit_phase
-    )
+    return blocks.stepped("noloco", blocks.zeros_like, step_fn, learning_rate, gossip=gossip)
 
 
 def gasloc(
@@ -337,6 +338,7 @@ def gasloc(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     blocks.check_momentum(momentum=momentum)
+    stability.warn_if_unstable("gasloc", gossip, linear.decentlam, momentum)
 
     def step_fn(
         gradient: optax.Updates,
@@ -354,7 +356,7 @@ def gasloc(
     def init_fn(params: optax.Params) -> optax.Params:
         return jax.tree.map(jnp.array, params)
 
-    return blocks.stepped("gasloc", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    return blocks.stepped("gasloc", init_fn, step_fn, learning_rate, gossip=gossip)
 
 
 TABLE = {

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdec.algorithms import blocks
+from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.gossip import Gossip
 
 
@@ -58,6 +58,7 @@ def qg_dmsgd(
     """
     mu_ = momentum if mu is None else mu
     blocks.check_momentum(momentum=momentum, mu=mu_)
+    stability.warn_if_unstable("qg_dmsgd", gossip, linear.quasi_global, momentum, mu_)
 
     def init_fn(params: optax.Params) -> QgDmsgdState:
         return QgDmsgdState(blocks.zeros_like(params))
@@ -80,5 +81,5 @@ def qg_dmsgd(
 
         return step, QgDmsgdState(jax.tree.map(follow, state.momentum, step))
 
-    core = blocks.stepped("qg_dmsgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("qg_dmsgd", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

@@ -67,6 +67,7 @@ def relay_sgd(
       [1. 1.]
     """
     blocks.check_momentum(momentum=momentum)
+    blocks.need_node_axis("relay_sgd", gossip)
     for field in ("wire_dtype", "local_axis"):
         if (value := getattr(gossip, field)) is not None:
             raise ValueError(f"{field}={value!r} is not supported by relay_sgd; set it to None")
@@ -107,7 +108,7 @@ def relay_sgd(
         received = tuple(map(relay, sources, send_weights))
         return blocks.add(step, *pull(own, received, mean_weights)), RelayState(buffer, received)
 
-    core = blocks.stepped("relay_sgd", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("relay_sgd", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)
 
 

@@ -6,8 +6,9 @@ import jax
 import optax
 
 from jaxdec.algorithms.accumulated import AccumulatedAdamState
+from jaxdec.algorithms.blocks import common_step
 from jaxdec.gossip import Gossip, stack_inspection
-from jaxdec.xla import replicated
+from jaxdec.gossip.stacked import Stacked
 
 # Optax states whose `count` is the number of updates. Others, such as `apply_every`, reset it.
 COUNTING = (
@@ -30,7 +31,8 @@ def round_of(
 
     This is `phase` if given, and otherwise the step count in `state`. The exception is an optimizer
     wrapped in `optax.MultiSteps`, which keeps only every k-th update. The number of kept updates
-    then overrides both `phase` and `state`, unless `gossip.explicit_phase` is set.
+    then overrides both `phase` and `state`, unless `gossip.explicit_phase` is set. Of counts that
+    differ between nodes, all nodes use the largest.
 
     Args:
       gossip: The gossip operator.
@@ -52,9 +54,11 @@ def round_of(
         return 0 if phase is None else phase
     completed = None if gossip.explicit_phase else stack_inspection.completed_steps()
     if completed is not None:
-        return replicated.assume_equal(completed)
+        return common_step(gossip, completed)
     if phase is not None:
         return phase
+    if isinstance(gossip, Stacked):
+        return gossip.phase
     steps = _steps(state)
     if steps is None:
         raise ValueError(
@@ -62,7 +66,7 @@ def round_of(
             "mixing matrices; call update(..., phase=step), or give the optimizer a schedule, "
             "whose state counts steps: learning_rate=optax.constant_schedule(0.1)"
         )
-    return replicated.assume_equal(steps)
+    return common_step(gossip, steps)
 
 
 def _steps(state: Any) -> jax.Array | None:

@@ -93,5 +93,5 @@ def sgp(
         change = blocks.add(change, blocks.scale(surplus, mass), blocks.scale(-gain, params))
         return blocks.scale(1 / (weight + gain), change), PushSumState(buffer, weight + gain)
 
-    core = blocks.stepped("sgp", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("sgp", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

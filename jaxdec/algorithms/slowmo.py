@@ -106,5 +106,5 @@ def slowmo(
         )
         return step, SlowmoState(fast, slow_momentum_, anchor)
 
-    core = blocks.stepped("slowmo", init_fn, step_fn, learning_rate, gossip.explicit_phase)
+    core = blocks.stepped("slowmo", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm)

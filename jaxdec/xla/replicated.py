@@ -58,6 +58,15 @@ def assume_equal(count: jax.Array) -> jax.Array:
     return jax.lax.optimization_barrier(count)  # JAX would bypass a jitted identity.
 
 
+def largest(count: jax.Array, axes: Sequence[str]) -> jax.Array:
+    """Returns the largest `count` along named axes, or `count` outside a per-node function."""
+    try:
+        jax.lax.axis_size(tuple(axes))
+    except NameError:
+        return count
+    return jax.lax.pmax(count, tuple(axes))
+
+
 def divergent_exchange(construct: str, axis: str) -> ValueError:
     """Returns the error for a collective that only some nodes would reach.
 

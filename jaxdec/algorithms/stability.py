@@ -1,0 +1,95 @@
+"""Computes whether differences between nodes grow under an algorithm's transition matrices."""
+
+import functools
+import warnings
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from jaxdec.algorithms.blocks import is_traced
+from jaxdec.algorithms.linear import Step
+from jaxdec.gossip import Gossip
+from jaxdec.topology import Topology, blocks, iteration, spectrum
+from jaxdec.topology.core import TOLERANCE
+
+# A radius of exactly one, as on a disconnected graph, is computed with an error below this margin.
+_GROWS = 1 + 1e-6
+
+
+def warn_if_unstable(
+    name: str, gossip: Gossip, step: Step, momentum: float, mu: float = 0.0
+) -> None:
+    """Warns if the algorithm `name`, whose transition matrix is `step`, drives the nodes apart.
+
+    Traced coefficients cannot be checked. Graphs whose analysis would be slow, because they are
+    large and irregular, are left to `analysis.check`.
+    """
+    topology = gossip.topology
+    if not gossip.safeguards or is_traced(momentum) or is_traced(mu):
+        return
+    if topology.n == 1 or blocks.width(topology.outer or topology) > iteration.MANY:
+        return
+    radius = radii(step, topology, float(mu))
+    if (growth := radius(float(momentum))) > _GROWS:
+        largest = int(100 * largest_stable(radius)) / 100
+        lower = f"a momentum up to {largest:g}, or " if 0 < largest < momentum else ""
+        warnings.warn(
+            f"{name} with momentum={momentum:g} is unstable on {topology.name}: differences "
+            f"between nodes grow by a factor of {growth:.4f} per step; use {lower}a lazy ring",
+            stacklevel=3,
+        )
+
+
+def bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:
+    """Returns the function `W -> step(W, beta, mu)`, where W is a mixing matrix.
+
+    `step` returns an algorithm's transition matrix, which maps the current parameters and optimizer
+    state to the next ones. `beta` is the momentum coefficient. `mu` is the decay rate of
+    quasi-global momentum, and defaults to `beta`.
+    """
+    return lambda W: step(W, beta, beta if mu is None else mu)
+
+
+def radii(step: Step, topology: Topology, mu: float | None) -> Callable[[float], float]:
+    """Returns a function from the momentum coefficient to the algorithm's spectral radius.
+
+    `step(W, beta, mu)` returns the algorithm's transition matrix for a mixing matrix W and momentum
+    `beta`. `mu` is the decay rate of quasi-global momentum, and defaults to `beta`.
+    """
+    modes = functools.cache(lambda: spectrum.disagreement(topology))
+    iterates = iteration.is_faster(topology)
+
+    def radius(beta: float) -> float:
+        map_ = bind_momentum(step, beta, mu)
+        found = iteration.radius(topology, map_) if iterates else None
+        return exact_radius(map_, modes()) if found is None else found
+
+    return radius
+
+
+def exact_radius(step: iteration.Step, modes: Sequence[np.ndarray]) -> float:
+    """Returns the factor by which an algorithm scales differences between nodes per step.
+
+    This is the spectral radius per step. `step` maps mixing matrices to the algorithm's transition
+    matrices.
+
+    `modes` comes from `spectrum.disagreement`, which restricts the mixing matrices to vectors with
+    zero mean over nodes, and then block-diagonalizes them. Each array in `modes` holds blocks of
+    one size b, and has the shape [blocks, steps, b, b].
+    """
+    largest = 0.0
+    for matrices in modes:
+        product = spectrum.product(step(matrices))
+        if product.size:
+            found = float(np.abs(np.linalg.eigvals(product)).max())
+            largest = max(largest, found ** (1 / matrices.shape[1]))
+    return largest
+
+
+def largest_stable(radius: Callable[[float], float]) -> float:
+    """Returns the largest momentum whose `radius` is below one, to within 0.001."""
+    low, high = 0.0, 1.0
+    while high - low > 1e-3:
+        beta = (low + high) / 2
+        low, high = (beta, high) if radius(beta) < 1 - TOLERANCE else (low, beta)
+    return low

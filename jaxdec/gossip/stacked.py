@@ -1,0 +1,180 @@
+"""Gossip on arrays that are stacked over the mesh axis "node", for `jaxdec.Nodes`.
+
+A trainer's step runs under `vmap`, where `ppermute` would become a gather. Each exchange therefore
+enters a `shard_map` of its own.
+"""
+
+import collections
+import dataclasses
+import functools
+import itertools
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import Mesh, PartitionSpec
+
+from jaxdec._typing import PyTree
+from jaxdec.gossip.gossip import Gossip
+from jaxdec.xla import overlap
+
+Arrays = list[jax.Array]
+
+
+@dataclasses.dataclass(eq=False)
+class Round:
+    """What the step that is being traced shares with the gossip of its optimizer."""
+
+    phase: int | None  # None in a step that sends nothing.
+    key: jax.Array | None  # For a randomized wire format.
+    layout: list[tuple[tuple[int, ...], PartitionSpec]]  # Of each array of the stacked state.
+    is_used: bool = False
+
+    def specs(self, arrays: Arrays) -> list[PartitionSpec]:
+        """Takes the k-th of `arrays` with some shape to be sharded like the k-th in the state.
+
+        Tracing does not reveal automatic shardings. A wrong guess only costs a resharding.
+        """
+        alike = collections.defaultdict(list)
+        for shape, spec in self.layout:
+            alike[shape].append(spec)
+        specs = {x.shape: itertools.cycle(alike[x.shape] or [jax.P("node")]) for x in arrays}
+        return [next(specs[x.shape]) for x in arrays]
+
+
+# Unlike a `ContextVar`, this is part of the cache key of a `jax.jit` inside the step.
+current_round = jax.make_user_context(None)
+
+
+def refuse(what: str, *args: Any, **kwargs: Any) -> NoReturn:
+    """Raises the error for a feature that needs a per-node function."""
+    raise ValueError(
+        f"jaxdec.Nodes cannot run {what}, because it supports only plain calls of gossip; use "
+        "jaxdec.fit, or jaxdec.nodes.on_mesh with a jaxdec.Gossip"
+    )
+
+
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True)
+class Stacked(Gossip):
+    """The `Gossip` of a step from `Nodes.jit`, which supplies the round and the PRNG key."""
+
+    mesh: Mesh = dataclasses.field(kw_only=True)
+
+    compressed = staticmethod(functools.partial(refuse, "gossip.compressed"))
+    gathered = staticmethod(functools.partial(refuse, "gossip.gathered"))
+    mixed = staticmethod(functools.partial(refuse, "gossip.mixed"))
+    neighbours = staticmethod(functools.partial(refuse, "gossip.neighbours"))
+    rounded_mean = staticmethod(functools.partial(refuse, "gossip.rounded_mean"))
+    surplus = staticmethod(functools.partial(refuse, "gossip.surplus"))
+
+    @property
+    def axes(self) -> tuple[str, ...]:
+        refuse("allreduce or another collective over gossip.axes")
+
+    @property
+    def phase(self) -> int:
+        """The first step with the mixing matrix of the step that is being traced."""
+        return _round().phase or 0
+
+    def __call__(
+        self,
+        tree: PyTree,
+        phase: int | jax.Array | None = None,
+        key: jax.Array | None = None,
+        *,
+        every: int = 1,
+    ) -> PyTree:
+        del key
+        leaves, structure = jax.tree.flatten(tree)
+        if not all(jnp.issubdtype(jnp.result_type(x), jnp.floating) for x in leaves):
+            return super().__call__(tree, phase)  # An error, or a call by `inject_hyperparams`.
+        if every != 1:
+            refuse(f"gossip(..., {every=})")
+        round_ = _round()
+        round_.is_used = True
+        if round_.phase is None:
+            return jax.tree.map(jnp.zeros_like, tree)
+        if isinstance(phase, int) and self.topology.phase(phase) != round_.phase:
+            refuse(f"gossip(..., {phase=}) in the round of phase={round_.phase}")
+
+        @jax.custom_batching.custom_vmap
+        def exchange(leaves: Arrays, key: jax.Array | None) -> Arrays:
+            return [jnp.zeros_like(x) for x in leaves]  # Unbatched arrays are equal on all nodes.
+
+        @exchange.def_vmap
+        def _(size: int, batched: Any, leaves: Arrays, key: jax.Array | None) -> tuple[Arrays, Any]:
+            if size != self.topology.n:
+                refuse("gossip inside the step's own jax.vmap")
+            sent = list(itertools.compress(leaves, batched[0]))
+            deltas = iter(self._of_optimizer(round_, sent, key))
+            pairs = zip(leaves, batched[0], strict=True)
+            return [
+                next(deltas) if differs else jnp.zeros_like(x) for x, differs in pairs
+            ], batched[0]
+
+        return structure.unflatten(exchange(leaves, round_.key))
+
+    def _of_optimizer(self, round_: Round, sent: Arrays, key: jax.Array | None) -> Arrays:
+        assert round_.phase is not None
+        if "node" in jax.sharding.get_abstract_mesh().manual_axes:  # The step is a `shard_map`.
+            return self.round(round_.phase, sent, key)
+        is_explicit = self.mesh.abstract_mesh.are_all_axes_explicit
+        specs = [jax.typeof(x).sharding.spec for x in sent] if is_explicit else round_.specs(sent)
+        return self.deltas(round_.phase, sent, specs, key)
+
+    def deltas(
+        self,
+        phase: int,
+        arrays: Arrays,
+        specs: Sequence[PartitionSpec],
+        key: jax.Array | None,
+        after: Arrays | None = None,
+    ) -> Arrays:
+        """Returns W X − X for each stacked array X, whose sharding is in `specs`.
+
+        Devices of a node that hold the same shard each send a part of it. `after` has arrays like
+        `arrays`, and the transfer overlaps with their computation.
+        """
+        inner = [name for name, size in self.mesh.shape.items() if name != "node" and size > 1]
+        spare = [tuple(x for x in inner if x not in jax.tree.leaves(tuple(spec))) for spec in specs]
+
+        def on_device(arrays: Arrays, key: jax.Array | None, after: Arrays | None) -> Arrays:
+            if after is None:
+                deltas = self.round(phase, list(map(_own_part, arrays, spare)), key)
+            else:
+                # Without barriers, XLA fuses both ends of the transfer with the backward pass.
+                sent = list(map(_own_part, lax.optimization_barrier(arrays), spare))
+                deltas = self.round(phase, lax.optimization_barrier(sent), key)
+                # A barrier here would make XLA wait for the transfer before a scan over layers.
+                firsts = [x.ravel()[:1].astype(float) for x in lax.optimization_barrier(after)]
+                end = jnp.concatenate(firsts).max()
+                deltas = [overlap.after(end, delta) for delta in deltas]
+            return list(map(_whole, deltas, arrays, spare))
+
+        in_specs = specs, PartitionSpec(), None if after is None else specs
+        return jax.shard_map(
+            on_device, mesh=self.mesh, in_specs=in_specs, out_specs=specs, check_vma=False
+        )(arrays, key, after)
+
+
+def _round() -> Round:
+    if current_round.value is None:
+        raise ValueError("nodes.gossip was called outside a step; compile the step with nodes.jit")
+    return current_round.value
+
+
+def _own_part(x: jax.Array, axes: tuple[str, ...]) -> jax.Array:
+    """Returns this device's part of an array that is replicated over `axes`."""
+    x = jnp.where(jnp.isinf(x), 0, x).ravel()  # A mask stays as it is; ∞ − ∞ would be NaN.
+    if not axes or not x.size:
+        return x
+    parts = lax.axis_size(axes)
+    return jnp.pad(x, (0, -x.size % parts)).reshape(parts, -1)[lax.axis_index(axes)]
+
+
+def _whole(part: jax.Array, like: jax.Array, axes: tuple[str, ...]) -> jax.Array:
+    whole = lax.all_gather(part, axes, tiled=True) if axes and like.size else part
+    return whole[: like.size].reshape(like.shape)

@@ -1,0 +1,315 @@
+"""Runs an existing trainer's step on several nodes, which gossip.
+
+The step runs under `vmap`, sharded over the mesh axis "node". It therefore sees the mesh that it
+was written for, which it would not inside a partly manual `shard_map`.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.tree_util import keystr
+from jax.typing import DTypeLike
+
+from jaxdec import stacking
+from jaxdec._typing import PyTree
+from jaxdec.gossip import stacked, wire
+from jaxdec.nodes import mean, xla_options
+from jaxdec.topology import Topology
+from jaxdec.xla import cudnn, in_place, replicated, static_leaves
+
+_NODE = ("node",)
+
+
+class Nodes:
+    """Decentralizes a trainer, which keeps its step, model, shardings and checkpoints.
+
+    Args:
+      mesh: The trainer's mesh, with a further axis "node". Axes may be automatic or explicit.
+      topology: The communication graph, with one node per index of that axis.
+      wire_dtype: The format of messages, as in `Gossip`.
+
+    Attributes:
+      gossip: The operator for `jaxdec.algorithms`, if the optimizer is to gossip. It supports
+        only plain calls, and takes its round and its PRNG key from the step.
+
+    Raises:
+      ValueError: If the mesh does not match the topology, or the topology needs push-sum.
+
+    Examples:
+      >>> import jax, jax.numpy as jnp, jaxdec
+      >>> n = jax.device_count()
+      >>> nodes = jaxdec.Nodes(jaxdec.nodes.make_mesh(node=n), jaxdec.topology.complete(n))
+      >>> def train_step(x, batch):
+      ...     error = x - batch.mean()
+      ...     return x - 0.5 * error, error**2
+      >>> step = nodes.jit(train_step, params=lambda x: x)
+      >>> x = nodes.stack(jnp.zeros(()))
+      >>> for t in range(2):
+      ...     x, loss = step(x, jnp.ones(4 * n), phase=t)
+      >>> print(nodes.mean(x), nodes.mean(loss))
+      0.75 0.25
+    """
+
+    def __init__(self, mesh: Mesh, topology: Topology, wire_dtype: DTypeLike | None = None):
+        if mesh.shape.get("node") != topology.n:
+            raise ValueError(
+                f"mesh={dict(mesh.shape)} does not match {topology.name}; give the mesh an axis "
+                f'"node" of size {topology.n}'
+            )
+        if topology.column_stochastic:
+            stacked.refuse(f"sgp, which the column-stochastic {topology.name} needs")
+        cudnn.register_rules()
+        self.mesh = mesh
+        self.n = topology.n
+        self.gossip = stacked.Stacked(topology, wire_dtype=wire_dtype, mesh=mesh)
+
+    def stack(self, state: PyTree) -> PyTree:
+        """Gives each node a copy of a state, with the same sharding and its own PRNG keys.
+
+        Args:
+          state: One model's state. Arrays may be `jax.ShapeDtypeStruct`s. A leaf with the dtype
+            and shape of a `jax.random.PRNGKey` counts as a key.
+
+        Returns:
+          The state with a leading node axis on every array.
+
+        Raises:
+          ValueError: If NNX modules share a parameter, which a pytree cannot express.
+        """
+        _check_untied(state)
+        arrays = static_leaves.hide(state)
+        stacking.warn_of_raw_keys(jax.tree.map(lambda x: None if _is_raw_key(x) else x, arrays))
+        copy = functools.partial(stacking.placed_copies, mesh=self.mesh, axes=_NODE, copy=_copies)
+        return static_leaves.show(jax.tree.map(copy, arrays))
+
+    def jit(
+        self,
+        train_step: Callable[..., Any],
+        params: Callable[[Any], PyTree] | None = None,
+        batch_axes: Any = 0,
+    ) -> "Step":
+        """Compiles a trainer's step for all nodes, in place of `jax.jit`.
+
+        Args:
+          train_step: A function `(state, *args)` that returns `(state, *outputs)`, or the state.
+          params: Selects the parameters X in the state. They are gossiped while the step computes:
+            X⁺ = step(X) + W X − X. Leave it out if the optimizer uses `nodes.gossip`.
+          batch_axes: A prefix tree of `args`, with the axis to divide among the nodes. All nodes
+            get the arguments marked None, and scalars, except that each gets its own PRNG keys.
+
+        Returns:
+          A function `step(state, *args, phase)`, which donates the stacked state and stacks all
+          outputs. `phase` is the number of earlier updates, or None for a step that sends nothing.
+        """
+        return Step(self, train_step, params, batch_axes)
+
+    def mean(self, tree: PyTree) -> PyTree:
+        """Averages a stacked tree as `jaxdec.nodes.mean` does. All processes must call it.
+
+        Args:
+          tree: A stacked state, a part of one, or the outputs of a step.
+
+        Returns:
+          The tree without the node axis, sharded as before `stack`.
+        """
+        leaves, structure = jax.tree.flatten(_stacked_arrays("tree", tree, self.n))
+        specs = [stacking.inner_spec(x, self.mesh, _NODE, start=1) for x in leaves]
+        shardings = [NamedSharding(self.mesh, spec) for spec in specs]
+        means = jax.jit(mean, out_shardings=shardings)(leaves)
+        return static_leaves.show(structure.unflatten(means))
+
+    def consensus_distance(self, params: PyTree) -> jax.Array:
+        """Measures how far the nodes have drifted apart. All processes must call it.
+
+        Args:
+          params: Stacked parameters. Only floating-point arrays count.
+
+        Returns:
+          The root mean square distance from the mean model, √(Σ_i ‖x_i − x̄‖² / n).
+        """
+        return _distance(jax.tree.leaves(_stacked_arrays("params", params, self.n)))
+
+
+class Step:
+    """A trainer's step on all nodes, compiled once per mixing matrix. See `Nodes.jit`."""
+
+    def __init__(
+        self,
+        nodes: Nodes,
+        train_step: Callable[..., Any],
+        params: Callable[[Any], PyTree] | None,
+        batch_axes: Any,
+    ):
+        self.nodes = nodes
+        self.options = xla_options(nodes.mesh, waits_for_gradient=params is None)
+        self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
+        self._params = params
+        self._batch_axes = batch_axes
+        self._programs: dict[Any, Any] = {}
+
+    def __call__(self, state: PyTree, *args: Any, phase: int | None) -> Any:
+        program, inputs = self._prepare(state, args, phase)
+        state, outputs = static_leaves.show(program(*inputs))
+        return state if outputs is None else (state, *outputs)
+
+    def lower(self, state: PyTree, *args: Any, phase: int | None) -> jax.stages.Lowered:
+        """Lowers the step for these arguments, like `jax.jit(f).lower`."""
+        program, inputs = self._prepare(state, args, phase)
+        return program.lower(*inputs)
+
+    def _prepare(self, state: PyTree, args: Any, phase: int | None) -> tuple[Any, tuple[Any, ...]]:
+        """Returns the jitted program for a step, and its arguments."""
+        if not isinstance(phase, int | np.integer | None):
+            raise TypeError(f"phase has type {type(phase).__name__}; pass a Python int, or None")
+        nodes = self.nodes
+        state = _stacked_arrays("state", state, nodes.n)
+        leaves, structure = jax.tree.flatten(state)
+        round_ = None if phase is None else nodes.gossip.topology.phase(phase)
+        variant = round_, structure, tuple(getattr(x, "sharding", None) for x in leaves)
+        if variant not in self._programs:
+            specs = [jax.P("node", *stacking.inner_spec(x, nodes.mesh, _NODE, 1)) for x in leaves]
+            shardings = structure.unflatten(NamedSharding(nodes.mesh, spec) for spec in specs)
+            self._programs[variant] = jax.jit(
+                functools.partial(self._all_nodes, round_, specs),
+                donate_argnums=0,
+                out_shardings=(shardings, None),
+                compiler_options=self.options,
+            )
+        seed = np.uint32(phase or 0) if nodes.gossip.format(jnp.float32).draws else None
+        return self._programs[variant], (state, static_leaves.hide(args), seed)
+
+    def _all_nodes(
+        self, phase: int | None, specs: list[PartitionSpec], state: PyTree, args: Any, seed: Any
+    ) -> tuple[PyTree, Any]:
+        old, structure = jax.tree.flatten(state)
+        key = None if seed is None else jax.random.key(seed)
+        round_ = stacked.Round(phase, key, [(x.shape, s) for x, s in zip(old, specs, strict=True)])
+        args, axes = self._distribute(args)
+        name = None if "node" in self.nodes.mesh.explicit_axes else "node"
+        with stacked.current_round(round_):
+            new, outputs = jax.vmap(self._one_node, (0, axes), spmd_axis_name=name)(state, args)
+        if round_.is_used and self._params is not None:
+            raise ValueError("params is set, but the optimizer gossips too; leave out params")
+        if not round_.is_used and phase is not None:
+            places = self._places(state)
+            sent, updated, specs = ([each[i] for i in places] for each in (old, new, specs))
+            deltas = self.nodes.gossip.deltas(phase, sent, specs, key, after=updated)
+            for i, delta in zip(places, deltas, strict=True):
+                new[i] += delta
+        return structure.unflatten(new), outputs
+
+    def _one_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
+        """Returns the arrays of the new state, and the outputs, or None if there are none."""
+        structure = jax.tree.structure(state)
+        result, _ = self._train_step(*static_leaves.show((state, *args)))
+        result = static_leaves.hide(result)
+        if jax.tree.structure(result) == structure:
+            return jax.tree.leaves(result), None
+        if isinstance(result, tuple | list) and jax.tree.structure(result[0]) == structure:
+            return jax.tree.leaves(result[0]), result[1:]
+        raise ValueError(
+            "train_step does not return a state with the structure of its first argument; put "
+            "all that it changes into that argument, and return (state, *outputs)"
+        )
+
+    def _places(self, state: PyTree) -> list[int]:
+        """Returns the indices of the parameters among the arrays of the state."""
+        if self._params is None:
+            raise ValueError(
+                "params=None, and the optimizer does not use nodes.gossip, so nodes would never "
+                "communicate; pass a function such as params=lambda state: state.params"
+            )
+        index = {id(x): i for i, x in enumerate(jax.tree.leaves(state))}
+        selected = jax.tree.leaves(self._params(static_leaves.show(state)))
+        chosen = {id(x) for x in selected if _is_inexact(x)}
+        if not chosen or not chosen <= index.keys():
+            raise ValueError(
+                f"params returns {'computed' if chosen else 'no floating-point'} arrays; return "
+                "a part of the state, as in params=lambda state: state.params"
+            )
+        return sorted(index[each] for each in chosen)
+
+    def _distribute(self, args: Any) -> tuple[Any, Any]:
+        """Returns the arguments for `vmap`, and their `in_axes`."""
+        mesh, n = self.nodes.mesh, self.nodes.n
+        leaves, structure = jax.tree.flatten_with_path(args)
+        batch_axes = replicated.leaf_axes(self._batch_axes, args)
+        arrays, in_axes = [], list[int | None]()
+        for (path, x), axis in zip(leaves, batch_axes, strict=True):
+            if _is_raw_key(x) or (stacking.is_key(x) and (axis is None or not x.ndim)):
+                x = _divided(_copies(x, n), 0, mesh)[:, 0]
+            elif axis is None or not x.ndim:
+                stacking.warn_of_raw_keys(x)
+                arrays.append(x)
+                in_axes.append(None)
+                continue
+            elif -x.ndim <= axis < x.ndim and x.shape[axis] % n == 0:
+                x = _divided(x, axis % x.ndim, mesh)
+            else:
+                raise ValueError(
+                    f"args{keystr(path)} has shape {x.shape}, whose axis {axis} cannot be divided "
+                    f"among {n} nodes; change its size, or share it with None in batch_axes"
+                )
+            arrays.append(x)
+            in_axes.append(0)
+        return structure.unflatten(arrays), structure.unflatten(in_axes)
+
+
+def _divided(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:
+    """Splits an axis into one part per node, and stacks the parts."""
+    n = mesh.shape["node"]
+    shape = (*x.shape[:axis], n, x.shape[axis] // n, *x.shape[axis + 1 :])
+    if "node" in mesh.explicit_axes:
+        spec = stacking.inner_spec(jax.typeof(x), mesh, _NODE)
+        sharding = NamedSharding(mesh, jax.P(*spec[:axis], "node", *spec[axis:]))
+        return jnp.moveaxis(jax.lax.reshape(x, shape, out_sharding=sharding), axis, 0)
+    sharding = NamedSharding(mesh, jax.P("node", *[jax.P.UNCONSTRAINED] * x.ndim))
+    return jax.lax.with_sharding_constraint(jnp.moveaxis(x.reshape(shape), axis, 0), sharding)
+
+
+def _copies(x: jax.Array, n: int) -> jax.Array:
+    if _is_raw_key(x):
+        return jax.random.key_data(stacking.copies(jax.random.wrap_key_data(x), n))
+    return stacking.copies(x, n)
+
+
+def _is_raw_key(x: Any) -> bool:
+    return stacking.has_raw_keys(x) and x.ndim == 1
+
+
+def _is_inexact(x: Any) -> bool:
+    return isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jnp.inexact)
+
+
+@jax.jit
+def _distance(arrays: list[jax.Array]) -> jax.Array:
+    wide = [x.astype(wire.sum_dtype(x.dtype)) for x in arrays if _is_inexact(x)]
+    return stacking.consensus_distance(wide)
+
+
+def _stacked_arrays(field: str, tree: PyTree, n: int) -> PyTree:
+    """Hides the static leaves of a tree, and checks that the others are stacked over `n` nodes."""
+    arrays = static_leaves.hide(tree)
+    for path, x in jax.tree.leaves_with_path(arrays):
+        if np.shape(x)[:1] != (n,):
+            raise ValueError(
+                f"{field}{keystr(path)} has shape {np.shape(x)}, without a leading axis of {n} "
+                "nodes; use the results of nodes.stack or of the step"
+            )
+    return arrays
+
+
+def _check_untied(state: PyTree) -> None:
+    first: dict[int, Any] = {}
+    for path, x in jax.tree.leaves_with_path(state, lambda x: isinstance(x, nnx.Param)):
+        if isinstance(x, nnx.Param) and first.setdefault(id(x), path) != path:
+            raise ValueError(
+                f"state{keystr(path)} is also state{keystr(first[id(x)])}, and would be untied; "
+                "stack the state from nnx.split, and call nnx.merge in the step"
+            )

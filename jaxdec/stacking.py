@@ -1,0 +1,88 @@
+"""Adds the node axis to arrays and removes it, and keeps their sharding within a node."""
+
+import functools
+import math
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jaxdec._typing import PyTree
+
+
+def copies(x: Any, n: int) -> jax.Array:
+    """Stacks `n` copies of an array. Of a typed PRNG key, node i gets `fold_in(key, i)`."""
+    if is_key(x):
+        fold_in = functools.partial(jax.vmap(jax.random.fold_in, (0, None)), x.reshape(-1))
+        return jax.vmap(fold_in)(jnp.arange(n)).reshape(n, *x.shape)
+    return jnp.broadcast_to(x, (n, *jnp.shape(x)))
+
+
+def placed_copies(
+    x: Any, mesh: Mesh, axes: tuple[str, ...], copy: Callable[[Any, int], jax.Array] = copies
+) -> Any:
+    """Returns `copy(x, n)` for the n nodes along `axes`, each of which makes only its own row."""
+    n = math.prod(mesh.shape[axis] for axis in axes)
+    spec = inner_spec(x, mesh, axes)
+    sharding = NamedSharding(mesh, PartitionSpec(axes, *spec))
+    if isinstance(x, jax.ShapeDtypeStruct):
+        return x.update(shape=(n, *x.shape), sharding=sharding)
+    x = jax.device_put(x, NamedSharding(mesh, spec))
+    return jax.jit(copy, static_argnums=1, out_shardings=sharding)(x, n)
+
+
+def reduce(f: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+    """Returns `f(x)`, which removes the node axis. It may index that axis also if it is explicit."""
+    if not isinstance(x, jax.Array) or not any(jax.typeof(x).sharding.spec[:1]):
+        return f(x)
+    sharding = jax.typeof(x).sharding
+    without_nodes = sharding.update(spec=sharding.spec[1:])
+    return jax.sharding.auto_axes(f, out_sharding=without_nodes)(x)
+
+
+def inner_spec(x: Any, mesh: Mesh, axes: tuple[str, ...], start: int = 0) -> PartitionSpec:
+    """Returns the sharding of the dimensions of `x` from `start` on, without the node `axes`."""
+    spec = getattr(getattr(x, "sharding", None), "spec", ())
+    inner = set(mesh.axis_names) - set(axes)
+    kept = (tuple(name for name in jax.tree.leaves(names) if name in inner) for names in spec)
+    return PartitionSpec(*[names or None for names in kept][start:])
+
+
+def is_key(x: Any) -> bool:
+    """Returns whether `x` is an array of typed PRNG keys."""
+    return isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+
+
+def has_raw_keys(x: Any) -> bool:
+    """Returns whether `x` looks like a result of `jax.random.PRNGKey`, or an array of them."""
+    if getattr(x, "dtype", None) != jnp.uint32:
+        return False
+    return x.shape[-1:] == jax.eval_shape(jax.random.PRNGKey, 0).shape
+
+
+def warn_of_raw_keys(tree: PyTree) -> None:
+    """Warns if a tree that is copied to all nodes seems to hold raw PRNG keys."""
+    for path, x in jax.tree.leaves_with_path(tree):
+        if has_raw_keys(x):
+            warnings.warn(
+                f"tree{jax.tree_util.keystr(path)} looks like raw PRNG keys, with which all nodes "
+                "draw the same numbers; use jax.random.key instead of jax.random.PRNGKey",
+                stacklevel=3,
+            )
+
+
+def consensus_distance(params: PyTree) -> jax.Array:
+    """Returns the nodes' root mean square distance from the mean model, √(Σ_i ‖x_i − x̄‖² / n).
+
+    >>> consensus_distance({"x": jnp.array([[0.0, 0.0], [6.0, 8.0]])})
+    Array(5., dtype=float32)
+    """
+
+    def squared(x: jax.Array) -> jax.Array:
+        mean = jnp.mean(x, axis=0, keepdims=True)
+        return jnp.sum(jnp.where(x == mean, 0, x - mean) ** 2) / len(x)  # ∞ − ∞ would be NaN.
+
+    return jnp.sqrt(sum(map(squared, jax.tree.leaves(params))))
