@@ -83,7 +83,8 @@ test-jobs: $(BIN)/.dev
 
 # What another version of JAX is most likely to break: the tests that depend on its internals, and
 # one test of each engine on separate hosts.
-INTERNALS = tests/xla tests/nodes_test.py tests/gossip/stack_inspection_test.py \
+INTERNALS = tests/xla tests/nodes_test.py tests/replicas_test.py \
+	tests/gossip/stack_inspection_test.py \
 	tests/models/cudnn_test.py tests/engines/stages_test.py tests/gossip/sparse_test.py \
 	tests/gossip/slices_test.py tests/data/prefetch_test.py tests/private_interfaces_test.py \
 	tests/distributed/initialize_test.py::test_processes_on_one_gpu_share_its_memory \
@@ -118,7 +119,8 @@ $(VENV)/cuda/.installed: $(BIN)/.dev
 
 # Compiles steps for GPUs, which need not be present. These tests never skip.
 test-cuda: install-cuda
-	PYTHONPATH=$(abspath $(VENV)/cuda) $(BIN)/python -m pytest -q tests/cuda/overlap_test.py
+	PYTHONPATH=$(abspath $(VENV)/cuda) $(BIN)/python -m pytest -q tests/cuda/overlap_test.py \
+		tests/cuda/own_step_test.py
 
 lint: $(BIN)/.dev
 	$(BIN)/ruff check .

@@ -23,6 +23,8 @@
 # 3. **`decentralize`**, which lets any optax optimizer gossip;
 # 4. an **execution mode**, which runs a per-node function on all nodes: `nodes.simulate` on one
 #    device, or `nodes.on_mesh` with one node per device.
+#
+# If you already have a trainer, `jaxdec.Nodes` adds gossip to its step in five lines.
 
 # %% [markdown]
 # The next cell installs jaxdec, which is not on PyPI. It uses the clone that holds this notebook,
@@ -158,21 +160,45 @@ panels[3].legend(fontsize="small", loc="upper left", bbox_to_anchor=(1, 1))
 plt.show()
 
 # %% [markdown]
-# ## A loop of your own
+# ## Keep your trainer
 #
 # Node i has its own least-squares loss, f_i(x) = ½‖A_i x − b_i‖², and together the nodes minimize
-# the sum. `node_step` is written for a single node, without a node axis. `phase` selects the round
-# of the graph, and each round is compiled once.
-#
-# The same function runs simulated on one device or on a mesh, with the same results.
+# the sum. `train_step` is an ordinary step that knows nothing of nodes. `nodes.jit` replaces
+# `jax.jit`: it gives each node a part of the batch, and gossips the parameters beside the step.
+# `phase` selects the round of the graph, and each round is compiled once.
 
 # %%
 rng = np.random.default_rng(0)
 A = rng.normal(size=(8, 10, 4)) / 3
 b = A @ rng.normal(size=4) + rng.normal(size=(8, 10))
 best = np.linalg.lstsq(A.reshape(-1, 4), b.reshape(-1), rcond=None)[0]
+optimizer = optax.adam(0.03)
 
 
+def train_step(state, A, b):
+    x, opt_state = state
+    updates, opt_state = optimizer.update(A.T @ (A @ x - b), opt_state)
+    return optax.apply_updates(x, updates), opt_state
+
+
+mesh = jaxdec.nodes.make_mesh(node=8, devices=jax.devices("cpu"))  # or GPUs, TPUs, many hosts
+nodes = jaxdec.Nodes(mesh, topology)
+state = nodes.stack((jnp.zeros(4), optimizer.init(jnp.zeros(4))))
+step = nodes.jit(train_step, params=lambda state: state[0])
+for t in range(300):
+    state = step(state, A.reshape(80, 4), b.reshape(80), phase=t)
+    jax.block_until_ready(state)  # emulated devices can stall if many steps are queued
+print(f"mean model's distance from the optimum: {np.linalg.norm(nodes.mean(state[0]) - best):.3f}")
+print(f"consensus distance: {nodes.consensus_distance(state[0]):.3f}")
+
+# %% [markdown]
+# ## A function for one node
+#
+# Here the optimizer gossips instead. `node_step` is written for a single node, without a node axis.
+# The same function runs simulated on one device or on a mesh, with the same results as above.
+
+
+# %%
 def train(tx, topology, steps, lift=jaxdec.nodes.simulate, put=jnp.asarray):
     """Returns all nodes' models after each step, with shape [steps, 8, 4]."""
 
@@ -194,10 +220,10 @@ def train(tx, topology, steps, lift=jaxdec.nodes.simulate, put=jnp.asarray):
 adam = jaxdec.algorithms.decentralize(optax.adam(0.03), jaxdec.Gossip(topology))
 simulated = train(adam, topology, steps=300)
 
-mesh = jaxdec.nodes.make_mesh(node=8, devices=jax.devices("cpu"))  # or GPUs, TPUs, many hosts
 lift = functools.partial(jaxdec.nodes.on_mesh, mesh=mesh)
 on_mesh = train(adam, topology, 300, lift, functools.partial(jaxdec.nodes.shard, mesh=mesh))
 print("largest difference between the two:", np.abs(simulated - on_mesh).max())
+np.testing.assert_allclose(state[0], simulated[-1], atol=1e-9)
 
 # %% [markdown]
 # ## An algorithm of your own

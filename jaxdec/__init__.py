@@ -27,6 +27,7 @@ __all__ = [
     "__version__",
     "algorithms",
     "analysis",
+    "audit_step",
     "benchmark",
     "compare",
     "data",
@@ -63,6 +64,7 @@ _MODULES = {
     "Stateful": "jaxdec.models",
     "Task": "jaxdec.training.tasks.task",
     "Topology": "jaxdec.topology",
+    "audit_step": "jaxdec.tools.audit.own_step",
     "benchmark": "jaxdec.tools.benchmark",
     "compare": "jaxdec.tools.compare.training",
     "default_config": "jaxdec.training.configuration.defaults",
@@ -87,6 +89,7 @@ if TYPE_CHECKING:
     from jaxdec.gossip import Gossip, exchange, wire
     from jaxdec.models import Stateful
     from jaxdec.replicas import Nodes
+    from jaxdec.tools.audit.own_step import audit_step
     from jaxdec.tools.benchmark import benchmark
     from jaxdec.tools.compare.comparison import Comparison
     from jaxdec.tools.compare.training import compare

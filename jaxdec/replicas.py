@@ -137,7 +137,13 @@ class Nodes:
 
 
 class Step:
-    """A trainer's step on all nodes, compiled once per mixing matrix. See `Nodes.jit`."""
+    """A trainer's step on all nodes, compiled once per mixing matrix. See `Nodes.jit`.
+
+    Attributes:
+      nodes: The nodes that it runs on.
+      options: Its XLA options.
+      sent: The arrays that one node gossips in the step that was traced last.
+    """
 
     def __init__(
         self,
@@ -148,6 +154,7 @@ class Step:
     ):
         self.nodes = nodes
         self.options = xla_options(nodes.mesh, waits_for_gradient=params is None)
+        self.sent: list[jax.ShapeDtypeStruct] = []
         self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
         self._params = params
         self._batch_axes = batch_axes
@@ -194,14 +201,16 @@ class Step:
         name = None if "node" in self.nodes.mesh.explicit_axes else "node"
         with stacked.current_round(round_):
             new, outputs = jax.vmap(self._one_node, (0, axes), spmd_axis_name=name)(state, args)
-        if round_.is_used and self._params is not None:
+        if round_.sent and self._params is not None:
             raise ValueError("params is set, but the optimizer gossips too; leave out params")
-        if not round_.is_used and phase is not None:
+        if not round_.sent and phase is not None:
             places = self._places(state)
             sent, updated, specs = ([each[i] for i in places] for each in (old, new, specs))
             deltas = self.nodes.gossip.deltas(phase, sent, specs, key, after=updated)
             for i, delta in zip(places, deltas, strict=True):
                 new[i] += delta
+            round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in sent]
+        self.sent = round_.sent
         return structure.unflatten(new), outputs
 
     def _one_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
@@ -268,7 +277,9 @@ def _divided(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:
     if "node" in mesh.explicit_axes:
         spec = stacking.inner_spec(jax.typeof(x), mesh, _NODE)
         sharding = NamedSharding(mesh, jax.P(*spec[:axis], "node", *spec[axis:]))
-        return jnp.moveaxis(jax.lax.reshape(x, shape, out_sharding=sharding), axis, 0)
+        with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+            x = jax.reshard(jax.lax.reshape(x, shape, out_sharding=sharding), sharding)
+        return jnp.moveaxis(x, axis, 0)
     sharding = NamedSharding(mesh, jax.P("node", *[jax.P.UNCONSTRAINED] * x.ndim))
     return jax.lax.with_sharding_constraint(jnp.moveaxis(x.reshape(shape), axis, 0), sharding)
 

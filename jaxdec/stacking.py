@@ -46,9 +46,14 @@ def reduce(f: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
 def inner_spec(x: Any, mesh: Mesh, axes: tuple[str, ...], start: int = 0) -> PartitionSpec:
     """Returns the sharding of the dimensions of `x` from `start` on, without the node `axes`."""
     spec = getattr(getattr(x, "sharding", None), "spec", ())
-    inner = set(mesh.axis_names) - set(axes)
-    kept = (tuple(name for name in jax.tree.leaves(names) if name in inner) for names in spec)
-    return PartitionSpec(*[names or None for names in kept][start:])
+    sizes = {name: size for name, size in mesh.shape.items() if name not in axes}
+
+    def kept(entry: Any, length: int) -> tuple[str, ...] | None:
+        names = tuple(name for name in jax.tree.leaves(entry) if name in sizes)
+        # On another mesh than that of `x`, an axis may no longer divide the dimension.
+        return names if names and length % math.prod(sizes[name] for name in names) == 0 else None
+
+    return PartitionSpec(*[*map(kept, spec, getattr(x, "shape", ()))][start:])
 
 
 def is_key(x: Any) -> bool:

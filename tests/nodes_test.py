@@ -339,3 +339,34 @@ def test_updates_in_place_are_refused_with_out_shardings():
     step = jaxdec.nodes.on_mesh(lambda model, x: model(x), mesh, out_shardings=sharding)
     with pytest.raises(ValueError, match="return those objects"):
         step(jaxdec.nodes.stack(Net(), 4), ROWS)
+
+
+@pytest.mark.parametrize("kind", [jax.sharding.AxisType.Auto, jax.sharding.AxisType.Explicit])
+def test_stack_and_shard_keep_the_sharding_within_a_node(kind):
+    mesh = jax.make_mesh((2, 2, 2), ("node", "local", "model"), (kind,) * 3)
+    x = jax.device_put(np.ones((3, 4), np.int32), jax.NamedSharding(mesh, P(None, "model")))
+    stacked = jaxdec.nodes.stack(x, 4)
+    for each in (stacked, jaxdec.nodes.shard(stacked, mesh)):
+        assert each.addressable_shards[0].data.shape == (1, 3, 2)
+    np.testing.assert_array_equal(jaxdec.nodes.mean(stacked), x)
+
+
+def test_a_state_from_a_mesh_without_nodes_keeps_its_sharding():
+    own = jax.sharding.Mesh(jax.devices()[:2], "model")
+    x = jax.device_put(np.ones(4), jax.NamedSharding(own, P("model")))
+    placed = jaxdec.nodes.shard(jaxdec.nodes.stack(x, 4), jaxdec.nodes.make_mesh(4, model=2))
+    assert placed.addressable_shards[0].data.shape == (1, 2)
+    assert jaxdec.nodes.shard(placed[:1], jaxdec.nodes.make_mesh(1, model=8)).is_fully_replicated
+
+
+@pytest.mark.parametrize("shape", [(), (3,)])
+def test_stacking_raw_keys_warns(shape):
+    with pytest.warns(UserWarning, match=r"tree\['rng'\] looks like raw PRNG keys"):
+        jaxdec.nodes.stack({"rng": jax.random.split(jax.random.PRNGKey(0), shape)}, 4)
+
+
+def test_an_error_about_shardings_names_the_alternative():
+    mesh = jaxdec.nodes.make_mesh(4, data=2)
+    step = jax.shard_map(jnp.sin, mesh=mesh, in_specs=P("data"), out_specs=P("data"))
+    with pytest.raises(ValueError, match=r"use jaxdec\.Nodes"):
+        jaxdec.nodes.on_mesh(step, mesh)(np.ones((4, 2)))

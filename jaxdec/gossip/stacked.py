@@ -30,7 +30,7 @@ class Round:
     phase: int | None  # None in a step that sends nothing.
     key: jax.Array | None  # For a randomized wire format.
     layout: list[tuple[tuple[int, ...], PartitionSpec]]  # Of each array of the stacked state.
-    is_used: bool = False
+    sent: list[jax.ShapeDtypeStruct] = dataclasses.field(default_factory=list)  # By one node.
 
     def specs(self, arrays: Arrays) -> list[PartitionSpec]:
         """Takes the k-th of `arrays` with some shape to be sharded like the k-th in the state.
@@ -94,7 +94,7 @@ class Stacked(Gossip):
         if every != 1:
             refuse(f"gossip(..., {every=})")
         round_ = _round()
-        round_.is_used = True
+        round_.sent += [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
         if round_.phase is None:
             return jax.tree.map(jnp.zeros_like, tree)
         if isinstance(phase, int) and self.topology.phase(phase) != round_.phase:

@@ -1,0 +1,86 @@
+"""Audits the step of a user's own trainer, as `jaxdec audit` does that of a config."""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec.errors import ConfigError
+from jaxdec.replicas import Step
+from jaxdec.tools.audit import Audit, analyze, least_messages, report, targets
+from jaxdec.topology import complete
+from jaxdec.training.reporting.console import screen
+
+
+def audit_step(
+    build: Callable[[np.ndarray], Sequence[Any]], target: str, link: str | None = None
+) -> dict[str, Any]:
+    """Compiles a step from `Nodes.jit` for a cluster, and prints the report of `jaxdec audit`.
+
+    Nothing runs, so the hardware is not needed. Times come from a roofline model.
+
+    Args:
+      build: A function from the target's devices, ordered by host, to `(step, state, *args)`. The
+        devices cannot hold data, so the stacked state consists of `jax.ShapeDtypeStruct`s. If the
+        function calls `jax.set_mesh`, that mesh stays set until the audit ends.
+      target: The cluster, such as "cuda:h100:4x8" for four hosts with eight H100s each.
+      link: The outgoing bandwidth per host, such as "25Gbit/s".
+
+    Returns:
+      The results that `jaxdec audit --json` writes, without an all-reduce baseline.
+
+    Raises:
+      ConfigError: The target or the link is unknown, or the step is not on the target's devices.
+
+    Examples:
+      >>> import jax, jaxdec
+      >>> def build(devices):
+      ...     nodes = jaxdec.Nodes(jax.sharding.Mesh(devices, "node"), jaxdec.topology.ring(4))
+      ...     w = nodes.stack(jax.ShapeDtypeStruct((8, 8), "float32"))
+      ...     return nodes.jit(lambda w: w @ w, params=lambda w: w), w
+      >>> print("Report:"); found = jaxdec.audit_step(build, "cpu:4")
+      Report:...
+      >>> int(found["phases"][0]["gossip_bytes"])
+      512
+    """
+    cluster = targets.find(target)
+    if link is not None:
+        chip = cluster.chip.leaving_at(targets.rate("link", link))
+        cluster = dataclasses.replace(cluster, chip=chip)
+    with jax.set_mesh(None):
+        step, state, *args = build(np.array(cluster.devices))
+        if not isinstance(step, Step) or {*step.nodes.mesh.devices.flat} != {*cluster.devices}:
+            raise ConfigError(
+                f"build returns no step on the {len(cluster.devices)} devices of {target=}; make "
+                "the mesh from its argument, and return (nodes.jit(...), state, *args)"
+            )
+        topology = step.nodes.gossip.topology
+        lowered = {t: step.lower(state, *args, phase=t) for t in topology.distinct_phases}
+    found = Audit(
+        target=cluster,
+        options=step.options,
+        phases={t: analyze(each, step.nodes.mesh, cluster) for t, each in lowered.items()},
+        least_host_bytes={t: _least_host_bytes(step, t, cluster) for t in lowered},
+        allreduce=None,
+        cycle=tuple(map(topology.phase, range(topology.period))),
+    )
+    for table in report.tables(found):
+        screen().print(table, "")
+    return report.to_json(found)
+
+
+def _least_host_bytes(step: Step, phase: int, cluster: targets.Target) -> float:
+    """Returns a lower bound on the bytes that the busiest host sends to other nodes."""
+    gossip, mesh = step.nodes.gossip, step.nodes.mesh
+    topology = gossip.topology
+    host_of = dict(zip(cluster.devices, cluster.hosts, strict=True))
+    by_node = np.moveaxis(mesh.devices, mesh.axis_names.index("node"), 0).reshape(topology.n, -1)
+    hosts = tuple(host_of[devices[0]] for devices in by_node)
+    hosts_per_node = len({host_of[device] for device in by_node[0]})
+    if topology.is_mean(phase):
+        between = dataclasses.replace(gossip, topology=complete(len(set(hosts))))
+        return between.bytes_sent(step.sent, 0) / hosts_per_node
+    model = gossip.bytes_sent(step.sent, phase) * topology.n / max(topology.messages(phase), 1)
+    return model * least_messages(topology, phase, hosts) / hosts_per_node

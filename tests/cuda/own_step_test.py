@@ -1,0 +1,80 @@
+"""Compiles the steps of users' own trainers for A100s. No GPU is needed."""
+
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+from jax import P
+
+import jaxdec
+from jaxdec.tools.audit import analyze, targets
+from tests.cuda.overlap_test import as_in_training  # noqa: F401
+
+WIDTH, LAYERS = 2048, 3
+MODEL = 4 * LAYERS * WIDTH**2
+
+
+def abstract(mesh, shape, *spec):
+    return jax.ShapeDtypeStruct(shape, jnp.float32, sharding=jax.NamedSharding(mesh, P(*spec)))
+
+
+def loss(weights, x, constrain=lambda x: x):
+    def layer(x, w):
+        return constrain(jnp.tanh(x @ w)), None
+
+    if isinstance(weights, jax.Array):
+        return jax.lax.scan(layer, x, weights)[0].mean()
+    for w in weights:
+        x, _ = layer(x, w)
+    return x.mean()
+
+
+@pytest.mark.parametrize("layout", ["replicated", "fsdp", "scanned", "optimizer"])
+def test_a_host_sends_one_model_while_it_computes(layout):
+    def audit(topology):
+        def build(devices):
+            mesh = jax.sharding.Mesh(devices.reshape(4, 2), ("node", "data"))
+            jax.set_mesh(mesh)
+            nodes = jaxdec.Nodes(mesh, topology)
+            tx, params = optax.sgd(0.1), lambda w: w
+            if layout == "optimizer":
+                tx, params = jaxdec.algorithms.decentralize(tx, nodes.gossip), None
+            weights = [abstract(mesh, (WIDTH, WIDTH), "data" if shards > 1 else None)] * LAYERS
+            if layout == "scanned":
+                weights = abstract(mesh, (LAYERS, WIDTH, WIDTH), None, "data")
+
+            def train_step(w, x):
+                grads = jax.grad(loss)(
+                    w, x, lambda x: jax.lax.with_sharding_constraint(x, P("data"))
+                )
+                return optax.apply_updates(w, tx.update(grads, tx.init(w), w)[0])
+
+            batch = abstract(mesh, (2**18, WIDTH), ("node", "data"))
+            return nodes.jit(train_step, params), nodes.stack(weights), batch
+
+        return jaxdec.audit_step(build, "cuda:a100:4x2", link="100Gbit/s")["phases"][0]
+
+    shards = 1 if layout == "replicated" else 2
+    found, alone = audit(jaxdec.topology.ring(4)), audit(jaxdec.topology.isolated(4))
+    assert jax.sharding.get_abstract_mesh().empty
+    assert found["host_bytes"] == found["least_host_bytes"] == 2 * MODEL
+    assert found["predicted"]["transfer_s"] > 0.3 * alone["predicted"]["step_s"]
+    assert found["predicted"]["step_s"] <= 1.1 * alone["predicted"]["step_s"]
+    assert found["peak_memory_bytes"] - alone["peak_memory_bytes"] <= 3.01 * MODEL / shards
+
+
+def test_hierarchical_gossip_overlaps_under_on_mesh():
+    target = targets.find("cuda:a100:2x4")
+    mesh = jaxdec.nodes.make_mesh(2, 4, devices=target.devices)
+    topology = jaxdec.topology.alternating_exponential_ring(8, local=4)
+    tx = jaxdec.algorithms.dsgd(jaxdec.Gossip(topology, local_axis="local"), 0.1, order="awc")
+
+    def node_step(w, x, *, phase):
+        updates, _ = tx.update(jax.grad(loss)(w, x), tx.init(w), w, phase=phase)
+        return optax.apply_updates(w, updates)
+
+    x = abstract(mesh, (8, WIDTH, WIDTH), mesh.axis_names)
+    for options in (jaxdec.nodes.xla_options(mesh), None):
+        step = jaxdec.nodes.on_mesh(node_step, mesh, compiler_options=options)
+        found = analyze(step.lower([x] * 8, x, phase=1), mesh, target).schedule
+        assert found.share_in_flight(each for each in found.gossip if each.host_bytes) > 0.7
