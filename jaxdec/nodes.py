@@ -20,7 +20,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from jaxdec import stacking
 from jaxdec._typing import PyTree
 from jaxdec.gossip.wire import sum_dtype
-from jaxdec.xla import compiler, cudnn, device_order, in_place, overlap, passes, replicated
+from jaxdec.xla import compiler, cudnn, device_order, in_place, overlap, passes, replicated, streams
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.per_node import Simulated
 
@@ -138,7 +138,7 @@ def on_mesh(
         def per_device(*blocks: Any) -> Any:
             args = _map_prefix(lambda axis, x: jnp.squeeze(x, axis), in_axes, blocks)
             per_node = bind_keywords(f, static, manual)
-            if "local" in manual and "overlap" not in disabled:
+            if {"local", "data"} & {*mesh.axis_names} and "overlap" not in disabled:
                 shares = compiler.INTERLEAVE_ARGS.get(platform, {})
                 per_node = overlap.interleave_collectives(per_node, **shares)
             try:
@@ -164,8 +164,16 @@ def on_mesh(
             )
         return in_place.joined(result, changed)
 
+    if has_second_stream(mesh, _node_count(mesh), disabled):
+        lifted = streams.separated(lifted, exchanges=2)  # The graph is not known here.
     options = compiler.SCHEDULER.get(platform, {}) | (compiler_options or {})
     return Lifted(lifted, donate_argnums, out_shardings, options, disabled)
+
+
+def has_second_stream(mesh: Mesh, n: int, disabled: Collection[str]) -> bool:
+    """Returns whether the `n` nodes of a mesh gossip on a CUDA stream of their own."""
+    is_gpu = mesh.devices.flat[0].platform == "gpu"
+    return is_gpu and 1 < n < mesh.size and "second_stream" not in disabled
 
 
 def xla_options(mesh: Mesh, *, waits_for_gradient: bool = False) -> dict[str, Any]:
@@ -271,10 +279,8 @@ def stack(tree: PyTree, n: int) -> PyTree:
 
     def replicas(x: Any) -> jax.Array:
         mesh = getattr(getattr(x, "sharding", None), "mesh", None)
-        if isinstance(mesh, Mesh) and "node" in mesh.axis_names:
-            manual = _manual_axes(mesh)
-            if n == math.prod(mesh.shape[axis] for axis in manual):
-                return stacking.placed_copies(x, mesh, manual)
+        if isinstance(mesh, Mesh) and "node" in mesh.axis_names and _node_count(mesh) == n:
+            return stacking.placed_copies(x, mesh, _manual_axes(mesh))
         return stacking.copies(x, n)
 
     return jax.tree.map(replicas, tree)
@@ -347,6 +353,10 @@ def _manual_axes(mesh: Mesh) -> tuple[str, ...]:
     if "node" not in mesh.axis_names:
         raise ValueError(f'the mesh has axes {mesh.axis_names}; it needs "node" (use make_mesh)')
     return tuple(axis for axis in MANUAL_AXES if axis in mesh.axis_names)
+
+
+def _node_count(mesh: Mesh) -> int:
+    return math.prod(mesh.shape[axis] for axis in _manual_axes(mesh))
 
 
 def _axis_spec(axis: int | None, manual: tuple[str, ...]) -> PartitionSpec:

@@ -5,7 +5,7 @@ was written for, which it would not inside a partly manual `shard_map`.
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
@@ -19,9 +19,9 @@ from jax.typing import DTypeLike
 from jaxdec import stacking
 from jaxdec._typing import PyTree
 from jaxdec.gossip import stacked, wire
-from jaxdec.nodes import mean, xla_options
+from jaxdec.nodes import has_second_stream, mean, xla_options
 from jaxdec.topology import Topology
-from jaxdec.xla import cudnn, in_place, replicated, static_leaves
+from jaxdec.xla import cudnn, in_place, passes, replicated, static_leaves, streams
 
 _NODE = ("node",)
 
@@ -93,6 +93,8 @@ class Nodes:
         train_step: Callable[..., Any],
         params: Callable[[Any], PyTree] | None = None,
         batch_axes: Any = 0,
+        *,
+        disable_passes: str | Collection[str] = (),
     ) -> "Step":
         """Compiles a trainer's step for all nodes, in place of `jax.jit`.
 
@@ -102,12 +104,13 @@ class Nodes:
             X⁺ = step(X) + W X − X. Leave it out if the optimizer uses `nodes.gossip`.
           batch_axes: A prefix tree of `args`, with the axis to divide among the nodes. All nodes
             get the arguments marked None, and scalars, except that each gets its own PRNG keys.
+          disable_passes: "second_stream" keeps gossip on the CUDA stream of a node's collectives.
 
         Returns:
           A function `step(state, *args, phase)`, which donates the stacked state and stacks all
           outputs. `phase` is the number of earlier updates, or None for a step that sends nothing.
         """
-        return Step(self, train_step, params, batch_axes)
+        return Step(self, train_step, params, batch_axes, passes.parse(disable_passes))
 
     def mean(self, tree: PyTree) -> PyTree:
         """Averages a stacked tree as `jaxdec.nodes.mean` does. All processes must call it.
@@ -142,7 +145,7 @@ class Step:
     Attributes:
       nodes: The nodes that it runs on.
       options: Its XLA options.
-      sent: The arrays that one node gossips in the step that was traced last.
+      sent: One node's arrays in the first exchange of the step that was traced last.
     """
 
     def __init__(
@@ -151,6 +154,7 @@ class Step:
         train_step: Callable[..., Any],
         params: Callable[[Any], PyTree] | None,
         batch_axes: Any,
+        disabled: Collection[str],
     ):
         self.nodes = nodes
         self.options = xla_options(nodes.mesh, waits_for_gradient=params is None)
@@ -159,6 +163,13 @@ class Step:
         self._params = params
         self._batch_axes = batch_axes
         self._programs: dict[Any, Any] = {}
+        self._traced: Callable[..., Any] = self._all_nodes
+        if has_second_stream(nodes.mesh, nodes.n, disabled):
+            graph = nodes.gossip.topology
+            rounds = [graph.rounds[t] for t in graph.distinct_phases if not graph.is_mean(t)]
+            exchanges = max(map(len, rounds), default=0)
+            self.options |= streams.options(exchanges)
+            self._traced = streams.separated(self._all_nodes, exchanges)
 
     def __call__(self, state: PyTree, *args: Any, phase: int | None) -> Any:
         program, inputs = self._prepare(state, args, phase)
@@ -183,7 +194,7 @@ class Step:
             specs = [jax.P("node", *stacking.inner_spec(x, nodes.mesh, _NODE, 1)) for x in leaves]
             shardings = structure.unflatten(NamedSharding(nodes.mesh, spec) for spec in specs)
             self._programs[variant] = jax.jit(
-                functools.partial(self._all_nodes, round_, specs),
+                functools.partial(self._traced, round_, specs),
                 donate_argnums=0,
                 out_shardings=(shardings, None),
                 compiler_options=self.options,

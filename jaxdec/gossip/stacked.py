@@ -30,7 +30,7 @@ class Round:
     phase: int | None  # None in a step that sends nothing.
     key: jax.Array | None  # For a randomized wire format.
     layout: list[tuple[tuple[int, ...], PartitionSpec]]  # Of each array of the stacked state.
-    sent: list[jax.ShapeDtypeStruct] = dataclasses.field(default_factory=list)  # By one node.
+    sent: list[jax.ShapeDtypeStruct] = dataclasses.field(default_factory=list)  # In the first call.
 
     def specs(self, arrays: Arrays) -> list[PartitionSpec]:
         """Takes the k-th of `arrays` with some shape to be sharded like the k-th in the state.
@@ -94,7 +94,7 @@ class Stacked(Gossip):
         if every != 1:
             refuse(f"gossip(..., {every=})")
         round_ = _round()
-        round_.sent += [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
+        round_.sent = round_.sent or [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
         if round_.phase is None:
             return jax.tree.map(jnp.zeros_like, tree)
         if isinstance(phase, int) and self.topology.phase(phase) != round_.phase:
@@ -106,20 +106,23 @@ class Stacked(Gossip):
 
         @exchange.def_vmap
         def _(size: int, batched: Any, leaves: Arrays, key: jax.Array | None) -> tuple[Arrays, Any]:
-            if size != self.topology.n:
-                refuse("gossip inside the step's own jax.vmap")
-            sent = list(itertools.compress(leaves, batched[0]))
-            deltas = iter(self._of_optimizer(round_, sent, key))
-            pairs = zip(leaves, batched[0], strict=True)
-            return [
-                next(deltas) if differs else jnp.zeros_like(x) for x, differs in pairs
-            ], batched[0]
+            deltas = [jnp.zeros_like(x) for x in leaves]
+            places = [i for i, differs in enumerate(batched[0]) if differs]
+            found = self._of_optimizer(round_, size, [leaves[i] for i in places], key)
+            for i, delta in zip(places, found, strict=True):
+                deltas[i] = delta
+            return deltas, batched[0]
 
         return structure.unflatten(exchange(leaves, round_.key))
 
-    def _of_optimizer(self, round_: Round, sent: Arrays, key: jax.Array | None) -> Arrays:
+    def _of_optimizer(
+        self, round_: Round, rows: int, sent: Arrays, key: jax.Array | None
+    ) -> Arrays:
         assert round_.phase is not None
-        if "node" in jax.sharding.get_abstract_mesh().manual_axes:  # The step is a `shard_map`.
+        is_manual = "node" in jax.sharding.get_abstract_mesh().manual_axes
+        if rows != (1 if is_manual else self.topology.n):
+            refuse("gossip inside the step's own jax.vmap")
+        if is_manual:  # The step is a `shard_map`.
             return self.round(round_.phase, sent, key)
         is_explicit = self.mesh.abstract_mesh.are_all_axes_explicit
         specs = [jax.typeof(x).sharding.spec for x in sent] if is_explicit else round_.specs(sent)
