@@ -9,8 +9,10 @@ import optax
 import pytest
 
 import jaxdec
-from tests import execution_modes, reference
+from tests import execution_modes, marks, reference
 from tests.combinations import covering
+
+pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
 
 N, DIM, STEPS = 8, 6, 20
 A, B = reference.least_squares(N, rows=12, dim=DIM, noise=0.5, seed=0)

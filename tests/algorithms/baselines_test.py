@@ -7,8 +7,10 @@ import pytest
 
 import jaxdec
 from jaxdec import algorithms, topology
-from tests import execution_modes, reference
+from tests import execution_modes, marks, reference
 from tests.combinations import covering
+
+pytestmark = marks.UNSTABLE
 
 N = 7
 A, B = reference.least_squares(N, rows=12, dim=6, noise=0.5, seed=0)

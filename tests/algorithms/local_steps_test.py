@@ -11,8 +11,10 @@ import pytest
 
 import jaxdec
 from jaxdec.algorithms import local_steps, outer
-from tests import execution_modes, local_steps_reference, reference
+from tests import execution_modes, local_steps_reference, marks, reference
 from tests.combinations import covering
+
+pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
 
 N = 4
 GOSSIP = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(N))

@@ -9,7 +9,9 @@ from flax import nnx
 from flax.training.train_state import TrainState
 
 import jaxdec
-from tests import execution_modes
+from tests import execution_modes, marks
+
+pytestmark = marks.TRACED_ROUNDS
 
 N = 8
 MATCHINGS = jaxdec.topology.random_matching(N, period=3, seed=5)

@@ -10,8 +10,10 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import jaxdec
-from tests import execution_modes, hlo
+from tests import execution_modes, hlo, marks
 from tests.combinations import covering
+
+pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
 
 N = 8
 GRAPHS = {

@@ -11,6 +11,9 @@ from jax import lax
 
 import jaxdec
 from jaxdec.gossip import stack_inspection
+from tests import marks
+
+pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
 
 TOPOLOGY = jaxdec.topology.one_peer_exponential(4)
 GOSSIP = jaxdec.Gossip(TOPOLOGY)

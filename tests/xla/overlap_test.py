@@ -55,7 +55,7 @@ def _arguments(tx, examples=1024):
 
 def _on_mesh(step, local=LOCAL):
     mesh = jaxdec.nodes.make_mesh(node=HOSTS * LOCAL // local, local=local)
-    return mesh, jaxdec.nodes.on_mesh(step, mesh, donate_argnums=())
+    return mesh, jaxdec.nodes.on_mesh(step, mesh, donate_argnums=(), disable_passes="overlap")
 
 
 def _per_device(step, tx, phase, local=LOCAL, examples=1024):
