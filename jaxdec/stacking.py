@@ -30,12 +30,22 @@ def placed_copies(
     sharding = NamedSharding(mesh, PartitionSpec(axes, *spec))
     if isinstance(x, jax.ShapeDtypeStruct):
         return x.update(shape=(n, *x.shape), sharding=sharding)
-    x = jax.device_put(x, NamedSharding(mesh, spec))
+    x = _put(x, NamedSharding(mesh, spec))
     return jax.jit(copy, static_argnums=1, out_shardings=sharding)(x, n)
 
 
+def _put(x: Any, sharding: NamedSharding) -> jax.Array:
+    """Like `jax.device_put`, which cannot make every array of one process a global one."""
+    if sharding.is_fully_addressable or not getattr(x, "is_fully_addressable", False):
+        return jax.device_put(x, sharding)
+    if is_key(x):
+        data = _put(jax.random.key_data(x), sharding)
+        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
+    return jax.make_array_from_callback(x.shape, sharding, jax.device_get(x).__getitem__)
+
+
 def reduce(f: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
-    """Returns `f(x)`, which removes the node axis. It may index that axis also if it is explicit."""
+    """Returns `f(x)`, which removes the node axis. `f` may index it even if it is explicit."""
     if not isinstance(x, jax.Array) or not any(jax.typeof(x).sharding.spec[:1]):
         return f(x)
     sharding = jax.typeof(x).sharding
@@ -88,6 +98,6 @@ def consensus_distance(params: PyTree) -> jax.Array:
 
     def squared(x: jax.Array) -> jax.Array:
         mean = jnp.mean(x, axis=0, keepdims=True)
-        return jnp.sum(jnp.where(x == mean, 0, x - mean) ** 2) / len(x)  # ∞ − ∞ would be NaN.
+        return jnp.sum(jnp.where(x == mean, 0, abs(x - mean)) ** 2) / len(x)  # ∞ − ∞ is NaN.
 
     return jnp.sqrt(sum(map(squared, jax.tree.leaves(params))))

@@ -203,8 +203,9 @@ def test_an_optimizer_on_the_gossip_of_nodes_follows_its_recursion(method):
 
 
 @pytest.mark.parametrize("in_shard_map", [False, True])
-def test_multi_steps_gossip_once_per_update(in_shard_map):
-    nodes = make()
+@pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
+def test_multi_steps_gossip_once_per_update(kind, in_shard_map):
+    nodes = make(kind=kind)
     tx = optax.MultiSteps(algorithms.dsgd(nodes.gossip, 0.5), 2)
     train_step = descent(tx)
     if in_shard_map:

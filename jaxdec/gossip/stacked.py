@@ -119,11 +119,14 @@ class Stacked(Gossip):
         self, round_: Round, rows: int, sent: Arrays, key: jax.Array | None
     ) -> Arrays:
         assert round_.phase is not None
-        is_manual = "node" in jax.sharding.get_abstract_mesh().manual_axes
-        if rows != (1 if is_manual else self.topology.n):
+        manual = jax.sharding.get_abstract_mesh().manual_axes
+        if rows != (1 if "node" in manual else self.topology.n):
             refuse("gossip inside the step's own jax.vmap")
-        if is_manual:  # The step is a `shard_map`.
-            return self.round(round_.phase, sent, key)
+        if manual:  # The step is a `shard_map`, which leaves an explicit node axis explicit.
+            exchange: Any = functools.partial(self.round, round_.phase)
+            if "node" not in manual:
+                exchange = jax.shard_map(exchange, out_specs=jax.P("node"), axis_names={"node"})
+            return exchange(sent, key)
         is_explicit = self.mesh.abstract_mesh.are_all_axes_explicit
         specs = [jax.typeof(x).sharding.spec for x in sent] if is_explicit else round_.specs(sent)
         return self.deltas(round_.phase, sent, specs, key)
@@ -152,7 +155,7 @@ class Stacked(Gossip):
                 sent = list(map(_own_part, lax.optimization_barrier(arrays), spare))
                 deltas = self.round(phase, lax.optimization_barrier(sent), key)
                 # A barrier here would make XLA wait for the transfer before a scan over layers.
-                firsts = [x.ravel()[:1].astype(float) for x in lax.optimization_barrier(after)]
+                firsts = [x.ravel()[:1].real.astype(float) for x in lax.optimization_barrier(after)]
                 end = jnp.concatenate(firsts).max()
                 deltas = [overlap.after(end, delta) for delta in deltas]
             return list(map(_whole, deltas, arrays, spare))
