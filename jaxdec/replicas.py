@@ -125,7 +125,7 @@ class Nodes:
         specs = [stacking.inner_spec(x, self.mesh, _NODE, start=1) for x in leaves]
         shardings = [NamedSharding(self.mesh, spec) for spec in specs]
         means = jax.jit(mean, out_shardings=shardings)(leaves)
-        return static_leaves.show(structure.unflatten(means))
+        return static_leaves.show(jax.tree.unflatten(structure, means))
 
     def consensus_distance(self, params: PyTree) -> jax.Array:
         """Measures how far the nodes have drifted apart. All processes must call it.
@@ -192,7 +192,7 @@ class Step:
         variant = round_, structure, tuple(getattr(x, "sharding", None) for x in leaves)
         if variant not in self._programs:
             specs = [jax.P("node", *stacking.inner_spec(x, nodes.mesh, _NODE, 1)) for x in leaves]
-            shardings = structure.unflatten(NamedSharding(nodes.mesh, spec) for spec in specs)
+            shardings = jax.tree.unflatten(structure, [NamedSharding(nodes.mesh, x) for x in specs])
             self._programs[variant] = jax.jit(
                 functools.partial(self._traced, round_, specs),
                 donate_argnums=0,
@@ -216,22 +216,24 @@ class Step:
             raise ValueError("params is set, but the optimizer gossips too; leave out params")
         if not round_.sent and phase is not None:
             places = self._places(state)
-            sent, updated, specs = ([each[i] for i in places] for each in (old, new, specs))
+            sent = [old[i] for i in places]
+            updated = [new[i] for i in places]
+            specs = [specs[i] for i in places]
             deltas = self.nodes.gossip.deltas(phase, sent, specs, key, after=updated)
             for i, delta in zip(places, deltas, strict=True):
                 new[i] += delta
             round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in sent]
         self.sent = round_.sent
-        return structure.unflatten(new), outputs
+        return jax.tree.unflatten(structure, new), outputs
 
     def _one_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
         """Returns the arrays of the new state, and the outputs, or None if there are none."""
-        structure = jax.tree.structure(state)
+        structure: Any = jax.tree.structure(state)
         result, _ = self._train_step(*static_leaves.show((state, *args)))
         result = static_leaves.hide(result)
-        if jax.tree.structure(result) == structure:
+        if structure == jax.tree.structure(result):
             return jax.tree.leaves(result), None
-        if isinstance(result, tuple | list) and jax.tree.structure(result[0]) == structure:
+        if isinstance(result, tuple | list) and structure == jax.tree.structure(result[0]):
             return jax.tree.leaves(result[0]), result[1:]
         raise ValueError(
             "train_step does not return a state with the structure of its first argument; put "
@@ -278,7 +280,7 @@ class Step:
                 )
             arrays.append(x)
             in_axes.append(0)
-        return structure.unflatten(arrays), structure.unflatten(in_axes)
+        return jax.tree.unflatten(structure, arrays), jax.tree.unflatten(structure, in_axes)
 
 
 def _divided(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:

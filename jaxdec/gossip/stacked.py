@@ -113,7 +113,7 @@ class Stacked(Gossip):
                 deltas[i] = delta
             return deltas, batched[0]
 
-        return structure.unflatten(exchange(leaves, round_.key))
+        return jax.tree.unflatten(structure, exchange(leaves, round_.key))
 
     def _of_optimizer(
         self, round_: Round, rows: int, sent: Arrays, key: jax.Array | None

@@ -24,7 +24,7 @@ def _error(models):
 def _limit(name, topology, steps=30_000, **hyperparameters):
     """Returns the models after many steps of a compiled loop."""
     with jax.enable_x64(True):
-        gossip = jaxdec.Gossip(topology)
+        gossip = jaxdec.Gossip(topology, safeguards=False)
         tx = jaxdec.algorithms.by_name(name, gossip, learning_rate=RATE, **hyperparameters)
 
         def run(a, b):
