@@ -68,7 +68,9 @@ def deviations() -> dict[str, float]:
         ours, theirs = dict(fields), dict(fields)
         if name == "slowmo":
             topology, theirs["every"] = jaxdec.topology.with_mean(topology, every=6), 6
-        tx = jaxdec.algorithms.by_name(name, jaxdec.Gossip(topology), learning_rate=1e-3, **ours)
+        tx = jaxdec.algorithms.by_name(
+            name, jaxdec.Gossip(topology, safeguards=False), learning_rate=1e-3, **ours
+        )
         data = (A.astype(np.float32), b.astype(np.float32))
         ours_at = execution_modes.run(tx, topology, "simulate", x0.astype(np.float32), data, STEPS)
         gradient = reference.least_squares_gradient(A, b)

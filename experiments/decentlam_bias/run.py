@@ -137,7 +137,10 @@ def simulate(
 
 def algorithm(method: str, topology: jaxdec.Topology, rate: float, beta: float) -> Any:
     return jaxdec.algorithms.by_name(
-        method, jaxdec.Gossip(topology), learning_rate=rate, **fields(method, beta)
+        method,
+        jaxdec.Gossip(topology, safeguards=False),
+        learning_rate=rate,
+        **fields(method, beta),
     )
 
 

@@ -56,7 +56,7 @@ def mixing(algorithm: str, name: str, n: int) -> jaxdec.Topology:
 def diverges(algorithm: str, topology: jaxdec.Topology, beta: float) -> bool:
     """Returns whether training on f_i(x) = ½‖x − c_i‖² diverges from unequal initial models."""
     tx = jaxdec.algorithms.by_name(
-        algorithm, jaxdec.Gossip(topology), learning_rate=RATE, momentum=beta
+        algorithm, jaxdec.Gossip(topology, safeguards=False), learning_rate=RATE, momentum=beta
     )
     period = topology.period
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from jaxdec import nodes
@@ -15,6 +14,7 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.data.indexed import InOrder
 from jaxdec.models.adapters.base import by_name
+from jaxdec.stacking import consensus_distance
 from jaxdec.training import own_tests, shared_tests
 from jaxdec.training.eval_batches import row_count
 from jaxdec.training.placement import REPLICATED, Placement
@@ -315,17 +315,3 @@ def _groups(batches: Iterable[PyTree], size: int) -> Iterator[list[_Numbered]]:
     for _, alike in itertools.groupby(numbered, lambda each: jax.tree.map(np.shape, each)):
         while group := list(itertools.islice(alike, size)):
             yield group
-
-
-def consensus_distance(params: PyTree) -> jax.Array:
-    """Returns the nodes' root mean square distance from the mean model, √(Σ_i ‖x_i − x̄‖² / n).
-
-    >>> consensus_distance({"x": jnp.array([[0.0, 0.0], [6.0, 8.0]])})
-    Array(5., dtype=float32)
-    """
-
-    def squared(x: jax.Array) -> jax.Array:
-        mean = jnp.mean(x, axis=0, keepdims=True)
-        return jnp.sum(jnp.where(x == mean, 0, x - mean) ** 2) / len(x)  # ∞ − ∞ would be NaN.
-
-    return jnp.sqrt(sum(map(squared, jax.tree.leaves(params))))

@@ -137,9 +137,10 @@ def verdict(audit: Audit) -> str:
     )
     if audit.speedup is None:
         return text
+    dtype = "float32" if audit.target.platform == "cpu" else "bfloat16"  # CPUs widen the sum.
     return (
         f"{text} Gossip's steps are {audit.speedup:.2f} times as fast as those of an all-reduce "
-        f"in bfloat16. {token_cost.verdict(audit.speedup, audit.nodes)}"
+        f"in {dtype}. {token_cost.verdict(audit.speedup, audit.nodes)}"
     )
 
 
