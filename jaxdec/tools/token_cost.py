@@ -4,7 +4,7 @@ import numpy as np
 
 # By the number of nodes, the tokens of one-peer gossip as a multiple of all-reduce's.
 # experiments/token_cost measures them.
-MEASURED = {1: 1.0, 4: 1.16, 16: 1.69}
+MEASURED = {1: 1.0, 4: 1.16, 16: 1.685}
 
 
 def measured(nodes: int) -> float:

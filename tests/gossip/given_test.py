@@ -10,6 +10,7 @@ import pytest
 from jaxdec import Gossip, nodes, topology, wire
 from jaxdec.gossip.given import UNROLLED, Given, Graph
 from jaxdec.topology import changing
+from tests import marks
 
 
 @pytest.fixture(autouse=True)
@@ -78,6 +79,7 @@ def test_many_edges_need_no_table_of_nodes_by_degree():
 
 
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
+@marks.TRACED_ROUNDS
 def test_neighbours_are_the_nonzero_entries_of_each_row(lift):
     rounds = topology.star(4), topology.isolated(4), topology.complete(4), topology.exponential(4)
     graph = topology.from_matrices([each.matrix(0) for each in rounds])

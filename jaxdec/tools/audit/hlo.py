@@ -403,7 +403,7 @@ def stream_of(start: Instruction) -> str | None:
     Collectives share one stream, unless they have an annotation or a communication domain of their
     own. The result is None for one that runs on the stream of the computation, and so blocks it.
     """
-    if not start.opcode.endswith("-start") or '"is_sync":true' in start.attributes:
+    if not start.opcode.endswith("-start"):
         return None
     if annotation := re.search(r'_xla_stream_annotation="(\d+)"', start.attributes):
         return annotation[1]

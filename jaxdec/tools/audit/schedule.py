@@ -205,10 +205,7 @@ def _transfer(
         for host, sent in _host_traffic(kind, size, [hosts[device] for device in group]):
             leaving[host] += sent
     device_bytes = max(_sent(kind, size, len(group)) for group in groups)
-    stream = None
-    if mesh.devices.flat[0].platform == "gpu":
-        stream = hlo.stream_of(instruction)
-        done = start if stream is None else done
+    stream = hlo.stream_of(instruction) if mesh.devices.flat[0].platform == "gpu" else None
     return Transfer(kind, axes, size, device_bytes, float(leaving.max()), start, done, stream)
 
 
