@@ -517,7 +517,7 @@ def test_data_parallel_collectives_do_not_count_as_gossip():
     config.topology.name = "ring"
     config.model.hidden = ()
     entry = report.to_json(audit(config, targets.find("cpu:8")))["phases"][0]
-    assert set(entry["counts"]["other"]) == {"all-reduce"}
+    assert set(entry["counts"]["other"]) == {"all-reduce", "all-gather"}
     axes = {each["axis"] for each in entry["collectives"]}
     assert axes == {"node", "data"}
 
