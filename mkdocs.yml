@@ -74,6 +74,7 @@ nav:
       - A new cluster: cluster.md
       - Large models: large-models.md
       - Launching: launch.md
+      - When a long run goes wrong: long-runs.md
       - Local steps for slow links: slow-links.md
       - Machines that come and go: peers.md
       - Reference for peers: peers-reference.md

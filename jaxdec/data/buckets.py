@@ -6,7 +6,7 @@ from typing import NamedTuple, SupportsIndex
 import jax
 import numpy as np
 
-from jaxdec.data.dataset import Batch, Reshuffled, abstract_batch
+from jaxdec.data.dataset import Batch, Dealt, Reshuffled, abstract_batch
 from jaxdec.data.sentence_pairs import SentencePairs
 
 
@@ -97,14 +97,11 @@ class BucketedNodeBatches:
             )
             for bound, chosen in zip(bounds, members, strict=True)
         )
-        self._streams = [
-            [
-                Reshuffled(np.sort(part[bucket[part] == b]), (seed, b, node))
-                for node, part in enumerate(parts)
-            ]
-            for b in range(len(bounds))
-        ]
-        for bound, streams in zip(bounds, self._streams, strict=True):
+        self._bucket_of = bucket
+        self._offsets = np.zeros(len(bounds), int)  # See `deal`.
+        by_bucket = self._streams_of(parts)
+        self._streams: Sequence[Sequence[Reshuffled | Dealt]] = by_bucket
+        for bound, streams in zip(bounds, by_bucket, strict=True):
             for node, stream in enumerate(streams):
                 if len(stream.pool) == 0:
                     raise ValueError(
@@ -122,10 +119,10 @@ class BucketedNodeBatches:
         return self._steps
 
     def __getitem__(self, step: SupportsIndex) -> Batch:
-        bucket, before = self._locate(int(step))
+        bucket, visits = self._locate(int(step))
         rows, *shape = self.shapes[bucket]
         streams = [self._streams[bucket][node] for node in self._nodes]
-        chosen = [stream.take(before * rows, rows) for stream in streams]
+        chosen = [stream.take(int(visits[bucket]) * rows, rows) for stream in streams]
         batch = self._examples.take(np.concatenate(chosen), shape=(shape[0], shape[1]))
         return jax.tree.map(lambda x: x.reshape(len(chosen), rows, *x.shape[1:]), batch)
 
@@ -137,6 +134,30 @@ class BucketedNodeBatches:
         rows, source, target = self.shapes[shape]
         none = self._examples.take(np.empty(0, int), shape=(source, target))
         return abstract_batch(none, rows)
+
+    def rows_before(self, step: int) -> tuple[int, ...]:
+        """Returns, per bucket, the rows that all nodes take before the batch of `step`."""
+        per_step = [len(self._streams[0]) * shape.rows for shape in self.shapes]
+        return tuple((self._offsets + self._locate(step)[1] * per_step).tolist())
+
+    def deal(self, parts: Sequence[np.ndarray], step: int, rows: Sequence[int]) -> None:
+        """From `step` on, continues the order of other nodes that had `parts` and took `rows`."""
+        nodes = len(self._streams[0])
+        self._offsets += np.subtract(rows, self.rows_before(step))
+        self._streams = [
+            [Dealt(streams, offset + node, nodes) for node in range(nodes)]
+            for streams, offset in zip(self._streams_of(parts), self._offsets, strict=True)
+        ]
+
+    def _streams_of(self, parts: Sequence[np.ndarray]) -> list[list[Reshuffled]]:
+        """Returns, for each bucket, the sequence of each part's examples."""
+        return [
+            [
+                Reshuffled(np.sort(part[self._bucket_of[part] == b]), (self._seed, b, node))
+                for node, part in enumerate(parts)
+            ]
+            for b in range(len(self.shapes))
+        ]
 
     def bucket(self, step: int) -> int:
         """Returns the index in `shapes` of the batch for `step`."""
@@ -162,15 +183,16 @@ class BucketedNodeBatches:
         """The number of sentence pairs that a node takes from each bucket in an epoch."""
         return [n * shape.rows for n, shape in zip(self._bucket_steps, self.shapes, strict=True)]
 
-    def _locate(self, step: int) -> tuple[int, int]:
-        """Returns the sentence-length bucket used at `step`, and how many earlier steps used it."""
+    def _locate(self, step: int) -> tuple[int, np.ndarray]:
+        """Returns the bucket used at `step`, and how many earlier steps used each bucket."""
         epoch, within = divmod(step, self.steps_per_epoch)
-        if self._order[0] != epoch:
+        cached, order = self._order  # Another prefetching thread may replace it.
+        if cached != epoch:
             every = np.repeat(np.arange(len(self.shapes)), self._bucket_steps)
-            self._order = epoch, np.random.default_rng([self._seed, epoch]).permutation(every)
-        order = self._order[1]
-        bucket = int(order[within])
-        return bucket, epoch * self._bucket_steps[bucket] + int(np.sum(order[:within] == bucket))
+            order = np.random.default_rng([self._seed, epoch]).permutation(every)
+            self._order = epoch, order
+        visits = np.bincount(order[:within], minlength=len(self.shapes))
+        return int(order[within]), epoch * np.array(self._bucket_steps) + visits
 
 
 def least_padding(lengths: np.ndarray, buckets: int) -> list[int]:

@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, SupportsIndex
 
 import jax
@@ -168,6 +168,10 @@ class Reshuffled:
             [self._pass(i)[max(first - i * size, 0) : end - i * size] for i in passes]
         )
 
+    def passes(self, first: int, count: int) -> np.ndarray:
+        """Returns the number of the pass to which each element of `take` belongs."""
+        return np.arange(first, first + count) // len(self.pool)
+
     def _pass(self, number: int) -> np.ndarray:
         cached, order = self._order  # Another prefetching thread may replace it.
         if cached != number:
@@ -185,6 +189,43 @@ class Reshuffled:
                 block: new
             }
         return seeding.Seeded(states[block][i])
+
+
+class Dealt:
+    """One node's sequence, if several streams take turns and are dealt out like cards.
+
+    With as many nodes as streams and no offset, each node gets one of the streams.
+
+    Args:
+      streams: The sequences to deal out.
+      offset: The position of this node's first element among the elements of all streams.
+      nodes: The number of nodes that are dealt to.
+
+    >>> streams = [Reshuffled(np.array([i]), seed=(0,)) for i in range(3)]
+    >>> Dealt(streams, offset=1, nodes=2).take(first=0, count=4).tolist()
+    [1, 0, 2, 1]
+    """
+
+    def __init__(self, streams: Sequence[Reshuffled], offset: int, nodes: int):
+        self._streams = streams
+        self._offset = offset
+        self._nodes = nodes
+
+    def take(self, first: int, count: int) -> np.ndarray:
+        return self._gathered(Reshuffled.take, first, count)
+
+    def passes(self, first: int, count: int) -> np.ndarray:
+        return self._gathered(Reshuffled.passes, first, count)
+
+    def _gathered(self, read: Callable[..., np.ndarray], first: int, count: int) -> np.ndarray:
+        positions = self._offset + self._nodes * np.arange(first, first + count)
+        places, streams = np.divmod(positions, len(self._streams))
+        found = np.empty(count, int)
+        for stream in np.unique(streams):
+            wanted = places[streams == stream]
+            low, high = int(wanted[0]), int(wanted[-1]) + 1
+            found[streams == stream] = read(self._streams[stream], low, high - low)[wanted - low]
+        return found
 
 
 class Subset:
@@ -264,7 +305,9 @@ class NodeBatches:
         self._seed = seed
         self._steps = steps
         self._nodes = range(len(parts)) if nodes is None else nodes
-        self._streams = {
+        self._all_nodes = len(parts)
+        self._offset = 0  # See `deal`.
+        self._streams: dict[int, Reshuffled | Dealt] = {
             node: Reshuffled(parts[node], (seed, node), in_blocks=len(self._nodes) >= _MANY)
             for node in self._nodes
         }
@@ -282,6 +325,16 @@ class NodeBatches:
     def abstract(self, shape: int = 0) -> Batch:
         del shape  # all batches have the same shape
         return abstract_batch(self._source.take(np.zeros(1, int)), self._batch_size)
+
+    def rows_before(self, step: int) -> tuple[int, ...]:
+        """Returns, per batch shape, the rows that all nodes take before the batch of `step`."""
+        return (self._offset + step * self._all_nodes * self._batch_size,)
+
+    def deal(self, parts: Sequence[np.ndarray], step: int, rows: Sequence[int]) -> None:
+        """From `step` on, continues the order of other nodes that had `parts` and took `rows`."""
+        self._offset += rows[0] - self.rows_before(step)[0]
+        streams = [Reshuffled(part, (self._seed, i)) for i, part in enumerate(parts)]
+        self._streams = {i: Dealt(streams, self._offset + i, self._all_nodes) for i in self._nodes}
 
     @functools.cached_property
     def is_table(self) -> bool:
@@ -308,8 +361,7 @@ class NodeBatches:
         stream, first = self._streams[node], step * self._batch_size
         chosen = stream.take(first, self._batch_size)
         if getattr(self._source, "redraws", False):  # See `Indexed`.
-            epochs = np.arange(first, first + self._batch_size) // len(stream.pool)
-            chosen = chosen + epochs * len(self._source)
+            chosen = chosen + stream.passes(first, self._batch_size) * len(self._source)
         return chosen, np.random.default_rng([self._seed, node, step, _AUGMENTATION])
 
 

@@ -27,6 +27,7 @@ class Feature(enum.Enum):
     NODE_MASSES = "`participation` and `weight_nodes`"
     OWN_TEST_SETS = "a test set for each node"
     OWN_STARTS = "initial weights for each node"
+    SKIPPED_BATCHES = "`skip_batches`"
 
 
 def _lazy(path: str) -> Callable[..., Any]:

@@ -15,7 +15,7 @@ from etils import epy
 from jax.experimental import multihost_utils
 
 from jaxdec.distributed import gpus
-from jaxdec.distributed.control_sockets import GRACE, Watch, end_process, meet
+from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet
 from jaxdec.distributed.launchers import Job, find
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, print_warning
@@ -78,7 +78,7 @@ def connect(
         job.coordinator, job.processes, job.process, timeout, job.token, job.service_port
     )
     spans_hosts = any(peer.is_remote for peer in peers)
-    main = MainThread()
+    main = MainThread(lambda: HANGS * (_watch.seconds if _watch else watchdog_seconds))
     _watch = Watch(peers, watchdog_seconds, main=main, leads=job.process == 0)
     with main.hearing():
         try:
@@ -107,6 +107,7 @@ def connect(
 
 def _start_jax(service: str, processes: int, process: int, timeout: float) -> None:
     jax.config.update("jax_enable_preemption_service", False)  # The trainer handles SIGTERM.
+    _bypass_proxy(service.rpartition(":")[0])
     try:
         # JAX's timeouts abort with a stack trace, so ours must come first.
         jax.distributed.initialize(
@@ -125,6 +126,13 @@ def _start_jax(service: str, processes: int, process: int, timeout: float) -> No
             "JAX was used before the processes were connected; call jaxdec.initialize() before "
             "creating a model or an array (a config file must create these inside task(config))"
         ) from error
+
+
+def _bypass_proxy(address: str) -> None:
+    """Keeps gRPC from reaching `address` through a web proxy that the environment names."""
+    # gRPC reads the second variable only if the first is not set.
+    direct = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy"))  # noqa: SIM112
+    os.environ["no_grpc_proxy"] = f"{direct},{address}" if direct else address  # noqa: SIM112
 
 
 def is_too_late(error: Exception) -> bool:

@@ -2,13 +2,15 @@
 
 import contextlib
 import importlib.util
+import math
+import os
 import signal
 import socket
 import sys
 import threading
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from jaxdec import errors
 
@@ -22,9 +24,15 @@ class MainThread:
     The thread counts as blocked while it uses no CPU time. Python's signal handlers cannot run
     while the main thread is stuck in a collective. This class therefore reads signals from a socket
     that is registered with `signal.set_wakeup_fd`.
+
+    Args:
+      patience: Returns the seconds after which a wait inside a compilation is reported. Such a
+        wait does not count as blocked, because other threads may be compiling.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, patience: Callable[[], float] = lambda: math.inf) -> None:
+        self._patience = patience
+        self._compiling_since = time.monotonic()
         self._thread = threading.main_thread().ident or 0
         clock = getattr(time, "pthread_getcpuclockid", None)  # Not available on macOS.
         self._clock = None if clock is None else clock(self._thread)
@@ -46,6 +54,7 @@ class MainThread:
         frame = sys._current_frames().get(self._thread)
         file = "" if frame is None else frame.f_code.co_filename
         del frame  # It would keep the function's local variables alive.
+        self._watch_compilation(now, is_compiling=file.endswith(OWN_WORK[0]))
         if file.endswith(OWN_WORK):
             self._since = now
         elif used != self._used:
@@ -53,6 +62,18 @@ class MainThread:
                 self.longest = max(self.longest, now - self._since)
             self._used, self._since = used, now
         return now - self._since
+
+    def _watch_compilation(self, now: float, *, is_compiling: bool) -> None:
+        if not is_compiling:
+            self._compiling_since = now
+        elif (seconds := now - self._compiling_since) > self._patience():
+            self._compiling_since = math.inf
+            errors.print_warning(
+                f"process {os.getpid()} on {socket.gethostname()} has been compiling one program "
+                f"for {seconds:.0f} s; if its CPUs are idle, it waits for the autotuning of a "
+                "process that does not compile this program, so restart the job with the same "
+                "code on all hosts and JAX_ENABLE_COMPILATION_CACHE=0"
+            )
 
     def terminated(self) -> float:
         """Returns the seconds since SIGTERM arrived, or 0 if it has not."""

@@ -44,7 +44,7 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
         loop.prepare(state, train_step.placed_frozen)
         reporter.prepare_evaluation(state)
     pace = step_loop.Pace(run, loop)
-    load_batches = step_loop.loader(run, start, loop)
+    load_batches = step_loop.loader(run, start, loop, session.position)
     pending: tuple[dict[str, jax.Array], int] | None = None  # A call's metrics, and its steps.
 
     def load(step: int, count: int) -> data.Batch:

@@ -31,24 +31,25 @@ def export(
     dtype: str | None = None,
     merge_onto: str | None = None,
 ) -> int:
-    """Writes the mean model of a run's newest checkpoint, and returns the checkpoint's step.
+    """Writes the mean model of a run's checkpoint, and returns the checkpoint's step.
 
-    `format`, `dtype` and `merge_onto` are as in `Result.export`.
+    `workdir` is as in `jaxdec.load`. `format`, `dtype` and `merge_onto` are as in `Result.export`.
 
     Raises:
       ConfigError: `workdir` holds no run, the run has no checkpoint, or `out` exists.
       CheckpointError: the checkpoint cannot be read.
     """
-    folder, out = storage.path(workdir, "workdir"), storage.path(out, "OUT")
+    folder, _ = stored.split(storage.path(workdir, "workdir"))
+    out = storage.path(out, "OUT")
     model_files.check_destination(out, format, dtype, merge_onto)
     config = read_config(folder, f"workdir={folder}")
     if format is not None and base_model.read(folder) is None:
         _check_from_scratch(config, folder, format)
     if format is not None or config["task"]["file"] != OBJECTS:
-        result = load(folder)
+        result = load(workdir)
         result.export(out, format, dtype, merge_onto)
         return int(result.summary["steps"])
-    run = load_arrays(folder)
+    run = load_arrays(workdir)
     if run.statistics and config["recalibrate_batches"]:
         raise ConfigError(
             f"workdir={folder} has recalibrate_batches={config['recalibrate_batches']}, which "
@@ -89,7 +90,7 @@ def _merged(run: RunArrays, folder: storage.Path, *, is_flat: bool) -> dict[str,
     flat: dict[str, Any] = {}
     for part in (*parts, run.statistics):
         flat |= {".".join(map(str, path)): x for path, x in flatten_dict(part).items()}
-    paths = stored.latest(folder).log().get("paths")
+    paths = stored.latest(folder, step=run.step).log().get("paths")
     if paths is None:  # Before it was recorded. The value of a Flax variable has no siblings.
         parents = collections.Counter(name.rpartition(".")[0] for name in flat)
         paths = {x: (x, x.split(".")) for x in flat if parents[x.rpartition(".")[0]] > 1}
@@ -103,7 +104,7 @@ def _merged(run: RunArrays, folder: storage.Path, *, is_flat: bool) -> dict[str,
 def main(argv: list[str] | None = None) -> int:
     """Runs the command. On failure, prints one line to stderr and returns 2."""
     parser = argparse.ArgumentParser(prog="jaxdec export", description=__doc__)
-    parser.add_argument("workdir", help="folder or gs:// URL of a run")
+    parser.add_argument("workdir", help="folder or gs:// URL of a run, or its checkpoints/STEP")
     parser.add_argument("out", help="folder or *.safetensors file to write, local or gs://")
     parser.add_argument(
         "--format",

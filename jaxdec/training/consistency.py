@@ -233,10 +233,10 @@ def _describe_source(folder: str | None) -> str | None:
     """Describes the checkpoint that `config.restore` points to."""
     if folder is None:
         return None
-    path = storage.path(folder, "config.restore")
+    path, step = stored.split(storage.path(folder, "config.restore"))
     if not stored.steps(path):
         return "missing"
-    step = max(stored.steps(path))
+    step = max(stored.steps(path)) if step is None else step
     digest = hashlib.sha256((path / "config.json").read_bytes()).hexdigest()
     return f"{digest[:8]} at step {step}"
 

@@ -21,7 +21,9 @@ from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import best, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.configuration import factories, stable_graphs
 from jaxdec.training.configuration.settings import Settings
+from jaxdec.training.data_order import DataOrder
 from jaxdec.training.processes import Processes
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.console import screen
@@ -90,6 +92,11 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
         + ("" if folder is None else f" → {folder}")
     )
     yield from filter(None, (idle_devices.note(settings), _hierarchy_note(run)))
+    _, obstacle = stable_graphs.for_elastic_run(run.config, factories.topology_fields(run.config))
+    if obstacle and has_graph:
+        yield f"elastic: {run.topology.name} replaces the config's graph ({obstacle})"
+    if settings.skip_batches is not None:
+        yield "data: the batches between steps {} and {} are skipped".format(*settings.skip_batches)
     if sync := settings.sync:
         chosen = {} if settings.open_config is None else settings.outer.options
         yield (
@@ -139,7 +146,7 @@ def _hierarchy_note(run: Run) -> str | None:
 def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> Iterator[RunContext]:
     """Finds the run's starting state, and opens its logs and checkpoints."""
     run, folder, settings = store.run, store.folder, store.run.settings
-    state, window, sent = store.start(functools.partial(console.print, soft_wrap=True))
+    state, window, sent, position = store.start(functools.partial(console.print, soft_wrap=True))
     start, checkpoints, is_first = int(state.step), store.checkpoints, run.processes.is_first
     if is_first:
         _warn_if_never_exchanged(settings, settings.steps)
@@ -147,9 +154,11 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
     offset = 0 if sent is None else round(sent - run.bytes_until(start))
     if isinstance(checkpoints, Checkpoints):
+        order = DataOrder(run, start, position)
         checkpoints.describe = lambda step: {
             "bytes_sent": run.bytes_until(step) + offset,
             "paths": model_files.ambiguous_paths(run.model),
+            "data": order.position(step)._asdict() if settings.traits.is_synchronous else None,
         }
     board, finishing = None, contextlib.ExitStack()
     if settings.wandb is not None and folder is not None and is_first:
@@ -183,6 +192,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
             terminated,
             runner,
             bytes_offset=offset,
+            position=position,
         )
 
 

@@ -23,6 +23,7 @@ from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.checkpointing.workdir import write_whole
+from jaxdec.training.data_order import Position
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.reporting.throughput import Throughput
@@ -51,6 +52,7 @@ class RunContext:
       snapshots: Where the loop keeps copies of recent states, if its engine rolls back to one of
         them when a process dies.
       bytes_offset: What to add to the bytes sent, if earlier steps had another graph or schedule.
+      position: How much of the data the run has used, if it starts from a checkpoint.
     """
 
     run: Run
@@ -64,6 +66,7 @@ class RunContext:
     callbacks: CallbackRunner | None = None
     snapshots: Any = None
     bytes_offset: float = 0.0
+    position: Position | None = None
 
     @functools.cached_property
     def throughput(self) -> Throughput:

@@ -1,6 +1,7 @@
 """One node's training step: the gradient, optionally over microbatches, and the update."""
 
 import dataclasses
+import functools
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -230,6 +231,8 @@ def _microbatch_gradient(
     # Compute the metrics first, or XLA may keep the model's outputs alive in the backward pass.
     known = value + sum(jnp.where(x > 0, 1, 0).astype(value.dtype) for x in metrics.values())
     (grads,) = backward(after(known, share))
+    # An optimizer that skips a failed step cannot protect the statistics.
+    changed = jax.tree.map(functools.partial(_if_finite, value), changed, statistics)
     if WEIGHT not in objective.metrics:
         return (metrics, grads), changed
     # The mean over an empty batch is 0/0, which multiplying by its weight would not remove.
@@ -239,6 +242,13 @@ def _microbatch_gradient(
     )
     changed = jax.tree.map(lambda old, new: jnp.where(weight == 0, old, new), statistics, changed)
     return (metrics | {WEIGHT: weight}, grads), changed
+
+
+def _if_finite(loss: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:
+    """Returns `old` in place of new floating-point numbers if the loss is not finite."""
+    if not jnp.issubdtype(new.dtype, jnp.inexact):
+        return new
+    return jnp.where(jnp.isfinite(loss), new, old)
 
 
 def _total_weight(

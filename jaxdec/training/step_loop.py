@@ -13,6 +13,7 @@ from jax import lax
 from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec.training.build import Run
+from jaxdec.training.data_order import DataOrder, Position
 from jaxdec.training.reporting.reporter import intervals
 from jaxdec.training.state import TrainState
 from jaxdec.xla.dispatch import Lifted
@@ -50,15 +51,19 @@ def suits(run: Run, step: Lifted, state: TrainState, *others: Any) -> bool:
     return step.is_one_program(state, batch, *others, phase=run.phases[0])
 
 
-def loader(run: Run, start: int, loop: "StepLoop | None") -> Loader:
+def loader(
+    run: Run, start: int, loop: "StepLoop | None", position: Position | None = None
+) -> Loader:
     """Returns a function that loads the batches of a call, given its first step and their number.
 
     The calls must follow each other from step `start` on. Without a loop, each takes one step.
     With a loop, it keeps the latest batches, so that they can be asked for ahead of time.
+    `position` says how much of the data the steps before `start` have used.
     """
+    order = DataOrder(run, start, position)
     if loop:
-        return functools.lru_cache(1)(run.node_batches(run.own_nodes).of_steps)
-    batches = run.batches(start)
+        return functools.lru_cache(1)(order.of_steps)
+    batches = order.batches()
     return lambda step, count: next(batches)
 
 

@@ -1,13 +1,14 @@
 """Keeps a run's checkpoints, metrics and best model, and finds the state from which it starts."""
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
-from jaxdec.training import tuning_checks
+from jaxdec.training import data_order, tuning_checks
 from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import (
     best,
@@ -35,6 +36,7 @@ class Start(NamedTuple):
     state: TrainState
     window: Window  # The restored metrics that are not logged yet.
     bytes_sent: float | None = None  # Per node so far, if the checkpoint says.
+    position: data_order.Position | None = None  # In the data, if there is a checkpoint.
 
 
 class Store:
@@ -62,6 +64,7 @@ class Store:
     kept: best.Best | None = None
     measured: dict[str, Any] | None = None
     summary: dict[str, Any]
+    _saved_batch_size: int  # In the config of the checkpoint from which the run starts.
 
     def __init__(self, run: Run, folder: storage.Path | None):
         self.run, self.folder = run, folder
@@ -77,6 +80,7 @@ class Store:
             restore.conversion_from(self.source, self.run)  # Raises before the workdir is created.
             self.run = frozen.restored(self.run, self.source.folder)
             self._warn_of_corrections(self.source.folder)
+            self._saved_batch_size = self._batch_size_in(self.source.folder)
         if tokens := tuning_checks.untrained_tokens(self.run):
             has_begun = self.source is not None or self._newest() is not None
             tuning_checks.refuse_untrained(tokens, self.run, has_begun=has_begun)
@@ -95,6 +99,8 @@ class Store:
         self.on_each_disk(lambda: check_locks(folder), ConfigError)
         with workdir.locked(folder) if self.is_owner else contextlib.nullcontext():
             self._check_task(folder, finished=False)
+            if self.source is None:
+                self._saved_batch_size = self._batch_size_in(folder)
             self.on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
             self._prepare(folder)
             self.run = frozen.restored(self.run, folder)
@@ -110,22 +116,35 @@ class Store:
             )
             # After a resize, the metrics that were not logged yet belong to the former nodes.
             window = saved.window() if saved.nodes == run.settings.nodes else []
-            return Start(state, window, saved.log().get("bytes_sent"))
+            return self._start_from(saved, state, window)
 
         start = resumed = self.read_newest(resume, note)
         if start is None and self.source is not None:
-            saved = self._open_source(self.source.folder)
+            saved = self._open_source(self.source)
             source = restore.Source(self.source.folder, saved.step, saved.nodes)
             saved.verify()
             state, line = restore.restored_state(source, run, saved.restore)
             note(line)
-            start = Start(state, [], saved.log().get("bytes_sent"))
+            start = self._start_from(saved, state, [])
         start = start or Start(run.initial_state(), [])
         if (step := int(start.state.step)) and run.draws_in_order:
             note(f"skipping the first {step} batches of train, which were already used")
         if self.folder is not None:
             self.checkpoints = self._writer(self.folder, step, is_saved=resumed is not None)
         return start
+
+    def _start_from(self, saved: Saved, state: TrainState, window: Window) -> Start:
+        log = saved.log()
+        if "data" in log:
+            position = log["data"] and data_order.Position.from_json(log["data"])
+        else:  # Versions up to 0.3.0 did not record it.
+            batch_size = self._saved_batch_size
+            position = data_order.undisturbed(self.run, saved.step, saved.nodes, batch_size)
+        return Start(state, window, log.get("bytes_sent"), position)
+
+    def _batch_size_in(self, folder: storage.Path) -> int:
+        read = functools.partial(workdir.read_config, folder, str(folder))
+        return self.run.processes.on_first(lambda: read()["batch_size"], ConfigError)
 
     def read_newest(self, read: Callable[[Saved], T], note: Note) -> T | None:
         """Calls `read` with the newest intact checkpoint. Returns None if there is no checkpoint.
@@ -183,8 +202,8 @@ class Store:
     def _newest(self) -> Saved | None:
         return None if self.folder is None else self._find(self.folder)
 
-    def _open_source(self, folder: storage.Path) -> Saved:
-        return stored.latest(folder)
+    def _open_source(self, source: restore.Source) -> Saved:
+        return stored.StoredState(source.folder, source.step)
 
     def _create(self, folder: storage.Path) -> dict[str, Any] | None:
         """Creates or checks the workdir, and returns its summary if the run has finished."""
@@ -205,7 +224,9 @@ class Store:
 
     def _writer(self, folder: storage.Path, step: int, *, is_saved: bool) -> Checkpoints:
         """Returns the writer for a run that starts at `step`, which may be saved already."""
-        return Checkpoints(folder)
+        settings = self.run.settings
+        is_shared = not settings.algorithm.gossips
+        return Checkpoints(folder, keep_every=settings.keep_every, start=step, is_shared=is_shared)
 
     def _collect(self) -> Result:
         return collect_result(self.run, self.checkpoints, self.records, self.summary)

@@ -147,6 +147,21 @@ def test_a_compilation_is_no_wait(clock):
     assert any(is_mostly_work() for _ in range(10))
 
 
+def test_a_long_compilation_is_reported_once(clock, monkeypatch, capsys):
+    main = MainThread(lambda: 600)
+
+    def reports_after(seconds):
+        clock.sleep(seconds)
+        main.waits()
+        return capsys.readouterr().err
+
+    assert not reports_after(1000)
+    monkeypatch.setattr(watchdog, "OWN_WORK", (watchdog.__file__,))  # Where this thread is seen.
+    assert not reports_after(500)
+    assert "has been compiling one program for 700 s" in reports_after(200)
+    assert not reports_after(1000)
+
+
 def test_sigterm_is_read_from_the_wakeup_socket():
     main = MainThread()
     heard = []

@@ -59,6 +59,7 @@ SHAPES = {
     ("mask",): (8,),  # Its first entry is infinite.
 }
 DECAYED, BATCH = ("dense", "attn"), 12
+SKIPS = None, (4, 7)
 ANY_GRAPH = ("ring", "complete", "one_peer_exponential", "chain", "changing", "groups")
 GRAPHS = {
     "exact_diffusion": ("ring", "chain"),
@@ -320,6 +321,10 @@ def _draw_life(rng, model):
             options["data"] = {"workers": workers}
         steps, after, shift = rng.randint(5, 12), rng.randint(1, 10), rng.choice([0.0, -1.0, 1.0])
         options["eval_nodes"] = (None, False, True)[after % 3]
+        options["log_every"] = after
+        options["keep_every"] = (None, setting.checkpoint_every)[steps % 2]
+        # A node's batches are all alike, so skipping some changes nothing.
+        options["skip_batches"] = calls[0].options["skip_batches"] if calls else SKIPS[after % 2]
         calls.append(Call(restores, setting, steps, interruption, after, shift, options))
     life = Life(model, algorithm, flip(), flip(), rng.random() < 2 / 3, flip(), calls)
     needs_one_start = any(x.setting.local_steps and x.setting.graph == "complete" for x in calls)
@@ -554,7 +559,9 @@ def check_life(life, predictions, root):
         if expected.checkpoint is not None:
             _check(life, loaded := jaxdec.load(folders["workdir"], model.build()), expected)
             out = _export_path(model, root, f"saved{index}")
-            export(folders["workdir"], out, model.format)
+            export(
+                folders["workdir"] / f"checkpoints/{expected.checkpoint.step}", out, model.format
+            )
             model.check_export(out, loaded.model)
 
 

@@ -19,6 +19,7 @@ from jaxdec.engines.node import host_state, take_model
 from jaxdec.errors import ConfigError, PeerTimeoutError
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
+from jaxdec.training.data_order import DataOrder
 from jaxdec.training.reporting.reporter import Reporter
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.store import Store
@@ -60,7 +61,8 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
     reporter.catch_up((gossip_bytes + other_bytes) * start)
     sent = gossip_bytes + other_bytes
     if start < steps and not reporter.is_stopped:
-        node, batches = _make_node(session, start), run.batches(start)
+        node = _make_node(session, start)
+        batches = DataOrder(run, start, session.position).batches()
         with (
             _saving_after_outage(session),
             Exchange(world, node.rounds, node.like, steps) as exchange,

@@ -39,10 +39,17 @@ class NodeCheckpoints(Checkpoints):
       start: The step at which training starts. Unfinished checkpoints of this step and later steps
         are removed.
       is_saved: Whether the workdir has a complete checkpoint of step `start`.
+      keep_every: The steps between milestones.
     """
 
     def __init__(
-        self, world: World, disks: Disks, folder: storage.Path, start: int, is_saved: bool
+        self,
+        world: World,
+        disks: Disks,
+        folder: storage.Path,
+        start: int,
+        is_saved: bool,
+        keep_every: int | None = None,
     ):
         self._world, self._disks, self._root = world, disks, folder
         self._resumed = start if is_saved else None
@@ -54,7 +61,7 @@ class NodeCheckpoints(Checkpoints):
         # A finished save without the other nodes' manifests would look like a missing disk.
         disks.on_each(lambda: _remove(folder, start + is_saved, manifests=False), CheckpointError)
         disks.on_each(lambda: _remove(folder, start + is_saved, manifests=True), CheckpointError)
-        super().__init__(per_node.folder_of(folder, world.rank))
+        super().__init__(per_node.folder_of(folder, world.rank), keep_every=keep_every, start=start)
         # Until its first save, a node without any manifest would look like a lost disk.
         self._placeholder: int | None = None
         self._write_manifest(start + 1)
@@ -84,7 +91,7 @@ class NodeCheckpoints(Checkpoints):
             super().wait()
             with as_checkpoint_error(f"removing old checkpoints in {self.workdir}"):
                 for path in self.workdir.glob("[0-9]*.json"):
-                    if int(path.stem) < min(self.steps()):
+                    if int(path.stem) < self._saving and int(path.stem) not in self.steps():
                         path.unlink()
             if len(self._world.members) < self._world.size:  # One may have died while it saved.
                 self._write_manifest(self._saving)
@@ -115,6 +122,7 @@ class NodeCheckpoints(Checkpoints):
         """Deletes the node folders on this disk that have no part in the checkpoint of `step`.
 
         They are left behind by lost workers, by a resize, and by hosts that change their order.
+        Their milestones stay.
         """
         with contextlib.suppress(OSError):  # Another process may be deleting them too.
             parts = per_node.list_parts(self._root)
@@ -122,7 +130,9 @@ class NodeCheckpoints(Checkpoints):
             used &= set(self._world.members)
             # A network file system may list a folder's older content, so only old steps may go.
             for part in parts:
-                if part.node not in used and part.step <= step:
+                if part.node in used or part.step > step:
+                    continue
+                if not stored.is_milestone(per_node.folder_of(self._root, part.node), part.step):
                     _remove_part(self._root, part, manifests=False)
                     _remove_part(self._root, part, manifests=True)
         for folder in (self._root / per_node.FOLDER).glob("[0-9]*"):

@@ -15,6 +15,7 @@ from jaxdec.errors import ConfigError, PeerLostError, print_warning
 from jaxdec.training.build import Run
 from jaxdec.training.configuration import elastic
 from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.data_order import DataOrder, Position
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.run_context import RunContext
@@ -32,6 +33,7 @@ class Snapshots:
       lost: The number of processes that have died.
       survivors: The rank that each surviving process had at the start of the run.
       bytes_sent: Returns the bytes that a node of the latest attempt had sent after a given step.
+      position: Returns how much of the data that attempt had used after a given step.
     """
 
     states: dict[int, TrainState] = dataclasses.field(default_factory=dict)
@@ -40,11 +42,13 @@ class Snapshots:
     _callbacks: CallbackRunner | None = None
     survivors: Sequence[int] = ()
     bytes_sent: Callable[[int], float | None] = lambda step: None
+    position: Callable[[int], Position | None] = lambda step: None
 
     def attach(self, context: RunContext) -> RunContext:
         """Returns the context of an attempt whose training loop keeps its copies here."""
         run, offset = context.run, context.bytes_offset
         self.bytes_sent = lambda step: run.bytes_until(step) + offset
+        self.position = DataOrder(run, int(context.state.step), context.position).position
         if context.folder is None:
             self.carry_over(int(context.state.step), context.log, context.callbacks)
         return dataclasses.replace(context, snapshots=self)

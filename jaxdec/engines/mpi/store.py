@@ -13,7 +13,7 @@ from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.mpi.result import collect_result
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training.build import Run
-from jaxdec.training.checkpointing import best, frozen, stored, workdir
+from jaxdec.training.checkpointing import best, frozen, restore, stored, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.checkpointing.stored import Saved
 from jaxdec.training.results.result import Result
@@ -49,7 +49,7 @@ class MpiStore(Store):
             is_saved = self._saved is not None and self._saved.step == step
             self.checkpoints = self._writer(self.folder, step, is_saved=is_saved)
         state = run.placement.put_like(state, run.abstract_state())
-        return Start(state, [], self._snapshots.bytes_sent(step))
+        return Start(state, [], self._snapshots.bytes_sent(step), self._snapshots.position(step))
 
     def read_best(self, folder: storage.Path | None, until: float = math.inf) -> best.Best | None:
         read = functools.partial(super().read_best, folder, until)
@@ -85,9 +85,12 @@ class MpiStore(Store):
     def _newest(self) -> Saved | None:
         return self._saved
 
-    def _open_source(self, folder: storage.Path) -> Saved:
-        saved, settings = find_latest(self._world, folder), self.run.settings
+    def _open_source(self, source: restore.Source) -> Saved:
+        folder, settings = source.folder, self.run.settings
+        saved = find_latest(self._world, folder, before=source.step + 1)
         assert saved is not None
+        if settings.traits.is_synchronous:
+            return saved
         # `jaxdec replay` needs the exact bits of the mean, and MPI sums in another order.
         is_shared = all(len(readers) == len(self._world.members) for _, readers in saved.locations)
         is_mean = is_shared and saved.nodes != settings.nodes and settings.restore_rule == "mean"
@@ -107,7 +110,8 @@ class MpiStore(Store):
         share_records(self._disks, folder)
 
     def _writer(self, folder: storage.Path, step: int, *, is_saved: bool) -> NodeCheckpoints:
-        return NodeCheckpoints(self._world, self._disks, folder, step, is_saved)
+        keep_every = self.run.settings.keep_every
+        return NodeCheckpoints(self._world, self._disks, folder, step, is_saved, keep_every)
 
     def _collect(self) -> Result:
         source = self.checkpoints if self.folder is None else self.folder

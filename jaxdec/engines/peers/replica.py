@@ -30,7 +30,8 @@ from jaxdec.peers.learner import PARTS, Arrays, Part
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.build import Run
 from jaxdec.training.placement import uncached_to_host
-from jaxdec.training.reporting.metrics import check_finite, weighted_mean
+from jaxdec.training.reporting.divergence import Failures
+from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.training.state import TrainState
 from jaxdec.training.tasks.objective import WEIGHT
@@ -90,6 +91,7 @@ class Replica(abc.ABC):
         self._at = 0
         self._work = ""
         self.current = states.with_fragments(state, ())
+        self._failures = Failures(run)
         self.clock = BatchClock(1, WorkCounter(run))
 
     def close(self) -> None:
@@ -166,8 +168,8 @@ class Replica(abc.ABC):
                 for name, x in self._pending.items()
             }
             self._pending = None
-            check_finite(found, "this peer", f"step {self._at + 1}")
-            self._window.append(found)
+            if not self._failures.is_skipped(found, "this peer", f"step {self._at + 1}"):
+                self._window.append(found)
 
     def metrics(self) -> dict[str, float]:
         self.clock.wait_for(self._pending)

@@ -71,7 +71,7 @@ class PeerStore(Store):
 
         start = self.read_newest(resume, note)
         if start is None and self.source is not None:
-            saved = self._open_source(self.source.folder)
+            saved = self._open_source(self.source)
             saved.verify()
 
             def read(like: PyTree, sources: Sequence[int] | None) -> PyTree:
@@ -82,5 +82,10 @@ class PeerStore(Store):
             start = Start(converting.state(read, self.source.step, None, states.abstract(run)), [])
         start = start or Start(states.initial(run), [])
         if self.folder is not None:
-            self.checkpoints = Checkpoints(self.folder, streams=run.model.bytes > LARGE_BYTES)
+            self.checkpoints = Checkpoints(
+                self.folder,
+                streams=run.model.bytes > LARGE_BYTES,
+                keep_every=run.settings.keep_every,
+                start=int(start.state.step),
+            )
         return start

@@ -9,7 +9,6 @@ import jax
 
 from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
 from jaxdec.training import batched, step_loop
-from jaxdec.training.build import Run
 from jaxdec.training.reporting.reporter import Reporter
 from jaxdec.training.run_context import RunContext
 
@@ -50,7 +49,7 @@ class Lockstep:
             reporter.catch_up(sent * self.step)
         self._runs = batched.BatchedRuns(runs, [each.state for each in contexts], rates, programs)
         self._pace = step_loop.Pace(self._first, self._runs.loop)
-        self._loaders = _loaders(runs, self.step, self._runs.loop)
+        self._loaders = _loaders(contexts, self.step, self._runs.loop)
         self._throughputs = [context.throughput for context in contexts]
         self._diverged: dict[int, TrainingDivergedError] = {}
         # Calls whose metrics are not in the windows yet: those metrics, and the number of steps.
@@ -106,7 +105,10 @@ class Lockstep:
                 reporter.start_evaluation(self._runs.state(i))
         for i, reporter in self._active().items():
             if reporter.due.evaluates or reporter.due.saves:
-                reporter.keep(self._runs.state(i), self._sent[i], stops=False)
+                try:
+                    reporter.keep(self._runs.state(i), self._sent[i], stops=False)
+                except TrainingDivergedError as error:
+                    self._diverged[i] = error
 
     def save(self) -> None:
         """Saves the runs that are about to be interrupted."""
@@ -134,15 +136,17 @@ class Lockstep:
 
 
 def _loaders(
-    runs: Sequence[Run], start: int, loop: step_loop.StepLoop | None
+    contexts: Sequence[RunContext], start: int, loop: step_loop.StepLoop | None
 ) -> list[step_loop.Loader]:
     """Returns each run's loader. Runs with the same data and seed load their batches only once."""
-    shared: dict[tuple[int, int], step_loop.Loader] = {}
+    shared: dict[tuple[Any, ...], step_loop.Loader] = {}
     loaders = []
-    for run in runs:
-        key = id(run.task.train), run.settings.seed
+    for context in contexts:
+        run = context.run
+        key = id(run.task.train), run.settings.seed, context.position
         if key not in shared:
-            shared[key] = functools.lru_cache(1)(step_loop.loader(run, start, loop))
+            loader = step_loop.loader(run, start, loop, context.position)
+            shared[key] = functools.lru_cache(1)(loader)
         loaders.append(shared[key])
     return loaders
 

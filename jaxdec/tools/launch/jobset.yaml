@@ -51,6 +51,8 @@ spec:
                       valueFrom:
                         fieldRef:
                           fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+                    - name: JAXDEC_NOTICE_SECONDS # the grace period; a slower save warns
+                      value: '120'
                     - name: JAX_COORDINATOR_ADDRESS
                       value: jaxdec-workers-0-0.jaxdec:9999
                   resources:

@@ -6,6 +6,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
 #SBATCH --exclusive
+#SBATCH --mem=0
 #SBATCH --time=24:00:00
 #SBATCH --requeue
 #SBATCH --open-mode=append
@@ -14,6 +15,10 @@
 #SBATCH --signal=TERM@120
 
 set -u
+
+# A run warns if a save takes longer than the notice above.
+JAXDEC_NOTICE_SECONDS=$(sed -n 's/^#SBATCH --signal=.*@\([0-9]*\).*/\1/p' "$0")
+export JAXDEC_NOTICE_SECONDS
 
 case ${1:-} in
 *.py) ;;

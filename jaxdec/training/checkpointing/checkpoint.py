@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import tempfile
 import threading
+import time
 from collections.abc import Callable
 from logging import LogRecord
 from typing import Any
@@ -17,12 +19,19 @@ from absl import logging
 from etils import epy
 
 from jaxdec import storage
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import (
     as_checkpoint_error,
     retried,
 )
-from jaxdec.training.checkpointing import checksums, empty_arrays, migration, per_node, stored
+from jaxdec.training.checkpointing import (
+    across_nodes,
+    checksums,
+    empty_arrays,
+    migration,
+    per_node,
+    stored,
+)
 from jaxdec.training.state import TrainState
 
 with epy.lazy_imports():
@@ -32,6 +41,11 @@ with epy.lazy_imports():
     from jaxdec.training.checkpointing import manager, streaming
 
 Window = list[dict[str, list[float]]]
+
+# The variable in which a job file gives the seconds between SIGTERM and the end of the job.
+NOTICE = "JAXDEC_NOTICE_SECONDS"
+# Orbax would give up on a slow disk after 20 minutes. The watchdog notices a lost process.
+_TIMEOUT_SECONDS = 7 * 24 * 3600
 
 
 def is_saved(folder: storage.Path) -> bool:
@@ -74,8 +88,7 @@ class Checkpoints:
     """Writes checkpoints to `folder`/checkpoints in the background.
 
     A checkpoint holds the state of every node and the training metrics that are not yet logged.
-    Batches depend only on the step, so no data loader state is needed. Incomplete checkpoints are
-    ignored.
+    Incomplete checkpoints are ignored.
 
     Args:
       folder: The workdir.
@@ -83,6 +96,10 @@ class Checkpoints:
       read_only: If true, nothing is written or created.
       clean: Whether to delete incomplete checkpoints. Only one MPI process may do that.
       streams: Whether `save` writes one array at a time and waits, instead of copying them all.
+      keep_every: The steps between milestones. The first checkpoint at or after each multiple is
+        never deleted, not even by a later writer with another `keep_every`.
+      start: The step at which training starts.
+      is_shared: Whether all nodes have the same parameters and optimizer state, to be saved once.
 
     Attributes:
       describe: Returns further entries for the JSON metadata of the checkpoint of a given step.
@@ -96,23 +113,27 @@ class Checkpoints:
         read_only: bool = False,
         clean: bool = True,
         streams: bool = False,
+        keep_every: int | None = None,
+        start: int = 0,
+        is_shared: bool = False,
     ):
         self.workdir, self._folder = folder, folder / "checkpoints"
         self._summing: threading.Thread | None = None
         self._cancelled = threading.Event()
         self._has_saved = False
         self._streams = streams
+        self._keep_every = keep_every
+        self._previous = start  # The step of the latest save.
+        self._is_shared = is_shared
+        self._began = 0.0  # The time of the latest save.
+        self._notice = float(os.environ.get(NOTICE) or "inf")
+        self._policies: list[Any] = [ocp.checkpoint_managers.LatestN(keep)]
         self._writing = f"writing a checkpoint to {self._folder}"  # For error messages.
         self.describe: Callable[[int], dict[str, Any]] = lambda step: {}
-        if not read_only:
-            manager.Manager.check_hook()
-            logging.get_absl_logger().addFilter(_is_worth_logging)
         options = (
             ocp.CheckpointManagerOptions(read_only=True, create=False, save_interval_steps=0)
             if read_only
-            else ocp.CheckpointManagerOptions(
-                max_to_keep=keep, enable_async_checkpointing=True, cleanup_tmp_directories=clean
-            )
+            else self._prepare_writing(clean)
         )
         arrays = streaming.handler() if streams else ocp.StandardCheckpointHandler()
         handlers = {"state": arrays, "log": ocp.JsonCheckpointHandler()}
@@ -127,6 +148,34 @@ class Checkpoints:
             )
         finally:
             logging.set_verbosity(verbosity)
+
+    def _prepare_writing(self, clean: bool) -> ocp.CheckpointManagerOptions:
+        manager.Manager.check_hook()
+        logging.get_absl_logger().addFilter(_is_worth_logging)
+        saved = stored.stacked_steps(self.workdir)
+        self._preserve([step for step in saved if stored.is_milestone(self.workdir, step)])
+        return ocp.CheckpointManagerOptions(
+            preservation_policy=ocp.checkpoint_managers.AnyPreservationPolicy(self._policies),
+            async_options=ocp.AsyncOptions(
+                timeout_secs=_TIMEOUT_SECONDS, post_finalization_callback=self._warn_if_slow
+            ),
+            # Otherwise the other processes would wait for the deletion, for five minutes at most.
+            enable_background_delete=jax.process_count() > 1,
+            cleanup_tmp_directories=clean,
+        )
+
+    def _preserve(self, steps: list[int]) -> None:
+        self._policies.append(ocp.checkpoint_managers.CustomSteps(steps))
+
+    def _warn_if_slow(self) -> None:
+        """Warns, once per run, if the save that has just finished took longer than the notice."""
+        if (seconds := time.monotonic() - self._began) > self._notice:
+            print_warning(
+                f"{self._writing} took {seconds:.0f} s, but the job's notice is {self._notice:g} "
+                "s, so a save at its time limit would be lost; raise the notice in the job file "
+                f"(--signal, or terminationGracePeriodSeconds and {NOTICE})"
+            )
+            self._notice = math.inf
 
     def __enter__(self) -> Checkpoints:
         return self
@@ -155,16 +204,25 @@ class Checkpoints:
           CheckpointError: This save or the previous one failed.
         """
         names = {name: dtype.name for name, dtype in migration.named_leaves(dtypes).items()}
+        # Copy the window, because the caller keeps appending to it during the write.
+        log = {"window": list(window), "dtypes": names} | self.describe(step)
+        if self._keep_every and step // self._keep_every > self._previous // self._keep_every:
+            log["milestone"] = True
+            self._preserve([step])
+        self._previous = step
+        if self._is_shared:
+            log["nodes"] = len(jax.tree.leaves(state.params)[0])
+            state = across_nodes.without_copies(state)
         state = empty_arrays.padded(state)
         save_args = jax.tree.map(_save_args, state)
         arguments = streaming.arguments if self._streams else ocp.args.StandardSave
-        # Copy the window, because the caller keeps appending to it during the write.
         items = ocp.args.Composite(
             state=arguments(state, save_args=save_args),
-            log=ocp.args.JsonSave({"window": list(window), "dtypes": names} | self.describe(step)),
+            log=ocp.args.JsonSave(log),
         )
         Checkpoints.wait(self)  # A failure of the previous save is reported with that step.
         self._writing = f"writing a checkpoint of step {step} to {self._folder}"
+        self._began = time.monotonic()
         with as_checkpoint_error(self._writing):
             self._manager.save(step, args=items)
             self._has_saved = True

@@ -59,8 +59,8 @@ def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> No
     def attempt() -> None:
         if (name := damaged(workdir, step, models_only=models_only)) is not None:
             raise DamagedCheckpointError(
-                f"{folder / str(step)} is damaged: {name} does not match its checksum; remove "
-                "that folder and rerun the command to resume from the previous checkpoint"
+                f"{folder / str(step)} is damaged: {name} does not match its checksum; to use the "
+                f"previous checkpoint, move that folder out of {folder} and rerun the command"
             )
 
     retried(f"verifying the checkpoint of step {step} in {folder}", attempt)

@@ -185,11 +185,7 @@ def probe_optimizer(
     learning-rate schedule. `shards` is the number of local devices that share the weights.
     `may_sample` allows a cheaper probe of a model with many arrays, which has the flag "sampled".
     """
-
-    def shrink(x: Any) -> jax.ShapeDtypeStruct:
-        return jax.ShapeDtypeStruct(tuple(min(n, _SIDE) for n in x.shape), x.dtype)
-
-    small = _weights(jax.tree.map(shrink, params))
+    small = _weights(jax.tree.map(_shrunk, params))
     if may_sample and len(jax.tree.leaves(params)) > _SAMPLED:
         with contextlib.suppress(Exception):  # It needs all arrays, or their real shapes.
             return _probe_sample(algorithm, small, steps)
@@ -197,6 +193,28 @@ def probe_optimizer(
         return _probe_updates(algorithm, small, steps)
     except (TypeError, ValueError):  # it needs the real shapes, for an elementwise mask, say
         return _probe_updates(algorithm, _weights(params, shards), steps)
+
+
+def _shrunk(x: Any) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(tuple(min(n, _SIDE) for n in x.shape), x.dtype)
+
+
+def probe_skipping(algorithm: Algorithm, params: PyTree) -> Probe:
+    """Returns under "skips" whether an optimizer recovers from a gradient of NaNs."""
+    tx = _on_small_graph(algorithm)
+
+    def has_nan(params: PyTree) -> jax.Array:
+        state = tx.init(params)
+        for value in (jnp.nan, 1.0):
+            grads = optax.tree.full_like(params, value)
+            extra = {"phase": 0, "key": jax.random.key(0), **algorithm.example_args(params)}
+            extra |= {"value": jnp.float32(value)} if "value" in extra else {}
+            updates, state = tx.update(grads, state, params, **extra)
+            params = optax.apply_updates(params, updates)
+        return jnp.array([jnp.any(x != x) for x in jax.tree.leaves((params, state))])
+
+    on_nodes = jax.jit(jax.vmap(has_nan, None, axis_name="node", axis_size=_NODES))
+    return {"skips": not np.any(on_nodes(_weights(jax.tree.map(_shrunk, params))))}
 
 
 def _probe_sample(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:

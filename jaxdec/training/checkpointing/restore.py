@@ -42,14 +42,21 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
       ConfigError: There is no checkpoint, it has already reached `config.steps`, or it has another
         model or algorithm.
     """
-    folder = storage.path(config.restore, "config.restore")
+    folder, step = stored.split(storage.path(config.restore, "config.restore"))
     workdir.num_nodes_of(folder, config)
     model = {"params": like.params, "statistics": like.statistics}
-    saved = open_compatible(folder, f"config.restore={folder}", config, model)
+    saved = open_compatible(folder, f"config.restore={folder}", config, model, step)
     if saved.step >= config.steps:
         raise ConfigError(
             f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
             "step to train further"
+        )
+    skip = config.get("skip_batches")
+    is_new = skip and list(skip) != workdir.read_config(folder, str(folder))["skip_batches"]
+    if is_new and skip[0] < saved.step:
+        raise ConfigError(
+            f"config.skip_batches={skip} begins before step {saved.step}, where config.restore "
+            f"starts; name an earlier checkpoint, as in config.restore={folder}/checkpoints/STEP"
         )
     return Source(folder, saved.step, saved.nodes)
 
@@ -83,9 +90,9 @@ def restored_state(source: Source, run: Run, read: conversion.Reader) -> tuple[T
 
 
 def open_compatible(
-    folder: storage.Path, named: str, config: ConfigDict, like: PyTree
+    folder: storage.Path, named: str, config: ConfigDict, like: PyTree, step: int | None = None
 ) -> StoredState:
-    """Opens a workdir's newest checkpoint, and checks that the current run can use it.
+    """Opens a workdir's checkpoint, and checks that the current run can use it.
 
     Args:
       folder: The workdir.
@@ -93,12 +100,13 @@ def open_compatible(
       config: The config of the current run.
       like: A state of the current run, or a dict of some of its fields. Its node count may differ
         from the checkpoint's.
+      step: The step of the checkpoint. By default, the newest one is opened.
 
     Raises:
       ConfigError: There is no checkpoint, or its arrays do not match `like`.
       CheckpointError: The checkpoint cannot be read.
     """
-    saved = stored.latest(folder, named)
+    saved = stored.latest(folder, named, step)
     if difference := saved.difference(like):
         raise _mismatch(named, difference, workdir.read_config(folder, named), config)
     return saved

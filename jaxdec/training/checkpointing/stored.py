@@ -6,6 +6,7 @@ The memory needed does not grow with the number of nodes.
 import contextlib
 import dataclasses
 import functools
+import itertools
 import json
 import shutil
 from collections.abc import Iterator, Sequence
@@ -20,7 +21,13 @@ from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.storage import as_checkpoint_error, is_corruption, retried
-from jaxdec.training.checkpointing import checksums, corrected_muon, migration, per_node
+from jaxdec.training.checkpointing import (
+    across_nodes,
+    checksums,
+    corrected_muon,
+    migration,
+    per_node,
+)
 from jaxdec.training.checkpointing.frozen_files import stacked_frozen
 from jaxdec.training.checkpointing.stored_arrays import (
     Index,
@@ -50,6 +57,33 @@ def stacked_steps(workdir: storage.Path) -> list[int]:
     return retried(
         f"listing {folder}", lambda: ocp.utils.checkpoint_steps(folder) if folder.is_dir() else []
     )
+
+
+def is_milestone(folder: storage.Path, step: int) -> bool:
+    """Returns whether the checkpoint of `step` was saved as one that is never deleted."""
+    path = folder / "checkpoints" / str(step) / "log" / "metadata"
+
+    def read() -> bool:
+        try:
+            return "milestone" in json.loads(path.read_bytes())
+        except (FileNotFoundError, ValueError):  # It is unfinished or damaged.
+            return False
+
+    return retried(f"reading {path}", read)
+
+
+def split(path: storage.Path) -> tuple[storage.Path, int | None]:
+    """Returns the workdir of a path, and the step if the path names one of its checkpoints.
+
+    >>> split(storage.path("run/checkpoints/40")), split(storage.path("run"))
+    ((PosixPath('run'), 40), (PosixPath('run'), None))
+    """
+    is_step = path.parent.name == "checkpoints" and path.name.isdecimal()
+    if not is_step or retried(f"reading {path}", (path / "config.json").exists):
+        return path, None
+    folder = path.parent.parent
+    is_of_node = folder.parent.name == per_node.FOLDER and not (folder / "config.json").exists()
+    return folder.parent.parent if is_of_node else folder, int(path.name)
 
 
 def set_aside(workdir: storage.Path, step: int) -> str | None:
@@ -82,7 +116,7 @@ class Saved(Protocol):
 
 
 class StoredState:
-    """A checkpoint that is read on demand. No method waits for other processes.
+    """A checkpoint that is read on demand. Only `restore` may wait for other processes.
 
     Its methods raise `DamagedCheckpointError` if the checkpoint's content is wrong, and
     `CheckpointError` if it cannot be read for another reason.
@@ -108,7 +142,11 @@ class StoredState:
     def _opened(self) -> tuple[PyTree, bytes | None]:
         """The saved arrays, and the manifest of the checkpoint at the time they were opened."""
         with self._reading():
-            return open_tree([path / "state" for path in self._paths]), self._manifest()
+            tree, manifest = open_tree([path / "state" for path in self._paths]), self._manifest()
+        has_one_row = jax.tree.leaves(tree["params"])[0].shape[0] == 1
+        if has_one_row and (nodes := self.log().get("nodes")):
+            tree = jax.tree.map(functools.partial(_for_all, nodes), tree)
+        return tree, manifest
 
     @functools.cached_property
     def tree(self) -> PyTree:
@@ -142,7 +180,8 @@ class StoredState:
         Its key "window" has the training metrics that were not yet logged. Its key "dtypes", which
         jaxdec 0.1.0 did not write, has the dtypes in which the model uses its parameters. Versions
         after 0.2.0 add "bytes_sent", the bytes that a node has sent so far, and "paths", which
-        `model_files.ambiguous_paths` describes.
+        `model_files.ambiguous_paths` describes. Versions after 0.3.0 add "data", a
+        `data_order.Position`; "milestone"; and "nodes", if the nodes' common state is saved once.
         """
         path = self._paths[0] / "log" / "metadata"
         with self._reading():
@@ -230,6 +269,8 @@ class StoredState:
     def restore(self, like: PyTree, sources: Sequence[int] | None) -> PyTree:
         """Reads the shards that this process needs for `like`, without verifying checksums.
 
+        If the arrays of `like` span several processes, all of them must call this method.
+
         Args:
           like: A `TrainState`, or a dict of some of its fields, with the target shapes, dtypes and
             shardings. Leaves that are NumPy arrays are restored to host memory.
@@ -241,10 +282,13 @@ class StoredState:
         """
         self.check_matches(like)
         arrays = self.arrays(like)
+        readers = itertools.count()
 
         def leaf(name: str, target: Any) -> Any:
             if name == "step":
                 return place(lambda _: np.asarray(self.step), target)
+            if _is_read_together(arrays[name], target, sources):
+                return across_nodes.read_mean(arrays[name], target, next(readers))
             return _restore_array(arrays[name], target, sources)
 
         with self._reading():
@@ -259,28 +303,56 @@ class StoredState:
         return retried(f"reading {path}", lambda: path.read_bytes() if path.exists() else None)
 
 
-def latest(workdir: storage.Path, named: str | None = None) -> StoredState:
-    """Opens a workdir's newest checkpoint. `named` is how error messages refer to the workdir.
+def latest(workdir: storage.Path, named: str | None = None, step: int | None = None) -> StoredState:
+    """Opens a workdir's newest checkpoint, or that of `step`.
+
+    `named` is how error messages refer to the workdir.
 
     Raises:
-      ConfigError: There is no checkpoint.
+      ConfigError: There is no such checkpoint.
     """
+    named = named or f"workdir={workdir}"
     if not (found := steps(workdir)):
-        named = named or f"workdir={workdir}"
         raise ConfigError(f"{named} holds no checkpoint yet; wait until that run has saved one")
-    return StoredState(workdir, max(found), found[max(found)])
+    step = max(found) if step is None else step
+    if step not in found:
+        kept = ", ".join(map(str, sorted(found)))
+        raise ConfigError(f"{named} holds no checkpoint of step {step}; use one of {kept}")
+    return StoredState(workdir, step, found[step])
+
+
+def _for_all(nodes: int, x: StoredArray) -> StoredArray:
+    """Lets an array that was saved once stand for all nodes."""
+    if x.shape[:1] != (1,):
+        return x
+    return dataclasses.replace(x, shape=(nodes, *x.shape[1:]), is_shared=True)
+
+
+def _is_read_together(saved: Any, like: Any, sources: Sequence[int] | None) -> bool:
+    """Returns whether the nodes of several processes all need the same floating-point numbers."""
+    sharding = getattr(like, "sharding", None)
+    if sharding is None or sharding.is_fully_addressable or not isinstance(saved, StoredArray):
+        return False
+    has_floats = jnp.issubdtype(saved.dtype, jnp.inexact) and 0 not in saved.shape
+    return has_floats and (sources is None or saved.is_shared)
 
 
 def _restore_array(saved: Any, like: Any, sources: Sequence[int] | None) -> Any:
-    means: dict[str, np.ndarray] = {}  # The nodes of a process share each shard of the mean.
+    if getattr(saved, "is_shared", False):
+        sources = None
+    # For each shard, the source that was read last and its values. Neighbours often share it.
+    recent: dict[str, tuple[int | None, np.ndarray]] = {}
+
+    def read(source: int | None, index: Index) -> np.ndarray:
+        if source is None and jnp.issubdtype(saved.dtype, jnp.inexact):
+            return mean_of(saved, index)
+        return row_of(saved, source or 0, index)  # Counters and PRNG keys are not averaged.
 
     def row(node: int, index: Index) -> np.ndarray:
-        if sources is not None:
-            return row_of(saved, sources[node], index)
-        if str(index) not in means:  # Counters and PRNG keys are copied rather than averaged.
-            is_float = jnp.issubdtype(saved.dtype, jnp.inexact)
-            means[str(index)] = mean_of(saved, index) if is_float else row_of(saved, 0, index)
-        return means[str(index)]
+        source = None if sources is None else sources[node]
+        if str(index) not in recent or recent[str(index)][0] != source:
+            recent[str(index)] = source, read(source, index)
+        return recent[str(index)][1]
 
     def shard(index: Index) -> np.ndarray:
         wanted = range(like.shape[0])[index[0]]

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import itertools
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -45,6 +46,7 @@ class StoredArray:
       dtype: The stored dtype.
       weights: The weight of each node in the mean over nodes, or None for equal weights.
       restored: The values of each folder, if they could only be read whole.
+      is_shared: Whether the disk holds one row, which stands for all nodes.
     """
 
     folders: Sequence[storage.Path]
@@ -53,19 +55,26 @@ class StoredArray:
     dtype: np.dtype
     weights: np.ndarray | None = None
     restored: Mapping[storage.Path, np.ndarray] | None = None
+    is_shared: bool = False
 
     def read(self, index: Index = ()) -> np.ndarray:
         """Reads `array[index]` from disk. The array must not be split over several checkpoints."""
+        if self.is_shared:
+            return np.broadcast_to(self.row(0), self.shape)[index]
         [folder] = self.folders
         return self._with_store(folder, lambda store: store[index].read().result())
 
     def row(self, i: int, index: Index = ()) -> np.ndarray:
         """Reads `array[i][index]` from disk, where `i` selects a node along the leading axis."""
         folder, row = (self.folders[0], i) if len(self.folders) == 1 else (self.folders[i], 0)
+        row = 0 if self.is_shared else row
         return self._with_store(folder, lambda store: store[row][index].read().result())
 
     def rows(self, index: Index = ()) -> Iterator[np.ndarray]:
         """Yields `array[i][index]` for each node i, and decodes each chunk on disk only once."""
+        if self.is_shared:
+            yield from itertools.repeat(self.row(0, index), self.shape[0])
+            return
         size = self._with_store(
             self.folders[0],
             lambda store: 1 if store.kvstore is None else store.chunk_layout.read_chunk.shape[0],
@@ -78,6 +87,8 @@ class StoredArray:
 
     def mean(self, index: Index = ()) -> np.ndarray:
         """Returns the mean of `array[i][index]` over nodes i, computed as a running sum."""
+        if self.is_shared:
+            return self.row(0, index)
         rows = self.rows(index)
         if not jnp.issubdtype(self.dtype, jnp.inexact):
             return np.asarray(nodes.mean(np.stack(list(rows))))
@@ -179,8 +190,12 @@ def place(read: Callable[[Index], np.ndarray], like: Any) -> Any:
         data = place(read, jax.ShapeDtypeStruct(shape.shape, shape.dtype, sharding=like.sharding))
         return jax.random.wrap_key_data(data, dtype=like.dtype)
 
+    shards: dict[str, np.ndarray] = {}  # With data parallelism, several devices hold each shard.
+
     def shard(index: Any) -> np.ndarray:
-        return np.asarray(read(index), like.dtype)
+        if str(index) in shards:
+            return shards[str(index)].copy()  # CPU devices would share the memory.
+        return shards.setdefault(str(index), np.asarray(read(index), like.dtype))
 
     if isinstance(getattr(like, "sharding", None), jax.NamedSharding):
         return jax.make_array_from_callback(like.shape, like.sharding, shard)

@@ -5,9 +5,10 @@ import fcntl
 import json
 import os
 import platform
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
+from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import storage
@@ -18,6 +19,20 @@ from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
+
+# These fields may change when a run resumes, because they change what it learns only by rounding.
+_SCORING = ("eval_examples", "recalibrate_batches")  # These are fixed once the run has finished.
+_RECORDED = (
+    *_SCORING,
+    *("log_every", "eval_every", "checkpoint_every", "keep_every", "outer.checkpoint_minutes"),
+    *("watchdog_seconds", "profile_steps", "wandb", "max_executables", "allow_unstable"),
+    *("lift", "vmapped", "mesh.node", "mesh.data", "mesh.model", "model_parallel"),
+    *("compiler_options", "wire_compression", "model.remat", "model.flash_attention"),
+    *("restore_rule", "data.data_dir"),
+)
+_MAY_CHANGE = frozenset(_RECORDED) | {
+    *("elastic", "check_workdir", "eval_batch", "eval_nodes", "disable_passes", "deterministic"),
+}
 
 
 def create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
@@ -71,10 +86,13 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
     theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
     if ours["elastic"] and ours["nodes"] != theirs["nodes"]:
         theirs |= _size_fields(theirs, config)
-    if found := differences(_compared(theirs), _compared(ours)):
-        remedy = "use another --workdir, or remove that one"
+    ignored = _MAY_CHANGE if read_summary(workdir) is None else _MAY_CHANGE - set(_SCORING)
+    if found := differences(_compared(theirs, ignored), _compared(ours, ignored)):
+        remedy = "use the values before 'vs.' to resume it, or another --workdir for a new run"
         if all(each.startswith("steps: ") for each in found):
             remedy = f"to train further, use another --workdir with config.restore={workdir}"
+        elif all(each.startswith(("restore: ", "skip_batches: ")) for each in found):
+            remedy += f", which can start from config.restore={workdir}/checkpoints/STEP"
         elif all(each.startswith("nodes: ") for each in found):
             remedy = "set config.elastic=True to resume it, or use another --workdir"
         raise ConfigError(
@@ -97,10 +115,18 @@ def _size_fields(stored: dict[str, Any], config: ConfigDict) -> dict[str, Any]:
 
 
 def record_size(workdir: storage.Path, config: ConfigDict) -> None:
-    """Updates config.json when an elastic run resumes with another number of nodes."""
+    """Updates config.json when a run resumes with another number of nodes or other settings."""
     stored = _json(workdir / "config.json")
+    theirs = _flat(serialization.read(stored))
+    ours = _flat(serialization.fields_of(config))
+    changes = {name: ours[name] for name in _RECORDED if ours[name] != theirs[name]}
+    for name, value in changes.items():
+        group, _, field = name.rpartition(".")
+        (stored[group] if group else stored)[field] = value
     if stored["nodes"] != config.nodes:
         write_json(workdir / "config.json", stored | _size_fields(stored, config))
+    elif changes:
+        write_json(workdir / "config.json", stored)
 
 
 def read_summary(workdir: storage.Path) -> dict[str, Any] | None:
@@ -217,17 +243,14 @@ def locked(workdir: storage.Path) -> Iterator[None]:
         yield
 
 
-def _compared(config: dict[str, Any]) -> dict[str, Any]:
+def _compared(config: dict[str, Any], ignored: Iterable[str] = _MAY_CHANGE) -> dict[str, Any]:
     """Returns a config without the fields that may change when its run is resumed."""
-    ignored = (
-        "elastic",
-        "check_workdir",
-        "eval_batch",
-        "eval_nodes",
-        "disable_passes",
-        "deterministic",
-    )
-    return config | dict.fromkeys(ignored) | {"task": task.label(config["task"])}
+    fields = unflatten_dict(_flat(config) | dict.fromkeys(ignored), sep=".")
+    return fields | {"task": task.label(config["task"])}
+
+
+def _flat(config: dict[str, Any]) -> dict[str, Any]:
+    return flatten_dict(config, keep_empty_nodes=True, sep=".")
 
 
 def _shape_of(config: dict[str, Any]) -> dict[str, Any]:
@@ -235,7 +258,7 @@ def _shape_of(config: dict[str, Any]) -> dict[str, Any]:
     algorithm = {"name": config["algorithm"]["name"]}
     if config["task"]["file"] is not None:
         return {"algorithm": algorithm}  # A custom task may use `config.model` in any way.
-    return {"model": config["model"], "algorithm": algorithm}
+    return {"model": _compared(config)["model"], "algorithm": algorithm}
 
 
 def write_whole(path: storage.Path, text: str) -> None:

@@ -75,7 +75,11 @@ FIELDS: dict[str, tuple[object, str]] = {
         "with bfloat16).",
     ),
     "allow_unstable": (False, "Allow an algorithm on a topology where it is unstable."),
-    "max_executables": (16, "Limit on compiled steps. On a mesh, each gossip round needs one."),
+    "max_executables": (
+        16,
+        "Limit on compiled steps. On a mesh, each gossip round needs one. Elastic runs "
+        "have no limit.",
+    ),
     "participation": (
         1.0,
         "Fraction of the nodes that train and communicate in a round. They are drawn at random.",
@@ -484,13 +488,24 @@ FIELDS: dict[str, tuple[object, str]] = {
         500,
         "Steps between checkpoints. One is also saved at the end and on SIGTERM.",
     ),
+    "keep_every": (
+        int,
+        "Steps between milestones, which are checkpoints that are never deleted. Of the other "
+        "checkpoints, only the latest two are kept.",
+    ),
+    "skip_batches": (
+        tuple,
+        "Two steps, such as (4000, 4200). After the first, the run continues with the batches that "
+        "would have followed the second. Use it with restore, to avoid a loss spike.",
+    ),
     "check_workdir": (
         True,
         "Reject a workdir that was trained with a different model, loss, optimizer or data.",
     ),
     "restore": (
         str,
-        "Workdir of another run. Training starts from its newest checkpoint and step.",
+        "Workdir of another run. Training starts from its newest checkpoint and step, or from the "
+        "one named by WORKDIR/checkpoints/STEP.",
     ),
     "restore_rule": (
         "mean",

@@ -1,5 +1,7 @@
 """Sets a config's node count from the available processes or devices, if `elastic=True`."""
 
+import warnings
+
 import jax
 from ml_collections import ConfigDict
 
@@ -12,16 +14,27 @@ def fit_to_job(config: ConfigDict, processes: Processes) -> ConfigDict:
     """Returns the config with `nodes` set to fit the job's processes or devices.
 
     The config is unchanged if `config.elastic` is false, or if all nodes are simulated on one
-    device.
+    device. The first process warns if the batch size has to change.
     """
     if not config.get("elastic"):  # A config from an earlier version may not be completed yet.
         return config
-    if processes.nodes is not None:
-        return with_nodes(config, processes.nodes)
-    if not engine_table.row(config.engine).is_one_program or config.lift == "simulate":
-        return config
-    nodes = jax.device_count() // resolve_mesh(config).devices_per_node
-    return with_nodes(config, nodes) if nodes and jax.device_count() > 1 else config
+    resized = with_nodes(config, processes.nodes or _nodes_for_devices(config))
+    if resized.batch_size != config.batch_size and processes.is_first:
+        warnings.warn(
+            f"elastic: batch_size={config.batch_size} does not divide over {resized.nodes} nodes "
+            f"and becomes {resized.batch_size}, so the steps train on "
+            f"{resized.batch_size / config.batch_size:.3g} times as much data; to avoid that, "
+            "start runs with a batch_size that divides over every size of the job",
+            stacklevel=2,
+        )
+    return resized
+
+
+def _nodes_for_devices(config: ConfigDict) -> int:
+    is_mesh = engine_table.row(config.engine).is_one_program and config.lift != "simulate"
+    if not is_mesh or jax.device_count() == 1:
+        return config.nodes
+    return jax.device_count() // resolve_mesh(config).devices_per_node or config.nodes
 
 
 def with_nodes(config: ConfigDict, nodes: int) -> ConfigDict:

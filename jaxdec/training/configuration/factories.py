@@ -24,6 +24,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology, changing, serialization
+from jaxdec.training.configuration import stable_graphs
 
 MODES = ("train", "evaluate")
 ENGINES = launchers.ENGINES
@@ -65,10 +66,25 @@ def as_config_error() -> Iterator[None]:
 
 def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology:
     """Returns the config's topology, or `graph`, including any periodic global averages."""
-    fields = config.topology.to_dict()
-    name = fields.pop("name")
+    name = config.topology.name
     if graph is None and name in (CUSTOM, FUNCTION):
         graph = _saved_topology(config) if name == CUSTOM else changing.stand_in(config.nodes)
+    fields = topology_fields(config, graph)
+    try:
+        if graph is not None:
+            graph, every = topologies.lazy(graph) if fields["lazy"] else graph, fields["mean_every"]
+            return graph if every is None else topologies.with_mean(graph, every)
+        usable, _ = stable_graphs.for_elastic_run(config, fields)
+        return topologies.by_name(n=config.nodes, **usable)
+    except ValueError as error:
+        if config.nodes == 1 and name in topologies.NAMES:  # there is only one graph on one node
+            return topologies.by_name("complete", 1, mean_every=fields["mean_every"])
+        raise ConfigError(f"config: {error}") from error
+
+
+def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[str, Any]:
+    """Returns the fields of `config.topology`, with any global averages that the run needs."""
+    fields = config.topology.to_dict()
     row = algorithms.TABLE.get(config.algorithm.name)  # None for a custom optimizer.
     if fields["mean_every"] is None and row is not None and row.has_exact_means:
         fields["mean_every"] = None if graph and graph.mean_every else SLOWMO_MEAN_EVERY
@@ -77,15 +93,7 @@ def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology
             f"config.topology.mean_every={fields['mean_every']} is never reached in "
             f"config.steps={config.steps}; lower it, or set it to None to disable global averaging"
         )
-    try:
-        if graph is not None:
-            graph, every = topologies.lazy(graph) if fields["lazy"] else graph, fields["mean_every"]
-            return graph if every is None else topologies.with_mean(graph, every)
-        return topologies.by_name(name, config.nodes, **fields)
-    except ValueError as error:
-        if config.nodes == 1 and name in topologies.NAMES:  # there is only one graph on one node
-            return topologies.by_name("complete", 1, mean_every=fields["mean_every"])
-        raise ConfigError(f"config: {error}") from error
+    return fields
 
 
 def _saved_topology(config: ConfigDict) -> Topology:

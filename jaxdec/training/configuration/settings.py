@@ -205,6 +205,8 @@ class Settings:
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
     eval_nodes: bool | None = None
+    keep_every: int | None = None
+    skip_batches: tuple[int, int] | None = None
     assigns: bool = False  # Whether the loss assigns to trained parameters.
     has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
 

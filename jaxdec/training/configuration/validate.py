@@ -17,12 +17,11 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms, analysis, data, errors, models
+from jaxdec import algorithms, data, errors, models
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
-from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
 from jaxdec.topology.core import check_neighbours
 from jaxdec.training import communication
@@ -35,9 +34,15 @@ from jaxdec.training.configuration.settings import (
     resolve,
     resolve_data,
 )
+from jaxdec.training.configuration.stable_graphs import instability, outer_instability
 from jaxdec.training.tasks.task import repeat_registrations
 
-_Range = tuple[Callable[[float], bool], str]  # A test of a value, and the valid values in words.
+
+def _is_range(x: Sequence[Any]) -> bool:
+    return len(x) == 2 and all(isinstance(i, int) for i in x) and 0 <= x[0] < x[1]
+
+
+_Range = tuple[Callable[[Any], bool], str]  # A test of a value, and the valid values in words.
 _POSITIVE: _Range = (lambda x: x >= 1, "at least 1")
 _NOT_NEGATIVE: _Range = (lambda x: x >= 0, "0 or more")
 _RANGES: dict[str, _Range] = {
@@ -45,6 +50,8 @@ _RANGES: dict[str, _Range] = {
     **dict.fromkeys(("log_every", "eval_every", "checkpoint_every"), _POSITIVE),
     **dict.fromkeys(("seed", "recalibrate_batches", "profile_steps"), _NOT_NEGATIVE),
     "eval_batch": (lambda x: x >= 1, "at least 1, or None"),
+    "keep_every": (lambda x: x >= 1, "at least 1, or None"),
+    "skip_batches": (_is_range, "two increasing steps, such as (4000, 4200), or None"),
     "eval_examples": (lambda x: x >= 1, "at least 1, or None for all"),
     "data.workers": (lambda x: x >= 0, "0 or more, or None"),
     "schedule.end": (lambda x: 0 <= x <= 1, "in [0, 1]"),
@@ -53,7 +60,8 @@ _RANGES: dict[str, _Range] = {
     "participation": (lambda x: 0 < x <= 1, "a fraction of the nodes in (0, 1]"),
     "watchdog_seconds": (lambda x: x > 0, "above 0"),
 }
-_OPTIONAL = ("eval_batch", "eval_examples", "data.workers")  # These may be None.
+# These may be None.
+_OPTIONAL = ("eval_batch", "eval_examples", "data.workers", "keep_every", "skip_batches")
 
 
 @contextmanager
@@ -393,7 +401,8 @@ def _check_unbalanced_graph(settings: Settings) -> None:
 
 def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
     rounds = len(set(settings.rounds if settings.sync else settings.phases))
-    if rounds * shapes > limit:
+    # An elastic run must not stop because its graph has more rounds on other hosts.
+    if rounds * shapes > limit and not settings.elastic:
         batches = f", times {shapes} batch shapes" if shapes > 1 else ""
         simulate = "set config.lift='simulate', " if settings.lift == "mesh" else ""
         raise ConfigError(
@@ -523,6 +532,7 @@ def _check_features(config: ConfigDict, settings: Settings) -> None:
     for field, value, unused, feature in (
         ("algorithm.order", config.algorithm.order, None, Feature.ANY_ALGORITHM),
         ("topology.mean_every", config.topology.mean_every, None, Feature.ANY_ALGORITHM),
+        ("skip_batches", config.skip_batches, None, Feature.SKIPPED_BATCHES),
         ("mesh.local", settings.mesh.local, 1, Feature.HIERARCHY),
         ("mesh.model", settings.mesh.model, 1, Feature.SHARDED_MODEL),
     ):
@@ -577,30 +587,3 @@ def _check_stability(config: ConfigDict, settings: Settings) -> None:
     explain = instability if settings.sync is None else outer_instability
     if problem := explain(fields, settings.topology):
         raise ConfigError(f"config: {problem}; or set config.allow_unstable=True to run it anyway")
-
-
-def outer_instability(outer: ConfigDict, topology: Topology) -> str | None:
-    """Explains why the optimizer `outer` is unstable on a topology, or returns None if stable.
-
-    `outer` is the optimizer that combines the nodes' models after their local steps.
-    """
-    try:
-        analysis.check_outer(outer.name, topology, outer.learning_rate, outer.momentum)
-    except ValueError as error:
-        return str(error)
-    return None
-
-
-def instability(algorithm: ConfigDict, topology: Topology) -> str | None:
-    """Explains why an algorithm is unstable on a topology, or returns None if it is stable."""
-    try:
-        analysis.check(
-            algorithm.name,
-            topology,
-            algorithm.momentum,
-            mu=algorithm.mu,
-            nesterov=bool(algorithm.nesterov),
-        )
-    except ValueError as error:
-        return str(error)
-    return None

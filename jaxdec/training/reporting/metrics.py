@@ -146,6 +146,14 @@ def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, 
     return entries
 
 
+def failed_nodes(entry: Mapping[str, Sequence[float]]) -> list[int]:
+    """Returns the nodes whose loss or gradient norm is not finite in one step's metrics."""
+    checked = [entry.get(f"train/{what}_nodes", ()) for what in ("loss", "gradient_norm")]
+    if math.isfinite(sum(map(sum, checked))):  # Much quicker, and the usual case.
+        return []
+    return sorted({i for values in checked for i, x in enumerate(values) if not math.isfinite(x)})
+
+
 def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
     """Checks the loss and gradient norm of one worker's step.
 
@@ -309,6 +317,8 @@ class RunLog:
     ) -> None:
         """Logs training metrics averaged over several steps, per node and over all nodes.
 
+        Steps that a node has skipped are left out, and counted as "skipped_steps".
+
         Args:
           step: The number of completed steps.
           window: One dict per step. Each maps metric names, such as "train/loss_nodes", to
@@ -319,10 +329,16 @@ class RunLog:
         metrics: dict[str, Any] = {}
         # Steps from a checkpoint of version 0.1.0 have no weights.
         is_weighted = all(WEIGHTS in entry for entry in window)
-        batch_weights = [entry[WEIGHTS] for entry in window] if is_weighted else 1
+        batch_weights: Any = [entry[WEIGHTS] for entry in window] if is_weighted else 1
+        counts: Any = 1
+        if any(failed := list(map(failed_nodes, window))):
+            nodes = range(len(window[0]["train/loss_nodes"]))
+            counts = np.array([np.isin(nodes, each, invert=True) for each in failed])
+            batch_weights = np.where(counts, batch_weights, 0)
+            metrics["skipped_steps"] = sum(map(len, failed))
         for name in sorted(window[0].keys() - {WEIGHTS}):
             values = np.array([entry[name] for entry in window], float)
-            weights = 1 if name == "train/gradient_norm_nodes" else batch_weights
+            weights = counts if name == "train/gradient_norm_nodes" else batch_weights
             metrics[name.removesuffix("_nodes")] = weighted_mean(values, weights)
             metrics[name] = weighted_mean(values, weights, axis=0)
         self.record(step, metrics | {"examples_per_second": examples_per_second} | speed)

@@ -9,7 +9,8 @@ from jaxdec.training import tuning_checks
 from jaxdec.training.build import Run
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.evaluate import Evaluation
-from jaxdec.training.reporting.metrics import Window, finite
+from jaxdec.training.reporting.divergence import Failures, check_parameters
+from jaxdec.training.reporting.metrics import Window
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
@@ -41,12 +42,15 @@ def due(settings: Settings, step: int, since: int | None = None) -> Due:
     """
     since = step - 1 if since is None else since
     is_last = step == settings.steps
-    return Due(*(is_last or step // each > since // each for each in intervals(settings)))
+    passed = (is_last or step // each > since // each for each in intervals(settings))
+    logs, evaluates, *saves = passed
+    return Due(logs, evaluates, any(saves))
 
 
-def intervals(settings: Settings) -> tuple[int, int, int]:
-    """Returns the steps between two logs, evaluations and checkpoints."""
-    return settings.log_every, settings.eval_every, settings.checkpoint_every
+def intervals(settings: Settings) -> tuple[int, ...]:
+    """Returns the steps between two logs, evaluations and checkpoints, and any milestones."""
+    milestones = [] if settings.keep_every is None else [settings.keep_every]
+    return settings.log_every, settings.eval_every, settings.checkpoint_every, *milestones
 
 
 class Reporter:
@@ -81,6 +85,7 @@ class Reporter:
         self.due = Due(False, False, False)
         self.clock = BatchClock(run.first_steps, WorkCounter(run))
         self.window = Window(run.placement, session.window)
+        self._failures = Failures(run)
         self._started: Callable[[], dict[str, np.ndarray]] | None = None
         tuning_checks.print_first_loss(session, self._evaluation)
 
@@ -99,9 +104,10 @@ class Reporter:
         `waited` is the largest `clock.waited` of all processes, and by default this one's.
 
         Raises:
-          TrainingDivergedError: If a loss or gradient norm is not finite.
+          TrainingDivergedError: See `Failures`.
         """
-        entries = finite(self.window.entries(), self.step)
+        entries = self.window.entries()
+        self._failures.check_steps(entries, self.step)
         if self.due.logs:
             tally, rate = self.clock.end_lap()
             if waited is not None:
@@ -117,7 +123,12 @@ class Reporter:
 
         Saving comes first, so that a failed evaluation loses nothing. `sent` is the number of bytes
         that a node sends per step on average. The log records the total so far.
+
+        Raises:
+          TrainingDivergedError: The parameters are not finite. They are not saved.
         """
+        if self.due.saves or self.due.evaluates or stops:
+            check_parameters(self._run, state.params, self.step)
         if self.due.saves or stops:
             self.save(self.step, state, self.window.entries())
         if self.due.evaluates:

@@ -49,10 +49,11 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
     Unlike `jaxdec.load`, this needs neither the model nor the data.
 
     Args:
-      workdir: The run's local folder or `gs://` URL.
+      workdir: The run's local folder or `gs://` URL. `WORKDIR/checkpoints/STEP` selects an earlier
+        checkpoint than the newest, with the metrics up to its step.
 
     Returns:
-      NumPy arrays from the newest checkpoint, and the run's metrics and config.
+      NumPy arrays from the checkpoint, and the run's metrics and config.
 
     Raises:
       ConfigError: The folder holds no run, or the run has no checkpoint.
@@ -70,20 +71,31 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
       >>> arrays.step, arrays.params["w"].shape
       (1, (2,))
     """
-    folder = storage.path(workdir, "workdir")
+    folder, step = stored.split(storage.path(workdir, "workdir"))
     config = read_config(folder, f"workdir={folder}")
-    saved = stored.latest(folder)
+    saved = stored.latest(folder, step=step)
     saved.verify(models_only=True)
     params, statistics = jax.tree.map(mean_of, model_arrays(saved))
+    records, summary = metrics_until(folder, step)
     return RunArrays(
         step=saved.step,
         params=params,
         statistics=statistics,
         frozen=read_frozen(folder) or {},
-        history=history_of(read_records(folder)),
-        summary=read_summary(folder) or {},
+        history=history_of(records),
+        summary=summary,
         config=config,
     )
+
+
+def metrics_until(
+    folder: storage.Path, step: int | None
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Returns a workdir's log records and summary, as they were at `step` if that is given."""
+    records, summary = read_records(folder), read_summary(folder) or {}
+    if step is None or step == summary.get("steps"):
+        return records, summary
+    return [record for record in records if record["step"] <= step], {}
 
 
 def model_arrays(saved: stored.StoredState) -> tuple[dict[str, Any], dict[str, Any]]:

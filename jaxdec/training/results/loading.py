@@ -1,6 +1,7 @@
 """Loads the result of a run from its workdir."""
 
 import functools
+import math
 import re
 from typing import Any
 
@@ -21,17 +22,16 @@ from jaxdec.training.checkpointing import base_model, best, frozen, migration, s
 from jaxdec.training.checkpointing.frozen_files import has_frozen, read_frozen
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
-from jaxdec.training.checkpointing.workdir import read_config, read_summary
+from jaxdec.training.checkpointing.workdir import read_config
 from jaxdec.training.placement import Placement
-from jaxdec.training.reporting.metrics import read_records
 from jaxdec.training.results import model_files, optimizer_states
-from jaxdec.training.results.arrays import model_arrays
+from jaxdec.training.results.arrays import metrics_until, model_arrays
 from jaxdec.training.results.result import Result, with_best
 from jaxdec.training.tasks.task import OBJECTS, announce_stored_code
 
 
 def load(workdir: storage.PathLike, model: Any = None) -> Result:
-    """Loads the result of a run from the newest checkpoint in its workdir.
+    """Loads the result of a run from a checkpoint in its workdir.
 
     Only the average of the nodes' models is held in memory. `Result.node` reads an individual
     node's model from the workdir on demand.
@@ -41,7 +41,8 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
     workdir that you do not trust.
 
     Args:
-      workdir: The run's local folder or `gs://` URL.
+      workdir: The run's local folder or `gs://` URL. `WORKDIR/checkpoints/STEP` selects an earlier
+        checkpoint than the newest, with the metrics up to its step.
       model: A model with the structure of the one passed to `jaxdec.fit`, or a function that builds
         it. Its values are ignored. A run that was trained from a config file does not need it,
         and neither does a model from `jaxdec.models.from_pretrained`.
@@ -63,9 +64,9 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
       >>> print(f"{result.model['w'][0]:.3f}")
       0.999
     """
-    folder = storage.path(workdir, "workdir")
+    folder, step = stored.split(storage.path(workdir, "workdir"))
     config = ConfigDict(read_config(folder, f"workdir={folder}"))
-    saved, run = stored.latest(folder), None
+    saved, run = stored.latest(folder, step=step), None
     saved.verify(models_only=True)
     reference = base_model.read(folder)
     if reference and (config.task.file is None or (config.task.file == OBJECTS and model is None)):
@@ -82,14 +83,14 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
     shards = config.mesh.model or 1
     if run is not None and config.recalibrate_batches:
         statistics = run.evaluation().recalibrate(shard_locally(params, shards), statistics)
-    summary = {"steps": saved.step} | (read_summary(folder) or {})
+    records, summary = metrics_until(folder, step)
+    summary = {"steps": saved.step} | summary
     read_node = functools.partial(saved.node, arrays)
     read_state = optimizer_states.from_checkpoint(saved, run)
     mean = params, statistics
-    records = read_records(folder)
     tokens = model_files.token_folder(config)
     result = Result(pure, read_node, mean, records, summary, shards, read_state, tokens)
-    return with_best(result, best.read(folder))
+    return with_best(result, best.read(folder, math.inf if step is None else step))
 
 
 def stored_models(folder: storage.Path, saved: StoredState, pure: Pure) -> tuple[PyTree, PyTree]:

@@ -1,0 +1,93 @@
+"""Says whether a config's algorithm is stable on a graph, and finds a graph for an elastic run."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from ml_collections import ConfigDict
+
+from jaxdec import algorithms, analysis, errors
+from jaxdec import topology as topologies
+from jaxdec.distributed import engine_table
+from jaxdec.topology import Topology, pairs
+
+Fields = dict[str, Any]  # Those of `config.topology`.
+
+_OF_ANY_GRAPH = ("lazy", "mean_every", "drop_probability")
+
+
+def for_elastic_run(config: ConfigDict, fields: Fields) -> tuple[Fields, str | None]:
+    """Replaces a graph that does not exist, or is unstable, for an elastic run's number of nodes.
+
+    The config keeps its own graph, so the run returns to it when its hosts do.
+
+    Returns:
+      The fields of the graph to use, and why it replaces the one of `fields`, if it does.
+
+    Raises:
+      ValueError: The graph does not have one of the options.
+    """
+    name = fields["name"]
+    has_any_size = name in topologies.NAMES and name != "from_matrices"
+    if not (config.get("elastic") and has_any_size and config.nodes > 1):
+        return fields, None
+    given = {field: x for field, x in fields.items() if x is not None and field != "name"}
+    shared = {field: given.pop(field) for field in _OF_ANY_GRAPH if field in given}
+    errors.lookup("topology", topologies.NAMES, name, given, given=1)
+    if (obstacle := _obstacle(config, fields)) is not None:
+        for substitute in _substitutes(config):
+            if _obstacle(config, shared | substitute) is None:
+                return shared | substitute, obstacle.partition(";")[0]
+    return fields, None
+
+
+def _substitutes(config: ConfigDict) -> Iterator[Fields]:
+    """Yields graphs for any number of nodes. Those that mix faster come first."""
+    local = config.topology.local or 1
+    for name in ("base_k", "symmetric_exponential", "complete_bipartite", "complete"):
+        if local > 1 and config.nodes % local == 0:
+            yield {"name": "hierarchical", "outer": name, "local": local}
+        else:
+            yield {"name": name}
+
+
+def _obstacle(config: ConfigDict, fields: Fields) -> str | None:
+    """Explains why the config cannot run on a graph, or returns None if it can."""
+    engine = engine_table.row(config.engine)
+    try:
+        graph = topologies.by_name(n=config.nodes, **fields)
+        if engine.has_workers:
+            pairs.pairs(graph)
+    except ValueError as error:
+        return str(error)
+    mixing = config.algorithm if config.local_steps is None else config.outer
+    is_known = mixing.name in algorithms.NAMES | algorithms.outer.NAMES
+    if config.allow_unstable or not (is_known and engine.is_synchronous):
+        return None
+    return (instability if config.local_steps is None else outer_instability)(mixing, graph)
+
+
+def outer_instability(outer: ConfigDict, topology: Topology) -> str | None:
+    """Explains why the optimizer `outer` is unstable on a topology, or returns None if stable.
+
+    `outer` is the optimizer that combines the nodes' models after their local steps.
+    """
+    try:
+        analysis.check_outer(outer.name, topology, outer.learning_rate, outer.momentum)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+def instability(algorithm: ConfigDict, topology: Topology) -> str | None:
+    """Explains why an algorithm is unstable on a topology, or returns None if it is stable."""
+    try:
+        analysis.check(
+            algorithm.name,
+            topology,
+            algorithm.momentum,
+            mu=algorithm.mu,
+            nesterov=bool(algorithm.nesterov),
+        )
+    except ValueError as error:
+        return str(error)
+    return None
