@@ -135,7 +135,7 @@ def test_the_operator_goes_back_to_a_milestone(tmp_path):
         jaxdec.load_arrays(run / "checkpoints" / "4")
     with pytest.raises(ConfigError, match=r"skip_batches=\(2, 5\) begins before step 3"):
         count_uses(restore=milestone, skip_batches=(2, 5))
-    with pytest.raises(ConfigError, match=r"can start from config.restore=.*checkpoints/STEP"):
+    with pytest.raises(ConfigError, match=r"can start from restore=.*checkpoints/STEP"):
         count_uses(workdir=run, skip_batches=(4, 6))
 
     for step in (4, 6):  # The run stops at the gap, and then after it.
