@@ -91,4 +91,5 @@ nav:
       - Upgrading from 0.2: upgrading.md
       - Bibliography: bibliography.md
   - Evidence:
+      - All studies: experiments/README.md
       - The papers' claims: experiments/CLAIMS.md

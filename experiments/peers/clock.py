@@ -2,7 +2,7 @@
 
 Run: sudo python -m experiments.peers.clock [SEED [STEPS]]   (after jaxdec data prepare stdlib)
 
-Appends to clock.jsonl. Each peer is this module, with the arguments `peer SEED STEPS`.
+Appends to results.jsonl. Each peer is this module, with the arguments `peer SEED STEPS`.
 """
 
 import json
@@ -98,7 +98,7 @@ def simulated_loss(line: dict[str, Any]) -> float:
 
 def table() -> str:
     rows = []
-    for x in read_lines(HERE, "clock.jsonl"):
+    for x in read_lines(HERE):
         by_steps = single_time(x["losses"][0], "stdlib", x["seed"]) / x["steps"]
         rows.append(
             [
@@ -119,7 +119,7 @@ def main(seed: int = 1, steps: int = STEPS) -> None:
         cache = os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", temporary)
         line = measure(seed, steps, cache)
     print(line, flush=True)
-    with open(HERE / "clock.jsonl", "a") as file:
+    with open(HERE / "results.jsonl", "a") as file:
         print(json.dumps(line | {"simulated": simulated_loss(line)}), file=file)
 
 

@@ -1,10 +1,8 @@
 """Runs peers of node.py on emulated hosts behind NAT, through a schedule of faults."""
 
-import collections
 import dataclasses
 import json
 import pathlib
-import random
 import signal
 import time
 from collections.abc import Sequence
@@ -28,21 +26,6 @@ class Machine:
     uplink: float = 2.0  # Mbit/s.
     is_reachable: bool = False
     has_private_data: bool = False
-
-
-def faults(seed: int, span: float = 70.0, absence: float = 30.0) -> list[Event]:
-    """Of six peers, kills two, freezes one and cuts one off. Three join, and the hub restarts."""
-    rng = random.Random(seed)
-    *killed, frozen, cut = rng.sample(range(6), 4)
-    events = [(rng.uniform(0, span), "kill", peer) for peer in killed]
-    events += [(rng.uniform(0, span), "join", peer) for peer in (6, 7, 8)]
-    for begin, end, peer, seconds in (
-        ("freeze", "thaw", frozen, absence),
-        ("cut off", "reconnect", cut, absence),
-        ("kill hub", "start hub", 0, 5.0),
-    ):
-        events += [(at := rng.uniform(0, span), begin, peer), (at + seconds, end, peer)]
-    return sorted(events)
 
 
 def journal(workdir: pathlib.Path) -> list[dict[str, Any]]:
@@ -93,45 +76,17 @@ def trial(
     for peer in sorted({*range(len(homes))} - late):
         join(peer)
     until(lambda: any(map(_steps, homes)), *running.values())
-    start, done = min(x for home in homes for x in _steps(home)), {}
+    start = min(x for home in homes for x in _steps(home))
     for at, action, peer in events:
         time.sleep(max(0, start + at - time.monotonic()))
         actions[action](peer)
-        done[action] = time.monotonic()
     for process in running.values():
         process.wait(LIMIT_SECONDS)
         process.finish()
-
-    outage = done.get("kill hub", 0.0), done.get("start hub", 0.0)
-    hit = {peer for _, action, peer in events if action in ("kill", "freeze", "cut off")}
-    return [
-        {"is_hit": peer in hit, "is_late": peer in late}
-        | _outcome(home, machines[peer].step_seconds, None if peer in late else start, outage)
-        for peer, home in enumerate(homes)
-    ]
+    return [_outcome(home) for home in homes]
 
 
-def _outcome(
-    home: Home, seconds: float, start: float | None, outage: tuple[float, float]
-) -> dict[str, Any]:
-    """Returns a peer's result, and how much of the time outside the hub's outage it has computed.
-
-    That time begins with the run's first step, or with the peer's own if `start` is None.
-    """
-
-    def while_up(begin: float, end: float) -> float:
-        return end - begin - max(0.0, min(end, outage[1]) - max(begin, outage[0]))
-
-    steps = _steps(home)
-    found: dict[str, Any] = {"steps": len(steps)}
-    if events := journal(home.host.path(f"{HOME}/run")):
-        partners = collections.Counter(x["partner"] for x in events if x["event"] == "mixed")
-        found |= {"id": events[0]["peer"], "mixed": partners}
-    if (result := home.host.path(f"{HOME}/result.json")).exists():
-        found |= json.loads(result.read_text())
-        ended, computed = found.pop("ended"), sum(while_up(x, x + seconds) for x in steps)
-        if steps:
-            start = start or steps[0]
-            found["seconds"], found["computing"] = ended - start, computed / while_up(start, ended)
-            found["computing_until_last_step"] = computed / while_up(start, steps[-1] + seconds)
-    return found
+def _outcome(home: Home) -> dict[str, Any]:
+    """Returns the number of a peer's steps, and its result unless it was killed."""
+    path = home.host.path(f"{HOME}/result.json")
+    return {"steps": len(_steps(home))} | (json.loads(path.read_text()) if path.exists() else {})

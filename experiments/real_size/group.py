@@ -25,10 +25,9 @@ def run(
     fields: Mapping[str, Any],
     peers: int,
     step_seconds: float,
-    source: pathlib.Path = ROOT,
     rounds: int | None = None,
 ) -> list[dict[str, Any]]:
-    """Returns the record of each peer. `source` is the checkout whose jaxdec runs.
+    """Returns the record of each peer.
 
     With `rounds`, the peers are killed once all have begun so many. Otherwise the last peer joins
     later, the run goes on to its end, and the records have the peaks of memory and disk.
@@ -40,7 +39,7 @@ def run(
     ):
         folder = pathlib.Path(name)
         environment = {k: x for k, x in os.environ.items() if not k.startswith("JAXDEC_")}
-        environment |= {"PYTHONPATH": str(source), "JAX_PLATFORMS": "cpu"}
+        environment |= {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu"}
 
         def start(*command: Any, **options: Any) -> subprocess.Popen[bytes]:
             words = [sys.executable, "-u", *map(str, command)]

@@ -1,6 +1,6 @@
 """Measures what peers with models of real size cost, and predicts a run with 1.1 B parameters.
 
-Run: python -m experiments.real_size.run time CHECKOUT_OF_640ccc7 | memory | device | report
+Run: python -m experiments.real_size.run time | memory | device | report
 """
 
 import pathlib
@@ -31,7 +31,7 @@ SIZES = {
 TINY = 12, 16, 2, 32, 256  # Shows the memory that does not depend on the model's size.
 FRAGMENTS = 4
 CYCLES = 3  # That are measured, after one that is not.
-PAIRS = 3  # The runs of four peers with each version. They take turns.
+REPEATS = 3  # The runs of four peers.
 STEP_SECONDS = 0.75
 COMMON = {"engine": "peers", "data.context": 8, "eval_examples": 4, "local_steps": 8}
 COMMON |= {"outer.delay": 2, "outer.fragments": FRAGMENTS}
@@ -41,7 +41,7 @@ STAGES = "state", "initialization", "step", "evaluation"
 Line = dict[str, Any]
 
 
-def costs(size: str, peers: int, source: pathlib.Path = group.ROOT) -> Line:
+def costs(size: str, peers: int) -> Line:
     """Returns a peer's nanoseconds per parameter and exchange of the whole model, on each clock."""
     fields = COMMON | dict(zip(FIELDS, SIZES[size], strict=True))
     fields |= {
@@ -51,7 +51,7 @@ def costs(size: str, peers: int, source: pathlib.Path = group.ROOT) -> Line:
     }
     fields |= {"nodes": peers, "steps": 400, "schedule.warmup_steps": 0}
     last = FRAGMENTS * (CYCLES + 1) + 1
-    records = group.run("pretrain:int2", fields, peers, STEP_SECONDS, source, rounds=last + 1)
+    records = group.run("pretrain:int2", fields, peers, STEP_SECONDS, rounds=last + 1)
     parameters = records[0]["parameters"]
     line = {"size": size, "peers": peers, "parameters": parameters}
     ends = [(x["rounds"][FRAGMENTS + 1], x["rounds"][last]) for x in records]
@@ -62,13 +62,12 @@ def costs(size: str, peers: int, source: pathlib.Path = group.ROOT) -> Line:
     return line
 
 
-def times(old: str) -> Iterator[Line]:
-    """Compares four peers with those of the checkout `old`, and one peer at two sizes."""
-    for _ in range(PAIRS):
-        yield {"version": "640ccc7"} | costs("33 M", 4, pathlib.Path(old).resolve())
-        yield {"version": "this"} | costs("33 M", 4)
+def times() -> Iterator[Line]:
+    """Measures four peers, and one peer at two other sizes."""
+    for _ in range(REPEATS):
+        yield costs("33 M", 4)
     for size in ("12 M", "124 M"):
-        yield {"version": "this"} | costs(size, 1)
+        yield costs(size, 1)
 
 
 def memory() -> Iterator[Line]:
@@ -116,9 +115,9 @@ def time_table(lines: list[Line]) -> str:
     for x in lines:
         cpu = [x["process"], x["side_process"], x["hub"]]
         figures = [f"{each:.1f}" for each in (x["blocked"], x["waiting"], *cpu, sum(cpu))]
-        rows.append([x["version"], f"{x['parameters'] / 1e6:.0f} M", str(x["peers"]), *figures])
+        rows.append([f"{x['parameters'] / 1e6:.0f} M", str(x["peers"]), *figures])
     clocks = "blocked", "waiting", "training process", "side process", "hub", "all CPU"
-    return study.markdown(["version", "parameters", "peers", *clocks], rows)
+    return study.markdown(["parameters", "peers", *clocks], rows)
 
 
 def device_table(lines: list[Line]) -> str:
@@ -139,7 +138,7 @@ def memory_table(lines: list[Line]) -> str:
 
 
 def predicted_table(lines: list[Line]) -> str:
-    groups = (x for x in lines if x["version"] == "this" and x["peers"] > 1)
+    groups = (x for x in lines if x["peers"] > 1)
     line = max(groups, key=lambda x: x["blocked"])
     rows = []
     for mbit in (10, 20, 100):
@@ -165,9 +164,9 @@ def tables() -> dict[str, str]:
 MEASURES: dict[str, Any] = {"time": times, "memory": memory, "device": device}
 
 
-def main(command: str, *arguments: str) -> None:
+def main(command: str) -> None:
     """Replaces the results of one measure."""
-    new = [] if command == "report" else [*MEASURES[command](*arguments)]
+    new = [] if command == "report" else [*MEASURES[command]()]
     old = study.read_lines(HERE) if (HERE / "results.jsonl").exists() else []
     lines = [x for x in old if x["measure"] != command] + [{"measure": command} | x for x in new]
     study.write_lines(HERE, lines)

@@ -17,7 +17,7 @@ import pytest
 from flax import nnx
 
 import jaxdec
-from experiments.peers import run as study
+from experiments.peers import node as study
 from experiments.peers import trial
 from experiments.peers.trial import journal
 from jaxdec.data import split
@@ -479,15 +479,15 @@ def test_a_lone_sparse_peer_matches_the_simulation_and_saves_an_update_in_flight
 
 @pytest.mark.slow
 def test_a_run_survives_a_schedule_of_faults(internet):
-    """A short version of the trials in experiments/peers, whose loss varies more."""
     machines = [trial.Machine(0.1, uplink=4, is_reachable=i == 2) for i in range(5)]
     events = [(0, "join", 4), (2, "cut off", 0), (3, "kill", 1), (5, "freeze", 2), (9, "thaw", 2)]
     events += [(12, "kill hub", 0), (13, "start hub", 0), (18, "reconnect", 0)]
     found = trial.trial(internet, machines, events, nodes=4, steps=240)
     del found[1]
     assert len({peer["model"] for peer in found}) == 1
-    simulated = study.simulate(nodes=4, steps=240)
-    assert found[0]["loss"] < (simulated["loss"] + simulated["isolated"]) / 2
+    simulated = study.fit(4, 240, 0).summary["eval/loss"]
+    alone = study.fit(4, 240, 0, topology="isolated", allow_unstable=True, outer="local_sgd")
+    assert found[0]["loss"] < (simulated + min(alone.summary["eval/loss_nodes"])) / 2
 
 
 @pytest.mark.slow

@@ -144,9 +144,9 @@ def test_the_commands_of_the_study_of_worth_are_those_of_its_runs():
 @pytest.mark.parametrize(
     "row", [rows.Row("exact", 16, "fast"), rows.Row("single", 8), rows.Row("single", 16)]
 )
-def test_the_readme_has_the_commands_and_losses_of_its_headline(row):
+def test_the_study_of_worth_shows_its_commands_and_losses(row):
     own = MODULES["worth"].reported()[row]
-    readme = (FOLDER.parent / "README.md").read_text().replace("\\\n", "")
+    readme = (FOLDER / "worth" / "README.md").read_text().replace("\\\n", "")
     words = [*rows.command(row, own[0].flags), "--config.seed=1"]
     assert " ".join(words) in " ".join(readme.split())
     assert f"{np.mean([x.loss for x in own]):.3f}" in readme
@@ -313,12 +313,10 @@ def test_a_report_without_a_place_is_named(tmp_path):
         studies.report(tmp_path, {"y": "new"})
 
 
-def test_every_study_is_among_the_claims_or_says_that_it_tests_none():
-    claims = (FOLDER / "CLAIMS.md").read_text()
-    for name in WITH_TABLES:
-        readme = (FOLDER / name / "README.md").read_text()
-        assert f"({name}/README.md)" in claims or "none of a paper's" in readme
-    assert "RESULT" not in claims
+def test_every_study_is_in_the_index():
+    index = (FOLDER / "README.md").read_text()
+    names = [path.parent.name for path in FOLDER.glob("*/README.md")]
+    assert [name for name in names if f"({name}/README.md)" not in index] == []
 
 
 def test_plan_and_audit_use_the_measured_cost_in_tokens():
