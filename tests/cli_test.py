@@ -202,3 +202,18 @@ def test_a_group_of_fields_can_be_given_its_name():
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert "#SBATCH --nodes=4" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("flag", "meant"),
+    [
+        ("--nodes=4", "--config.nodes"),
+        ("--topology.name=ring", "--config.topology.name"),
+        ("--config.learning_rate=0.1", "--config.algorithm.learning_rate"),
+        ("--config.algorithm.warmup_step=5", "--config.schedule.warmup_steps"),
+    ],
+)
+def test_a_mistyped_flag_suggests_the_right_one(flag, meant, tmp_path):
+    done = runs.call("train", "--config=quickstart", f"--workdir={tmp_path}", flag)
+    assert done.returncode == 2
+    assert f"; try {meant}" in done.stderr

@@ -1,6 +1,7 @@
 """Flag parsing and error reporting for the commands that take --config."""
 
 import ast
+import difflib
 import functools
 import os
 import pathlib
@@ -112,7 +113,9 @@ def parse(
                 CONFIG.value.local_steps = defaults.AUTO
     except (AttributeError, KeyError) as error:  # ml_collections raises these for unknown fields.
         text = str(error).replace("\\n", "; ").replace("\\", "").replace("'", "").strip('"')
-        _fail(f"config has no field {text}")
+        _fail(f"config has no field {text}{_suggestion(text.partition(';')[0])}")
+    except flags.UnrecognizedFlagError as error:
+        _fail(f"{error}{_suggestion(error.flagname)}")
     except Exception as error:
         taken = re.search(r"Could not override field '(outer|local_steps)'", str(error))
         _fail(serialization.taken_name(taken[1]) if taken else " ".join(str(error).split()))
@@ -122,6 +125,20 @@ def parse(
     if len(rest) > 1:
         _fail(f"unknown argument {rest[1]!r}; flags have the form --name=value")
     return rest
+
+
+def _suggestion(name: str) -> str:
+    """Returns a hint at the flags that an unknown flag or field may stand for, or "".
+
+    >>> _suggestion("batch-size")
+    '; try --config.batch_size'
+    """
+    by_name: dict[str, list[str]] = {"epochs": ["--config.epochs"]}
+    for field in defaults.FIELDS:
+        for key in dict.fromkeys((field, field.rpartition(".")[2])):
+            by_name.setdefault(key, []).append(f"--config.{field}")
+    close = difflib.get_close_matches(name, by_name, n=1, cutoff=0.8)
+    return f"; try {' or '.join(by_name[close[0]][:3])}" if close else ""
 
 
 def _parse_flags(argv: list[str]) -> list[str]:

@@ -20,7 +20,7 @@ COMMON = """Common options:
   --config.algorithm.learning_rate=0.1   The peak learning rate
   --config.topology.name=ring            Who averages with whom
   --config.local_steps=30                Steps between exchanges, for slow links
-  --config.engine=host                   How nodes run: spmd, host or async
+  --config.engine=host                   How nodes run: spmd, host, async or peers
   --config.seed=1                        The seed of weights and data order
 """
 
