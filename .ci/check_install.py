@@ -33,7 +33,8 @@ def readme_examples() -> tuple[str, str]:
     """Returns the README's Python blocks as one program, and its `jaxdec` commands as a script."""
     text = (ROOT / "README.md").read_text()
     program = "\n".join(re.findall(r"```python\n(.*?)```", text, flags=re.DOTALL))
-    commands = "\n".join(re.findall(r"```bash\n(jaxdec .*?)```", text, flags=re.DOTALL))
+    shell = "".join(re.findall(r"```bash\n(.*?)```", text, flags=re.DOTALL))
+    commands = "\n".join(line for line in shell.splitlines() if line.startswith("jaxdec "))
     return program, commands
 
 

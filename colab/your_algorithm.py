@@ -25,6 +25,7 @@
 # a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
 
 # %%
+# @title Install jaxdec { display-mode: "form" }
 SOURCE = ""  # @param {type:"string"}
 import glob
 import importlib.metadata

@@ -238,13 +238,18 @@ def test_the_table_of_engines_is_the_one_that_validation_uses():
 
 
 def test_readme_shows_what_studies_found():
-    """Each figure of the table is in the study that its row links to."""
-    table = PAGES["README"].partition("## What was measured")[2].partition("\n**")[0]
-    rows = re.findall(r"\((experiments/\w+/README.md)\).*\|(.*)\|(.*)\|", table)
-    assert len(rows) == 4
-    for study, *cells in rows:
-        for cell in cells:
-            assert cell.strip().removesuffix(" %") in (ROOT / study).read_text(), (study, cell)
+    """The figures in a link are in the study that it leads to."""
+    links = re.findall(r"\[([^]]*\d\.\d[^]]*)\]\((experiments/\w+/README.md)", PAGES["README"])
+    assert len(links) == 3
+    for text, study in links:
+        for figure in re.findall(r"\d+\.\d+", text):
+            assert figure in (ROOT / study).read_text(), (study, figure)
+
+
+def test_readme_changes_a_trainer_as_the_manual_does():
+    [ours], [theirs, *_] = (_blocks(page, "diff") for page in ("README", "own-loop"))
+    changes = (re.findall(r"^([+-]) *(.*)", x, flags=re.MULTILINE) for x in (ours, theirs))
+    assert next(changes) == next(changes)
 
 
 def test_make_targets_are_there():

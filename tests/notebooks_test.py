@@ -70,7 +70,7 @@ def test_warnings_paths_and_hosts_are_unwanted(stream, text):
 def test_notebooks_install_jaxdec_alike():
     cells = [jupytext.read(script).cells for script in SCRIPTS]
     ((_, install),) = {(notebook[1].source, notebook[2].source) for notebook in cells}
-    assert install.startswith('SOURCE = ""  # @param')
+    assert install.startswith('# @title Install jaxdec { display-mode: "form" }\nSOURCE = ""')
 
 
 @pytest.fixture
