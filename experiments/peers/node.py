@@ -87,7 +87,7 @@ def prioritize(change: int) -> None:
 
 
 def main(seconds: float, options: dict[str, Any]) -> None:
-    train, load_model, ended = Replica.train, Replica.load_model, []
+    train, load_model = Replica.train, Replica.load_model
 
     reached = Outputs.reached
     limit = options.pop("seconds", None)
@@ -111,17 +111,16 @@ def main(seconds: float, options: dict[str, Any]) -> None:
         train(replica, node, index, at, *scale)
         time.sleep(max(0, start + seconds - time.monotonic()))
 
-    def timed_load(*arguments: Any) -> None:
+    def load_and_yield(*arguments: Any) -> None:
         load_model(*arguments)
-        ended.append(time.monotonic())
         prioritize(STARTING)
 
-    Replica.train, Replica.load_model = slow_train, timed_load
+    Replica.train, Replica.load_model = slow_train, load_and_yield
     Outputs.reached = is_over
     with open("steps.txt", "a", buffering=1) as steps:
         result = fit(engine="peers", **options)
     model = hashlib.sha256(b"".join(np.asarray(x).tobytes() for x in jax.tree.leaves(result.model)))
-    found = {"loss": result.summary["eval/loss"], "model": model.hexdigest(), "ended": ended[0]}
+    found = {"loss": result.summary["eval/loss"], "model": model.hexdigest()}
     found["private_loss"] = float(loss(result.model, private(windows(0)["test"])))
     pathlib.Path("result.json").write_text(json.dumps(found))
 
