@@ -287,7 +287,7 @@ class State:
 
     def _send(self, W, sizes):
         n, setting = len(W), self.setting
-        senders = self._present() | (setting.lift == "mesh")  # A mesh sends to absent nodes too.
+        senders = self._present()
         links = (W if setting.participation == 1 else W + W.T) * (1 - np.eye(n))
         messages = np.count_nonzero(links[np.ix_(senders, senders)])
         messages = 2 * (senders.sum() - 1) if setting.graph == "complete" else messages

@@ -2,12 +2,19 @@
 
 A transform in `optax.chain` does not show its signature. The caller therefore tries `CHOICES` in
 order, and keeps the first with which the update can be traced. A keyword with a default is thus
-left alone.
+left alone, and `warn_of_default_step` says so for a `step` that looks like a count.
 """
 
+import functools
+import gc
 import inspect
+import numbers
+import types
+import warnings
+from collections.abc import Iterator
 from typing import Any
 
+import jax
 import optax
 
 STEP = "step"
@@ -40,3 +47,35 @@ def tolerant(optimizer: Any) -> optax.GradientTransformationExtraArgs:
         return optimizer.update(updates, state, params, **extra)
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)
+
+
+def warn_of_default_step(tx: optax.GradientTransformation) -> None:
+    """Warns of each update in `tx` that has a default for `step`, unless that is a step size."""
+    for function in _functions(tx.update, set()):
+        parameters = inspect.signature(function, follow_wrapped=False).parameters
+        if STEP not in list(parameters)[2:]:  # An update begins with the gradient and the state.
+            continue
+        default = parameters[STEP].default
+        is_zero = isinstance(default, float) and default == 0
+        if is_zero or isinstance(default, numbers.Integral | None):
+            warnings.warn(
+                f"{function.__qualname__} has the default step={default!r}, which it keeps in "
+                "every step; remove the default to get the run's step",
+                stacklevel=2,
+            )
+
+
+def _functions(x: Any, seen: set[int]) -> Iterator[types.FunctionType]:
+    """Yields the functions that `x` wraps, such as the updates in the closure of `optax.chain`."""
+    if id(x) in seen:
+        return
+    seen.add(id(x))
+    wrappers = tuple, list, dict, types.CellType, types.MethodType, functools.partial
+    if isinstance(x, types.FunctionType):
+        yield x
+        yield from _functions(x.__closure__, seen)
+    elif isinstance(x, (*wrappers, optax.MultiSteps, jax.stages.Wrapped)):
+        for each in gc.get_referents(x):
+            yield from _functions(each, seen)
+    else:
+        yield from _functions(inspect.getattr_static(x, "update", None), seen)

@@ -62,6 +62,8 @@ class Given(Gossip):
       rounds: For each round of `topology`, the first one that runs the same code. None means that
         rounds share their code only if they have the same mixing matrix.
       periodic: For each period above 1, the edges for calls with that period as `every`.
+      choose: Given this operator and a call's `phase` and `every`, it returns the operator for the
+        round that the call asks for. None gives every call the step's own round.
     """
 
     graph: Graph | None = None
@@ -71,11 +73,12 @@ class Given(Gossip):
     phase: int | jax.Array = 0
     rounds: tuple[int, ...] | None = None
     periodic: Mapping[int, Graph] = dataclasses.field(default_factory=dict)
+    choose: Callable[["Given", int | jax.Array, int], "Given"] | None = None
 
     def surplus(self, phase: int | jax.Array) -> jax.Array:
-        if self.graph is None:
+        if (graph := self._at(phase).graph) is None:
             return super().surplus(phase)
-        _, receiver, source, weight = map(jnp.asarray, self.graph)
+        _, receiver, source, weight = map(jnp.asarray, graph)
         sums = jnp.zeros(self.topology.n).at[receiver].add(weight).at[source].add(-weight)
         return sums[lax.axis_index(self.axis_name)]
 
@@ -95,8 +98,12 @@ class Given(Gossip):
             return super()._select_round(round_, phase, *operands)
         return self._switch(round_, self.rounds, phase, *operands)
 
-    def _with_period(self, every: int) -> Gossip:
-        return dataclasses.replace(self, graph=self.periodic.get(every), phase=self.phase // every)
+    def _at(self, phase: int | jax.Array, every: int = 1) -> "Given":
+        own = self
+        if every > 1:
+            graph = self.periodic.get(every)
+            own = dataclasses.replace(self, graph=graph, phase=self.phase // every)
+        return own if self.choose is None or phase is self.phase else self.choose(own, phase, every)
 
     def _exchanges(self, phase: int) -> list[Link]:
         me, is_mean = lax.axis_index(self.axis_name), self.topology.is_mean(phase)

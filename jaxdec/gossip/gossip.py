@@ -180,14 +180,15 @@ class Gossip:
         self._check_key(key)
         self._check_tree(tree)
         if every == 1 or not any(self.topology.rounds):
-            return self._select_round(self.round, phase, tree, key)
+            gossip = self._at(phase)
+            return gossip._select_round(gossip.round, phase, tree, key)
         return self._periodic_round(int(every), tree, phase, key)
 
     def _periodic_round(
         self, every: int, tree: PyTree, phase: int | jax.Array, key: jax.Array | None
     ) -> PyTree:
         def exchange(tree: PyTree) -> PyTree:
-            gossip = self._with_period(every)
+            gossip = self._at(phase, every)
             with dispatch.recording(None), jax.named_scope(f"{_SCOPE}{every}"):
                 return gossip._select_round(gossip.round, phase // every, tree, key)
 
@@ -197,12 +198,11 @@ class Gossip:
         if isinstance(phase, int | np.integer):
             phase = dispatch.follow(dispatch.Periodic(self.topology, every), phase)
             return exchange(tree) if phase % every == every - 1 else zeros(tree)
-        phase = self._unbatched(phase)
-        return lax.cond(phase % every == every - 1, exchange, zeros, tree)
+        return lax.cond(self._unbatched(phase) % every == every - 1, exchange, zeros, tree)
 
-    def _with_period(self, every: int) -> "Gossip":
-        """Returns the operator that runs the exchanges of calls with this period."""
-        del every
+    def _at(self, phase: int | jax.Array, every: int = 1) -> "Gossip":
+        """Returns the operator that runs the exchange of a call with these arguments."""
+        del phase, every
         return self
 
     def mixed(
@@ -247,11 +247,12 @@ class Gossip:
                 "with a sharded model (Gossip(specs=...)) or with wire_dtype='int8'; "
                 "omit the argument `piece` to average whole arrays"
             )
+        gossip = self._at(phase)
 
         def round_(phase: int, tree: PyTree) -> PyTree:
-            return self._mix_in_parts(phase, tree, key, *piece)
+            return gossip._mix_in_parts(phase, tree, key, *piece)
 
-        return self._select_round(round_, phase, tree)
+        return gossip._select_round(round_, phase, tree)
 
     def compressed(
         self,
@@ -293,11 +294,12 @@ class Gossip:
         if key is None and compressor.draws:
             raise ValueError(_missing_key_message(f"compressor {compressor}"))
         self._check_tree(tree)
+        gossip = self._at(phase)
 
         def round_(phase: int, tree: PyTree, key: jax.Array | None) -> tuple[PyTree, PyTree]:
-            return self._mix_compressed(phase, tree, key, compressor)
+            return gossip._mix_compressed(phase, tree, key, compressor)
 
-        return self._select_round(round_, phase, tree, key)
+        return gossip._select_round(round_, phase, tree, key)
 
     def neighbours(
         self, tree: PyTree, phase: int | jax.Array, key: jax.Array | None = None
@@ -340,11 +342,12 @@ class Gossip:
             )
         self._check_key(key)
         self._check_tree(tree)
+        gossip = self._at(phase)
         # The branches for a traced phase must agree in shape.
         slots = 0 if isinstance(phase, int | np.integer) else max(map(len, self.topology.rounds))
 
         def round_(phase: int, tree: PyTree, key: jax.Array | None) -> tuple[PyTree, jax.Array]:
-            links = self._exchanges(phase)
+            links = gossip._exchanges(phase)
             spare = max(0, slots - len(links))
 
             def leaf(x: jax.Array, key: jax.Array | None) -> jax.Array:
@@ -358,7 +361,7 @@ class Gossip:
             theirs = map_leaves(leaf, tree, key if self.is_quantized else None)
             return theirs, jnp.array(weights + [0.0] * spare, jnp.result_type(float))
 
-        return self._select_round(round_, phase, tree, key)
+        return gossip._select_round(round_, phase, tree, key)
 
     def rounded_mean(self, tree: PyTree, key: jax.Array | None = None) -> tuple[PyTree, PyTree]:
         """Averages a pytree over all nodes in `wire_dtype`, whatever the graph.
@@ -405,7 +408,7 @@ class Gossip:
         """
         topology = self.topology
         sums = np.stack([topology.matrix(t).sum(axis=1) for t in range(topology.period)], 1)
-        index = topology.phase(phase) if isinstance(phase, int) else phase % topology.period
+        index = self._static_round(phase) if isinstance(phase, int) else phase % topology.period
         return permute.select_for_node(sums - 1, self.axis_name)[index]
 
     def gathered(self, message: jax.Array) -> jax.Array:
@@ -592,9 +595,13 @@ class Gossip:
             return round_(distinct[0], *operands)
         if isinstance(phase, int | np.integer):
             dispatch.record_topology(topology)
-            return round_(topology.phase(phase), *operands)
+            return round_(self._static_round(phase), *operands)
         rounds = [topology.phase(p) for p in range(topology.period)]
         return self._switch(round_, rounds, phase, *operands)
+
+    def _static_round(self, phase: int) -> int:
+        """Returns `topology.phase(phase)` for code that may get the round's graph as data."""
+        return self.topology.phase(self.topology._index(phase, reads_matrix=False))
 
     def _switch(
         self,

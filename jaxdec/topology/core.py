@@ -128,8 +128,10 @@ class Topology:
         """The number of steps after which the mixing matrices repeat."""
         return len(self.rounds)
 
-    def _index(self, step: int) -> int:
-        return step.round_of(self) if isinstance(step, WatchedStep) else step % self.period
+    def _index(self, step: int, *, reads_matrix: bool = True) -> int:
+        if isinstance(step, WatchedStep):
+            return step.round_of(self, reads_matrix=reads_matrix)
+        return step % self.period
 
     def matrix(self, step: int) -> np.ndarray:
         """Returns the float64 [n, n] mixing matrix of a step. Row i holds node i's weights."""
@@ -150,7 +152,7 @@ class Topology:
 
     def is_mean(self, phase: int) -> bool:
         """Returns whether `means` lists mixing matrix number `phase` as a global average."""
-        return self._index(phase) in self.means
+        return self._index(phase, reads_matrix=False) in self.means
 
     def messages(self, phase: int) -> int:
         """Returns the total number of messages that nodes send for mixing matrix number `phase`."""

@@ -26,7 +26,7 @@ from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
-from jaxdec.training import infinite_entries, optimizer_noise, phases
+from jaxdec.training import chosen_rounds, infinite_entries, optimizer_noise, phases
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.optimizer_layout import Layout, layouts
@@ -46,6 +46,7 @@ Optimizer: TypeAlias = (
     | optax.MultiSteps
     | Callable[[Gossip], optax.GradientTransformation | optax.MultiSteps]
 )
+_WithPattern = Callable[["Algorithm", Gossip, PyTree], "Algorithm"]
 
 
 class Traced(NamedTuple):
@@ -69,7 +70,8 @@ class _Traits(NamedTuple):
     """What an optimizer's update does in one step."""
 
     gossip: Gossip  # Kept alive, so that its `id` is not reused.
-    traffic: Traffic  # Between hosts.
+    traffic: Traffic  # In hierarchical gossip, that between hosts.
+    calls: chosen_rounds.Calls
     collectives: set[str]  # The names of their primitives.
     draws: bool  # Whether it draws random numbers.
 
@@ -84,7 +86,7 @@ class Algorithm:
       layout: Converts jaxdec's parameter pytree to the structure that the user's transform expects.
         None means no conversion.
       extra_args: The keywords that the transform's `update` receives in addition to `phase` (the
-        position in the communication schedule) and `key` (a PRNG key).
+        number of the step) and `key` (a PRNG key).
       sync: The steps at which nodes exchange models, for runs that take several local steps between
         exchanges. None for other runs.
       own_outer: A function from a `Gossip` to the user's outer optimizer, which is applied at those
@@ -263,13 +265,14 @@ class Algorithm:
         """Describes the traced update. Tracing is slow for many arrays, so it is done only once."""
         key = _cache_key(gossip, params, phase)
         if key not in self._traced:
-            self._traced[key] = _describe(gossip, self.traced(gossip, params, phase))
+            self._traced[key] = _describe(self, gossip, params, phase)
         return self._traced[key]
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
         """Returns the bytes that a node sends in one training step, averaged over nodes.
 
-        `phase` is the step's position in the repeating communication schedule.
+        `phase` is the step's position in the repeating communication schedule. In hierarchical
+        gossip, only the bytes between hosts count.
         """
         sent = self.bytes_by_period(gossip, params, phase, np.array([phase]))
         return float(sum(each[0] for each in sent.values()))
@@ -279,8 +282,14 @@ class Algorithm:
     ) -> list[tuple[int, float]]:
         """Returns the phase and the bytes of each step, until they repeat.
 
-        `cycle` holds the phases. `shares` is `GivenRounds.traffic`, or empty.
+        `cycle` holds the phases. `shares` is `GivenRounds.traffic`, or empty. All links of the
+        topology count, so that the result does not depend on where the nodes run.
         """
+        if gossip.local_axis is not None:
+            flat = dataclasses.replace(gossip, local_axis=None)
+            # A method that addresses the axis "local" itself can only run hierarchically.
+            with contextlib.suppress(NameError, *keywords.MISMATCHES):
+                return self.bytes_by_step(flat, params, cycle, shares)
         length = phases.counted_steps(self.settings) if self.pattern.branches else len(cycle)
         repeated = np.resize(cycle, max(map(len, shares.values()), default=length))
         sent = np.zeros(len(repeated))
@@ -308,11 +317,14 @@ def _cache_key(gossip: Gossip, params: PyTree, phase: int) -> Any:
     return id(gossip), tuple((x.shape, x.dtype) for x in jax.tree.leaves(params)), phase
 
 
-def _describe(gossip: Gossip, traced: Traced) -> _Traits:
+def _describe(algorithm: Algorithm, gossip: Gossip, params: PyTree, phase: int) -> _Traits:
+    calls = chosen_rounds.Calls(algorithm.settings)
+    traced = algorithm.traced(calls.through(gossip), params, phase)
     update = traced.update.jaxpr
     return _Traits(
         gossip,
         Traffic(traced.update, gossip.axis_name, gossip.between.n),
+        calls,
         {each.primitive.name for each in walk(update.eqns) if is_collective(each)},
         optimizer_noise.draws(update) or optimizer_noise.draws(traced.init),
     )
@@ -369,6 +381,46 @@ def make_algorithm(
     Raises:
       ConfigError: No combination works, or the engine cannot supply a required keyword.
     """
+    search = functools.partial(_search, settings, own, own_outer, objective, gossip)
+    try:
+        algorithm = search(functools.partial(_with_pattern, batch_shapes=batch_shapes))
+    except Warning:
+        raise
+    except Exception as refusal:  # A user's code may reject a large phase in any way.
+        try:
+            algorithm = search(_as_in_earlier_releases)
+        except Exception:
+            raise refusal from refusal.__cause__
+        warnings.warn(
+            "the optimizer gets the index of the round as phase, as in jaxdec 0.2, because it "
+            f"fails with the number of the step ({refusal}); if it needs that index, write "
+            "phase % gossip.topology.period",
+            stacklevel=2,
+        )
+    _warn_of_default_step(algorithm, gossip)
+    return algorithm
+
+
+def _warn_of_default_step(algorithm: Algorithm, gossip: Gossip) -> None:
+    if algorithm.own is None and algorithm.own_outer is None and not algorithm.has_method:
+        return
+    gossip = dataclasses.replace(gossip, explicit_phase=True, safeguards=False)
+    local = None if algorithm.sync is None else algorithm.local_steps(gossip)
+    if not algorithm.takes_step:
+        keywords.warn_of_default_step(algorithm(gossip) if local is None else local.inner)
+    if local is not None and not algorithm.outer_takes_step:
+        keywords.warn_of_default_step(local.outer)
+
+
+def _search(
+    settings: Settings,
+    own: Factory | None,
+    own_outer: Factory | None,
+    objective: Objective,
+    gossip: Gossip,
+    with_pattern: _WithPattern,
+) -> Algorithm:
+    """Implements `make_algorithm` for one way of finding the pattern of a user's method."""
     name, sync = settings.algorithm.name, settings.sync
     may_average_gradients = name in (*factories.ALL_REDUCING, factories.OWN)
     weighted = [(WEIGHT,), ()] if may_average_gradients and WEIGHT in objective.metrics else [()]
@@ -390,7 +442,7 @@ def make_algorithm(
                 algorithm, takes_step=STEP in args, outer_takes_step=outer_takes_step
             )
             try:
-                algorithm, draws = _checked(algorithm, gossip, params, batch_shapes)
+                algorithm, draws = _checked(algorithm, gossip, params, with_pattern)
             except ConfigError:
                 raise
             except keywords.MISMATCHES as error:
@@ -429,7 +481,7 @@ def _structures(
 
 
 def _checked(
-    algorithm: Algorithm, gossip: Gossip, params: PyTree, batch_shapes: int
+    algorithm: Algorithm, gossip: Gossip, params: PyTree, with_pattern: _WithPattern
 ) -> tuple[Algorithm, bool]:
     """Returns `algorithm` with its pattern, and whether it draws random numbers.
 
@@ -442,7 +494,7 @@ def _checked(
     try:
         traced = {phase}
         if algorithm.has_method:
-            algorithm = _with_pattern(algorithm, gossip, params, batch_shapes)
+            algorithm = with_pattern(algorithm, gossip, params)
             traced = set(algorithm.pattern.phases)
         draws = any(algorithm._traits(gossip, params, each).draws for each in traced)
     finally:  # A private optimizer draws noise, or fails on the gradient of a whole batch.
@@ -462,19 +514,21 @@ def _with_pattern(
     If that takes too many programs, the method gets the traced step as `phase` instead.
     """
     settings = algorithm.settings
-    if not settings.traits.is_synchronous:  # One program takes all local steps.
-        is_static = _static_phases(algorithm.inner, Gossip(isolated(1)), params, limit=1)
-        return algorithm if is_static else _with_traced_phase(algorithm, gossip, params)
     limit = max(settings.max_executables // batch_shapes, len(set(settings.phases)))
-    if (found := _static_phases(algorithm, gossip, params, limit)) is None:
-        algorithm = _with_traced_phase(algorithm, gossip, params)
-    pattern = algorithm.pattern if found is None else Pattern(found)
-    traffic = [algorithm._traits(gossip, params, each).traffic for each in set(pattern.phases)]
-    pattern = pattern._replace(
-        periods=tuple(sorted(set().union(*(each.periods for each in traffic)))) or (1,),
-        branches=any(each.branches for each in traffic),
-    )
-    if pattern.is_traced and pattern.branches:
+    try:
+        if not settings.traits.is_synchronous:  # One program takes all local steps.
+            is_static = _static_phases(algorithm.inner, Gossip(isolated(1)), params, limit=1)
+            return algorithm if is_static else _with_traced_phase(algorithm, gossip, params)
+        found = _static_phases(algorithm, gossip, params, limit)
+    except phases.TableOfRoundsError:
+        return _with_rounds(algorithm, gossip, params)
+    if found is not None:
+        return _completed(algorithm, Pattern(found), gossip, params)
+    if _indexes_rounds(algorithm, gossip, params):
+        return _with_rounds(algorithm, gossip, params)
+    algorithm = _with_traced_phase(algorithm, gossip, params)
+    algorithm = _completed(algorithm, algorithm.pattern, gossip, params)
+    if algorithm.pattern.branches:
         warnings.warn(
             f"the optimizer's use of phase and every= needs more than max_executables="
             f"{settings.max_executables} compiled steps, so it gets a traced phase, with which "
@@ -482,16 +536,81 @@ def _with_pattern(
             "divide each other, or compute with the keyword step instead of phase",
             stacklevel=2,
         )
+    return algorithm
+
+
+def _completed(algorithm: Algorithm, pattern: Pattern, gossip: Gossip, params: PyTree) -> Algorithm:
+    """Returns `algorithm` with `pattern`, to which it adds what the traces of its phases show."""
+    traits = {each: algorithm._traits(gossip, params, each) for each in set(pattern.phases)}
+    traffic = [each.traffic for each in traits.values()]
+    calls = {phase: each.calls for phase, each in traits.items()}
+    pattern = pattern._replace(
+        periods=tuple(sorted(set().union(*(each.periods for each in traffic)))) or (1,),
+        branches=any(each.branches for each in traffic),
+        chosen=chosen_rounds.find(calls, pattern.phases, algorithm.settings),
+    )
     result = dataclasses.replace(algorithm, found=pattern)
     result._traced.update(algorithm._traced)
     return result
+
+
+def _indexes_rounds(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
+    tx = algorithm(dataclasses.replace(gossip, specs=None))
+
+    def update(phase: int) -> Any:
+        def of_node() -> Any:
+            zeros = optax.tree.zeros_like(params)
+            extra = {"phase": phase, "key": jax.random.key(0), **algorithm.example_args(zeros)}
+            return tx.update(zeros, tx.init(zeros), zeros, **extra)
+
+        for axis, size in zip(gossip.axes, (gossip.between.n, gossip.topology.local), strict=False):
+            of_node = jax.vmap(of_node, axis_name=axis, axis_size=size)
+        return of_node()
+
+    try:
+        return phases.indexes_rounds(update, algorithm.settings)
+    except Exception:  # `checkify` rejects some valid code. The next trace shows any real fault.
+        return False
+
+
+def _with_rounds(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> Algorithm:
+    """Returns `algorithm` with the index of the step's round as the `phase` of the method."""
+    settings = algorithm.settings
+    count = len(settings.topology.distinct_phases)
+    is_merged = settings.graph_is_data and count > settings.max_executables
+    cycle = settings.phases if is_merged else phases.of_rounds(settings)
+    # A copy forgets what was traced with the number of the step.
+    algorithm = _completed(dataclasses.replace(algorithm), Pattern(cycle), gossip, params)
+    if any(each.calls.has_period for each in algorithm._traced.values()):
+        raise ConfigError(
+            "the optimizer looks up phase in a table of rounds, but every= needs it to count "
+            "steps; write table[phase % gossip.topology.period]"
+        )
+    if is_merged:
+        warnings.warn(
+            f"the {count} rounds of {settings.topology.name} exceed max_executables="
+            f"{settings.max_executables}, so the optimizer's phase does not tell them apart; set "
+            f"max_executables={count}",
+            stacklevel=2,
+        )
+    if is_merged or settings.graphs is not None:  # Gossip still runs the step's own round.
+        return dataclasses.replace(algorithm, found=algorithm.pattern._replace(chosen={}))
+    return algorithm
+
+
+def _as_in_earlier_releases(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> Algorithm:
+    """Like `_with_rounds`, for a method that uses nothing that version 0.2 lacked."""
+    is_inner = algorithm.sync is not None and algorithm.settings.algorithm.is_method
+    if is_inner or STEP in algorithm.extra_args:
+        raise TypeError("the method is not one of an earlier release")
+    return _with_rounds(algorithm, gossip, params)
 
 
 def _static_phases(
     algorithm: Algorithm, gossip: Gossip, params: PyTree, limit: int
 ) -> tuple[int, ...] | None:
     def trace(step: int, phase: Any) -> None:
-        traits = _describe(gossip, algorithm.traced(gossip, params, phase))
+        traits = _describe(algorithm, gossip, params, phase)
         algorithm._traced[_cache_key(gossip, params, step)] = traits
 
     return phases.find(trace, algorithm.settings, limit)

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -103,7 +103,7 @@ class GivenRounds:
     def traffic(self) -> dict[int, np.ndarray]:
         """By period, the bytes of each step of a cycle, relative to those traced for its phase.
 
-        It is empty on a mesh, whose permutations also run for absent nodes.
+        Only links between nodes that are present count, although a mesh uses the others too.
         """
         return self._survey.traffic
 
@@ -117,48 +117,95 @@ class GivenRounds:
         round_, offset = divmod(round_, every)
         if offset < every - 1:
             return None
-        return round_ % settings.topology.period if settings.graphs is None else max(0, round_)
+        return settings.round_index(round_)
 
     def _edges(self, round_: int) -> Edges:
         settings = self._settings
         if settings.topology.is_mean(round_):
             return Edges(np.zeros(0, int), np.zeros(0, int), np.zeros(0))
         if settings.graphs is not None:
-            return settings.graphs.edges(round_)
+            return settings.graphs.edges(max(0, round_))
         return changing.messages(settings.topology, round_)
 
     @functools.cached_property
     def _survey(self) -> _Survey:
         """Reads all graphs before training, so that one array size and one program serve them."""
         settings, topology, pattern = self._settings, self._settings.topology, self._pattern
-        if not settings.graph_is_data:
+        if not settings.graph_is_data and (settings.participation == 1 or settings.nodes == 1):
             return _Survey(0, 0, 1.0, {})
         rounds = topology.period * math.lcm(*pattern.periods)
         steps = math.lcm(
             rounds * (settings.sync.every if settings.sync else 1), len(pattern.phases)
         )
         is_irregular = settings.graphs is not None or settings.participation < 1 or pattern.branches
-        if is_irregular or steps > max(settings.steps, LEAST_STEPS):
+        if is_irregular or pattern.chosen or steps > max(settings.steps, LEAST_STEPS):
             steps = settings.steps
         edges_of = functools.lru_cache(1 if settings.graphs else None)(self._edges)
         planned = functools.cache(topology.messages)
         capacity, degree, least = 1, 0, 1.0
         traffic = {every: np.zeros(steps) for every in pattern.periods}
         for every, step in itertools.product(pattern.periods, range(steps)):
-            if (round_ := self._round(step, every)) is None:
-                continue
-            present = self.present(step)
-            if topology.is_mean(round_):
-                # Those present all-reduce, or else each uploads one model and downloads one.
-                has_server = self._is_fedavg and settings.participation < 1
-                traffic[every][step] = (present.sum() - (not has_server)) / (settings.nodes - 1)
-            elif len((edges := edges_of(round_)).source):
-                capacity, least = max(capacity, len(edges.source)), min(least, edges.weight.min())
-                degree = max(degree, int(np.bincount(edges.receiver).max()))
-                sent = np.count_nonzero(present[edges.receiver] & present[edges.source])
-                traced = step if pattern.is_traced else pattern.phases[step % len(pattern.phases)]
-                traffic[every][step] = sent / (planned(self._round(traced, every) or 0) or 1)
+            asked = self._asked(step, every)
+            for used in {self._round(step, every), *(round_ for _, round_ in asked)}:
+                if used is not None and len((edges := edges_of(used)).source):
+                    capacity = max(capacity, len(edges.source))
+                    least = min(least, edges.weight.min())
+                    degree = max(degree, int(np.bincount(edges.receiver).max()))
+            sent = traced = 0
+            for stand_in, round_ in asked:
+                present = self.present(step)
+                if topology.is_mean(round_):
+                    # Those present all-reduce, or else each uploads one model and downloads one.
+                    has_server = self._is_fedavg and settings.participation < 1
+                    sent += 2 * (present.sum() - (not has_server))
+                    traced += 2 * (settings.nodes - 1)
+                elif len((edges := edges_of(round_)).source):
+                    sent += int(np.count_nonzero(present[edges.receiver] & present[edges.source]))
+                    traced += planned(stand_in)
+            traffic[every][step] = sent / (traced or 1)
         return _Survey(capacity, degree, max(float(least), _LEAST_WEIGHT), traffic)
+
+    def _asked(self, step: int, every: int) -> list[tuple[int, int]]:
+        """Returns the rounds of a step, as pairs of the traced one and the one that runs."""
+        pattern = self._pattern
+        program = pattern.phases[step % len(pattern.phases)]
+        if chosen := pattern.chosen.get((program, every)):
+            return [(stand_in, int(rounds[step])) for stand_in, rounds in chosen.items()]
+        if (round_ := self._round(step, every)) is None:
+            return []
+        return [(self._round(step if pattern.is_traced else program, every) or 0, round_)]
+
+    def _choose(self, program: int, step: jax.Array, own: Given, phase: Any, every: int) -> Given:
+        """Implements `Given.choose` for the compiled step with the static phase `program`."""
+        settings = self._settings
+        if isinstance(phase, int | np.integer):
+            chosen = self._pattern.chosen.get((program, every))
+            if chosen is None or not settings.graph_is_data:
+                return own
+            by_step = chosen[settings.round_index(phase // every)]
+            rounds, index = np.unique(by_step, return_inverse=True)
+            return self._looked_up(own, rounds.tolist(), jnp.asarray(index)[step])
+        if len(settings.topology.distinct_phases) == 1:
+            return own
+        round_ = jnp.int32(phase // every)
+        if settings.participation < 1:  # A node's own counter stops while the node is absent.
+            most, negated_least = jax.lax.pmax(jnp.stack([round_, -round_]), own.axes)
+            round_ = jnp.where(most == -negated_least, most, own.phase)
+        own = dataclasses.replace(own, phase=round_)
+        if not settings.graph_is_data:
+            return own
+        count = settings.topology.period if settings.graphs is None else settings.graphs.count
+        return self._looked_up(own, range(count), jax.lax.pmax(round_, own.axes) % count)
+
+    def _looked_up(self, own: Given, rounds: Sequence[int], index: jax.Array) -> Given:
+        """Returns `own` with the graph of `rounds[index]`. The program holds all these graphs."""
+        edges = list(map(self._edges, rounds))
+        capacity = max(1, *(len(each.source) for each in edges))
+        graphs = [Graph.padded(each, self._settings.nodes, capacity) for each in edges]
+        table = jax.tree.map(lambda *rows: np.stack(rows), *graphs)
+        graph = jax.tree.map(lambda rows: jnp.asarray(rows)[index], table)
+        degree = max(own.degree, int(np.diff(table.first).max()))
+        return dataclasses.replace(own, graph=graph, degree=degree)
 
     def node_step(
         self,
@@ -178,6 +225,7 @@ class GivenRounds:
             round_ = state.step if settings.sync is None else settings.sync.round_at(state.step)
             fields |= {"degree": survey.degree, "least": survey.least}
             fields |= {"phase": round_, "rounds": settings.rounds}
+            fields |= {"choose": functools.partial(self._choose, phase, state.step)}
             tx = algorithm(Given(**fields, **given._asdict()))
             if given.mass is None:
                 return make(tx)(state, batch, frozen, phase=phase)

@@ -1,13 +1,21 @@
-"""Finds out which steps of a user's method can share a compiled program."""
+"""Finds out which steps of a user's method can share a compiled program.
+
+A method's `phase` is the number of the step. Up to version 0.2 it was the index of the step's round
+in the topology's period, and a method that can only work with that index still gets it.
+"""
 
 import contextlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
+from jax.experimental import checkify
 
 from jaxdec.algorithms.local_updates import MAX_PERIOD
+from jaxdec.training.chosen_rounds import Chosen
 from jaxdec.training.configuration.settings import Settings
+from jaxdec.xla.jaxprs import inputs_of, walk
 from jaxdec.xla.watched_step import Watch
 
 # At least this many steps are compared, so that a short run has the same cycle as a long one.
@@ -23,12 +31,50 @@ class Pattern(NamedTuple):
       periods: The values of `every` in the calls of gossip, and 1 for other communication.
       branches: Whether a compiled step chooses its communication with `lax.cond` or `lax.switch`.
       is_traced: Whether a user's method gets the traced step as `phase`.
+      chosen: The rounds that it asks for in place of the step's own.
     """
 
     phases: tuple[int, ...]
     periods: tuple[int, ...] = (1,)
     branches: bool = False
     is_traced: bool = False
+    chosen: Chosen = {}  # noqa: RUF012 (it is never changed)
+
+
+class TableOfRoundsError(Exception):
+    """An update looks up `phase` in a table with one entry per round."""
+
+
+def of_rounds(settings: Settings) -> tuple[int, ...]:
+    """Returns the phases with which a method gets the index of each step's round."""
+    graph = settings.topology
+    if not settings.graph_is_data or settings.graphs is not None:
+        return settings.phases
+    rounds = tuple(map(graph.phase, range(graph.period)))
+    return rounds if settings.sync is None else settings.sync.phases(rounds)
+
+
+def indexes_rounds(update: Callable[[int], Any], settings: Settings) -> bool:
+    """Returns whether `update(phase)` indexes a JAX array or a switch with one entry per round.
+
+    Unlike a list, these take their last entry for an index that is too large.
+    """
+    period, sync = settings.topology.period, settings.sync
+    if period == 1 or (settings.graphs is not None and settings.graph_is_data):
+        return False
+
+    def overruns(round_: int) -> bool:
+        phase = round_ if sync is None else (round_ + 1) * sync.every - 1 + sync.delay
+        checked = checkify.checkify(lambda: update(phase), checkify.index_checks)
+        traced = jax.jit(lambda: checked()[0]).trace()  # Only the indices are computed.
+        # `lax.switch` clamps its index itself.
+        clamps = (x for x in walk(traced.jaxpr.eqns) if x.primitive.name == "clamp")
+        operands: list[Any] = [x.invars for x in clamps if not inputs_of(x)]
+        if any(index.val > last.val == period - 1 for _, index, last in operands):
+            return True
+        return f"with size {period}." in (traced.lower().compile()().get() or "")
+
+    return overruns(2 * period - 1) and not overruns(period - 1)
 
 
 def counted_steps(settings: Settings) -> int:
@@ -42,8 +88,9 @@ def find(
     """Returns `Pattern.phases`, or None if that would take more than `limit` programs.
 
     `trace(step, phase)` traces the update of a step, with a stand-in for its number as `phase`.
-    An update that looks up `phase` in a table with one entry per round keeps the run's own phases,
-    which are such indices.
+
+    Raises:
+      TableOfRoundsError: The update's list or dict ends with the topology's period.
     """
     count = max(counted_steps(settings), LEAST_STEPS)
     programs = np.full(count, -1, np.int32)
@@ -51,10 +98,11 @@ def find(
     while programs[step := int(programs.argmin())] < 0:
         try:
             alike = _steps_like(step, count, trace, settings)
-        except IndexError:
-            if step // len(settings.phases) != 1:
+        except LookupError as error:
+            lacks_keyword = isinstance(error, KeyError) and str in map(type, error.args)
+            if lacks_keyword or step // len(of_rounds(settings)) != 1:
                 raise
-            return settings.phases
+            raise TableOfRoundsError from error
         if alike is None or len(firsts) == limit:
             return None
         programs[alike & (programs < 0)] = len(firsts)

@@ -66,10 +66,14 @@ class WatchedStep:
         self._values = values
         self._watch = watch
 
-    def round_of(self, topology: Any) -> int:
-        """Returns the index of this step's round in `topology`, and reads only which code it is."""
+    def round_of(self, topology: Any, *, reads_matrix: bool = False) -> int:
+        """Returns the index of this step's round in `topology`.
+
+        It reads only which code the round runs, or with `reads_matrix` which matrix it has.
+        """
         watch = self._watch
-        rounds = watch.rounds.get(id(topology)) or [*map(topology.phase, range(topology.period))]
+        rounds = None if reads_matrix else watch.rounds.get(id(topology))
+        rounds = rounds or [*map(topology.phase, range(topology.period))]
         watch.read(np.asarray(rounds)[self._values % len(rounds)])
         return int(self._values[watch.step]) % topology.period
 
@@ -84,6 +88,13 @@ class WatchedStep:
 
     def __format__(self, spec: str) -> str:
         return format(int(self._values[self._watch.step]), spec)
+
+
+def peek(number: Any) -> tuple[int, np.ndarray]:
+    """Returns an int's value in the traced step and in all steps, without counting as a read."""
+    if isinstance(number, WatchedStep):
+        return int(number._values[number._watch.step]), number._values
+    return int(number), np.asarray(number)
 
 
 def _binary(operation: Callable[[Any, Any], Any], *, is_reflected: bool) -> Callable[..., Any]:

@@ -185,8 +185,8 @@ def test_absent_nodes_keep_their_state_but_schedules_go_on(graph, fields):
     if graph is random_graph:
         assert_close(np.sum(matrices, axis=1), 1)
         assert_sent(result, sum(messages))
-    elif "lift" in fields:  # The permutations of a mesh are fixed.
-        assert_sent(result, 12 * 2 * N)
+    elif "lift" in fields:
+        assert_sent(result, sum(messages))
 
 
 def test_fedavg_matches_a_server_and_its_clients():

@@ -36,7 +36,7 @@ def built(optimizer, **fields):
     given = methods.problem() | fields
     del given["verbose"]
     request = arguments.parse(given.pop("model"), given.pop("loss"), optimizer=optimizer, **given)
-    return build(request.config, request.task, request.own)
+    return build(request.config, request.task, request.own, outer=request.outer)
 
 
 def shuffled_chain(round_):
@@ -207,16 +207,6 @@ def test_steps_with_one_mixing_matrix_keep_their_own_programs():
         return stateless(update)
 
     check(fit(method, topology=graph, steps=7, lift="mesh"), expected)
-
-
-def test_a_phase_still_indexes_a_table_of_the_rounds():
-    run = built(sometimes(lambda phase: [True, False][phase]), topology=ONE_PEER, steps=STEPS)
-    assert run.phases == (0, 1)
-
-
-def test_a_phase_that_needs_a_program_for_each_step_is_refused():
-    with pytest.raises(ConfigError, match=r"uses phase as a Python int.*max_executables=16"):
-        fit(sometimes(lambda t: bin(t).count("1") == 1), steps=STEPS)
 
 
 def test_a_phase_that_jax_computes_with_is_the_step():

@@ -505,10 +505,7 @@ def _check(life, result, expected):
     _check_mean(model, result, state)
     losses = result.history.get("eval/loss", {})
     assert list(losses) == sorted(expected.evaluations)
-    # Choco's messages also have indices, and hierarchical gossip counts only those between groups.
-    counts_bytes = life.algorithm != "choco" and all(
-        x.setting.graph != "groups" for x in life.calls
-    )
+    counts_bytes = life.algorithm != "choco"  # Its messages also have indices.
     for step, evaluation in expected.evaluations.items():
         if not evaluation.drift:
             _assert_close(losses[step], evaluation.loss, "the test loss")

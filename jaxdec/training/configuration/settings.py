@@ -270,6 +270,10 @@ class Settings:
         )
         return rounds if len(first) > 1 else (0,)
 
+    def round_index(self, round_: Any) -> Any:
+        """Reduces the number of a round to the topology's period. A function has no period."""
+        return round_ % self.topology.period if self.graphs is None else round_
+
     @property
     def phases(self) -> tuple[int, ...]:
         """The values that the training step's static argument `phase` cycles through.
