@@ -13,8 +13,9 @@ import numpy as np
 from etils import epy
 
 from jaxdec._typing import PyTree
-from jaxdec.data import prefetch
+from jaxdec.data import copies, prefetch
 from jaxdec.data.dataset import ENDLESS, Batch, Examples, in_whole
+from jaxdec.data.generators import Generators
 from jaxdec.data.normalize import (
     Normalizer,
     format_shapes,
@@ -101,6 +102,9 @@ class Indexed:
     may share a file position between them, unless its type is known to be thread-safe. See
     `prefetch` for how it is read in parallel.
 
+    With `has_workers`, this process reads a copy of the source. Workers thus get it as the user
+    made it, before it has opened any files.
+
     Attributes:
       redraws: Whether the source is a grain pipeline with a `random_map`. If so, the index
         `epoch * len(source) + i` gives example i with that epoch's random numbers.
@@ -109,9 +113,19 @@ class Indexed:
     classes = None
     decodes = False
 
-    def __init__(self, source: Any, name: str, normalizer: Normalizer | None = None):
-        self.source, self._name, self._normalizer = source, name, normalizer or Normalizer()
+    def __init__(
+        self,
+        source: Any,
+        name: str,
+        normalizer: Normalizer | None = None,
+        *,
+        has_workers: bool = False,
+    ):
+        self._unread = source
         self.is_on_demand = type(source) is not list
+        if has_workers and self.is_on_demand:
+            source = copies.sharing_arrays(source)
+        self.source, self._name, self._normalizer = source, name, normalizer or Normalizer()
         self.is_thread_safe = _is_thread_safe(source)
         self._reading = contextlib.nullcontext() if self.is_thread_safe else threading.Lock()
         if not 0 < len(source) < ENDLESS:
@@ -128,7 +142,7 @@ class Indexed:
         return len(self.groups)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Indexed, (self.source, self._name)  # Locks and normalizers stay in their process.
+        return _InWorker, (self._unread, self._name)  # Locks and normalizers stay in their process.
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         return self.checked(self.read(indices, rng))
@@ -139,9 +153,8 @@ class Indexed:
 
     def read(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         """Like `take`, without that check."""
-        del rng
         with self._reading:
-            found = [self._normalizer.example(self._read(int(i)), self._name) for i in indices]
+            found = [self._normalizer.example(self._read(int(i), rng), self._name) for i in indices]
         try:
             return jax.tree.map(lambda *rows: np.stack(rows), *found)
         except ValueError as error:
@@ -150,7 +163,8 @@ class Indexed:
                 "pass an iterator of batches"
             ) from error
 
-    def _read(self, index: int) -> Any:
+    def _read(self, index: int, rng: np.random.Generator | None) -> Any:
+        del rng
         epoch, i = divmod(index, len(self))
         return self._in_epoch(epoch)[i] if epoch else self.source[i]
 
@@ -179,7 +193,30 @@ class Indexed:
             )
 
 
-def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> Any:
+class _InWorker(Indexed):
+    """An `Indexed` in a worker process, which seeds the source's generators for each example.
+
+    Augmentation then depends on the run's seed, the node and the step, but not on the worker. That
+    of a test example depends on its index.
+    """
+
+    @functools.cached_property
+    def _generators(self) -> Generators:
+        self.source[0]  # The first read may import modules, or create further generators.
+        return Generators(self.source)
+
+    def skip(self, indices: np.ndarray, rng: np.random.Generator) -> None:
+        """Draws from `rng` what reading these examples would."""
+        rng.bit_generator.random_raw(len(indices))
+
+    def _read(self, index: int, rng: np.random.Generator | None) -> Any:
+        self._generators.seed(index if rng is None else rng.bit_generator.random_raw())
+        return super()._read(index, rng)
+
+
+def examples(
+    source: Any, name: str, normalizer: Normalizer | None = None, *, has_workers: bool = False
+) -> Any:
     """Wraps a source for random access, or returns None if it is an iterable of batches.
 
     Raises:
@@ -194,7 +231,7 @@ def examples(source: Any, name: str, normalizer: Normalizer | None = None) -> An
         return Arrays(source, name, normalizer)
     is_indexable = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if is_indexable and not grain_pipelines.has_batch(source):
-        return Indexed(source, name, normalizer)
+        return Indexed(source, name, normalizer, has_workers=has_workers)
     if isinstance(source, Iterable):
         return None
     raise ConfigError(

@@ -173,6 +173,7 @@ class UserData:
       eval_examples: how many examples to read from a test iterator; None reads all.
       normalizer: converts examples and batches to NumPy arrays.
       nodes: the number of nodes over which the result of `split_by` is divided.
+      has_workers: whether worker processes will read the sources.
 
     Attributes:
       train: the training examples, or None for an iterator or `each_node`.
@@ -189,7 +190,10 @@ class UserData:
         eval_examples: int | None = None,
         normalizer: Normalizer | None = None,
         nodes: int = 1,
+        *,
+        has_workers: bool = False,
     ):
+        self._has_workers = has_workers
         self._nodes, self._values = nodes, train.values if isinstance(train, Shards) else None
         if isinstance(train, Shards):
             train = EachNode(train.over(nodes, train.values))
@@ -255,7 +259,7 @@ class UserData:
         return None if joined is None else Arrays(joined, label, self.normalizer)
 
     def _examples(self, source: Any, name: str, batch_size: int) -> Arrays | Indexed | None:
-        found = examples(source, name, self.normalizer)
+        found = examples(source, name, self.normalizer, has_workers=self._has_workers)
         if isinstance(found, Indexed):
             found.warn_if_misread(batch_size)
         return found

@@ -27,6 +27,7 @@ import numpy as np
 from absl import flags
 from etils import epy
 
+from jaxdec.data import copies
 from jaxdec.errors import ConfigError
 
 with epy.lazy_imports():
@@ -129,12 +130,12 @@ def _in_process(dataset: Any) -> Any:
 
 def _pickled(f: Callable[[int], Any]) -> bytes:
     try:
-        return cloudpickle.dumps(f)
+        return copies.dumps(f)
     except Exception as error:  # An object's own `__reduce__` can raise anything.
         raise ConfigError(
             f"data.workers gives each process a copy of the dataset, which cannot be pickled "
-            f"({error}); open its files in __getitem__, or if it is thread-safe, unset "
-            "data.workers and pass grain.MapDataset.source(dataset)"
+            f"({error}); open its files in __getitem__ and pass it unread, or if it is "
+            "thread-safe, unset data.workers and pass grain.MapDataset.source(dataset)"
         ) from error
 
 
