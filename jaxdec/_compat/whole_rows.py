@@ -27,6 +27,7 @@ def load(given: conversations.Arguments) -> list[Any]:
     tokenizer = ChatTokenizer(given.repository)
     forms = Forms(given.columns, has_template=bool(tokenizer.templates))
     reader = _Reader(tokenizer, forms, given.variables, pathlib.Path(), splits=False)
+    given = given._replace(former_splits=True)
     try:
         dataset = conversations.packed(given, tokenizer, reader, begin=())
     except DataError:

@@ -1,5 +1,6 @@
 """Conversations, instructions or text from the user's files, for fine-tuning a published model."""
 
+import functools
 import hashlib
 import itertools
 import json
@@ -39,6 +40,7 @@ class Arguments(NamedTuple):
     context: int | None
     columns: str | Mapping[str, str] | None
     variables: dict[str, Any]
+    former_splits: bool = False
 
 
 Split = list[list[_Record]]  # The records of each file.
@@ -56,6 +58,7 @@ def load(
     chat_template_kwargs: str | Mapping[str, Any] | None = None,
     base: storage.PathLike | None = None,
     whole_conversations: bool = False,
+    former_splits: bool = False,
 ) -> Dataset:
     """Reads, tokenizes and packs records. docs/fine-tuning.md describes their fields.
 
@@ -76,6 +79,7 @@ def load(
       base: If `pretrained` is an adapter: its base model, if not the one that it names.
       whole_conversations: Whether a conversation is always one example. Otherwise an answer becomes
         an example of its own if the template writes it, or its prompt, differently in generation.
+      former_splits: Whether to choose the files of each split as earlier versions did.
 
     Raises:
       DataError: A file or record is invalid, or a split would be empty.
@@ -85,12 +89,15 @@ def load(
         raise DataError(f"data.context={context} must be at least 1")
     repository = huggingface.resolve(pretrained, revision, base)
     variables = _variables(chat_template_kwargs)
-    given = Arguments(repository, files, test_files, context, columns, variables)
+    given = Arguments(repository, files, test_files, context, columns, variables, former_splits)
     tokenizer = ChatTokenizer(repository)
     forms = Forms(columns, has_template=bool(tokenizer.templates))
     splits = not whole_conversations
     reader = tokenized.Reader(tokenizer, forms, variables, data_dir / NAME, splits=splits)
-    return packed(given, tokenizer, reader, tokenizer.begin_tokens())
+    dataset: Any = packed(given, tokenizer, reader, tokenizer.begin_tokens())
+    options = revision, context, test_files, columns, variables, base, whole_conversations
+    dataset.train.load_again = functools.partial(load, data_dir, files, pretrained, *options)
+    return dataset
 
 
 def packed(
@@ -101,7 +108,7 @@ def packed(
     If a text begins with one of the tokens `begin`, so does each of its rows.
     """
     repository, files, test_files, context, *_ = given
-    read, found = _read(reader, record_files.find(files, test_files))
+    read, found = _read(reader, record_files.find(files, test_files, former=given.former_splits))
     width = context or default_context(
         repository, max(x.lengths.max(initial=2) for x in read.values())
     )
@@ -118,6 +125,8 @@ def packed(
             _note(notes, "test records that are also training records", count, str(path))
     counts = [sum(map(len, split)) for split in (train, test)]
     report = f"{counts[0]:,} training and {counts[1]:,} test records in rows of {width} tokens"
+    if len(found.train) > 1:
+        report += f"; the training records are from {first_few(found.train, _SHOWN_FILES)}"
     if found.test and test_files is None:
         report += f"; the test records are from {first_few(found.test, _SHOWN_FILES)}"
     if found.skipped:

@@ -1,31 +1,35 @@
 """Finds the files that hold a dataset's records, and keeps its splits apart."""
 
+import collections
+import contextlib
 import glob
 import itertools
 import os
 import pathlib
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from typing import NamedTuple
 
 from jaxdec import storage
-from jaxdec.data import record_readers
+from jaxdec._compat import splits as former_splits
+from jaxdec.data import record_readers, split_names
 from jaxdec.errors import DataError
 
 Files = storage.PathLike | Sequence[storage.PathLike]
 
-# The words by which the Hugging Face Hub recognizes a split in a path.
-_SPLITS = {
-    "train": {"train", "training", "trainset"},
-    "validation": {"validation", "valid", "val", "dev", "devset"},
-    "test": {"test", "testing", "testset", "eval", "evaluation"},
-}
+_HIDDEN = re.compile(r"(^|/)(\.|__macosx/)", re.IGNORECASE)
 _METADATA = re.compile(
-    r"(readme|licen[cs]e|copying|notice|changelog|citation)([-_.].*)?|requirements\.txt"
-    r"|(.*[-_.])?(metadata|dataset[-_]infos?|dataset[-_]card)\.\w+"
+    r"readme([-_.].*)?|requirements\.txt|metadata\.\w+"
+    r"|(licen[cs]e|copying|notice|changelog|citation)"
+    r"([-_](apache|bsd|cc|code|data|l?gpl|mit|odc)\b.*|\..*)?"
+    r"|.*[-_.]metadata\.(?!txt|md)\w+|(.*[-_.])?dataset[-_](infos?|card)\.\w+"
     r"|(dataset_dict|state|config|croissant|manifest|meta|info|schema|stats|statistics)\.json"
 )
-_BACKUP = re.compile(r"(^|[-_. /])(bak|backups?|orig)([-_. /\d]|$)|(^|/)(old/|~\$|#)|~$")
+_BACKUP = re.compile(
+    r"(^|[-_. /])(bak|backups?|orig)([-_ \d]*([./]|$)|[-_ ](?!.*\.(txt|md)$))|(^|/)(old/|~\$|#)|~$"
+)
+_NOTES = {"about", "notes", "sources", "todo"}
+_MAX_NOTES_BYTES = 2**16  # More text than this beside files of records is a part of the corpus.
 _COPY = re.compile(r"^copy of |[-_. ]+(copy|old)( \(?\d+\)?)?(?=\.)| ?\(\d+\)(?=\.)", re.IGNORECASE)
 
 
@@ -39,27 +43,45 @@ class Found(NamedTuple):
 
 class _File(NamedTuple):
     path: pathlib.Path
-    split: str  # A key of `_SPLITS`, "other" if its name says nothing, or "skipped".
+    split: str  # A key of `SPLITS`, "other" if its name says nothing, or "skipped".
     is_named: bool  # Whether the user named this file, and not a folder or pattern.
+    part: Hashable = None  # See `split_names.Label`.
 
 
-def find(files: Files, test_files: Files | None = None, compressed: Collection[str] = ()) -> Found:
+class _Entry(NamedTuple):
+    """A file, folder or pattern that the user gave."""
+
+    text: str
+    root: pathlib.Path  # The folder in which its files were looked for.
+    paths: list[pathlib.Path]
+    is_named: bool = False
+
+
+def find(
+    files: Files,
+    test_files: Files | None = None,
+    compressed: Collection[str] = (),
+    *,
+    former: bool = False,
+) -> Found:
     """Returns the training and test files among some files, folders or glob patterns.
 
-    A file whose path has a word such as "test" or "validation" is trained on only if the user names
-    it and nothing else. Without `test_files`, the validation files are the test set, or else the
-    test files.
+    A file that `split_names` labels "test" or "validation" is trained on only if the user names it
+    and nothing else. Without `test_files`, each part of the corpus gives its validation files to
+    the test set, or else its test files.
 
     Args:
       files: A list, or a string with commas between the entries.
       test_files: Likewise.
       compressed: Further suffixes of compressed files that the caller can read.
+      former: Whether to label the files as earlier versions did.
 
     Raises:
       DataError: An entry matches no file, or there are only test files.
     """
-    given = list(_listed(files, "data.files", compressed))
-    held = [] if test_files is None else list(_listed(test_files, "data.test_files", compressed))
+    listed = _formerly_listed if former else _listed
+    given = list(listed(files, "data.files", compressed))
+    held = list(listed(test_files, "data.test_files", compressed)) if test_files is not None else []
     train = _of(given, "train", "other") or [x.path for x in given if x.is_named]
     if not train:
         raise DataError(
@@ -67,11 +89,11 @@ def find(files: Files, test_files: Files | None = None, compressed: Collection[s
             "train on that file, name it itself"
         )
     if test_files is None:
-        test = [x for x in _of(given, "validation") or _of(given, "test") if x not in train]
+        test = [x for x in _held_out(given) if x not in train]
     else:
         found = [x for x in held if not x.is_named]
         test = [x.path for x in held if x.is_named]
-        test += _of(found, "validation") or _of(found, "test") or _of(found, "train", "other")
+        test += _held_out(found) or _of(found, "train", "other")
         real = {x.resolve() for x in test}
         train = [x for x in train if x.resolve() not in real] or train
     used = {x.resolve() for x in train + test}
@@ -79,66 +101,108 @@ def find(files: Files, test_files: Files | None = None, compressed: Collection[s
     return Found(*(list(dict.fromkeys(each)) for each in (train, test, skipped)))
 
 
+def formerly_found(
+    files: Files, test_files: Files | None = None, compressed: Collection[str] = ()
+) -> Found | None:
+    """Returns the splits of earlier versions, or None if they had the same ones, or none."""
+    former = None
+    with contextlib.suppress(DataError):
+        former = find(files, test_files, compressed, former=True)
+        if former[:2] == find(files, test_files, compressed)[:2]:
+            return None
+    return former
+
+
 def _of(files: Sequence[_File], *splits: str) -> list[pathlib.Path]:
     return [x.path for x in files if x.split in splits]
 
 
+def _held_out(files: Sequence[_File]) -> list[pathlib.Path]:
+    validated = {x.part for x in files if x.split == "validation"}
+    return [x.path for x in files if x.split == ("validation" if x.part in validated else "test")]
+
+
 def _listed(files: Files, field: str, compressed: Collection[str]) -> Iterator[_File]:
+    """Yields the files of all entries, except hidden ones and metadata."""
+    entries = list(_entries(files, field, record_readers.kind))
+    roots: dict[pathlib.Path, pathlib.Path] = {}
+    for entry in entries:
+        usable = [x for x in entry.paths if entry.is_named or _is_usable(x, entry.root, compressed)]
+        if not usable:
+            raise _no_records(entry)
+        roots |= dict.fromkeys(usable, entry.root)
+    labels = split_names.labels(roots) if roots else {}
+    for entry in entries:
+        notes = _notes([x for x in entry.paths if x in labels])
+        has_train = any(labels[x].split == "train" for x in entry.paths if x in labels)
+        for path in entry.paths:
+            split, part = labels.get(path, ("skipped", None))
+            if split == "rest":  # Another entry's training files exclude nothing.
+                split = "skipped" if has_train else "other"
+            if entry.is_named or not _METADATA.fullmatch(path.name.lower()):
+                yield _File(path, "skipped" if path in notes else split, entry.is_named, part)
+
+
+def _formerly_listed(files: Files, field: str, compressed: Collection[str]) -> Iterator[_File]:
+    for entry in _entries(files, field, record_readers.usual_kind):
+        if entry.is_named:
+            splits = {x: former_splits.of_name(x.name) for x in entry.paths}
+        else:
+            copies = {x for x in entry.paths if _is_copy(x, compressed)}
+            splits = former_splits.of_files(entry.root, entry.paths, copies)
+        if set(splits.values()) <= {"skipped"}:
+            raise _no_records(entry)
+        yield from (_File(path, split, entry.is_named) for path, split in splits.items())
+
+
+def _entries(
+    files: Files, field: str, kind: Callable[[pathlib.Path], str | None]
+) -> Iterator[_Entry]:
+    """Expands folders to the files that have a `kind`, and patterns to all that they match."""
     if isinstance(files, str | os.PathLike):
         text = os.path.expanduser(files)
         files = [text] if os.path.exists(text) else [each.strip() for each in text.split(",")]
     for each in files:
         path = storage.local_path(each, field)
         if path.is_file():
-            yield _File(path, _split(path.name), is_named=True)
+            yield _Entry(os.fspath(each), path.parent, [path], is_named=True)
             continue
         if path.is_dir() and each:
-            root, paths = path, [x for x in path.rglob("*") if record_readers.kind(x)]
+            root, paths = path, list(filter(kind, path.rglob("*")))
         else:
             fixed = itertools.takewhile(lambda part: not glob.has_magic(part), path.parts)
             root = pathlib.Path(*fixed)
             paths = list(map(pathlib.Path, glob.glob(str(path), recursive=True)))
-        found = list(_classified(root, sorted(filter(pathlib.Path.is_file, paths)), compressed))
-        if all(x.split == "skipped" for x in found):
-            raise DataError(
-                f"{os.fspath(each)!r} matches no JSON Lines, JSON, Parquet, CSV or text file with "
-                "records; check the path"
-            )
-        yield from found
+        visible = (x for x in paths if not _HIDDEN.search(x.relative_to(root).as_posix()))
+        yield _Entry(os.fspath(each), root, sorted(filter(pathlib.Path.is_file, visible)))
 
 
-def _classified(
-    root: pathlib.Path, paths: Sequence[pathlib.Path], compressed: Collection[str]
-) -> Iterator[_File]:
-    """Yields the files that a folder or pattern matched, except hidden ones and metadata."""
-    splits = {}
+def _no_records(entry: _Entry) -> DataError:
+    return DataError(
+        f"{entry.text!r} matches no JSON Lines, JSON, Parquet, CSV or text file with records; "
+        "check the path"
+    )
+
+
+def _is_usable(path: pathlib.Path, root: pathlib.Path, compressed: Collection[str]) -> bool:
+    is_backup = _BACKUP.search(path.relative_to(root).as_posix().lower())
+    return not (is_backup or _METADATA.fullmatch(path.name.lower()) or _is_copy(path, compressed))
+
+
+def _is_copy(path: pathlib.Path, compressed: Collection[str]) -> bool:
+    original = path.with_name(_COPY.sub("", path.name) or path.name)
+    unpacked = path.with_suffix("") if path.suffix in compressed else path
+    return (original != path and original.exists()) or record_readers.has_further_suffix(unpacked)
+
+
+def _notes(paths: Sequence[pathlib.Path]) -> set[pathlib.Path]:
+    """Returns the text files that only accompany files of records."""
+    with_records = {x.parent for x in paths if record_readers.kind(x) != "text"}
+    above_records = {parent for folder in with_records for parent in folder.parents}
+    texts = collections.defaultdict(list)
     for path in paths:
-        name = path.relative_to(root).as_posix().lower()
-        if re.search(r"(^|/)(\.|__macosx/)", name) or _METADATA.fullmatch(path.name.lower()):
-            continue
-        original = path.with_name(_COPY.sub("", path.name) or path.name)
-        is_backup = _BACKUP.search(name) or (original != path and original.exists())
-        unpacked = path.with_suffix("") if path.suffix in compressed else path
-        is_backup = is_backup or record_readers.has_further_suffix(unpacked)
-        splits[path] = "skipped" if is_backup else _split(path.relative_to(root).as_posix())
-    texts = [x for x in splits if record_readers.kind(x) == "text"]
-    if any(split != "skipped" for x, split in splits.items() if record_readers.kind(x) != "text"):
-        splits |= dict.fromkeys(texts, "skipped")  # Beside files of records, they are notes.
-    # As on the Hub, a named training split excludes the rest. A title may have "training" in it.
-    has_train = any(x == "train" and record_readers.kind(k) != "text" for k, x in splits.items())
-    for path, split in splits.items():
-        yield _File(path, "skipped" if has_train and split == "other" else split, is_named=False)
-
-
-def _split(name: str) -> str:
-    """Returns the split of a relative path. The file's name counts more than its folders.
-
-    >>> [_split(x) for x in ("data/test-00000.parquet", "eval/train.csv", "latest.jsonl")]
-    ['test', 'train', 'other']
-    """
-    for part in reversed(name.split("/")):
-        words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", part)}
-        for split in ("test", "validation", "train"):
-            if words & _SPLITS[split]:
-                return split
-    return "other"
+        is_above = path.parent in above_records and path.stem.lower() in _NOTES
+        if record_readers.kind(path) == "text" and (path.parent in with_records or is_above):
+            texts[path.parent].append(path)
+    short = (x for x in texts.values() if sum(y.stat().st_size for y in x) <= _MAX_NOTES_BYTES)
+    return set().union(*short)

@@ -22,6 +22,7 @@ _KINDS = {
     **dict.fromkeys((".txt", ".md", ".markdown"), "text"),
     ".parquet": "parquet",
 }
+_WIKITEXT = {".raw", ".tokens"}
 _UNREADABLE = {
     b"PK\x03\x04": "a workbook or a zip archive; save it as CSV, or unpack it",
     b"\xd0\xcf\x11\xe0": "a workbook; save it as CSV",
@@ -49,12 +50,17 @@ class Record(NamedTuple):
 
 def kind(path: pathlib.Path) -> str | None:
     """Returns "json", "table", "text" or "parquet" if a suffix of the file's name says so."""
+    return usual_kind(path) or ("text" if _WIKITEXT & {*_suffixes(path)[-1:]} else None)
+
+
+def usual_kind(path: pathlib.Path) -> str | None:
+    """Like `kind`, without the suffixes of WikiText."""
     return next((_KINDS[x] for x in reversed(_suffixes(path)) if x in _KINDS), None)
 
 
 def has_further_suffix(path: pathlib.Path) -> bool:
     """Returns whether the name goes on after its format, as chats.jsonl.tmp does."""
-    return kind(path) is not None and _suffixes(path)[-1] not in _KINDS
+    return usual_kind(path) is not None and _suffixes(path)[-1] not in _KINDS
 
 
 def _suffixes(path: pathlib.Path) -> list[str]:

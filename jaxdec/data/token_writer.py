@@ -21,13 +21,16 @@ from jaxdec import storage
 from jaxdec.data import corpus, huggingface, record_files, token_files
 from jaxdec.data.chat_tokenizer import ChatTokenizer
 from jaxdec.data.progress import Progress
-from jaxdec.errors import ConfigError, DataError, print_warning
+from jaxdec.errors import ConfigError, DataError, first_few, print_warning
 
 # The characters that are tokenized together: enough to keep the cores busy.
 BATCH = 8 * corpus.PIECE * min(os.cpu_count() or 1, 32)
 _OVERHEAD = 64  # The memory of a piece beside its tokens, in characters' worth.
 _MIN_PIECE = 2**10
 _PIECES = 50  # A small corpus is cut into about this many pieces, so that it has a test split.
+_BYTES_PER_TOKEN = 4  # A guess. The share that is held out changes only with its square root.
+_SHOWN_FOLDERS = 20
+_SHOWN_FILES = 3
 
 
 class _Source(NamedTuple):
@@ -44,7 +47,8 @@ def prepare(source: str, tokenizer: str, folder: pathlib.Path, column: str) -> t
     """Writes train.bin, test.bin and their record, unless `folder` already has the same ones.
 
     Each document is followed by the tokenizer's end token. Files that are named as a test or
-    validation split become test.bin. Without such files, `held_out` tokens do.
+    validation split become test.bin. Without such files, about `held_out` tokens do, which are
+    spread evenly over the corpus.
 
     Args:
       source: Files, folders or glob patterns, with commas between them.
@@ -56,17 +60,22 @@ def prepare(source: str, tokenizer: str, folder: pathlib.Path, column: str) -> t
       DataError: An input cannot be used, or the folder holds other tokens or is being written.
       ConfigError: The tokenizer cannot be found.
     """
-    with _as_flag("data.files", "--source"):
-        sources = _sources(source)
     with _as_flag("pretrained", "--tokenizer"):
         encoder = ChatTokenizer(_repository(tokenizer))
         begin, end = encoder.document_marks()
-    stamps = [(x.path.name, x.split, x.size, x.path.stat().st_mtime_ns) for x in sources]
-    digest = hashlib.sha256(json.dumps([stamps, column, encoder.digest()]).encode()).hexdigest()
+    if kept := _with_former_splits(source, folder, column, encoder):
+        return kept
+    with _as_flag("data.files", "--source"):
+        found = record_files.find(source, compressed=corpus.ZSTD)
+    _print_splits(found)
+    sources = _sources(found)
+    digest = _digest(sources, column, encoder)
     if finished := _finished(folder, digest):
         return finished
     for each in sources:  # A truncated download should not end the work after hours.
         next(corpus.read(each.path, column), None)
+    expected = max(1, sum(each.size for each in sources) // _BYTES_PER_TOKEN)
+    share = held_out(expected) / expected
     dtype = np.dtype("<u2" if encoder.vocabulary <= 2**16 else "<u4")
     with _unfinished(folder) as files, Progress("tokenizing").showing() as show:
         if finished := _finished(folder, digest):  # By another process, before we got the lock.
@@ -77,7 +86,7 @@ def prepare(source: str, tokenizer: str, folder: pathlib.Path, column: str) -> t
         split = "train"
         for (given, piece), ids in _encoded(_pieces(sources, column, show), encoder):
             if piece.is_separable:
-                is_due = counts["test"] < held_out(counts["train"] + counts["test"])
+                is_due = counts["test"] < share * (counts["train"] + counts["test"])
                 split = given or ("test" if is_due else "train")
             tokens = np.array(begin * piece.is_first + ids + end * piece.is_last, dtype)
             files[split].write(tokens.data)
@@ -112,19 +121,48 @@ def _as_flag(field: str, flag: str) -> Iterator[None]:
         raise type(error)(str(error).replace(f"{field}=", f"{flag}=")) from error
 
 
-def _sources(source: str) -> list[_Source]:
-    found = record_files.find(source, compressed=corpus.ZSTD)
-    if found.skipped:
-        print(
-            f"note: {len(found.skipped):,} of the files belong to neither split, such as "
-            f"{found.skipped[0]}; to use a file, name it in --source",
-            file=sys.stderr,
-        )
-    if found.test:
-        print(
-            f"note: the test split is made of the files with names such as {found.test[0]}",
-            file=sys.stderr,
-        )
+def _print_splits(found: record_files.Found) -> None:
+    """Lists the files of each split by folder. Those that are not trained on go to stderr."""
+    for label, paths, stream in (
+        ("train" if found.test else "train and test", found.train, sys.stdout),
+        ("test", found.test, sys.stderr),
+        ("not read unless --source names them", found.skipped, sys.stderr),
+    ):
+        names = collections.defaultdict(list)
+        for path in paths:
+            names[path.parent].append(path.name)
+        lines = [f"{parent}/{first_few(each, _SHOWN_FILES)}" for parent, each in names.items()]
+        if len(lines) > _SHOWN_FOLDERS:
+            lines[_SHOWN_FOLDERS:] = [f"files in {len(lines) - _SHOWN_FOLDERS:,} more folders"]
+        for line in lines:
+            print(f"{label}: {line}", file=stream, flush=True)
+
+
+def _digest(sources: Sequence[_Source], column: str, encoder: ChatTokenizer) -> str:
+    stamps = [(x.path.name, x.split, x.size, x.path.stat().st_mtime_ns) for x in sources]
+    return hashlib.sha256(json.dumps([stamps, column, encoder.digest()]).encode()).hexdigest()
+
+
+def _with_former_splits(
+    source: str, folder: pathlib.Path, column: str, encoder: ChatTokenizer
+) -> token_files.Record | None:
+    """Returns the record of a folder for which an earlier version split `source` differently."""
+    if token_files.read_record(folder) is None:
+        return None
+    with _as_flag("data.files", "--source"):
+        found = record_files.formerly_found(source, compressed=corpus.ZSTD)
+    with contextlib.suppress(DataError):  # The folder may have today's splits.
+        if found and (record := _finished(folder, _digest(_sources(found), column, encoder))):
+            _print_splits(found)
+            print_warning(
+                f"{folder} keeps these splits, which an earlier jaxdec chose; use another "
+                "--folder to split the files by today's rules"
+            )
+            return record
+    return None
+
+
+def _sources(found: record_files.Found) -> list[_Source]:
     splits = dict.fromkeys(found.train, "train" if found.test else None)
     splits |= dict.fromkeys(found.test, "test")
     return [_Source(path, split, path.stat().st_size) for path, split in splits.items()]

@@ -24,7 +24,7 @@ from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.errors import ConfigError, first_few
 from jaxdec.training import device_memory
 from jaxdec.training.build import Run, build
-from jaxdec.training.checkpointing import corrected_recipes, probes, stored, workdir
+from jaxdec.training.checkpointing import corrected_recipes, former_splits, probes, stored, workdir
 from jaxdec.training.checkpointing.base_model import pinned
 from jaxdec.training.configuration import automatic, elastic, serialization
 from jaxdec.training.configuration.factories import differences
@@ -162,7 +162,9 @@ def build_alike(
     config = corrected_recipes.as_started(config, folder, processes)
     config = elastic.fit_to_job(with_saved_rounds(config, folder, processes), processes)
     make = functools.partial(build, processes=processes, like=like)
-    return built(config, lambda: make(pinned(config, folder)), processes)
+    return built(
+        config, lambda: make(former_splits.of_config(pinned(config, folder), folder)), processes
+    )
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:

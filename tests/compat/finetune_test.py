@@ -7,9 +7,10 @@ import shutil
 import pytest
 
 import jaxdec
-from jaxdec.data import digests
+from jaxdec.data import digests, record_files
 from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing import corrected_rows
+from jaxdec.training.configuration import factories
 from tests import ROOT, runs, tiny_llama
 from tests.data.chat_template_test import template
 
@@ -75,3 +76,19 @@ def test_the_rows_of_640ccc7_are_recognized(name, text, earlier_text, tmp_path):
     corrected_rows.warn_if_changed(unchanged, unchanged, tmp_path)
     config.write_text(jaxdec.default_config().to_json())
     corrected_rows.warn_if_changed(now, now, tmp_path)
+
+
+@pytest.mark.parametrize("name", ["corrected", "fitted"])
+def test_a_run_keeps_the_files_that_it_began_with(name, programs, tmp_path, monkeypatch, capsys):
+    shutil.rmtree(name)
+    factories._load.cache_clear()
+    (other := tmp_path / "copy" / "splits" / "other").mkdir()  # It used to be left out.
+    shutil.copy("sums.jsonl", other)
+    with monkeypatch.context() as patch:
+        patch.setattr(record_files, "_listed", record_files._formerly_listed)
+        earlier = programs[name]()
+    factories._load.cache_clear()
+    (tmp_path / "copy" / name / "summary.json").unlink()
+    shutil.rmtree(f"{name}/checkpoints/4")
+    assert programs[name]()["eval/loss"] == earlier["eval/loss"]
+    assert "keeps the training and test files" in capsys.readouterr().err

@@ -101,6 +101,16 @@ def test_one_document_gives_training_and_test_rows(tmp_path):
         ("latest.jsonl", "myTest.jsonl", "latest.jsonl.bak latest_old.jsonl notes.txt", "a.png"),
         ("a(1).csv b.csv", "", "b(1).csv backup/a.csv ~$b.csv", "metadata.csv __MACOSX/b.csv"),
         ("a.md training-tips.txt", "", "", "LICENSE.txt"),
+        ("a/train-0.parquet b/0.parquet c/book.txt", "", "a/extra.parquet notes.txt", ""),
+        ("stories-train.jsonl web.jsonl", "", "stories.jsonl", ""),
+        ("a/train.csv b/train.csv", "a/val.csv b/test.csv", "a/test.csv", ""),
+        ("train/test-drive.csv", "validation/train-0.csv", "", ""),
+        ("wiki.train.raw", "wiki.valid.raw", "wiki.test.raw", ""),
+        ("TinyStoriesV2-train.txt", "TinyStoriesV2-valid.txt", "", "LICENSE-MIT.txt"),
+        ("a.txt test-pilots/1.txt the-turing-test.txt val_kilmer.txt", "", "", ""),
+        ("Test.txt evaluation.md training.md", "", "", ""),
+        ("backup-plan.txt license-to-kill.txt on-metadata.txt", "", "a_backup.txt", ""),
+        ("citation_pairs.csv dev/a.csv unit-test-questions.csv", "", "", ""),
     ],
 )
 def test_the_files_of_a_folder(train, test, skipped, ignored, tmp_path):
@@ -109,6 +119,31 @@ def test_the_files_of_a_folder(train, test, skipped, ignored, tmp_path):
         (tmp_path / name).touch()
     found = [[str(x.relative_to(tmp_path)) for x in each] for each in record_files.find(tmp_path)]
     assert found == [train.split(), test.split(), skipped.split()]
+
+
+@pytest.mark.parametrize("ending", ["", "/*.csv", "/0.csv"])
+@pytest.mark.parametrize(
+    ("first", "second", "is_held_out"),
+    [
+        ("test/train", "test/validation", True),
+        ("train/en", "dev/en", True),
+        ("books", "web/val", True),
+        ("books", "test/project/web", False),
+    ],
+)
+def test_folders_count_from_their_common_parent(first, second, is_held_out, ending, tmp_path):
+    paths = [tmp_path / name / "0.csv" for name in (first, second)]
+    for path in paths:
+        path.parent.mkdir(parents=True)
+        path.touch()
+    found = record_files.find([f"{path.parent}{ending}" for path in paths])
+    assert found[:2] == ((paths[:1], paths[1:]) if is_held_out else (paths, []))
+
+
+def test_a_book_beside_records_is_not_a_note(tmp_path):
+    (tmp_path / "book.txt").write_text("word " * 20_000)
+    (tmp_path / "web.jsonl").touch()
+    assert len(record_files.find(tmp_path).train) == 2
 
 
 def test_a_test_file_is_trained_on_only_if_it_is_named_alone(tmp_path):

@@ -19,7 +19,7 @@ import tokenizers
 from configs import gpt2_small
 from experiments.tokenization import corpus as study
 from jaxdec import data
-from jaxdec.data import corpus, token_files, token_writer
+from jaxdec.data import corpus, record_files, token_files, token_writer
 from jaxdec.training.configuration import factories
 from tests import runs
 
@@ -119,6 +119,28 @@ def test_a_single_text_file_has_a_test_split(tokenizer, tmp_path):
     train, test = (tokenizer.decode(ids).split() for ids in written())
     assert sorted(int(word[1:]) for word in train + test) == list(range(20_000))
     assert 800 < len(test) < 1500
+
+
+def test_each_file_gives_the_same_share_of_its_tokens(tokenizer, tmp_path, monkeypatch):
+    monkeypatch.setattr(token_writer, "held_out", np.sqrt)  # As for a large corpus.
+    for word in "ab":
+        (tmp_path / f"{word}.jsonl").write_text(f'{{"text": "{word}"}}\n' * 2000)
+    assert "train and test: ./a.jsonl, b.jsonl" in prepare("*.jsonl").stdout
+    test = tokenizer.decode(written()[1])
+    assert 10 < test.count("a") == pytest.approx(test.count("b"), abs=1)
+
+
+def test_a_folder_keeps_the_splits_of_an_earlier_version(tmp_path, monkeypatch):
+    for name in ("train", "val"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "a.jsonl").write_text(LINES)
+    with monkeypatch.context() as patch:
+        patch.setattr(record_files, "find", functools.partial(record_files.find, former=True))
+        assert "train and test: val/a.jsonl" in prepare("train,val").stdout
+    before, done = written(), prepare("train,val")
+    assert (done.returncode, written()) == (0, before)
+    assert "keeps these splits" in done.stderr
+    assert prepare("train,val", "--folder=new").stderr == "test: val/a.jsonl\n"
 
 
 def test_another_column_and_half_characters(tokenizer, tmp_path):

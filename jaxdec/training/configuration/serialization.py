@@ -49,8 +49,9 @@ Fields = dict[str, Any]
 # an entry if its default differs from the earlier behaviour.
 BEFORE: Fields = {}
 
-# This describes a machine, so a run does not keep it when it is resumed, compared or loaded.
-_UNSET: Fields = {"data.workers": None}
+# These follow from the machine or the workdir, so a run does not keep them when it is resumed,
+# compared or loaded.
+_UNSET: Fields = {"data.workers": None, "data.former_splits": None}
 
 # The fields of format 1, by their group.
 _FORMAT_1 = {
@@ -264,7 +265,8 @@ def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
     if data.get("synthetic"):
         return found
     if data.get("name") == conversations.NAME and data.get("files"):
-        splits = record_files.find(data["files"], data.get("test_files"))
+        former = bool(data.get("former_splits"))
+        splits = record_files.find(data["files"], data.get("test_files"), former=former)
         found["data.files"] = splits.train
         if splits.test:
             found["data.test_files"] = splits.test

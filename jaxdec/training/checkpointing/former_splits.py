@@ -1,0 +1,69 @@
+"""Lets a fine-tuning run keep its files, if later versions of jaxdec split them differently."""
+
+import copy
+import dataclasses
+import json
+from typing import Any
+
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.data import conversations, digests, packing, record_files
+from jaxdec.errors import DataError, print_warning
+from jaxdec.training.checkpointing import workdir
+from jaxdec.training.configuration import serialization
+from jaxdec.training.tasks.task import Task
+
+
+def of_config(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
+    """Returns the config with `data.former_splits` set, if the workdir's run began with those."""
+    data = config.get("data", {})
+    if data.get("name") != conversations.NAME or not (saved := _read(folder, "config.json")):
+        return config
+    if not (
+        data.get("files") and record_files.formerly_found(data["files"], data.get("test_files"))
+    ):
+        return config
+    former = copy.deepcopy(config)
+    with former.unlocked():
+        former.data.former_splits = True
+    if serialization.digests(former.to_dict()) != saved.get(serialization.RECORD, {}).get("files"):
+        return config
+    _warn(folder)
+    return former
+
+
+def of_task(task: Task, folder: storage.Path | None) -> Task:
+    """Like `of_config`, for rows that the user has loaded and passed to `fit`."""
+    rows = task.train
+    if not isinstance(rows, packing.Rows) or rows.load_again is None:
+        return task
+    given = conversations.Arguments(*rows.arguments)
+    saved = _read(folder, "fingerprint.json").get("data", {})
+    if "train" not in saved or not record_files.formerly_found(given.files, given.test_files):
+        return task
+    try:
+        former = rows.load_again(former_splits=True)
+    except DataError:
+        return task
+    splits = {"train": former.train}
+    if getattr(task.test, "arguments", None) is rows.arguments:
+        splits["test"] = former.test
+    if any(digests.changes(k, saved[k], digests.describe(x), x) for k, x in splits.items()):
+        return task
+    _warn(folder)
+    return dataclasses.replace(task, **splits)
+
+
+def _read(folder: storage.Path | None, name: str) -> dict[str, Any]:
+    try:
+        return dict(json.loads((folder and workdir.read_if_exists(folder / name)) or "{}"))
+    except (TypeError, ValueError):  # The check of the workdir reports a damaged file.
+        return {}
+
+
+def _warn(folder: storage.Path | None) -> None:
+    print_warning(
+        f"{folder} keeps the training and test files that an earlier jaxdec chose; use another "
+        "workdir to split them by today's rules"
+    )
