@@ -172,7 +172,7 @@ def sweep(
       jobs: The number of worker processes, which divide the CPU cores among them.
 
     Returns:
-      The lines of results.jsonl, in the order of runs.
+      The lines of results.jsonl, in the order of runs and without the field "outdated".
 
     Raises:
       ConfigError: A run cannot be trained in one process, or its code or data have changed.
@@ -181,22 +181,33 @@ def sweep(
         raise ConfigError(f"--together={most} and --jobs={jobs} must be positive; pass 1 or more")
     folder = storage.path(folder)
     done = rows.read(folder)
-    keys, requests = _requests(runs, done)
+    for row in done.values():
+        row.pop(rows.OUTDATED, None)
+    keys, requests, doubts = _requests(runs, done)
     current = done | {request.row["key"]: request.row for request in requests}
+    outdated = (
+        dict.fromkeys(done.keys() - keys, "the latest command did not list this run") | doubts
+    )
+    outdated |= {x.row["key"]: "the latest command has not confirmed this run" for x in requests}
 
-    def write_index() -> None:
+    def write() -> None:
+        marked = {k: x | {rows.OUTDATED: outdated[k]} for k, x in done.items() if k in outdated}
+        if done:
+            rows.write(folder, (done | marked).values())
         write_json(folder / workdirs.INDEX, workdirs.sweep_index([current[key] for key in keys]))
 
     folder.mkdir(parents=True, exist_ok=True)
-    write_index()
+    write()
     changed: dict[str, Sequence[str]] = {}
     for ended in sweep_runs.train(requests, folder, most, jobs):
         for request in ended:
-            done[request.row["key"]] = current[request.row["key"]] = request.row
+            own = request.row["key"]
+            done[own] = current[own] = request.row
+            outdated.pop(own, None)
             if request.changed:
                 changed[request.row["workdir"]] = request.changed
-        rows.write(folder, done.values())
-        write_index()
+                outdated[own] = f"the code of {', '.join(request.changed)} has changed"
+        write()
     if changed:
         modules = ", ".join(sorted(set().union(*changed.values())))
         warnings.warn(
@@ -210,12 +221,14 @@ def sweep(
 
 def _requests(
     runs: Sequence[tuple[Overrides, ConfigDict]], done: Mapping[str, rows.Row]
-) -> tuple[list[str], list[sweep_runs.Request]]:
+) -> tuple[list[str], list[sweep_runs.Request], dict[str, str]]:
     """Returns the key of each run, and the distinct runs that have or need a workdir.
 
     Rows of earlier versions have no workdir. They are kept, with a warning if they may be wrong.
+    The third result gives the reason for each of those, by its key.
     """
     keys = []
+    reasons = {}
     requests: dict[str, sweep_runs.Request] = {}
     doubts: dict[str, list[Overrides]] = collections.defaultdict(list)
     for overrides, config in runs:
@@ -226,6 +239,7 @@ def _requests(
             keys.append(old["key"])
             if doubt := rows.doubt(config):
                 doubts[doubt].append(overrides)
+                reasons[old["key"]] = f"it is from an earlier jaxdec that {doubt}"
             continue
         _check_trainable(config)
         keys.append(own := key(config))
@@ -239,7 +253,7 @@ def _requests(
             f"{rows.FILE}, or use another --workdir",
             stacklevel=3,
         )
-    return keys, list(requests.values())
+    return keys, list(requests.values()), reasons
 
 
 def _check_trainable(config: ConfigDict) -> None:

@@ -172,7 +172,8 @@ def _family(
 def _is_better_simulated(run: Run) -> bool:
     """Returns whether a run is on a mesh only by default, and small enough to be batched instead.
 
-    With hierarchical gossip or absent nodes, a mesh sends other messages than the simulation.
+    With hierarchical gossip, a mesh may round other messages than the simulation. Runs with absent
+    or weighted nodes cannot be batched.
     """
     settings = run.settings
     is_plain = settings.mesh.devices == settings.mesh.node and not settings.has_masses

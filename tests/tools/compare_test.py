@@ -14,7 +14,7 @@ import scipy.stats
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.tools.compare import together, trials
+from jaxdec.tools.compare import together, trials, variants
 from tests import runs
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -311,3 +311,12 @@ def test_mistakes_are_reported_before_any_run(options, message, tmp_path):
     with pytest.raises(ConfigError, match=message):
         compare(workdir=tmp_path, **options)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_variant_names_the_shared_fields_that_it_resets():
+    own = dict(algorithm={"momentum": 0.1}, topology={"lazy": True})
+    shared = dict(optimizer="dmsgd", algorithm={"learning_rate": 0.05, "momentum": 0.5})
+    lost = "^variant 'a' resets the shared algorithm.learning_rate=0.05, topology.name='ring',"
+    with pytest.raises(UserWarning, match=lost):
+        compare(variants={"a": own}, **shared)
+    variants.warn_of_resets("a", shared | {"learning_rates": [0.1]}, own)

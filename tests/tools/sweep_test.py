@@ -110,6 +110,10 @@ def read(added, source=TASK):
     return sweeps.read("mine.py")
 
 
+def outdated(folder="w"):
+    return [row.get("outdated") for row in rows.read(pathlib.Path(folder)).values()]
+
+
 def assert_same(row, expected, rtol=1e-5):
     names = [x for x in expected if x.startswith(("eval/", "consensus", "bytes_sent_per_node"))]
     assert "eval/loss" in names
@@ -290,9 +294,14 @@ def test_changed_code_and_data_are_noticed(tmp_path, monkeypatch):
     assert sweep(48, 1) == sweep("48  # a comment", 1) == 1
     with pytest.warns(UserWarning, match="the code of parts has changed since 1 of the runs"):
         sweep(48, 2)
+    assert outdated() == ["the code of parts has changed"]
     with pytest.raises(ConfigError, match="holds another experiment; changed: test"):
         sweep(50, 1)
+    assert outdated() == ["the latest command has not confirmed this run"]
     assert sweep(50, 2, check_workdir=False) == 1
+    assert outdated() == [None]
+    sweep(50, 2, steps=3)
+    assert outdated() == ["the latest command did not list this run", None]
 
 
 def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
@@ -303,6 +312,7 @@ def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
         lines = sweeps.sweep(sweeps.read("mine.py"), "sweep")
     assert lines == list(rows.read(ROOT / "tests/workdirs/sweep_0_3/sweep").values())
     assert not steps
+    assert all("from an earlier jaxdec" in reason for reason in outdated("sweep"))
     reasons = ["2 of the rows", "ignored engine='async'", "ignored restore"]
     assert all(x in str(y.message) for x, y in zip(reasons, caught, strict=True))
     with pytest.warns(UserWarning, match="may be wrong"):

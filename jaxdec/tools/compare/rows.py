@@ -1,6 +1,7 @@
 """Reads and writes results.jsonl, which has the final metrics of each run of a sweep.
 
-A row has the run's "key", "overrides" and "workdir". Earlier versions wrote no workdirs.
+A row has the run's "key", "overrides" and "workdir". Earlier versions wrote no workdirs. A row that
+may not be the result of the latest command also has "outdated", which gives the reason.
 """
 
 import json
@@ -17,6 +18,7 @@ from jaxdec.training.reporting.metrics import with_nan
 from jaxdec.training.tasks.objective import WEIGHT
 
 FILE = "results.jsonl"
+OUTDATED = "outdated"
 Row = dict[str, Any]
 
 

@@ -6,16 +6,20 @@ import functools
 import inspect
 import itertools
 import math
+import reprlib
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import jax
+from ml_collections import ConfigDict
 
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders
 from jaxdec.training import arguments, batched
 from jaxdec.training.build import Run
+from jaxdec.training.configuration.defaults import default_config
 
 VALIDATION = "validation"
 _Tee = type(itertools.tee([0])[0])
@@ -88,6 +92,34 @@ class Variant:
         except (TypeError, ValueError):  # Some optax schedules branch on their peak rate.
             return None
         return lambda rate: algorithm(rate)(run.gossip)
+
+
+def warn_of_resets(name: str, shared: Mapping[str, Any], overrides: Mapping[str, Any]) -> None:
+    """Warns of the shared fields that a variant loses, because it replaces their whole group."""
+    given, defaults = {**shared, **overrides}, default_config()
+    is_set_elsewhere = {
+        "algorithm.name": isinstance(given["optimizer"], str),
+        "algorithm.learning_rate": given["learning_rates"] is not None,
+    }
+    lost = []
+    for group in overrides:
+        if not isinstance(defaults.get(group), ConfigDict):
+            continue
+        for field, value in _fields(shared.get(group)).items():
+            is_kept = field in _fields(overrides[group]) or is_set_elsewhere.get(f"{group}.{field}")
+            if not (is_kept or repr(value) == repr(defaults[group].get(field))):
+                lost.append(f"{group}.{field}={reprlib.repr(value)}")
+    if lost:
+        warnings.warn(
+            f"variant {name!r} resets the shared {', '.join(lost)}, because it replaces the whole "
+            "argument; repeat these fields in the variant, or set them only in those that use them",
+            stacklevel=3,
+        )
+
+
+def _fields(group: Any) -> dict[str, Any]:
+    """Returns the fields that an argument of `fit` sets. An object takes the place of a name."""
+    return dict(group or {}) if isinstance(group, Mapping | ConfigDict | None) else {"name": group}
 
 
 def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
