@@ -795,6 +795,7 @@ def _task_and_data(
             config.eval_examples,
             Normalizer(note),
             config.nodes,
+            has_workers=bool(config.data.workers),
         )
     validate.check_data(config, own)
     return task, own, factories.make_partition(config, own)
