@@ -29,6 +29,7 @@ from jaxdec.training import consistency
 from jaxdec.training.algorithm import Factory, Optimizer, own_algorithm
 from jaxdec.training.build import Run, build
 from jaxdec.training.callbacks import Callback
+from jaxdec.training.checkpointing import former_splits
 from jaxdec.training.configuration import elastic, factories, validate
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.epochs import steps_for
@@ -76,12 +77,13 @@ class Request:
         batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
         config = consistency.with_saved_rounds(self.config, folder, processes)
         config = elastic.fit_to_job(config, processes) if config.elastic else config
+        task = former_splits.of_task(self.task, folder)
         if self.epochs is not None:
-            config.steps = steps_for(self.epochs, self.task.train, batch_size, config, processes)
+            config.steps = steps_for(self.epochs, task.train, batch_size, config, processes)
         make = functools.partial(
             build,
             config,
-            self.task,
+            task,
             self.own,
             outer=self.outer,
             graphs=self.graphs,

@@ -17,7 +17,7 @@ from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError
 from jaxdec.tools.compare import rates, trials, workdirs
 from jaxdec.tools.compare.comparison import Comparison
-from jaxdec.tools.compare.variants import VALIDATION, Variant, replayable
+from jaxdec.tools.compare.variants import VALIDATION, Variant, replayable, warn_of_resets
 from jaxdec.training import arguments
 from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.checkpointing.workdir import write_json
@@ -99,6 +99,7 @@ def compare(
     for name, overrides in variants.items():
         with _naming(name), silenced(not verbose or bool(families)):
             families[name] = _family(name, Variant(shared, overrides), seeds, root)
+        warn_of_resets(name, shared, overrides)
     is_first = script.is_first_process()
     console = screen(quiet=not (verbose and is_first))
 
