@@ -16,6 +16,7 @@ from jaxdec.data.translation import PairsDataset
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing.base_model import pinned
+from jaxdec.training.checkpointing.former_splits import of_config
 from jaxdec.training.configuration import factories
 from jaxdec.training.placement import Placement
 from jaxdec.training.processes import Processes
@@ -76,7 +77,8 @@ def steps_of_config(text: str, config: ConfigDict, folder: storage.Path | None) 
         epochs = math.nan
     if not 0 < epochs < math.inf:
         raise ConfigError(f"--config.epochs={text} must be a positive number")
-    dataset = None if config.task.file else factories.make_dataset(pinned(config, folder))
+    as_started = config if config.task.file else of_config(pinned(config, folder), folder)
+    dataset = None if config.task.file else factories.make_dataset(as_started)
     if dataset is None or isinstance(dataset, PairsDataset):
         raise ConfigError(
             f"--config.epochs={text} needs a built-in dataset whose batch_size counts examples; "
