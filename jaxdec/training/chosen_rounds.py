@@ -16,7 +16,8 @@ from jaxdec.training.configuration.settings import Settings
 from jaxdec.xla.watched_step import peek
 
 # For a program's phase and a value of `every`, it maps each round that the program asks for while
-# it is traced to the round that this stands for in each step of the run.
+# it is traced to the round that this stands for in each step of the run. The map is empty if all
+# its calls pass a traced number.
 Chosen = Mapping[tuple[int, int], Mapping[int, np.ndarray]]
 
 
@@ -41,16 +42,18 @@ class Calls:
     def add(self, phase: Any, every: int) -> None:
         """Records a call that exchanges."""
         settings = self._settings
-        is_given = settings.graph_is_data or settings.participation < 1
-        if not (is_given and isinstance(phase, int | np.integer)):
+        if not settings.graph_is_data and settings.participation == 1:
+            return
+        phases = self.phases.setdefault(every, [])
+        if not isinstance(phase, int | np.integer):
             return
         ours = settings.round_index(phase // every)
-        for earlier in self.phases.setdefault(every, []):
+        for earlier in phases:
             theirs = settings.round_index(earlier // every)
             if peek(ours)[0] == peek(theirs)[0]:
                 # This read gives another program to the steps in which the two calls differ.
                 _ = ours == theirs
-        self.phases[every].append(phase)
+        phases.append(phase)
 
 
 @jax.tree_util.register_static
@@ -80,7 +83,7 @@ def find(calls: Mapping[int, Calls], cycle: Sequence[int], settings: Settings) -
             own = steps if settings.sync is None else settings.sync.round_at(steps)
             usual = own, own % (settings.topology.period * every)
             asked = [(now, np.resize(x, len(steps))) for now, x in map(peek, phases)]
-            if all(any((x == y)[runs].all() for y in usual) for _, x in asked):
+            if asked and all(any((x == y)[runs].all() for y in usual) for _, x in asked):
                 continue
             index = settings.round_index
             chosen[program, every] = {

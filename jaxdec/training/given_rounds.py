@@ -138,7 +138,7 @@ class GivenRounds:
             rounds * (settings.sync.every if settings.sync else 1), len(pattern.phases)
         )
         is_irregular = settings.graphs is not None or settings.participation < 1 or pattern.branches
-        if is_irregular or pattern.chosen or steps > max(settings.steps, LEAST_STEPS):
+        if is_irregular or any(pattern.chosen.values()) or steps > max(settings.steps, LEAST_STEPS):
             steps = settings.steps
         edges_of = functools.lru_cache(1 if settings.graphs else None)(self._edges)
         planned = functools.cache(topology.messages)
@@ -173,14 +173,15 @@ class GivenRounds:
             return [(stand_in, int(rounds[step])) for stand_in, rounds in chosen.items()]
         if (round_ := self._round(step, every)) is None:
             return []
-        return [(self._round(step if pattern.is_traced else program, every) or 0, round_)]
+        is_traced = pattern.is_traced or chosen is not None
+        return [(self._round(step if is_traced else program, every) or 0, round_)]
 
     def _choose(self, program: int, step: jax.Array, own: Given, phase: Any, every: int) -> Given:
         """Implements `Given.choose` for the compiled step with the static phase `program`."""
         settings = self._settings
         if isinstance(phase, int | np.integer):
             chosen = self._pattern.chosen.get((program, every))
-            if chosen is None or not settings.graph_is_data:
+            if not chosen or not settings.graph_is_data:
                 return own
             by_step = chosen[settings.round_index(phase // every)]
             rounds, index = np.unique(by_step, return_inverse=True)

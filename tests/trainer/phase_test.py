@@ -132,6 +132,7 @@ def every_third(t):
         pytest.param(every_third, "phase", UNEVEN, ABSENT | {"lift": "mesh"}, id="mesh"),
         pytest.param(lambda t: [2 * t, 2 * t + 1], "phase", shuffled_chain, {}, id="function"),
         pytest.param(lambda t: [t // 2], "step", UNEVEN, ABSENT, id="traced"),
+        pytest.param(lambda t: [t // 2], "step", UNEVEN, WEIGHTED, id="traced weighted"),
         pytest.param(lambda t: [0, 2], "phase", UNEVEN, WEIGHTED, id="constant"),
         pytest.param(every_third, "phase", UNEVEN, {"max_executables": 2}, id="many"),
         pytest.param(every_third, "phase", topology.with_mean(UNEVEN, 2), WEIGHTED, id="mean"),
@@ -150,7 +151,11 @@ def test_a_method_gets_the_rounds_that_it_asks_for(rounds, keyword, graph, field
             mix.matrix = lambda _, round_=round_: matrix(round_)
             X = mix(X, t)
     fields = {"lift": "simulate", "topology": graph, "steps": STEPS} | fields
-    check(fit(asking(rounds, keyword), **fields), X, mix if keyword == "phase" else None)
+    check(
+        fit(asking(rounds, keyword), **fields),
+        X,
+        mix if keyword == "phase" or mix.participation == 1 else None,
+    )
 
 
 @pytest.mark.parametrize("rounds", [lambda t: [t // 2], lambda t: [t % 2]])
