@@ -20,7 +20,7 @@ from jaxdec.training.lifecycle import console_for
 from jaxdec.training.reporting.console import silenced
 from jaxdec.training.reporting.metrics import summary_table
 from jaxdec.training.results.result import Result
-from jaxdec.training.run_context import keeping_compiled, no_gc_of_existing_objects
+from jaxdec.training.run_context import keeping_compiled
 from jaxdec.training.tasks.task import Data, Loss, Model, Trainable
 
 
@@ -147,7 +147,7 @@ def fit(
       >>> print(f"{result.model['slope']:.2f}")
       3.00
     """
-    with arguments.keyword_errors(), silenced(not verbose), no_gc_of_existing_objects():
+    with arguments.keyword_errors(), silenced(not verbose):
         request = arguments.parse(
             model,
             loss,
@@ -193,7 +193,7 @@ def release_memory() -> None:
 
     Compiled functions keep the model and data alive through reference cycles. Automatic garbage
     collection would free them late, because it is triggered by object counts and not by array
-    sizes. It is quick if the run was created within `no_gc_of_existing_objects`.
+    sizes.
     """
     gc.collect()
 
