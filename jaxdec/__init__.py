@@ -1,9 +1,6 @@
 """jaxdec: decentralized training in JAX. Nodes average by gossip, or after local steps."""
 
-import contextlib
-import gc
 import importlib
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from jaxdec._compat import imports as _imports
@@ -107,27 +104,12 @@ else:
 
     def __getattr__(name: str) -> Any:
         """Imports an exported name or a submodule on first use."""
-        with _without_collections():
-            if name in _MODULES:
-                found = getattr(importlib.import_module(_MODULES[name]), name)
-            else:
-                found = _submodule(name)
+        if name in _MODULES:
+            found = getattr(importlib.import_module(_MODULES[name]), name)
+        else:
+            found = _submodule(name)
         globals()[name] = found
         return found
-
-
-@contextlib.contextmanager
-def _without_collections() -> Iterator[None]:
-    """Keeps the garbage collector from scanning the many lasting objects that imports create."""
-    collects = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if collects:
-            gc.freeze()  # These two calls move all objects to the oldest generation.
-            gc.unfreeze()
-            gc.enable()
 
 
 def _submodule(name: str) -> Any:

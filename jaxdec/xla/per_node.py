@@ -100,11 +100,11 @@ class Simulated(Lifted):
         return self._chosen(args, static) is None
 
     def _run(self, *args: Any, **static: Any) -> Any:
-        if jax.default_backend() == "cpu":
-            memory.keep_freed()
         programs = self._chosen(args, static)
         if programs is None:
             return super()._run(*args, **static)
+        if jax.default_backend() == "cpu":
+            memory.keep_freed()
         return in_place.joined(*programs(jax.tree.leaves(args)))
 
     def _chosen(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_Programs | None":

@@ -8,7 +8,6 @@ from typing import Any
 
 import jax
 
-from jaxdec.xla import memory
 from jaxdec.xla.compiler import IF_TINY, Options
 from jaxdec.xla.jaxprs import bytes_written, has_convolution
 from jaxdec.xla.per_node import cores
@@ -63,7 +62,6 @@ class SmallProgram:
         placed = frozenset(x.sharding for x in leaves if isinstance(x, jax.Array))
         key = structure, tuple(map(jax.typeof, leaves)), placed
         if key not in self._compiled:
-            memory.keep_freed()
             traced = self._jitted.trace(*arguments)
             options = IF_TINY["cpu"] | self._options if _is_tiny(traced) else self._options
             self._compiled[key] = next(_threads()).submit(traced.lower().compile, options)

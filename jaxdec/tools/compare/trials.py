@@ -25,7 +25,7 @@ from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.reporting.console import ProgressBar, silenced
 from jaxdec.training.reporting.metrics import history_of
 from jaxdec.training.results.result import Result
-from jaxdec.training.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
+from jaxdec.training.run_context import RunContext, keeping_compiled
 from jaxdec.training.store import Store
 
 # Limits for one batch of runs: their number, and the parameters of all their nodes.
@@ -180,11 +180,7 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
 
     count = sum(len(family.trials) for family in families)
     total = sum(len(family.trials) * family.steps for family in families)
-    with (
-        keeping_compiled(),
-        no_gc_of_existing_objects(),
-        ProgressBar(console, f"{count} runs", total) as bar,
-    ):
+    with keeping_compiled(), ProgressBar(console, f"{count} runs", total) as bar:
         for family, trial in finished + alone:
             with family.naming(), silenced():
                 _train_alone(trial)
