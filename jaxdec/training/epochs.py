@@ -5,6 +5,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+import jax
 from ml_collections import ConfigDict
 
 from jaxdec import nodes, storage
@@ -94,6 +95,8 @@ def _own_nodes(config: ConfigDict, processes: Processes) -> Sequence[int]:
         return [processes.node]
     if processes.count == 1:
         return range(config.nodes)
+    if config.nodes % jax.device_count() == 0:  # A device may hold several nodes.
+        return Placement(config.nodes, nodes.make_mesh(jax.device_count())).own
     with factories.as_config_error():
         return Placement(
             config.nodes, nodes.make_mesh(**factories.mesh_sizes(config), devices=None)

@@ -81,6 +81,7 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     """Yields the first lines of a run's output."""
     settings = run.settings
     placed = {"simulate": "simulated", "mesh": "on a mesh"}[settings.lift]
+    placed += f" with {settings.nodes_per_device} per device" * (settings.nodes_per_device > 1)
     placed = placed if settings.traits.is_one_program else f"engine {settings.engine}"
     has_graph = settings.algorithm.gossips and not settings.traits.uses_hub
     graph = f" on {run.topology.name}" if has_graph else ""

@@ -56,6 +56,7 @@ def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) ->
     hosts = hosts or max(total // gpus, 1)
     has_whole_nodes = gpus % each == 0 or (engine.is_one_program and each % gpus == 0)
     is_used = hosts * gpus % each == 0 if config.elastic else hosts * gpus == total
+    is_used |= engine.is_one_program and each == 1 and nodes % (hosts * gpus) == 0
     if not (has_whole_nodes and is_used):
         raise ConfigError(
             f"{hosts} hosts with {gpus} GPUs each do not fit config.nodes={config.nodes}, which "

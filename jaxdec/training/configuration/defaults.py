@@ -55,8 +55,9 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "lift": (
         "auto",
-        "Execution mode: 'simulate' puts all nodes on one device, 'mesh' gives each node its own "
-        "devices, and 'auto' uses a mesh if there are enough devices.",
+        "Execution mode: 'simulate' puts all nodes on one device, 'mesh' divides them among the "
+        "devices, and 'auto' uses a mesh if each node gets a device, or if accelerators can share "
+        "the nodes equally and the model is not tiny.",
     ),
     "vmapped": (
         bool,

@@ -201,6 +201,7 @@ class Settings:
     # The graphs of a topology function. If `graph_is_data`, `topology` only stands in for them.
     graphs: changing.Changing | None = None
     open_config: ConfigDict | None = None  # The config as given, if it has local_steps="auto".
+    nodes_per_device: int = 1  # On a mesh. Above 1, `mesh.node` counts devices.
     is_one_node: bool = False  # Whether this process holds only its own node.
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
