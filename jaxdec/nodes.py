@@ -19,8 +19,19 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdec import stacking
 from jaxdec._typing import PyTree
+from jaxdec.gossip import shared_devices
 from jaxdec.gossip.wire import sum_dtype
-from jaxdec.xla import compiler, cudnn, device_order, in_place, overlap, passes, replicated, streams
+from jaxdec.xla import (
+    compiler,
+    cudnn,
+    device_order,
+    in_place,
+    overlap,
+    passes,
+    per_device,
+    replicated,
+    streams,
+)
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.per_node import Simulated
 
@@ -135,7 +146,7 @@ def on_mesh(
     disabled = passes.parse(disable_passes)
 
     def lifted(*args: Any, **static: Any) -> Any:
-        def per_device(*blocks: Any) -> Any:
+        def on_device(*blocks: Any) -> Any:
             args = _map_prefix(lambda axis, x: jnp.squeeze(x, axis), in_axes, blocks)
             per_node = bind_keywords(f, static, manual)
             if {"local", "data"} & {*mesh.axis_names} and "overlap" not in disabled:
@@ -150,7 +161,7 @@ def on_mesh(
             return _map_prefix(lambda axis, x: jnp.expand_dims(x, axis), out_axes, result)
 
         result, changed = jax.shard_map(
-            per_device,
+            on_device,
             mesh=mesh,
             in_specs=_map_axes(spec, in_axes),
             out_specs=_map_axes(spec, out_axes),
@@ -164,16 +175,44 @@ def on_mesh(
             )
         return in_place.joined(result, changed)
 
-    if has_second_stream(mesh, _node_count(mesh), disabled):
+    if streams.are_separate(platform, _node_count(mesh), mesh.size, disabled):
         lifted = streams.separated(lifted, exchanges=2)  # The graph is not known here.
     options = compiler.SCHEDULER.get(platform, {}) | (compiler_options or {})
     return Lifted(lifted, donate_argnums, out_shardings, options, disabled)
 
 
-def has_second_stream(mesh: Mesh, n: int, disabled: Collection[str]) -> bool:
-    """Returns whether the `n` nodes of a mesh gossip on a CUDA stream of their own."""
-    is_gpu = mesh.devices.flat[0].platform == "gpu"
-    return is_gpu and 1 < n < mesh.size and "second_stream" not in disabled
+def on_shared_devices(
+    f: Callable[..., Any],
+    mesh: Mesh,
+    in_axes: Any = 0,
+    out_axes: Any = 0,
+    *,
+    donate_argnums: int | Sequence[int] = 0,
+    out_shardings: PyTree = None,
+    compiler_options: dict[str, Any] | None = None,
+    disable_passes: str | Collection[str] = (),
+    vmapped: bool | None = None,
+) -> Lifted:
+    """Like `on_mesh`, but each device along the mesh axis "node" holds several consecutive nodes.
+
+    As with `simulate`, the axis name "node" covers all nodes, and `vmapped=False` makes the nodes
+    of a device take turns. The node axis of an argument must be its first.
+    """
+    disabled = passes.parse(disable_passes)
+    at_once = vmapped is not False or "node_by_node" in disabled
+    cudnn.register_rules()
+    f, out_axes = in_place.reporting(f, in_axes, donate_argnums), (out_axes, in_axes)
+
+    def divided(axis: int, x: jax.Array) -> jax.Array:
+        return jax.lax.with_sharding_constraint(x, NamedSharding(mesh, _axis_spec(axis, ("node",))))
+
+    def lifted(*args: Any, **static: Any) -> Any:
+        per_node = bind_keywords(f, static, "node")
+        with shared_devices.current_mesh(mesh):
+            results = per_device.call(per_node, args, in_axes, out_axes, mesh, vmapped=at_once)
+        return in_place.joined(*_map_prefix(divided, out_axes, results))
+
+    return Lifted(lifted, donate_argnums, out_shardings, compiler_options, disabled)
 
 
 def xla_options(mesh: Mesh, *, waits_for_gradient: bool = False) -> dict[str, Any]:

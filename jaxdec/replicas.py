@@ -19,7 +19,7 @@ from jax.typing import DTypeLike
 from jaxdec import stacking
 from jaxdec._typing import PyTree
 from jaxdec.gossip import stacked, wire
-from jaxdec.nodes import has_second_stream, mean, xla_options
+from jaxdec.nodes import mean, xla_options
 from jaxdec.topology import Topology
 from jaxdec.xla import cudnn, in_place, passes, replicated, static_leaves, streams
 
@@ -164,7 +164,8 @@ class Step:
         self._batch_axes = batch_axes
         self._programs: dict[Any, Any] = {}
         self._traced: Callable[..., Any] = self._all_nodes
-        if has_second_stream(nodes.mesh, nodes.n, disabled):
+        platform = nodes.mesh.devices.flat[0].platform
+        if streams.are_separate(platform, nodes.n, nodes.mesh.size, disabled):
             graph = nodes.gossip.topology
             rounds = [graph.rounds[t] for t in graph.distinct_phases if not graph.is_mean(t)]
             exchanges = max(map(len, rounds), default=0)

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +10,7 @@ import numpy as np
 from jax import lax
 from jax.experimental.xla_metadata import set_xla_metadata
 
+from jaxdec.gossip import shared_devices
 from jaxdec.gossip.packing import in_shares
 from jaxdec.gossip.wire import Format
 from jaxdec.topology.core import Round
@@ -52,6 +53,8 @@ def send_and_receive(
     """
     if isinstance(source, jax.Array):  # Under `vmap`, gathering copies nothing.
         return lax.all_gather(x, axis_name).at[source].get(mode="promise_in_bounds")
+    if _shares_devices(axis_name):
+        return _between_shared_devices(x, (tuple(source),))[0]
     n = len(source)
     sends = [(sender, i) for i, sender in enumerate(source) if sender != i]
     pairs = sends
@@ -89,9 +92,24 @@ def select_for_node(values: np.ndarray, axis_name: str) -> jax.Array:
     return lax.dynamic_index_in_dim(values, lax.axis_index(axis_name), keepdims=False)
 
 
+def _shares_devices(axis_name: str) -> bool:
+    return shared_devices.current_mesh.value is not None and axis_name == shared_devices.AXIS
+
+
+def _between_shared_devices(x: jax.Array, sources: shared_devices.Sources) -> list[jax.Array]:
+    if _is_sent_as_bits(x):
+        bits = _between_shared_devices(lax.bitcast_convert_type(x, jnp.uint16), sources)
+        return [lax.bitcast_convert_type(each, x.dtype) for each in bits]
+    return shared_devices.receive(shared_devices.current_mesh.value, sources, x)
+
+
+def _is_sent_as_bits(x: jax.Array) -> bool:
+    """16-bit floats are sent as integers, because XLA on CPU would widen them to 32 bits."""
+    return jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize == 2
+
+
 def _permute(x: jax.Array, pairs: list[tuple[int, int]], axis_name: str) -> jax.Array:
-    # Send 16-bit floats as integers, because XLA on CPU would widen them to 32 bits.
-    if jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize == 2:
+    if _is_sent_as_bits(x):
         bits = _permute(lax.bitcast_convert_type(x, jnp.uint16), pairs, axis_name)
         return lax.bitcast_convert_type(bits, x.dtype)
 
@@ -178,7 +196,11 @@ def mixed_messages(
       q(x) and W q(x) − q(x), in float32 or wider.
     """
     message, decode = form.encode(x, key)
-    arrived = [send_and_receive(message, link.source, axis_name) for link in links]
+    sources: Any = tuple(link.source for link in links)
+    if links and _shares_devices(axis_name):  # Several links may need the same row.
+        arrived = _between_shared_devices(message, sources)
+    else:
+        arrived = [send_and_receive(message, source, axis_name) for source in sources]
     if waits and links:
         message, arrived = lax.optimization_barrier((message, arrived))
     own = decode(message)

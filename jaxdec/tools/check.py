@@ -287,9 +287,9 @@ def _check_links(
     config, mesh = run.config, run.placement.mesh
     assert mesh is not None
     # The run's own device order. All devices of a node exchange with their counterparts.
-    by_node = mesh.devices.reshape(config.nodes, -1)
+    by_node = mesh.devices.reshape(min(config.nodes, mesh.size), -1)
     flat = Placement(config.nodes, Mesh(by_node, ("node", "copy"), (AxisType.Auto,) * 2))
-    process_of = [device.process_index for device in by_node[:, 0]]
+    process_of = [device.process_index for device in by_node[:, 0].repeat(flat.nodes_per_device)]
     table = Table(title="pod check", title_justify="left")
     table.add_column("collective")
     table.add_column("nodes", justify="right")
@@ -311,7 +311,7 @@ def _check_links(
         return seconds
 
     found = sources(run)
-    grouped = compiler.IF_IN_GROUPS.get(flat.platform)
+    grouped = compiler.IF_IN_GROUPS.get(flat.platform) if flat.nodes_per_device == 1 else None
     in_groups = Check(dataclasses.replace(flat, compiler_options=grouped), sizes, repeats)
     for name, source in found.items():
         permutation(name, source)

@@ -35,7 +35,7 @@ from jaxdec.training import (
     reading,
 )
 from jaxdec.training.algorithm import Algorithm, Factory, averages_gradients, make_algorithm
-from jaxdec.training.configuration import factories, serialization, validate
+from jaxdec.training.configuration import factories, serialization, sharing, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation, NodeMetrics
 from jaxdec.training.given_rounds import GivenRounds
@@ -61,8 +61,6 @@ from jaxdec.xla.per_node import Simulated
 
 # Accuracy suffers if Adam's second moment averages over fewer labels than this.
 FEW = 2000
-# With more weights on all nodes together, the cost of a call no longer matters.
-SMALL_BYTES = 2**23
 
 
 @dataclasses.dataclass(frozen=True)
@@ -252,7 +250,7 @@ class Run:
         placement = self.placement
         if placement.mesh is not None or "step_loop" in placement.disable_passes:
             return False
-        return placement.n * self.model.bytes + tree_bytes(self.model.frozen) <= SMALL_BYTES
+        return _weight_bytes(self.model, placement.n) <= sharing.SMALL_BYTES
 
     @property
     def draws_in_order(self) -> bool:
@@ -319,9 +317,8 @@ class Run:
         """The number of test examples that a node evaluates at a time."""
         if self.like is not None:
             return self.like.eval_rows
-        replicas = self.placement.n if self.placement.mesh is None else 1
         return self.settings.eval_batch or eval_batches.default_rows(
-            self.objective, self._microbatch, self._batch_shards, replicas
+            self.objective, self._microbatch, self._batch_shards, self.placement.nodes_per_device
         )
 
     @property
@@ -634,7 +631,11 @@ def build(
     if isinstance(dataset, sources.UserData):
         read = functools.partial(columns_read, made, settings.node_batch_size)
         dataset.normalizer.set_columns_read(read)
-    pure = made.pure
+    pure, shapes = made.pure, builtin.batch_shapes if builtin else 1
+    # Each device would repeat the convolutions that follow a collective in the model.
+    if sharing.pays(settings, _weight_bytes(pure, settings.nodes), shapes) and not made.spans_nodes:
+        settings = sharing.divided(settings, jax.device_count())
+        placement = _place(settings, None)
     specs, frozen_specs = (
         parameter_specs(settings, task.model, tree, pure.annotations)
         for tree in (pure.params, pure.frozen)
@@ -650,7 +651,6 @@ def build(
         scans_layers=has_stacked(pure.params),
     )
     gossip = make_gossip(settings)
-    shapes = builtin.batch_shapes if builtin else 1
     if like is not None and _without_seed(like.config) == _without_seed(settings.config):
         algorithm = dataclasses.replace(like.algorithm, settings=settings)
     else:
@@ -695,6 +695,10 @@ def build(
     if pure.initialize is None:
         return run.with_frozen(placement.replicate(pure.frozen, frozen_specs))
     return run.with_frozen(frozen_initializer(pure, placement, frozen_specs)())
+
+
+def _weight_bytes(model: Pure, n: int) -> int:
+    return n * model.bytes + tree_bytes(model.frozen)
 
 
 def _without_seed(config: ConfigDict) -> dict[str, Any]:
@@ -863,7 +867,9 @@ def _assign_devices(settings: Settings, devices: Sequence[jax.Device] | None) ->
         return dataclasses.replace(placement, compiler_options=options)
     else:
         mesh = nodes.make_mesh(**settings.mesh.sizes, devices=devices)
-        placement = Placement(settings.nodes, mesh, settings.mesh.batch_axes)
+        placement = Placement(
+            settings.nodes, mesh, settings.mesh.batch_axes, vmapped=settings.vmapped
+        )
     options = communication.compiler_options(settings, placement.platform)
     placement = dataclasses.replace(placement, compiler_options=options)
     if settings.compiler_options is not None:

@@ -69,7 +69,7 @@ def make_gossip(
 def overlaps_gradient(settings: Settings, platform: str) -> bool:
     """Returns whether the training step gossips the parameters during the gradient computation.
 
-    Overlap needs a mesh of GPUs, and an algorithm whose messages do not depend on the current
+    Overlap needs GPUs for each node, and an algorithm whose messages do not depend on the current
     gradient. The result of gossip overwrites the parameters.
 
     Gradient accumulation adds a condition if its loop over microbatches is too long to unroll. Each
@@ -79,6 +79,7 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (
         settings.lift == "mesh"
+        and settings.nodes_per_device == 1
         and "overlap" not in settings.disable_passes
         and settings.sync is None
         and not settings.has_masses
@@ -91,13 +92,8 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
 
 def has_second_stream(settings: Settings, platform: str) -> bool:
     """Returns whether transfers between nodes and within a node get separate CUDA streams."""
-    return (
-        platform == "gpu"
-        and settings.lift == "mesh"
-        and settings.nodes > 1
-        and settings.mesh.devices_per_node > 1
-        and "second_stream" not in settings.disable_passes
-    )
+    devices = settings.mesh.devices if settings.lift == "mesh" else 1
+    return streams.are_separate(platform, settings.nodes, devices, settings.disable_passes)
 
 
 def compiler_options(settings: Settings, platform: str = "") -> compiler.Options:
@@ -111,11 +107,11 @@ def compiler_options(settings: Settings, platform: str = "") -> compiler.Options
             platform,
             settings.compiler_options,
             waits=settings.algorithm.sends_after_gradient,
-            many=max_exchanges(settings) > 2 or mesh.devices_per_node > 1,
+            many=max_exchanges(settings) > 2 or mesh.devices != settings.nodes,
             chained=mesh.local > 1 and mesh.model == 1,
             grouped=platform in compiler.IF_IN_GROUPS
             and gossips
-            and mesh.devices == mesh.node
+            and mesh.devices == mesh.node == settings.nodes
             and _is_grouped(settings.topology),
             sharded=mesh.model > 1,
         )

@@ -45,6 +45,8 @@ def chosen(
     topology = settings.topology
     if settings.lift != "mesh" or settings.mesh.local > 1 or topology.outer is None:
         return settings
+    if settings.nodes_per_device > 1:
+        return settings
     local = _nodes_on_one_host(settings, devices, host_of)
     if local == 1 or obstacle(algorithm, objective) is not None:
         return settings
@@ -59,6 +61,8 @@ def obstacle(algorithm: Algorithm, objective: Objective) -> str | None:
         return f"engine={settings.engine!r}"
     if PASS in settings.disable_passes:
         return "disable_passes"
+    if settings.nodes_per_device > 1:
+        return "the devices, which hold several nodes each"
     if settings.has_masses:
         return "participation or weight_nodes"
     if objective.spans_nodes:

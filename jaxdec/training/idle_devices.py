@@ -2,6 +2,7 @@
 
 import jax
 
+from jaxdec.training.configuration import sharing
 from jaxdec.training.configuration.settings import Settings
 
 
@@ -11,9 +12,15 @@ def note(settings: Settings) -> str | None:
     if settings.lift != "simulate" or not settings.traits.is_one_program or devices == 1:
         return None
     nodes, rest = divmod(devices, settings.mesh.devices_per_node)
-    remedies = [f"nodes={devices}", "mesh.data=1", "mesh.model=1"] if rest else [f"nodes={nodes}"]
-    if settings.config.lift == "simulate":
+    if settings.mesh.devices_per_node == 1:  # Any multiple of the devices will do.
+        nodes *= max(1, round(settings.nodes / devices))
+    remedies = [f"nodes={nodes}"] * (nodes != settings.nodes)
+    if rest:
+        remedies = [f"nodes={devices}", "mesh.data=1", "mesh.model=1"]
+    if settings.config.lift == "simulate" or nodes > devices:
         remedies.append("lift='mesh'")
+    if not sharing.has_few_graphs(settings):
+        remedies.append("max_executables to the number of distinct graphs")
     return (
         f"the nodes are simulated on one of {devices} devices, and the others are idle; to use "
         f"them all, set {' and '.join(remedies)}"

@@ -30,7 +30,8 @@ class Placement:
 
     Attributes:
       n: The number of nodes.
-      mesh: A mesh from `nodes.make_mesh`, or None to simulate all nodes on one device.
+      mesh: A mesh from `nodes.make_mesh`, or None to simulate all nodes on one device. If it has
+        fewer devices than there are nodes, each holds several consecutive nodes.
       batch_axes: The mesh axes over which a node's batch is split. Names that are not in `mesh` are
         ignored.
       compiler_options: The XLA options with which `lift` and `jit` compile functions.
@@ -54,16 +55,16 @@ class Placement:
     disable_passes: frozenset[str] = frozenset()
 
     def lift(self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any) -> Lifted:
-        """Turns `f`, a function of one node's arrays, into a function that runs on all nodes.
-
-        It uses `nodes.on_mesh` if there is a mesh, and `nodes.simulate` otherwise.
-        """
+        """Turns `f`, a function of one node's arrays, into a function that runs on all nodes."""
         kwargs |= dict(compiler_options=self.compiler_options, disable_passes=self.disable_passes)
         if self.mesh is None:
             return nodes.simulate(f, vmapped=self.vmapped, **kwargs)
+        kwargs["out_shardings"] = out_shardings
+        if self.nodes_per_device > 1:
+            return nodes.on_shared_devices(f, self.mesh, vmapped=self.vmapped, **kwargs)
         # `Run` applies these two passes itself.
         kwargs["disable_passes"] = {*self.disable_passes, "overlap", "second_stream"}
-        return nodes.on_mesh(f, self.mesh, out_shardings=out_shardings, **kwargs)
+        return nodes.on_mesh(f, self.mesh, **kwargs)
 
     def jit(self, f: Callable[..., Any]) -> Any:
         """Compiles a function of one model for all devices, with replicated results."""
@@ -85,6 +86,11 @@ class Placement:
         return jax.devices()[0] if self.mesh is None else self.mesh.devices.flat[0]
 
     @property
+    def nodes_per_device(self) -> int:
+        """The number of nodes for which one device computes."""
+        return self.n if self.mesh is None else max(1, self.n // self.mesh.size)
+
+    @property
     def platform(self) -> str:
         """The platform of the devices: "cpu", "gpu" or "tpu"."""
         return self.device.platform
@@ -99,7 +105,7 @@ class Placement:
         """The sharding that splits the leading axis over nodes, or None without a mesh."""
         if self.mesh is None:
             return None
-        local = self.n // self.mesh.shape["node"]
+        local = self.mesh.shape.get("local", 1)
         return NamedSharding(self.mesh, PartitionSpec(("node", "local") if local > 1 else "node"))
 
     def shardings(self, specs: PyTree) -> PyTree:
@@ -118,7 +124,7 @@ class Placement:
         """The indices of the nodes that this process trains and loads batches for."""
         if self.mesh is None:
             return tuple(range(self.n))
-        by_node = self.mesh.devices.reshape(self.n, -1)
+        by_node = self.mesh.devices.repeat(self.nodes_per_device).reshape(self.n, -1)
         here = jax.process_index()
         return tuple(i for i in range(self.n) if any(d.process_index == here for d in by_node[i]))
 
@@ -226,7 +232,8 @@ class Placement:
         if isinstance(x, np.ndarray) or x.is_fully_addressable:
             return np.asarray(x)
         rows = {shard.index[0].start or 0: shard.data for shard in x.addressable_shards}
-        return np.concatenate([np.asarray(rows[node]) for node in self.own])
+        firsts = self.own[:: self.nodes_per_device]
+        return np.concatenate([np.asarray(rows[node]) for node in firsts])
 
     def gather_own(self, rows: np.ndarray) -> np.ndarray:
         """Gathers per-node values from all processes into a host array of shape [all nodes, ...].

@@ -8,7 +8,7 @@ rounds with several neighbours annotate each transfer instead, as all rounds do 
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
@@ -18,6 +18,11 @@ from jax.experimental.xla_metadata import set_xla_metadata
 from jaxdec.xla.compiler import Options
 
 _IS_ANNOTATING = jax.make_user_context(False)
+
+
+def are_separate(platform: str, nodes: int, devices: int, disabled: Collection[str]) -> bool:
+    """Returns whether the nodes of a mesh of `devices` gossip on a CUDA stream of their own."""
+    return platform == "gpu" and 1 < nodes < devices and "second_stream" not in disabled
 
 
 def options(exchanges: int) -> Options:

@@ -230,7 +230,8 @@ def build_for(
         )
     each = math.prod(factories.mesh_sizes(config).values()) // config.nodes
     nodes, rest = divmod(len(target.devices), each)
-    if config.nodes != nodes or rest:
+    is_multiple = each == 1 and config.nodes % nodes == 0
+    if rest or not (config.nodes == nodes or is_multiple):
         remedy = "a config.mesh whose data × model divides that device count"
         raise ConfigError(
             f"the config.nodes={config.nodes} nodes need {each} devices each, "
@@ -331,7 +332,7 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
     flat = dataclasses.replace(run.gossip, local_axis=None, specs=None)
     assert run.placement.mesh is not None
     of_devices = _hosts(run.placement.mesh, target)
-    of_nodes = of_devices[:: len(of_devices) // topology.n]
+    of_nodes = tuple(of_devices[i * len(of_devices) // topology.n] for i in range(topology.n))
 
     def least(round_: int, sent: float) -> float:
         if topology.is_mean(round_):

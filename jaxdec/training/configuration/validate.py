@@ -26,7 +26,7 @@ from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
 from jaxdec.topology.core import check_neighbours
 from jaxdec.training import communication
-from jaxdec.training.configuration import factories
+from jaxdec.training.configuration import factories, sharing
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import (
     BuiltinData,
@@ -167,7 +167,11 @@ def validate(
     _check_coarse_formats(settings)
     _check_features(config, settings)
     settings.traits.validate(config, settings)
-    _check_mesh(config, settings, devices, abstract)
+    _check_mesh(config, settings)
+    count = jax.device_count() if devices is None else len(devices)
+    if settings.lift == "mesh" and sharing.is_possible(settings, count):
+        settings = sharing.divided(settings, count)
+    _check_devices(config, settings, count, abstract)
     with factories.as_config_error():
         _ = settings.phases  # Refuses a number of local steps that is too large to compile.
     _check_local_steps(config, settings)
@@ -240,10 +244,8 @@ def _check_fields(config: ConfigDict) -> None:
         engine_table.require(config.engine, Feature.WIRE_COMPRESSION, what, "set it to False")
 
 
-def _check_mesh(
-    config: ConfigDict, settings: Settings, devices: Sequence[jax.Device] | None, abstract: bool
-) -> None:
-    """Checks the mesh against the topology, the batch size and the available devices."""
+def _check_mesh(config: ConfigDict, settings: Settings) -> None:
+    """Checks the mesh against the topology and the batch size."""
     mesh, topology = settings.mesh, settings.topology
     if mesh.local > 1 and (topology.outer is None or topology.local != mesh.local):
         others = ", and config.topology.lazy=False" if config.topology.lazy else ""
@@ -262,19 +264,24 @@ def _check_mesh(
             f"config.batch_size={config.batch_size} is not divisible by {over}; use a multiple, "
             f"such as {nearest}"
         )
+
+
+def _check_devices(config: ConfigDict, settings: Settings, count: int, abstract: bool) -> None:
+    """Checks the mesh against the `count` available devices."""
     if jax.process_count() > 1:
         _check_processes(settings)
-    count = jax.device_count() if devices is None else len(devices)
+    mesh = settings.mesh
     needed = mesh.devices
     each = _product(mesh)
     asks_for_mesh = config.lift == "mesh" or (
         config.lift == "auto" and settings.traits.is_one_program and each and not abstract
     )
     if asks_for_mesh and needed > count:
+        whole = " with config.mesh.data=1 and config.mesh.model=1" if each else ""
         raise ConfigError(
             f"config.lift={config.lift!r} needs {needed} devices for "
             f"config.nodes={config.nodes}{each}, but found {count}; set config.lift='simulate', "
-            f"or on CPU set JAX_NUM_CPU_DEVICES={needed}"
+            f"use a multiple of {count} nodes{whole}, or on CPU set JAX_NUM_CPU_DEVICES={needed}"
         )
 
 
@@ -555,11 +562,11 @@ def _check_processes(settings: Settings) -> None:
             f"{each[0]}; change config.mesh so that the devices per node are a divisor or a "
             f"multiple of {each[0]}"
         )
-    if settings.nodes * devices != jax.device_count():
+    if mesh.devices != jax.device_count():
         raise ConfigError(
             f"config.nodes={settings.nodes} with {devices} devices per node does not match "
             f"{len(each)} processes with {each[0]} devices each; set "
-            f"config.nodes={jax.device_count() // devices}"
+            f"config.nodes={jax.device_count() // devices}{' or a multiple' * (devices == 1)}"
         )
 
 

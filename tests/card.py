@@ -1,0 +1,57 @@
+"""A stand-in for GPUs: CPU devices that jaxdec takes for cards with limited memory."""
+
+import collections
+import sys
+
+import jax
+from jax._src import compiler
+from jax._src.interpreters import pxla
+
+
+class Card:
+    """Makes jaxdec, but not JAX, take its branches for GPUs until `monkeypatch` is undone.
+
+    Attributes:
+      memory: The bytes of each device, beyond which a program fails, or None for no limit.
+      peak: The bytes of the largest program that has run.
+      compiled: How often a program with matrix products was compiled, by its name.
+      options: XLA's debug options for the latest such program, by its name.
+    """
+
+    def __init__(self, monkeypatch):
+        self.memory, self.peak = None, 0
+        self.compiled, self.options = collections.Counter(), {}
+        execute, obtain = pxla.ExecuteReplicated.__call__, compiler.compile_or_get_cached
+
+        def limited(program, *args):
+            sizes = program.xla_executable.get_compiled_memory_stats()
+            size = sizes.argument_size_in_bytes + sizes.temp_size_in_bytes
+            size += sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+            assert size <= (self.memory or size), "RESOURCE_EXHAUSTED"
+            self.peak = max(self.peak, size)
+            return execute(program, *args)
+
+        def counted(client, module, devices, options, *args, **kwargs):
+            if "dot_general" in str(module):
+                name = module.operation.attributes["sym_name"].value
+                self.compiled[name] += 1
+                self.options[name] = dict(options.env_option_overrides)
+            return obtain(client, module, devices, options, *args, **kwargs)
+
+        def memory_stats(_):
+            return self.memory and {"bytes_limit": self.memory, "bytes_in_use": 0}
+
+        monkeypatch.setattr(jax, "default_backend", _gpu_for_jaxdec(jax.default_backend))
+        platform = _gpu_for_jaxdec(jax.Device.platform.__get__)
+        monkeypatch.setattr(jax.Device, "platform", property(platform))
+        monkeypatch.setattr(jax.Device, "memory_stats", memory_stats)
+        monkeypatch.setattr(pxla.ExecuteReplicated, "__call__", limited)
+        monkeypatch.setattr(compiler, "compile_or_get_cached", counted)
+
+
+def _gpu_for_jaxdec(original):
+    def answer(*args):
+        caller = sys._getframe(1).f_globals["__name__"]
+        return "gpu" if caller.startswith("jaxdec") else original(*args)
+
+    return answer
