@@ -19,6 +19,7 @@ from jaxdec.distributed.control_sockets import GRACE, Watch, end_process, meet
 from jaxdec.distributed.launchers import Job, find
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, print_warning
+from jaxdec.xla import cache
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
@@ -143,12 +144,11 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
     views = [gpus.View(*each) for each in seen]
     _hostnames[:] = [view.host for view in views]
     gpus.claim(views, process)
+    cache.disable_if_unsafe()
     if jax.default_backend() != "cpu":
         if process == 0 and (warning := gpus.isolation_warning(views)):
             print_warning(warning)
         return
-    # With JAX 0.12, CPU collectives hang in executables that are loaded from the cache.
-    jax.config.update("jax_enable_compilation_cache", False)
     for view, address in zip(views, addresses, strict=True):
         if any(remote) and address.startswith(("127.", "::1")):
             raise HostsError(

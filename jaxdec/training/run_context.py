@@ -27,6 +27,7 @@ from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.reporting.throughput import Throughput
 from jaxdec.training.state import TrainState
+from jaxdec.xla import cache
 
 Record = dict[str, Any]
 
@@ -73,22 +74,29 @@ class RunContext:
 
 def keep_compiled() -> None:
     """Enables JAX's persistent compilation cache, by default in ~/.cache/jaxdec."""
-    for name, value in _cache_settings().items():
+    for name, value in (settings := _cache_settings()).items():
         jax.config.update(name, value)
+    if settings:
+        cache.trim(settings["jax_compilation_cache_dir"])
 
 
 @contextlib.contextmanager
 def keeping_compiled() -> Iterator[None]:
     """Like `keep_compiled`, but gives the calling program its own settings back afterwards.
 
-    It does nothing for a mesh of several processes, or on any but the first process of a job.
+    Only the first process of a job caches. On a mesh of several processes none does, and there
+    the program's own cache is turned off meanwhile.
     """
     may_cache = jax.process_count() == 1 and script.is_first_process()
-    before = {name: getattr(jax.config, name) for name in _cache_settings()} if may_cache else {}
+    settings = _cache_settings() if may_cache else {}
+    if cache.is_unsafe():  # The program may have connected its processes itself.
+        settings = {"jax_enable_compilation_cache": False}
+    before = {name: getattr(jax.config, name) for name in settings}
     if not before:
         yield
         return
-    keep_compiled()
+    for name, value in settings.items():
+        jax.config.update(name, value)
     compilation_cache.reset_cache()  # JAX reads the settings only at its first compilation.
     try:
         with warnings.catch_warnings():
@@ -99,6 +107,8 @@ def keeping_compiled() -> Iterator[None]:
         for name, value in before.items():
             jax.config.update(name, value)
         compilation_cache.reset_cache()
+        if may_cache:
+            cache.trim(settings["jax_compilation_cache_dir"])
 
 
 def _cache_settings() -> dict[str, Any]:
