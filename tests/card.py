@@ -15,12 +15,14 @@ class Card:
       memory: The bytes of each device, beyond which a program fails, or None for no limit.
       peak: The bytes of the largest program that has run.
       compiled: How often a program with matrix products was compiled, by its name.
-      options: XLA's debug options for the latest such program, by its name.
+      options: XLA's options for the latest such program, by its name.
+      spanning: The names of all programs for several processes, in the order of compilation.
     """
 
     def __init__(self, monkeypatch):
         self.memory, self.peak = None, 0
         self.compiled, self.options = collections.Counter(), {}
+        self.spanning = []
         execute, obtain = pxla.ExecuteReplicated.__call__, compiler.compile_or_get_cached
 
         def limited(program, *args):
@@ -32,8 +34,10 @@ class Card:
             return execute(program, *args)
 
         def counted(client, module, devices, options, *args, **kwargs):
+            name = module.operation.attributes["sym_name"].value
+            if len({device.process_index for device in devices.flat}) > 1:
+                self.spanning.append(name)
             if "dot_general" in str(module):
-                name = module.operation.attributes["sym_name"].value
                 self.compiled[name] += 1
                 self.options[name] = dict(options.env_option_overrides)
             return obtain(client, module, devices, options, *args, **kwargs)

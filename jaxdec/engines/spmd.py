@@ -11,7 +11,7 @@ from jaxdec import data, storage
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError, TrainingInterruptedError
-from jaxdec.training import step_loop
+from jaxdec.training import device_memory, step_loop
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.lifecycle import start_run
@@ -22,15 +22,23 @@ from jaxdec.training.store import Store
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
     """Trains a run unless it has finished, and returns its store."""
+    # The processes of a mesh must all compile, whatever each sees in its folder.
+    has_ended = jax.process_count() == 1 and folder and (folder / "summary.json").exists()
+    loop = step_loop.check_memory(run) if device_memory.limit() and not has_ended else None
     store = Store(run, folder)
     with start_run(store, callbacks) as context:
         if context is not None:
-            store.measured = train(context, None)
+            store.measured = train(context, None, loop)
     return store
 
 
-def train(session: RunContext, world: World | None) -> dict[str, float]:
-    """Trains all nodes synchronously, and returns throughput and traffic figures."""
+def train(
+    session: RunContext, world: World | None, loop: step_loop.StepLoop | None = None
+) -> dict[str, float]:
+    """Trains all nodes synchronously, and returns throughput and traffic figures.
+
+    `loop` is the run's loop over steps, if that has been compiled already.
+    """
     del world  # The processes of this engine are connected by jax.distributed.
     run, settings = session.run, session.run.settings
     state, start = session.state, int(session.state.step)
@@ -38,8 +46,7 @@ def train(session: RunContext, world: World | None) -> dict[str, float]:
     sent = run.mean_bytes_sent()
     reporter.catch_up(sent * start)
     train_step = run.train_step()
-    loop = None
-    if step_loop.suits(run, train_step.lifted, state, train_step.placed_frozen):
+    if loop is None and step_loop.suits(run, train_step.lifted, state, train_step.placed_frozen):
         loop = step_loop.StepLoop(train_step.lifted, run)
         loop.prepare(state, train_step.placed_frozen)
         reporter.prepare_evaluation(state)

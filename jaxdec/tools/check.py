@@ -41,7 +41,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.tools import check_steps, command
 from jaxdec.training import build as runs
-from jaxdec.training import communication, consistency
+from jaxdec.training import communication, consistency, device_memory
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.placement import Placement
@@ -230,6 +230,8 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"
         )
     run = consistency.build_alike(_with_enough_steps(config, steps))
+    if device_memory.limit():
+        device_memory.check(run)
     for line in _description(run, config):
         console.print(line, soft_wrap=True)
     checks = Check(run.placement, sizes, repeats)

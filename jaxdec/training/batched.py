@@ -14,15 +14,16 @@ import numpy as np
 import optax
 
 from jaxdec import data, nodes
+from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data.sources import UserData
 from jaxdec.data.streams import Stream
-from jaxdec.training import step_loop
+from jaxdec.training import device_memory, step_loop
 from jaxdec.training.build import Run
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
-from jaxdec.xla import internals
+from jaxdec.xla import footprint, internals
 
 # Creates the runs' optimizer for a learning rate, which may be traced.
 AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
@@ -31,12 +32,14 @@ AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
 def can_batch(run: Run) -> bool:
     """Returns whether a run can be trained together with other runs in this process.
 
-    Its nodes must be simulated on one device. The run must not read from a data iterator, because
-    an iterator cannot always be shared. It must not use the profiler or Weights & Biases, because
-    both are global to the process.
+    Its nodes must be simulated on one device, at least if it is built under `jax.default_device`.
+    The run must not read from a data iterator, because an iterator cannot always be shared. It must
+    not use the profiler or Weights & Biases, because both are global to the process.
     """
     settings, dataset = run.settings, run.dataset
-    if not settings.traits.is_one_program or settings.lift != "simulate":
+    is_chosen = settings.nodes_per_device > 1 and run.config.lift == "auto"
+    can_simulate = settings.lift == "simulate" or (is_chosen and jax.process_count() == 1)
+    if not (settings.traits.is_one_program and can_simulate):
         return False
     if isinstance(dataset, UserData):
         sources = dataset.named_sources(run.placement.own, settings.node_batch_size)
@@ -175,6 +178,17 @@ class Programs:
                 self.loop.prepare(state, *others)
                 self._evaluation.prepare(state.params, state.statistics, state.node_weights)
 
+    def fits(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> bool:
+        """Returns whether the device can run `step_all` for `count` runs like the given one."""
+        if (available := device_memory.limit()) is None:
+            return True
+        each = state, self._run.abstract_batch(), own
+        states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
+        available -= count * tree_bytes(state)  # The runs keep their initial states.
+        phases = set(self._run.phases[: self._run.settings.steps])
+        steps = (self.step_all.lower(states, batches, frozen, owns, phase=t) for t in phases)
+        return all(footprint.peak(footprint.buffers(x.compile())) <= available for x in steps)
+
     def evaluation(self, run: Run) -> Evaluation:
         """Returns an evaluator for the run's own test data.
 
@@ -211,8 +225,9 @@ class BatchedRuns:
 
     For a small model, the step is vectorized over nodes and over runs with `jax.vmap`. For a model
     so large that its nodes are computed one at a time, the runs also take turns. So do runs whose
-    frozen parameters or batch shapes differ. They still share the compiled step. On a CPU, runs
-    that suit a `StepLoop` take several steps at a time, and share the cores.
+    frozen parameters or batch shapes differ, or that do not fit on the device at once. They still
+    share the compiled step. On a CPU, runs that suit a `StepLoop` take several steps at a time, and
+    share the cores.
 
     Args:
       runs: Simulated runs with the same model structure, loss and topology.
@@ -263,6 +278,7 @@ class BatchedRuns:
             # Other generators draw different numbers under `vmap`.
             and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
             and one.is_one_program(states[0], batch, frozen[0], own[0], phase=first.phases[0])
+            and programs.fits(len(runs), states[0], frozen[0], own[0])
         ):
             self._width = programs.width = max(len(runs), programs.width)
             self._states = _stack(self._padded(states))

@@ -171,6 +171,12 @@ class Run:
 
     def train_step(self) -> "TrainStep":
         """Returns the step for all nodes: `(state, batch, phase=) -> (state, metrics)`."""
+        frozen, specs = self.model.frozen, self.frozen_specs
+        return TrainStep(self._lifted_step, frozen, self.placement, specs, self.given_rounds)
+
+    @functools.cached_property
+    def _lifted_step(self) -> Lifted:
+        """The jitted step, which keeps what the check of memory has compiled."""
         platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
@@ -208,10 +214,9 @@ class Run:
             self.placement.shardings(self.state_specs), step=self.placement.replicated
         )
         in_axes = (AXES, 0, None) if given is None else (AXES, 0, None, None)
-        lifted = self.placement.lift(
+        return self.placement.lift(
             step, in_axes=in_axes, out_axes=(AXES, 0), out_shardings=(state, None)
         )
-        return TrainStep(lifted, self.model.frozen, self.placement, self.frozen_specs, given)
 
     def abstract_state(self) -> TrainState:
         """Returns the shapes, dtypes and shardings of `initial_state` without allocating it."""
@@ -338,7 +343,10 @@ class Run:
     def with_frozen(self, frozen: PyTree) -> "Run":
         """Returns a copy of the run that has `frozen` as its non-trainable parameters."""
         pure = self.model._replace(frozen=frozen)
-        return dataclasses.replace(self, objective=dataclasses.replace(self.objective, pure=pure))
+        run = dataclasses.replace(self, objective=dataclasses.replace(self.objective, pure=pure))
+        if "_lifted_step" in vars(self):  # It takes the frozen parameters as an argument.
+            vars(run)["_lifted_step"] = self._lifted_step
+        return run
 
     @property
     def model_shards(self) -> int:
@@ -547,11 +555,15 @@ class TrainStep:
         """The frozen parameters on the run's devices."""
         return self._placement.replicate(self._frozen, self._specs)
 
-    def trace(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Traced:
-        """Traces the step for the shapes and shardings of the arguments."""
+    def abstract_others(self) -> list[PyTree]:
+        """Returns `ShapeDtypeStruct`s for the arguments of `lifted` that follow the batch."""
         frozen = self._placement.abstract_shared(self._frozen, self._specs)
         given = [] if self._given is None else [self._placement.abstract_shared(self._given.at(0))]
-        return self.lifted.trace(state, batch, frozen, *given, phase=phase)
+        return [frozen, *given]
+
+    def trace(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Traced:
+        """Traces the step for the shapes and shardings of the arguments."""
+        return self.lifted.trace(state, batch, *self.abstract_others(), phase=phase)
 
     def lower(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Lowered:
         """Lowers the step for the shapes and shardings of the arguments."""
@@ -608,7 +620,9 @@ def build(
         outline = functools.partial(rebuild, abstract=True, devices=devices)
         sized = config.copy_and_resolve_references()
         sized.data.context = builtin.dataset.input_shape[0]
-        device_memory.check(outline(sized), outline)
+        outlined = outline(sized)
+        if jax.process_count() == 1 or not device_memory.weights_fit(outlined):
+            device_memory.check(outlined, outline)
         checks_memory = False
     sharded = _is_sharded(settings)
     # A peer's anchor is on the host, where the initial weights would be one more model.
@@ -687,7 +701,9 @@ def build(
         run.mean_bytes_sent()  # This reads and checks all graphs, before a workdir is created.
     if precision.lacks_bfloat16(placement.device):
         precision.warn_if_bfloat16(made, run._microbatch, placement.device)
-    if checks_memory and (run.origin or not device_memory.is_tiny(run)):
+    # The engine of one program checks it, once all processes have built the same run.
+    is_later = settings.traits.is_one_program and (run.origin is None or jax.process_count() > 1)
+    if checks_memory and not is_later and (run.origin or not device_memory.is_tiny(run)):
         device_memory.check(run)
     if abstract or not defers or not jax.tree.leaves(pure.frozen):
         return run

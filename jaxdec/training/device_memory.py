@@ -4,7 +4,7 @@ import contextlib
 import copy
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -18,6 +18,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import factories
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.step import make_gradient
+from jaxdec.xla.footprint import buffers, peak
 
 Run = Any  # `build.Run`, whose module imports this one.
 
@@ -27,20 +28,6 @@ _DEPRECATED_FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
 DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
 _SHORTEST_ROW = 256
 _TINY = 2**-12  # A share of the memory so small that no ordinary step would exceed the rest.
-
-Buffers = Mapping[str, int]
-
-
-def buffers(compiled: jax.stages.Compiled) -> dict[str, int]:
-    """Returns the compiler's memory analysis, in bytes per device by kind of buffer."""
-    analysis = compiled.memory_analysis()
-    names = {"argument": "argument", "output": "output", "alias": "alias", "temporary": "temp"}
-    return {kind: getattr(analysis, f"{name}_size_in_bytes") for kind, name in names.items()}
-
-
-def peak(sizes: Buffers) -> int:
-    """Returns the bytes of one executable's arguments, temporaries and unaliased outputs."""
-    return sizes["argument"] + sizes["output"] - sizes["alias"] + sizes["temporary"]
 
 
 def limit() -> int | None:
@@ -65,7 +52,7 @@ def needed(run: Run) -> int:
     """
     settings, model = run.settings, run.model
     if settings.traits.is_one_program:
-        return peak(buffers(run.lower(0, run.batch_shapes - 1).compile()))
+        return of_steps(run, run.phases[:1])
     if settings.traits.lower_step is not None:
         return peak(buffers(settings.traits.lower_step(run).compile()))
     longest = run.abstract_batch(run.batch_shapes - 1)
@@ -78,6 +65,13 @@ def needed(run: Run) -> int:
     return (peak(buffers(compiled)) + tree_bytes(state)) // settings.mesh.devices_per_node
 
 
+def of_steps(run: Run, phases: Iterable[int]) -> int:
+    """Returns the bytes for the largest of some steps, which then need no second compilation."""
+    step, state = run.train_step(), run.abstract_state()
+    inputs = state, run.abstract_batch(run.batch_shapes - 1), *step.abstract_others()
+    return max(step.lifted.peak_memory(*inputs, phase=phase) for phase in sorted(set(phases)))
+
+
 def is_tiny(run: Run) -> bool:
     """Returns whether a run needs no `check`, whose compilation would slow down a sweep."""
     inputs = run.placement.n * run.model.bytes + tree_bytes(run.model.frozen)
@@ -85,15 +79,24 @@ def is_tiny(run: Run) -> bool:
     return inputs < _TINY * (limit() or math.inf)
 
 
-def check(run: Run, outline: Callable[[ConfigDict], Run] | None = None) -> None:
+def weights_fit(run: Run) -> bool:
+    """Returns whether a device can hold its share of the weights. This compiles nothing."""
+    size = run.placement.nodes_per_device * run.model.bytes + tree_bytes(run.model.frozen)
+    return size / run.model_shards <= (limit() or math.inf)
+
+
+def check(
+    run: Run, outline: Callable[[ConfigDict], Run] | None = None, *, size: int | None = None
+) -> None:
     """Raises a `ConfigError` if a step of `run` does not fit on its device.
 
     Args:
       run: A run on devices that have a `limit`.
       outline: Builds the run of a changed config for a published model, without its weights.
         With it, the error names settings that are known to fit.
+      size: The bytes of the step, by default `needed(run)`.
     """
-    available, size = limit(), needed(run)
+    available, size = limit(), size or needed(run)
     if available is None or size <= available:
         return
     fraction = float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
@@ -111,6 +114,7 @@ def check(run: Run, outline: Callable[[ConfigDict], Run] | None = None) -> None:
             "a larger accumulate",
             "a smaller batch_size",
             *["fewer nodes"] * _shares_device(run),
+            *["vmapped=False"] * (_shares_device(run) and run.settings.vmapped is not False),
         ]
         if run.settings.model_name in ("gpt", "transformer"):
             remedies += ["config.model.remat=True"] * (not run.config.model.remat)
@@ -173,9 +177,8 @@ def _savings(run: Run) -> Iterator[dict[str, Any]]:
 
 
 def _shares_device(run: Run) -> bool:
-    """Returns whether one step simulates several nodes on one device."""
-    settings = run.settings
-    return settings.traits.is_one_program and settings.lift == "simulate" and settings.nodes > 1
+    """Returns whether one step computes several nodes on one device."""
+    return run.settings.traits.is_one_program and run.placement.nodes_per_device > 1
 
 
 def _cut(config: ConfigDict, shorter: ConfigDict) -> str:

@@ -17,7 +17,7 @@ def note(settings: Settings) -> str | None:
     remedies = [f"nodes={nodes}"] * (nodes != settings.nodes)
     if rest:
         remedies = [f"nodes={devices}", "mesh.data=1", "mesh.model=1"]
-    if settings.config.lift == "simulate" or nodes > devices:
+    if settings.config.lift == "simulate" or nodes > devices or not remedies:
         remedies.append("lift='mesh'")
     if not sharing.has_few_graphs(settings):
         remedies.append("max_executables to the number of distinct graphs")

@@ -12,9 +12,11 @@ from jax import lax
 
 from jaxdec import data
 from jaxdec._arrays import tree_bytes
+from jaxdec.training import device_memory
 from jaxdec.training.build import Run
 from jaxdec.training.reporting.reporter import intervals
 from jaxdec.training.state import TrainState
+from jaxdec.xla import footprint
 from jaxdec.xla.dispatch import Lifted
 from jaxdec.xla.per_node import Simulated
 from jaxdec.xla.small_programs import SmallProgram
@@ -48,6 +50,23 @@ def suits(run: Run, step: Lifted, state: TrainState, *others: Any) -> bool:
         return False
     batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), run.abstract_batch())
     return step.is_one_program(state, batch, *others, phase=run.phases[0])
+
+
+def check_memory(run: Run) -> "StepLoop | None":
+    """Compiles what will train a run, and returns its loop if it has one.
+
+    Raises:
+      ConfigError: A program does not fit on the device.
+    """
+    step, state = run.train_step(), run.abstract_state()
+    others = step.abstract_others()
+    if not suits(run, step.lifted, state, *others):
+        size = device_memory.of_steps(run, run.phases[: run.settings.steps])
+        device_memory.check(run, size=size)
+        return None
+    loop = StepLoop(step.lifted, run)
+    device_memory.check(run, size=loop.peak_memory(state, *others))
+    return loop
 
 
 def loader(run: Run, start: int, loop: "StepLoop | None") -> Loader:
@@ -127,6 +146,12 @@ class StepLoop:
         """Starts to compile the loop for such arguments, without waiting for that."""
         batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
         self._train_steps.prepare(*self._arguments(state, batch, *others))
+
+    def peak_memory(self, state: TrainState, *others: Any) -> int:
+        """Returns the bytes on the device during a call, which reuses what this compiles."""
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
+        compiled = self._train_steps.compiled(*self._arguments(state, batch, *others))
+        return footprint.peak(footprint.buffers(compiled))
 
     def of_runs(self, calls: Sequence[tuple[Any, ...]]) -> list[tuple[TrainState, Metrics]]:
         """Makes one call for each tuple of arguments. On a CPU, they share the cores."""

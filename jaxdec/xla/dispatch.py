@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from jax import lax
 
-from jaxdec.xla import in_place, internals
+from jaxdec.xla import footprint, in_place, internals
 from jaxdec.xla.compiler import Options
 
 
@@ -212,6 +212,10 @@ class Lifted:
     def eval_shape(self, *args: Any, **kwargs: Any) -> Any:
         """Returns the shapes and dtypes of the results without running the function."""
         return self._jit.eval_shape(*args, **kwargs)
+
+    def peak_memory(self, *args: Any, **kwargs: Any) -> int:
+        """Returns the bytes on each device during a call, which reuses what this compiles."""
+        return footprint.peak(footprint.buffers(self.lower(*args, **kwargs).compile()))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__["_jit"], name)

@@ -32,7 +32,7 @@ def call(
 ) -> Any:
     """Computes `jax.vmap(f, in_axes, out_axes, axis_name="node")(*args)` on a mesh.
 
-    `in_axes` holds 0 or None. Unless `vmapped`, the nodes of a device take turns in the local stage.
+    `in_axes` holds 0 or None. Unless `vmapped`, a device's nodes take turns in the local stage.
     """
     leaves, structure = jax.tree.flatten(args)
     axes = leaf_axes(in_axes, args)

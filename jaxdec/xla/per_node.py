@@ -21,7 +21,7 @@ from jax import lax
 from jax.api_util import flatten_axes
 from jax.extend import core
 
-from jaxdec.xla import compiler, cpu_rewrites, in_place, internals, memory, passes
+from jaxdec.xla import compiler, cpu_rewrites, footprint, in_place, internals, memory, passes
 from jaxdec.xla.dispatch import Lifted, bind_keywords, recording
 from jaxdec.xla.jaxpr_edit import evaluate
 from jaxdec.xla.jaxpr_split import Halves, split
@@ -99,6 +99,10 @@ class Simulated(Lifted):
         """Returns whether a call with these arguments would use one `vmap`. Compiles nothing."""
         return self._chosen(args, static) is None
 
+    def peak_memory(self, *args: Any, **static: Any) -> int:
+        programs = self._chosen(args, static)
+        return super().peak_memory(*args, **static) if programs is None else programs.peak_memory()
+
     def _run(self, *args: Any, **static: Any) -> Any:
         programs = self._chosen(args, static)
         if programs is None:
@@ -112,6 +116,7 @@ class Simulated(Lifted):
             return None
         leaves, structure = jax.tree.flatten(args)
         devices = frozenset[Any]().union(*(x.devices() for x in leaves if isinstance(x, jax.Array)))
+        devices = devices or frozenset(jax.device_put(0).devices())
         key = structure, tuple(map(jax.typeof, leaves)), devices, tuple(static.items())
         if key not in self._programs:
             # The split executables run only on the default device.
@@ -228,6 +233,13 @@ class _Programs:
     def __str__(self) -> str:
         memory: Any = self._alone.memory_analysis()
         return f"{self._at_once} at a time, {memory.temp_size_in_bytes / 1e6:,.0f} MB for each"
+
+    def peak_memory(self) -> int:
+        """Returns the bytes that the larger of the two stages needs, with all arguments."""
+        alone, together = map(footprint.buffers, (self._alone, self._together))
+        held = sum(x.size * x.dtype.itemsize for x in (*self._shapes, *self.values))
+        local = held + self._at_once * (alone["temporary"] + alone["output"])
+        return max(local, footprint.peak(together))
 
     @property
     def is_faster(self) -> bool:

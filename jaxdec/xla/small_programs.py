@@ -35,6 +35,11 @@ class SmallProgram:
         """Traces the function for such arguments, and starts to compile it in another thread."""
         self._for_cpu(arguments)
 
+    def compiled(self, *arguments: Any) -> jax.stages.Compiled:
+        """Returns the executable that a call with such arguments runs."""
+        program = self._for_cpu(arguments)
+        return self._jitted.lower(*arguments).compile() if program is None else program.result()
+
     def __call__(self, *arguments: Any) -> Any:
         """Starts the function, and returns its results without waiting for them."""
         program = self._for_cpu(arguments)

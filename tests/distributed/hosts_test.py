@@ -582,7 +582,7 @@ def test_a_command_that_meets_nobody_exits_for_a_retry_with_one_line(tmp_path):
         ({"lift": "simulate"}, [4, 4], "lift='simulate' needs a single process, .* has 2"),
         ({"mesh.data": 2}, [4, 4], "config.nodes=8 with 2 devices per node.*set config.nodes=4"),
         ({"nodes": 4}, [4, 4], "config.nodes=4 with 1 .* 2 processes with 4 .*nodes=8"),
-        ({"nodes": 16}, [4, 4], "config.nodes=16 .*set config.nodes=8"),
+        ({"nodes": 16}, [3, 3], "config.nodes=16 .*set config.nodes=6 or a multiple"),
         ({}, [6, 2], "the 2 processes have 6, 2 devices; give each the same"),
     ],
 )

@@ -245,7 +245,8 @@ def test_four_devices_resume_and_give_the_rows_of_one(steps, monkeypatch):
 @pytest.mark.parametrize(
     ("fields", "remedy"),
     [
-        ({"nodes": 16}, "nodes=8"),
+        ({"nodes": 16}, "lift='mesh'"),
+        ({"nodes": 30, "topology": {"name": "ring"}}, "nodes=32 and lift='mesh'"),
         ({"nodes": 4, "lift": "simulate"}, "nodes=8 and lift='mesh'"),
         ({"nodes": 8, "mesh": {"data": 2}}, "nodes=4"),
         ({"nodes": 8, "mesh": {"data": 3}}, "nodes=8 and mesh.data=1 and mesh.model=1"),

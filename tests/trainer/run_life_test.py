@@ -666,6 +666,19 @@ def test_muon_and_adam_keep_their_rates_and_moments(tmp_path, monkeypatch):
     check_life(life, _predict(life), tmp_path)
 
 
+@pytest.mark.weekly
+def test_nodes_that_share_devices_keep_their_meaning(tmp_path, monkeypatch):
+    """Is killed and resumes with two nodes per device, and is restored with three."""
+    monkeypatch.setattr("jax.device_count", lambda: 2)
+    life = _global_life("diloco", "nearest")
+    calls = [
+        call._replace(setting=dataclasses.replace(call.setting, lift="mesh", nodes=nodes))
+        for call, nodes in zip(life.calls, (4, 4, 6), strict=True)
+    ]
+    life = life._replace(calls=calls)
+    check_life(life, _predict(life), tmp_path)
+
+
 @seeds(4)
 def test_a_run_keeps_its_meaning(seed, tmp_path):
     rng = random.Random(seed)

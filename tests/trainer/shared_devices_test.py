@@ -12,11 +12,14 @@ import pytest
 import jaxdec
 from jaxdec import topology
 from jaxdec.algorithms import TABLE, outer
+from jaxdec.tools import audit
+from jaxdec.tools.audit import targets
 from jaxdec.training import arguments
 from jaxdec.training.configuration import sharing
 from jaxdec.training.placement import Placement
-from tests import hlo, runs
+from tests import hlo
 from tests.card import Card
+from tests.programs import placements
 
 N = 32
 X = np.random.default_rng(0).normal(size=(256, 8)).astype(np.float32)
@@ -63,7 +66,7 @@ def weekly_except(names, *kept):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("name", weekly_except(TABLE, "allreduce", "choco", "relay_sgd"))
+@pytest.mark.parametrize("name", weekly_except(TABLE, "allreduce", "relay_sgd"))
 def test_algorithms(name):
     row = TABLE[name]
     graph = topology.chain(N) if row.needs_tree else topology.ring(N)
@@ -95,9 +98,22 @@ FEATURES = {
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("name", weekly_except(FEATURES, "turns", "absent"))
+@pytest.mark.parametrize("name", weekly_except(FEATURES, "turns"))
 def test_features(name):
     assert_as_simulated(**FEATURES[name])
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize("name", [*placements.FEATURES][:4])
+def test_flax_models(name):
+    def outcome(lift):
+        fields = placements.FEATURES[name]() | dict(nodes=8, topology="ring", lift=lift)
+        if name != "iterator":
+            fields |= dict(train=placements.DATA, batch_size=64)
+        return jax.tree.leaves(placements.outcome(**fields))
+
+    for ours, theirs in zip(outcome("mesh"), outcome("simulate"), strict=True):
+        np.testing.assert_allclose(ours, theirs, atol=1e-5)
 
 
 @pytest.mark.thorough
@@ -165,10 +181,9 @@ def test_auto_shares_accelerators_unless_the_model_is_tiny(monkeypatch):
 
 
 @pytest.mark.weekly
-@pytest.mark.parametrize(
-    "command", ["check --steps=2 --sizes=1 --repeats=1 --slow=1e-6", "audit --target=cpu:4"]
-)
-def test_commands(command):
-    flags = "--config=quickstart --config.lift=mesh --config.topology.name=ring"
-    done = runs.call(*f"{command} {flags}".split())
-    assert done.returncode == 0, done
+def test_an_audit_finds_two_models_per_device():
+    config = jaxdec.default_config()
+    config.update(nodes=N, topology={"name": "ring"})
+    run = audit.build_for(config, target := targets.find("cpu:4"))
+    found = audit.audit_run(run, target, all_stages=True)
+    assert sum(x.bytes for x in found.phases[0].schedule.gossip) == 2 * run.model.bytes

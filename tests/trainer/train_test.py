@@ -444,7 +444,10 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"algorithm.name": "d2_dmsgd", "topology.name": "ring"}, "topology.lazy=True"),
         ({"topology.name": "isolated"}, "not connected over its period"),
         ({"batch_size": 100}, "config.batch_size=100 .* such as 96"),
-        ({"nodes": 16, "lift": "mesh"}, "found 8; set config.lift='simulate'"),
+        (
+            {"nodes": 12, "batch_size": 48, "topology.name": "ring", "lift": "mesh"},
+            "found 8; set config.lift='simulate'",
+        ),
         ({"lift": "messh"}, "did you mean mesh"),
         ({"eval_examples": 0}, "config.eval_examples=0 must be at least 1, or None for all"),
         (

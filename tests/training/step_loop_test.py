@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.training import device_memory, step_loop
+from jaxdec.training import step_loop
 from tests import runs
 
 X = np.random.default_rng(0).normal(size=(50, 3)).astype(np.float32)
@@ -143,9 +143,3 @@ def test_a_call_is_short_enough_for_ctrl_c(step_seconds, log_every, monkeypatch)
     assert sum(taken) == 2000
     assert max(taken) * step_seconds <= max(0.25, step_seconds)
     assert step_seconds > 1e-3 or len(taken) < 35
-
-
-def test_a_tiny_run_compiles_no_step_to_check_its_memory(monkeypatch):
-    monkeypatch.setattr(device_memory, "limit", lambda: 10**9)
-    monkeypatch.setattr(device_memory, "needed", lambda run: pytest.fail("it compiled the step"))
-    assert fit(steps=1, test=None).summary["steps"] == 1

@@ -5,14 +5,8 @@ from typing import NamedTuple
 
 from jaxdec.tools.audit.targets import Target
 from jaxdec.training.build import Run
-from jaxdec.training.device_memory import (
-    DEFAULT_GPU_FRACTION,
-    FRACTION,
-    MAX_GPU_FRACTION,
-    Buffers,
-    buffers,
-    peak,
-)
+from jaxdec.training.device_memory import DEFAULT_GPU_FRACTION, FRACTION, MAX_GPU_FRACTION
+from jaxdec.xla.footprint import Buffers, buffers, peak
 
 __all__ = ["Memory", "buffers", "peak", "summarize"]
 
@@ -69,7 +63,8 @@ def summarize(
             remedies.insert(0, f"{FRACTION}={MAX_GPU_FRACTION}")
         if run.origin and run.origin.lora_rank and run.origin.quantize != "nf4":
             remedies.append("config.model.quantize=nf4")
-        remedies.append(f"a config.mesh.model above {run.config.mesh.model}, to shard the model")
+        sharding = f"a config.mesh.model above {run.config.mesh.model}, to shard the model"
+        remedies.append("fewer config.nodes" if run.placement.nodes_per_device > 1 else sharding)
         advice.append(
             f"The {stage} will not fit: it needs {needed / 1e9:.3g} GB per device, and "
             f"{available / 1e9:.3g} GB are available. Try {', or '.join(remedies)}."

@@ -18,7 +18,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.tools.compare import together
 from jaxdec.tools.compare.outcome import Outcome
-from jaxdec.training import batched, idle_devices, lifecycle
+from jaxdec.training import batched, device_memory, idle_devices, lifecycle
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.processes import JAX_PROCESSES, Processes
@@ -114,8 +114,9 @@ class Family:
         self.naming = naming
         self.steps = example.settings.steps
         self.idle_note = idle_devices.note(example.settings)
-        fitting = min(most or MAX_RUNS, max(1, capacity(example)))
-        self.capacity = fitting if batched.can_batch(example) else 0
+        if _is_measured(example):
+            device_memory.check(example)
+        self.capacity = _batch_size(example, len(trials), most or MAX_RUNS)
         self.code_may_differ = code_may_differ
         has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
         self._at_rate = at_rate if has_rates and at_rate(example) else None
@@ -144,8 +145,30 @@ class Family:
 
 
 def capacity(run: Run) -> int:
-    """Returns how many simulated runs of this size fit into `MAX_BYTES`."""
-    return MAX_BYTES // (run.model.bytes * run.settings.nodes + tree_bytes(run.model.frozen))
+    """Returns how many simulated runs of this size fit into `MAX_BYTES`, and on one device."""
+    count = MAX_BYTES // (run.model.bytes * run.settings.nodes + tree_bytes(run.model.frozen))
+    if not (count and _is_measured(run)):
+        return count
+    devices = run.placement.n // run.placement.nodes_per_device
+    # Runs that are stacked keep their initial states too.
+    each = devices * device_memory.needed(run) + tree_bytes(run.abstract_state())
+    return min(count, int((device_memory.limit() or 0) // each))
+
+
+def _is_measured(run: Run) -> bool:
+    """Returns whether a run's memory is worth a compilation before any run trains."""
+    is_alone = run.settings.traits.is_one_program and jax.process_count() == 1
+    return is_alone and not device_memory.is_tiny(run)
+
+
+def _batch_size(run: Run, count: int, most: int) -> int:
+    """Returns how many of `count` runs like `run` train together, or 0 if each trains alone."""
+    if not batched.can_batch(run):
+        return 0
+    if run.placement.mesh is None:
+        return min(most, max(1, capacity(run)))
+    # With a run for each device, simulating uses all of them too, and compiles less.
+    return min(most, capacity(run)) if count >= run.placement.mesh.size else 0
 
 
 class _Batch(NamedTuple):

@@ -30,7 +30,10 @@ def has_few_graphs(settings: Settings, batch_shapes: int = 1) -> bool:
     """Returns whether a mesh is known to need no more compiled steps than the run allows."""
     if settings.graphs is not None:
         return False
-    phases = dataclasses.replace(settings, lift="mesh").phases
+    try:
+        phases = dataclasses.replace(settings, lift="mesh").phases
+    except ValueError:  # With local steps, the period is too long to compile.
+        return False
     return len(set(phases)) * batch_shapes <= settings.max_executables
 
 

@@ -1,0 +1,17 @@
+"""Runs a command of jaxdec on stand-ins for GPUs, and prints the programs that span processes."""
+
+import atexit
+import sys
+
+import pytest
+
+from jaxdec import cli
+from tests.card import Card
+from tests.programs import undrawn
+
+if __name__ == "__main__":
+    card = Card(pytest.MonkeyPatch())
+    card.memory = int(sys.argv.pop(1))
+    undrawn.skip_plots()
+    atexit.register(lambda: print(*card.spanning))
+    sys.exit(cli.main())
