@@ -34,7 +34,7 @@ class Halves(NamedTuple):
     together: core.ClosedJaxpr
 
 
-def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
+def split(closed: core.ClosedJaxpr, differs: Sequence[bool], *, late: bool = False) -> Halves:
     """Splits a per-node function into two stages, so that only the second communicates.
 
     Each node runs the first (local) stage by itself. All nodes then run the second (joint) stage
@@ -47,6 +47,7 @@ def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
     Args:
       closed: The jaxpr of the per-node function.
       differs: For each argument, whether it differs between nodes.
+      late: Whether the local stage takes all that it can, however many bytes it then passes on.
     """
     jaxpr = closed.jaxpr
     varying = {v for v, varies in zip(jaxpr.invars, differs, strict=True) if varies}
@@ -67,7 +68,7 @@ def split(closed: core.ClosedJaxpr, differs: Sequence[bool]) -> Halves:
             varying.update(each.outvars)
             local.append(each)
     results = set(variables(jaxpr.outvars))
-    alone = _before_min_cut(local, results.union(*map(inputs_of, rest)))
+    alone = local if late else _before_min_cut(local, results.union(*map(inputs_of, rest)))
     chosen = set(map(id, alone))
     rest = [each for each in jaxpr.eqns if id(each) not in chosen]
     needed = results.union(*map(inputs_of, rest))

@@ -1,8 +1,8 @@
 """Runs a per-node function on devices that hold several nodes each.
 
-XLA cannot divide all of a vmapped model among devices: for a convolution with per-node weights, it
-gathers the activations of all nodes. So the local stage of the function, typically the gradient,
-runs under `shard_map`. Only the rest, with any collectives over the nodes, is left to the compiler.
+XLA cannot divide all of a vmapped function among devices: for `top_k`, or a convolution with
+per-node weights, it gathers the operands of all nodes. So whatever needs no collective over the
+nodes runs under `shard_map`, as the local stage. Only the rest is left to the compiler.
 """
 
 import itertools
@@ -40,7 +40,7 @@ def call(
     n = len(leaves[differs.index(True)])
     of_one = jax.tree.unflatten(structure, map(_type_on_node, leaves, differs))
     closed, shapes = jax.make_jaxpr(f, axis_env=[(AXIS, n)], return_shape=True)(*of_one)
-    halves = split(closed, differs)
+    halves = split(closed, differs, late=True)
     values = _local_stage(halves, leaves, differs, n, mesh, vmapped)
 
     def joint_stage(values: list[jax.Array], leaves: list[jax.Array]) -> Any:

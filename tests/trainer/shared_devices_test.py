@@ -156,8 +156,13 @@ def test_an_exchange_can_be_vmapped_and_differentiated():
     np.testing.assert_allclose(ours(x), jax.vmap(f, axis_name="node")(X[:N]), atol=1e-5)
 
 
-def test_convolutions_stay_on_their_devices():
-    f, x = lifted(jax.grad(lambda x: (jnp.convolve(x, x[:3]) ** 2).sum()))
+@pytest.mark.parametrize(
+    "local",
+    [jax.grad(lambda x: (jnp.convolve(x, x[:3]) ** 2).sum()), lambda x: jax.lax.top_k(x, 2)],
+    ids=["convolution", "top_k"],
+)
+def test_local_work_stays_on_its_device(local):
+    f, x = lifted(local)
     assert not hlo.collectives(f.lower(x).compile().as_text())
 
 
