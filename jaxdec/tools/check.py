@@ -41,7 +41,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.tools import check_steps, command
 from jaxdec.training import build as runs
-from jaxdec.training import communication, consistency
+from jaxdec.training import communication, consistency, device_memory
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.placement import Placement
@@ -230,6 +230,8 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"
         )
     run = consistency.build_alike(_with_enough_steps(config, steps))
+    if device_memory.limit():
+        device_memory.check(run)
     for line in _description(run, config):
         console.print(line, soft_wrap=True)
     checks = Check(run.placement, sizes, repeats)
@@ -287,9 +289,9 @@ def _check_links(
     config, mesh = run.config, run.placement.mesh
     assert mesh is not None
     # The run's own device order. All devices of a node exchange with their counterparts.
-    by_node = mesh.devices.reshape(config.nodes, -1)
+    by_node = mesh.devices.reshape(min(config.nodes, mesh.size), -1)
     flat = Placement(config.nodes, Mesh(by_node, ("node", "copy"), (AxisType.Auto,) * 2))
-    process_of = [device.process_index for device in by_node[:, 0]]
+    process_of = [device.process_index for device in by_node[:, 0].repeat(flat.nodes_per_device)]
     table = Table(title="pod check", title_justify="left")
     table.add_column("collective")
     table.add_column("nodes", justify="right")
@@ -311,7 +313,7 @@ def _check_links(
         return seconds
 
     found = sources(run)
-    grouped = compiler.IF_IN_GROUPS.get(flat.platform)
+    grouped = compiler.IF_IN_GROUPS.get(flat.platform) if flat.nodes_per_device == 1 else None
     in_groups = Check(dataclasses.replace(flat, compiler_options=grouped), sizes, repeats)
     for name, source in found.items():
         permutation(name, source)

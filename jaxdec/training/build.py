@@ -35,7 +35,7 @@ from jaxdec.training import (
     reading,
 )
 from jaxdec.training.algorithm import Algorithm, Factory, averages_gradients, make_algorithm
-from jaxdec.training.configuration import factories, serialization, validate
+from jaxdec.training.configuration import factories, serialization, sharing, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.training.evaluate import Evaluation, NodeMetrics
 from jaxdec.training.given_rounds import GivenRounds
@@ -61,8 +61,6 @@ from jaxdec.xla.per_node import Simulated
 
 # Accuracy suffers if Adam's second moment averages over fewer labels than this.
 FEW = 2000
-# With more weights on all nodes together, the cost of a call no longer matters.
-SMALL_BYTES = 2**23
 
 
 @dataclasses.dataclass(frozen=True)
@@ -173,6 +171,12 @@ class Run:
 
     def train_step(self) -> "TrainStep":
         """Returns the step for all nodes: `(state, batch, phase=) -> (state, metrics)`."""
+        frozen, specs = self.model.frozen, self.frozen_specs
+        return TrainStep(self._lifted_step, frozen, self.placement, specs, self.given_rounds)
+
+    @functools.cached_property
+    def _lifted_step(self) -> Lifted:
+        """The jitted step, which keeps what the check of memory has compiled."""
         platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
@@ -210,10 +214,9 @@ class Run:
             self.placement.shardings(self.state_specs), step=self.placement.replicated
         )
         in_axes = (AXES, 0, None) if given is None else (AXES, 0, None, None)
-        lifted = self.placement.lift(
+        return self.placement.lift(
             step, in_axes=in_axes, out_axes=(AXES, 0), out_shardings=(state, None)
         )
-        return TrainStep(lifted, self.model.frozen, self.placement, self.frozen_specs, given)
 
     def abstract_state(self) -> TrainState:
         """Returns the shapes, dtypes and shardings of `initial_state` without allocating it."""
@@ -252,7 +255,7 @@ class Run:
         placement = self.placement
         if placement.mesh is not None or "step_loop" in placement.disable_passes:
             return False
-        return placement.n * self.model.bytes + tree_bytes(self.model.frozen) <= SMALL_BYTES
+        return _weight_bytes(self.model, placement.n) <= sharing.SMALL_BYTES
 
     @property
     def draws_in_order(self) -> bool:
@@ -319,9 +322,8 @@ class Run:
         """The number of test examples that a node evaluates at a time."""
         if self.like is not None:
             return self.like.eval_rows
-        replicas = self.placement.n if self.placement.mesh is None else 1
         return self.settings.eval_batch or eval_batches.default_rows(
-            self.objective, self._microbatch, self._batch_shards, replicas
+            self.objective, self._microbatch, self._batch_shards, self.placement.nodes_per_device
         )
 
     @property
@@ -341,7 +343,10 @@ class Run:
     def with_frozen(self, frozen: PyTree) -> "Run":
         """Returns a copy of the run that has `frozen` as its non-trainable parameters."""
         pure = self.model._replace(frozen=frozen)
-        return dataclasses.replace(self, objective=dataclasses.replace(self.objective, pure=pure))
+        run = dataclasses.replace(self, objective=dataclasses.replace(self.objective, pure=pure))
+        if "_lifted_step" in vars(self):  # It takes the frozen parameters as an argument.
+            vars(run)["_lifted_step"] = self._lifted_step
+        return run
 
     @property
     def model_shards(self) -> int:
@@ -550,11 +555,15 @@ class TrainStep:
         """The frozen parameters on the run's devices."""
         return self._placement.replicate(self._frozen, self._specs)
 
-    def trace(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Traced:
-        """Traces the step for the shapes and shardings of the arguments."""
+    def abstract_others(self) -> list[PyTree]:
+        """Returns `ShapeDtypeStruct`s for the arguments of `lifted` that follow the batch."""
         frozen = self._placement.abstract_shared(self._frozen, self._specs)
         given = [] if self._given is None else [self._placement.abstract_shared(self._given.at(0))]
-        return self.lifted.trace(state, batch, frozen, *given, phase=phase)
+        return [frozen, *given]
+
+    def trace(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Traced:
+        """Traces the step for the shapes and shardings of the arguments."""
+        return self.lifted.trace(state, batch, *self.abstract_others(), phase=phase)
 
     def lower(self, state: Any, batch: Any, *, phase: int) -> jax.stages.Lowered:
         """Lowers the step for the shapes and shardings of the arguments."""
@@ -611,7 +620,9 @@ def build(
         outline = functools.partial(rebuild, abstract=True, devices=devices)
         sized = config.copy_and_resolve_references()
         sized.data.context = builtin.dataset.input_shape[0]
-        device_memory.check(outline(sized), outline)
+        outlined = outline(sized)
+        if jax.process_count() == 1 or not device_memory.weights_fit(outlined):
+            device_memory.check(outlined, outline)
         checks_memory = False
     sharded = _is_sharded(settings)
     # A peer's anchor is on the host, where the initial weights would be one more model.
@@ -634,7 +645,11 @@ def build(
     if isinstance(dataset, sources.UserData):
         read = functools.partial(columns_read, made, settings.node_batch_size)
         dataset.normalizer.set_columns_read(read)
-    pure = made.pure
+    pure, shapes = made.pure, builtin.batch_shapes if builtin else 1
+    # Each device would repeat the convolutions that follow a collective in the model.
+    if sharing.pays(settings, _weight_bytes(pure, settings.nodes), shapes) and not made.spans_nodes:
+        settings = sharing.divided(settings, jax.device_count())
+        placement = _place(settings, None)
     specs, frozen_specs = (
         parameter_specs(settings, task.model, tree, pure.annotations)
         for tree in (pure.params, pure.frozen)
@@ -650,7 +665,6 @@ def build(
         scans_layers=has_stacked(pure.params),
     )
     gossip = make_gossip(settings)
-    shapes = builtin.batch_shapes if builtin else 1
     if like is not None and _without_seed(like.config) == _without_seed(settings.config):
         algorithm = dataclasses.replace(like.algorithm, settings=settings)
     else:
@@ -687,7 +701,9 @@ def build(
         run.mean_bytes_sent()  # This reads and checks all graphs, before a workdir is created.
     if precision.lacks_bfloat16(placement.device):
         precision.warn_if_bfloat16(made, run._microbatch, placement.device)
-    if checks_memory and (run.origin or not device_memory.is_tiny(run)):
+    # The engine of one program checks it, once all processes have built the same run.
+    is_later = settings.traits.is_one_program and (run.origin is None or jax.process_count() > 1)
+    if checks_memory and not is_later and (run.origin or not device_memory.is_tiny(run)):
         device_memory.check(run)
     if abstract or not defers or not jax.tree.leaves(pure.frozen):
         return run
@@ -695,6 +711,10 @@ def build(
     if pure.initialize is None:
         return run.with_frozen(placement.replicate(pure.frozen, frozen_specs))
     return run.with_frozen(frozen_initializer(pure, placement, frozen_specs)())
+
+
+def _weight_bytes(model: Pure, n: int) -> int:
+    return n * model.bytes + tree_bytes(model.frozen)
 
 
 def _without_seed(config: ConfigDict) -> dict[str, Any]:
@@ -864,7 +884,9 @@ def _assign_devices(settings: Settings, devices: Sequence[jax.Device] | None) ->
         return dataclasses.replace(placement, compiler_options=options)
     else:
         mesh = nodes.make_mesh(**settings.mesh.sizes, devices=devices)
-        placement = Placement(settings.nodes, mesh, settings.mesh.batch_axes)
+        placement = Placement(
+            settings.nodes, mesh, settings.mesh.batch_axes, vmapped=settings.vmapped
+        )
     options = communication.compiler_options(settings, placement.platform)
     placement = dataclasses.replace(placement, compiler_options=options)
     if settings.compiler_options is not None:

@@ -8,7 +8,6 @@ from typing import Any
 
 import jax
 
-from jaxdec.xla import memory
 from jaxdec.xla.compiler import IF_TINY, Options
 from jaxdec.xla.jaxprs import bytes_written, has_convolution
 from jaxdec.xla.per_node import cores
@@ -35,6 +34,11 @@ class SmallProgram:
     def prepare(self, *arguments: Any) -> None:
         """Traces the function for such arguments, and starts to compile it in another thread."""
         self._for_cpu(arguments)
+
+    def compiled(self, *arguments: Any) -> jax.stages.Compiled:
+        """Returns the executable that a call with such arguments runs."""
+        program = self._for_cpu(arguments)
+        return self._jitted.lower(*arguments).compile() if program is None else program.result()
 
     def __call__(self, *arguments: Any) -> Any:
         """Starts the function, and returns its results without waiting for them."""
@@ -63,7 +67,6 @@ class SmallProgram:
         placed = frozenset(x.sharding for x in leaves if isinstance(x, jax.Array))
         key = structure, tuple(map(jax.typeof, leaves)), placed
         if key not in self._compiled:
-            memory.keep_freed()
             traced = self._jitted.trace(*arguments)
             options = IF_TINY["cpu"] | self._options if _is_tiny(traced) else self._options
             self._compiled[key] = next(_threads()).submit(traced.lower().compile, options)
