@@ -162,8 +162,8 @@ def check_mpirun(given: Job, environment: Mapping[str, str], engine: str) -> Non
     if job is not None:
         raise HostsError(
             f"config.engine={engine!r} needs mpirun, but another launcher started these "
-            f"{job.processes} processes; use mpirun -n {job.processes} jaxdec train ..., or "
-            "--processes=1 for independent runs"
+            f"{job.processes} processes; use mpirun -n {job.processes} --bind-to none jaxdec "
+            "train ..., or --processes=1 for independent runs"
         )
 
 

@@ -38,6 +38,8 @@ def can_batch(run: Run) -> bool:
     settings, dataset = run.settings, run.dataset
     if not settings.traits.is_one_program or settings.lift != "simulate":
         return False
+    if run.config.clock.enabled:  # The simulator has its own training loop.
+        return False
     if isinstance(dataset, UserData):
         sources = dataset.named_sources(run.placement.own, settings.node_batch_size)
         if any(isinstance(source, Stream) for source in sources.values()):

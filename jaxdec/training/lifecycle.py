@@ -21,6 +21,7 @@ from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import best, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.configuration import ignored
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.processes import Processes
 from jaxdec.training.reporting.callback_runner import CallbackRunner
@@ -144,6 +145,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     if is_first:
         _warn_if_never_exchanged(settings, settings.steps)
         _warn_if_unstable(settings)
+        ignored.warn(settings)
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
     offset = 0 if sent is None else round(sent - run.bytes_until(start))
     if isinstance(checkpoints, Checkpoints):

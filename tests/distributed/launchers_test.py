@@ -111,6 +111,6 @@ def test_tasks_of_srun_do_not_train_alone_side_by_side(tmp_path):
     )
     assert done.returncode == 2
     assert "config.engine='async' needs mpirun, but another launcher started these 4" in done.stderr
-    assert "use mpirun -n 4 jaxdec train ..., or --processes=1" in done.stderr
+    assert "use mpirun -n 4 --bind-to none jaxdec train ..., or --processes=1" in done.stderr
     assert done.stderr.count("\n") == 1
     assert not (tmp_path / "run").exists()

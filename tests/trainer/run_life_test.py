@@ -285,6 +285,11 @@ def _allowed(setting, algorithm):
     return setting
 
 
+def _suits_clock(setting):
+    is_plain = not (setting.local_steps or setting.wire_dtype) and setting.participation == 1
+    return is_plain and setting.lift == "simulate" and setting.graph != "changing"
+
+
 def _draw_life(rng, model):
     flip = functools.partial(rng.choice, [False, True])
     is_optax, names = rng.random() < 0.6, list(reference.ALGORITHMS)
@@ -322,6 +327,9 @@ def _draw_life(rng, model):
         options["eval_nodes"] = (None, False, True)[after % 3]
         calls.append(Call(restores, setting, steps, interruption, after, shift, options))
     life = Life(model, algorithm, flip(), flip(), rng.random() < 2 / 3, flip(), calls)
+    if algorithm in ("optax", "injected") and all(_suits_clock(x.setting) for x in calls):
+        for call in calls:
+            call.options["clock"] = {}
     needs_one_start = any(x.setting.local_steps and x.setting.graph == "complete" for x in calls)
     if is_optax and not (is_text or needs_one_start) and flip():
         return life._replace(spread=0.1)

@@ -121,7 +121,8 @@ FIELDS: dict[str, tuple[object, str]] = {
         "'local' is each worker's own.",
     ),
     "asynchronous.slow_factor": (1.0, "Slows worker 0 by this factor, to emulate a straggler."),
-    "clock": (ConfigDict, "The simulated cluster. Only `jaxdec simulate` reads these fields."),
+    "clock": (ConfigDict, "The simulated cluster of `jaxdec simulate` and of `fit(clock=...)`."),
+    "clock.enabled": (False, "Whether `fit` trains on the virtual clock. Its `clock=` sets this."),
     "clock.method": (
         "ad_psgd",
         "Method to simulate: 'ad_psgd', 'parameter_server' (A-PSGD), 'allreduce' (needs algorithm "

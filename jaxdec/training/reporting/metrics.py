@@ -229,6 +229,7 @@ class RunLog:
     Attributes:
       history: All records so far.
       quiet: Whether this process currently writes nothing.
+      amend: Takes a step and its metrics, and returns those to record.
     """
 
     def __init__(
@@ -244,6 +245,7 @@ class RunLog:
         self._console = console
         self._board = board
         self.quiet = quiet
+        self.amend: Callable[[int, Mapping[str, Any]], Mapping[str, Any]] = lambda step, x: x
         self.history: list[dict[str, Any]] = []
         self._outputs = contextlib.ExitStack()
         self._open(start)
@@ -342,7 +344,7 @@ class RunLog:
     def record(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs metrics at `step`. Each is a scalar or a per-node list, which may contain None."""
         record: dict[str, Any] = {"step": step}
-        for name, value in metrics.items():
+        for name, value in self.amend(step, metrics).items():
             value = np.asarray(value, np.float64)
             found = value.astype(object)
             found[np.isnan(value)] = None  # JSON has no NaN
