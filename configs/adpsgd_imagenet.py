@@ -1,9 +1,10 @@
 """ResNet-50 on ImageNet with AD-PSGD on 128 asynchronous workers (arXiv 1710.06952).
 
 Claim: progress per epoch is close to that of all-reduce, on more than 100 GPUs.
-Run: mpirun --with-ft ulfm -n 128 jaxdec train --config=adpsgd_imagenet --workdir=DIR
+Run: mpirun --with-ft ulfm --bind-to none -n 128 jaxdec train --config=adpsgd_imagenet --workdir=DIR
      data: jaxdec data prepare imagenet2012 --source=FOLDER; needs jaxdec[async]
      with --config.nodes=16, the batch, the learning rate and the steps follow
+     a short trial: --config.steps=50
 Expect: not run here.
 Hardware: 128 GPUs, one per worker, on 32 hosts with four each.
 
@@ -38,6 +39,13 @@ class _Drops(FieldReference):
         return tuple(sorted({value * epoch // EPOCHS for epoch in DROPS} - {0}))
 
 
+class _Interval(FieldReference):
+    """A fraction of `steps`. If a short trial rounds it to 0, only the last step counts."""
+
+    def get(self) -> int:
+        return super().get() or EPOCHS
+
+
 def get_config() -> ConfigDict:
     config = jaxdec.default_config()
     config.engine = "async"
@@ -62,9 +70,10 @@ def get_config() -> ConfigDict:
 
     config.log_every = 50
     # Evaluation on all 50,000 images is expensive, so it runs every ten epochs.
-    config.eval_every = config.get_ref("steps") * 10 // EPOCHS
+    config.eval_every = _Interval(config.get_ref("steps") * 10 // EPOCHS).identity()
     config.eval_batch = 250
-    config.checkpoint_every = config.get_ref("steps") // EPOCHS
+    config.eval_nodes = False  # Only the mean model, for which each worker reads its share.
+    config.checkpoint_every = _Interval(config.get_ref("steps") // EPOCHS).identity()
     return config
 
 

@@ -3,7 +3,7 @@
 Claim: local steps with delayed gossip remove most of the waiting on slow links.
 Run: jaxdec train --config=slow_links --workdir=DIR
      data: jaxdec data prepare stdlib
-     on separate machines: mpirun -n 4 jaxdec train ... --config.engine=host
+     on separate machines: mpirun --bind-to none -n 4 jaxdec train ... --config.engine=host
      slow_links:streaming trains for longer, and sends a third of the model every 4 steps, as int8
      slow_links:sparse has a ten times larger GPT, with sparse updates on 4 nodes
      slow_links:gossip has that GPT, with dense gossip on 16 nodes

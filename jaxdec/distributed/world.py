@@ -126,7 +126,7 @@ class World:
 
         def run() -> None:
             while not ended.wait(HEARTBEAT_SECONDS / 2):
-                # An asynchronous worker sends its own, so that it falls silent if its device hangs.
+                # An asynchronous worker has its own thread for this.
                 if not self.transport.is_asynchronous:
                     self.transport.pulse()
 

@@ -8,7 +8,9 @@ hardware, or another version of JAX. Then their relative difference from the wor
 must be within the tolerance. The exit code is 1 if the models differ.
 """
 
+import collections
 import contextlib
+import functools
 import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -58,7 +60,10 @@ class Replay:
         self._replicas, self._events, self._gradient = replicas, events, gradient
         self._read: dict[tuple[int, int], Model] = {}
         self._sent: dict[int, dict[int, Snapshot]] = {}  # by exchange and worker
-        self._half_ended: set[int] = set()
+        # How many workers have yet to end each exchange. One that declined it has no event.
+        self._open = collections.Counter(
+            event.number for own in events for event in own if event.kind == "snapshot"
+        )
         self._lent: dict[int, ModelCopy] = {}
         self._position = [0] * len(replicas)
 
@@ -122,9 +127,9 @@ class Replay:
 
         Once both have, the copies of the models that they sent each other are freed.
         """
-        if exchange in self._half_ended:
+        self._open[exchange] -= 1
+        if not self._open[exchange]:
             del self._sent[exchange]
-        self._half_ended ^= {exchange}
 
 
 def marks_of(trace: Trace, until: int | None) -> list[Mark]:
@@ -184,8 +189,8 @@ def _replayed(run: Run, legs: Sequence[Trace]) -> Iterator[tuple[Mark, list[Mode
         source = restore.locate_source(run.config, run.abstract_state())
         (saved := stored.StoredState(source.folder, source.step)).verify()
         state, _ = restore.restored_state(source, run, saved.restore)
-    update, gradient_fn = build.make_update_fn(run), make_gradient_fn(run)
-    batches = [build.batches(run, worker, first) for worker, first in enumerate(legs[0].gradients)]
+    make_update = functools.cache(functools.partial(build.make_update_fn, run))
+    gradient_fn = make_gradient_fn(run)
 
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree]:
         return gradient_fn(worker, model, next(batches[worker]), number)[1:]
@@ -194,6 +199,11 @@ def _replayed(run: Run, legs: Sequence[Trace]) -> Iterator[tuple[Mark, list[Mode
     sharding = shardings.worker_shardings(jax.local_devices(), run.config.mesh.data)[0]
     ends = [leg.start for leg in legs[1:]]
     for leg, end in zip(legs, [*ends, None], strict=True):
+        update = make_update(sets_schedules=leg.sets_schedules)
+        batches = [
+            build.batches(run, worker, first, rotates=leg.rotates)
+            for worker, first in enumerate(leg.gradients)
+        ]
         replicas = [
             build.replica(run, update, state, worker, applied, sharding)
             for worker, applied in enumerate(leg.gradients)

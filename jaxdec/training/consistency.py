@@ -65,7 +65,7 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
         if (size := processes.nodes) not in (None, config.nodes):
             raise ConfigError(
                 f"config.nodes={config.nodes}, but mpirun started {size} processes; set "
-                f"--config.nodes={size}, or use mpirun -n {config.nodes}"
+                f"--config.nodes={size}, or use mpirun -n {config.nodes} --bind-to none"
             )
         run = make()
         report["built"] = _describe_run(run)

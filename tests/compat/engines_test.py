@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 import jaxdec
+from jaxdec.engines.asynchronous import trace
 from jaxdec.trainer import train_and_evaluate
 from tests import ROOT, runs
 from tests.compat.per_node_test import OLD, assert_ends_like_the_old_run
@@ -59,4 +60,5 @@ def test_async(tmp_path, start):
     after = jaxdec.load_arrays(folder)
     assert (before.step, after.step) == (27, 400)
     assert after.history["train/loss"][400] < after.history["train/loss"][100]
-    assert runs.call("replay", str(folder / "trace_00000000.npz")).returncode == 0
+    assert not trace.load(folder / "trace_00000027.npz").rotates  # It keeps its order of the data.
+    assert runs.call("replay", str(folder / "trace_00000027.npz")).returncode == 0

@@ -146,6 +146,7 @@ def test_sigterm_saves_and_the_same_call_continues(tmp_path, capsys, monkeypatch
         [sum(e.kind == "apply" for e in own) for own in segment.events] for segment in segments
     ]
     assert segments[1].gradients == applied[0]
+    assert all(segment.rotates for segment in segments)
     assert np.sum(applied) == 400 * WORKERS
     averages = sum(
         e.kind == "average" for segment in segments for own in segment.events for e in own

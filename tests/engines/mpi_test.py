@@ -119,7 +119,7 @@ def test_processes_of_two_devices_are_stopped_continue_and_replay(tmp_path, caps
 
 @pytest.mark.slow
 def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
-    """The killed worker is the leader. Half of the data is lost with the two workers."""
+    """The killed worker is the leader."""
     flags = ("--config.nodes=4", "--config.steps=800", "--config.eval_every=800")
     flags += ("--config.model.hidden=(64,)", "--config.algorithm.learning_rate=0.003")
     run = start(tmp_path, 4, *flags, module="tests.programs.slow_gradients", options=TOLERANT)
@@ -128,7 +128,7 @@ def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
     os.kill(process_of(tmp_path, 2), signal.SIGSTOP)
     out, err = run.communicate(timeout=runs.HANGS)
     assert run.returncode == 0, out + err
-    said = _words(out)
+    said = _words(err)
     assert "worker 0 is lost: its process has died" in said, out + err
     assert re.search(r"worker 2 is lost: it has been silent for \S+ s; 2 workers continue", said), (
         out + err

@@ -1,4 +1,4 @@
-"""An MPI worker's replica computes what a thread's does, in less device memory."""
+"""An MPI worker's replica computes what a thread's does, from messages in host memory."""
 
 import jax
 import jax.numpy as jnp
@@ -7,7 +7,7 @@ import pytest
 
 from jaxdec.engines.asynchronous.averaging import PairwiseAverage
 from jaxdec.engines.asynchronous.process_replica import ProcessReplica
-from jaxdec.engines.asynchronous.replica import Replica
+from jaxdec.engines.asynchronous.replica import Replica, moved
 from jaxdec.engines.node import Model
 from jaxdec.errors import NotFiniteError
 
@@ -36,22 +36,23 @@ def exchange(replica, other, gradients):
 def test_an_exchange_is_bitwise_equal_to_that_of_a_replay(wire_dtype, gradients):
     pairing = PairwiseAverage(wire_dtype)
     other = jax.device_get(pairing.message(OTHER, 0))
-    found = (exchange(make(kind, pairing), other, gradients) for kind in (ProcessReplica, Replica))
-    np.testing.assert_array_equal(*found)
+    # The traces of earlier versions were recorded with these two separate programs.
+    expected = pairing.mean(OWN, pairing.message(OWN, 0), other)
+    if gradients:
+        expected = moved(list(np.subtract(OWN, GRADIENT)), OWN, expected)
+    for kind in (ProcessReplica, Replica):
+        np.testing.assert_array_equal(exchange(make(kind, pairing), other, gradients), expected)
 
 
-def test_an_exchange_puts_no_second_model_on_the_device():
+def test_an_exchange_leaves_one_model_on_the_device_and_frees_its_buffers_for_reuse():
     def live():
         return len({x.unsafe_buffer_pointer() for x in jax.live_arrays() if x.shape == SHAPE})
 
-    class Counting(PairwiseAverage):
-        def mean(self, *models):
-            counts.append(live())
-            return super().mean(*models)
-
-    before, counts = live(), []
-    exchange(make(ProcessReplica, Counting()), OTHER, gradients=1)
-    assert max(counts) - before <= ARRAYS + 4
+    before, buffers = live(), np.array(OTHER)
+    params = exchange(make(ProcessReplica, PairwiseAverage()), list(buffers), gradients=1)
+    buffers[:] = np.nan
+    np.testing.assert_allclose(params, np.add(OWN, OTHER) / 2 - GRADIENT, atol=1e-6)
+    assert live() - before <= ARRAYS
 
 
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])

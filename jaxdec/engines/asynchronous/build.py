@@ -2,6 +2,7 @@
 
 import functools
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -13,12 +14,14 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.data import sources
 from jaxdec.data.streams import StreamEndedError
+from jaxdec.engines.asynchronous import shared_data
 from jaxdec.engines.asynchronous.averaging import PairwiseAverage
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Replica, Update
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, Worker
 from jaxdec.engines.node import GradientFn, Model, update_keywords
+from jaxdec.engines.peers import schedules
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.training.build import Run
@@ -45,7 +48,9 @@ def replica(
     every = Model(state.params, state.opt_state, state.statistics)
     model = jax.device_put(jax.tree.map(lambda x: x[worker], every), sharding)
     mode = run.settings.asynchronous.mode
-    return Replica(model, update, mode, gradients, pairwise_average(run.settings))
+    return Replica(
+        model, update, mode, gradients, pairwise_average(run.settings), passes_count=True
+    )
 
 
 def pairwise_average(settings: Settings) -> PairwiseAverage:
@@ -53,43 +58,61 @@ def pairwise_average(settings: Settings) -> PairwiseAverage:
     return PairwiseAverage(settings.wire_dtype, settings.seed, settings.has_infinite)
 
 
-def make_update_fn(run: Run, *, donate: bool = False) -> Update:
+def make_update_fn(run: Run, *, donate: bool = False, sets_schedules: bool = True) -> Update:
     """Returns a jitted function that applies the run's optimizer to one worker, without gossip.
 
-    With `donate`, the function reuses the memory of the gradient and the optimizer state.
+    With `donate`, the function reuses the memory of the gradient and the optimizer state. With
+    `sets_schedules`, the schedules in an optax transform follow `asynchronous.schedule` too.
     """
     alone = Gossip(topology.isolated(run.settings.nodes))
     shared = run.settings.schedule
     is_shared = run.settings.asynchronous.schedule == "global"
-
+    sets_schedules = sets_schedules and is_shared
+    if sets_schedules and run.processes.is_first and (unknown := schedules.unknown_in(run)):
+        warnings.warn(
+            f"asynchronous.schedule='global' does not reach a schedule in {', '.join(unknown)}, "
+            "which counts each worker's own steps; use optax.scale_by_schedule, or 'local'",
+            stacklevel=2,
+        )
     options = worker_options(run.settings, run.placement.platform)
 
     @functools.partial(jax.jit, donate_argnums=(0, 1) if donate else (), compiler_options=options)
-    def compiled(grads: PyTree, opt_state: PyTree, params: PyTree, step: int, extra: Any) -> Any:
+    def compiled(
+        grads: PyTree, opt_state: PyTree, params: PyTree, step: Any, count: Any, extra: Any
+    ) -> Any:
         schedule = (lambda _: shared(step)) if is_shared else shared
-        tx = run.algorithm(alone, schedule)
+        algorithm = run.algorithm
+        if sets_schedules:
+            algorithm = schedules.following(algorithm, step, count)
+        tx = algorithm(alone, schedule)
         if STEP in run.algorithm.extra_args:
             extra = extra | {STEP: step}
         updates, opt_state = tx.update(grads, opt_state, params, phase=0, **extra)
         return optax.apply_updates(params, updates), opt_state
 
-    def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int) -> Any:
+    def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int, count: int = 0) -> Any:
         grads, extra = grads if update_keywords(run) else (grads, {})
-        return compiled(grads, opt_state, params, step, extra)
+        return compiled(grads, opt_state, params, step, count, extra)
 
     return update
 
 
-def batches(run: Run, worker: int, first: int) -> Iterator[data.Batch]:
+def batches(run: Run, worker: int, first: int, *, rotates: bool = False) -> Iterator[data.Batch]:
     """Yields a worker's training batches, starting at batch index `first`.
 
     All workers together train on steps × nodes batches, and faster workers take more of them. One
     worker might take them all, so every worker's iterator continues up to that total.
+
+    With `rotates`, they come from all nodes' parts of the data, and otherwise from its own part.
     """
     total = run.settings.steps * run.settings.nodes
     budget = run.budget.divided(len(run.own_nodes))
     try:
-        for batch in sources.drawn(run.node_batches([worker], total), first, budget):
+        if rotates:
+            drawn = shared_data.Rotation(run, worker, total).after(first, budget)
+        else:
+            drawn = sources.drawn(run.node_batches([worker], total), first, budget)
+        for batch in drawn:
             yield jax.tree.map(lambda x: x[0], batch)
     except StreamEndedError:
         raise ConfigError(
@@ -138,13 +161,14 @@ def make_worker(
     settings = session.run.settings
     count_work = WorkCounter(session.run)
     first = replica.gradients
+    rotates = shared_data.rotates(session.run, session.window)
     return Worker(
         number=number,
         group=group,
         replica=replica,
         endpoint=endpoint,
         gradient=functools.partial(gradient_fn, number),
-        batches=functools.partial(batches, session.run, number),
+        batches=functools.partial(batches, session.run, number, rotates=rotates),
         record=record,
         cuts=cuts,
         first=first,

@@ -15,7 +15,6 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
-from jaxdec.distributed import messages
 from jaxdec.distributed.transport import FIRST_TAG, MAX_SLEEP
 from jaxdec.distributed.world import World
 from jaxdec.engines.asynchronous.group import Group
@@ -26,6 +25,9 @@ T = TypeVar("T")
 ASK, REPLY = "ask", "reply"  # The channels of the headers.
 TIMEOUT_EXCHANGES = 10.0  # A process times out after this many typical exchanges,
 MIN_TIMEOUT, MAX_TIMEOUT = 3.0, 60.0  # but within these limits, in seconds.
+BUSY_EXCHANGES = 3.0  # A worker is busy once it has waited for its device for this many exchanges,
+MIN_BUSY = 0.2  # and for at least this many seconds.
+_ALIGNMENT = 64  # A CPU device uses a host array without a copy if it is aligned to these bytes.
 
 
 def heartbeat_timeout(usual: float) -> float:
@@ -34,7 +36,7 @@ def heartbeat_timeout(usual: float) -> float:
     `usual` is the typical number of seconds that the process needs to swap models with a neighbour.
     The timeout is 10 times `usual`, clipped to between 3 and 60 seconds.
 
-    A process sends no heartbeat while it copies a model, so larger models need longer timeouts.
+    A heartbeat may queue behind a model on the network, so larger models need longer timeouts.
 
     >>> [heartbeat_timeout(seconds) for seconds in (0.002, 0.8, 30.0)]
     [3.0, 8.0, 60.0]
@@ -102,8 +104,9 @@ class MpiEndpoint:
 
     The initiating worker sends a small header, its neighbour replies with another, and then both
     send their models at the same time. A worker declines a request if it is waiting for a reply
-    itself, or if the two disagree on which workers are lost (dead or unresponsive). Both workers
-    update `counts` and `group` from the header that they receive, even if the request is declined.
+    itself or for its device, or if the two disagree on which workers are lost (dead or
+    unresponsive). Both workers update `counts` and `group` from the header that they receive, even
+    if the request is declined.
 
     Args:
       world: The MPI processes.
@@ -112,6 +115,7 @@ class MpiEndpoint:
       params: An example of the parameters as they are sent, after any compression. Only the shapes
         and dtypes are used.
       warn: Called with a warning text when a worker is lost.
+      reuses_buffers: Whether each exchange overwrites the arrays that the previous one returned.
     """
 
     def __init__(
@@ -121,6 +125,8 @@ class MpiEndpoint:
         counts: Counts,
         params: PyTree,
         warn: Callable[[str], None],
+        *,
+        reuses_buffers: bool = False,
     ):
         self._transport, self._group, self._counts = world.transport, group, counts
 
@@ -131,12 +137,31 @@ class MpiEndpoint:
         self._transport.on_lost = on_lost
         self._like = jax.eval_shape(lambda tree: tree, params)
         self._seconds: deque[float] = deque(maxlen=20)  # Durations of the latest exchanges.
+        self._reuses_buffers = reuses_buffers
+        self._buffers: list[np.ndarray] = []
+        self._busy_after = MIN_BUSY
+        self._tended: float | None = None  # When the communication thread last polled.
 
     def tend(self) -> float:
         """Processes MPI messages and heartbeats. Returns the seconds until the next call is due."""
+        self._tended = time.monotonic()
         self._transport.poll()
         self._transport.beat()
         return 2 * MAX_SLEEP
+
+    def stand_in(self, limit: float) -> None:
+        """Acts for the communication thread while that waits for the device.
+
+        Another thread must call this regularly. It sends heartbeats, and declines requests so that
+        the neighbours can turn to other workers. After `limit` seconds the device is taken to hang.
+        The heartbeats then stop, and the others go on without this worker.
+        """
+        absent = 0.0 if self._tended is None else time.monotonic() - self._tended
+        if MIN_BUSY < absent < limit:
+            self._transport.poll()
+            self._transport.beat()
+            if absent > self._busy_after:
+                self._take_request(is_free=False)
 
     def ask(self, peer: int, exchange: int, params: PyTree, cut: int) -> tuple[PyTree, int] | None:
         """Sends `params` to the neighbour `peer`, and returns the peer's parameters and `cut`.
@@ -211,14 +236,20 @@ class MpiEndpoint:
     def _swap(self, peer: int, params: PyTree) -> PyTree:
         """Sends a model to a peer, and returns the peer's model once all of it has arrived."""
         began, transport = time.monotonic(), self._transport
-        ours = messages.pack(jax.device_get(jax.tree.leaves(params)))
-        theirs = np.empty_like(ours)
-        both = transport.receive(theirs, peer, FIRST_TAG), transport.send(ours, peer, FIRST_TAG)
-        self._wait(lambda: all(map(transport.is_done, both)), peer)
         likes, structure = jax.tree.flatten(self._like)
+        theirs = self._buffers or [_aligned_empty(like) for like in likes]
+        self._buffers = []  # If the exchange fails, MPI may still write to them.
+        ours = jax.device_get(jax.tree.leaves(params))
+        transfers = [transport.receive(x, peer, FIRST_TAG) for x in theirs]
+        transfers += [transport.send(np.asarray(x), peer, FIRST_TAG) for x in ours]
+        self._wait(lambda: all(map(transport.is_done, transfers)), peer)
+        if self._reuses_buffers:
+            self._buffers = theirs
         self._seconds.append(time.monotonic() - began)
-        transport.timeout = heartbeat_timeout(statistics.median(self._seconds))
-        return jax.tree.unflatten(structure, messages.unpack(theirs, likes))
+        usual = statistics.median(self._seconds)
+        transport.timeout = heartbeat_timeout(usual)
+        self._busy_after = BUSY_EXCHANGES * usual
+        return jax.tree.unflatten(structure, theirs)
 
     def _wait(self, condition: Callable[[], T | None], peer: int | None = None) -> T:
         """Waits until `condition()` returns a true value, and sends heartbeats meanwhile.
@@ -227,12 +258,20 @@ class MpiEndpoint:
         """
 
         def checked() -> T | None:
+            self._tended = time.monotonic()
             self._transport.beat()
             if peer in self._group.lost:
                 raise PeerLostError(f"worker {peer} was lost during an exchange")
             return condition()
 
         return self._transport.wait(checked)
+
+
+def _aligned_empty(like: jax.ShapeDtypeStruct) -> np.ndarray:
+    size = like.size * like.dtype.itemsize
+    raw = np.empty(size + _ALIGNMENT, np.uint8)
+    start = -raw.ctypes.data % _ALIGNMENT
+    return raw[start : start + size].view(like.dtype).reshape(like.shape)
 
 
 class Request:

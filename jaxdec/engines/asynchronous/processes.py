@@ -33,6 +33,7 @@ from jaxdec.errors import (
     PeerTimeoutError,
     TrainingDivergedError,
     TrainingInterruptedError,
+    print_warning,
 )
 from jaxdec.topology import pairs as graph
 from jaxdec.training.checkpointing.checkpoint import Window
@@ -41,6 +42,7 @@ from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 
 _CHANNEL = "async"
+HANG_WATCHDOGS = 10  # A device hangs if one program takes this many times `watchdog_seconds`.
 
 
 def train(session: RunContext, world: World) -> dict[str, Any] | None:
@@ -125,15 +127,24 @@ class _Process:
             settings.asynchronous.mode,
             first[rank],
             build.pairwise_average(settings),
+            passes_count=True,
         )
         build.compile_ahead(session, replica, gradient_fn)
+        self._endpoint = MpiEndpoint(
+            world,
+            self._group,
+            self._counts,
+            replica.like_sent(),
+            self._warnings.put,
+            reuses_buffers=True,
+        )
         self._worker = build.make_worker(
             session,
             rank,
             self._group,
             self._cuts,
             replica,
-            MpiEndpoint(world, self._group, self._counts, replica.like_sent(), self._warnings.put),
+            self._endpoint,
             gradient_fn,
             self._after_gradient,
             lambda message: self._report("warning", message),
@@ -152,14 +163,16 @@ class _Process:
         That rank returns the statistics for the run's summary, and the others return None.
         """
         if not self._world.survives_failures:
-            self._warnings.put(
+            self._session.log.note(
                 "mpirun was started without --with-ft ulfm, so the run stops if any process dies"
             )
         self._world.meet()
         self._transport.is_asynchronous = True
         try:
-            runner.run([self._worker], self._counts, self._watch, self._finish)
+            with self._transport.keep_alive(self._pulse):
+                runner.run([self._worker], self._counts, self._watch, self._finish)
         finally:
+            self._print_warnings()
             self._transport.is_asynchronous, self._transport.timeout = False, TIMEOUT_SECONDS
             self._transport.flush()
         self._world.members = self._survivors
@@ -168,6 +181,15 @@ class _Process:
         if self._last_step is not None and self._last_step < self._session.run.settings.steps:
             raise TrainingInterruptedError(self._last_step)
         return self._measured
+
+    def _pulse(self) -> None:
+        """Does what must not wait for the device, as all other threads may."""
+        self._print_warnings()
+        self._endpoint.stand_in(HANG_WATCHDOGS * self._session.run.settings.watchdog_seconds)
+
+    def _print_warnings(self) -> None:
+        while not self._warnings.empty() and self._world.rank == self._group.leader:
+            print_warning(self._warnings.get())
 
     def _after_gradient(self, record: GradientRecord) -> None:
         """Reports a gradient to the leader, and pauses training during a network outage.
@@ -227,8 +249,7 @@ class _Process:
                 return self._execute(*command)
 
     def _execute(self, members: Sequence[int], number: int, name: str, args: Sequence[Any]) -> Any:
-        # Copying or evaluating a large model can hold up the communication thread.
-        with self._transport.keep_alive(), self._world.among(members, f"command {number}"):
+        with self._world.among(members, f"command {number}"):
             return self._commands[name](*args)
 
     def _snapshot(self, number: int) -> dict[int, Cut]:
@@ -298,9 +319,9 @@ class _Process:
         self._transport.poll()
         for _, message in iter(lambda: self._transport.take(_CHANNEL), None):
             match message:
-                case ["gradient", [*fields, tally]]:
-                    record = GradientRecord(*fields)._replace(tally=Tally(*tally))
-                    self._reporter.records.put(record)
+                case ["gradient", fields]:
+                    record = GradientRecord(*fields)
+                    self._reporter.records.put(record._replace(tally=Tally(*record.tally)))
                 case ["warning", text]:
                     self._warnings.put(text)
                 case ["stop"]:
@@ -313,5 +334,3 @@ class _Process:
         if not self._is_leader and self._world.rank == self._group.leader:
             self._is_leader = True
             self._reporter.take_over(self._counts.known)
-        while self._is_leader and not self._warnings.empty():
-            self._session.log.note(self._warnings.get())

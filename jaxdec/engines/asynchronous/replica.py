@@ -1,5 +1,6 @@
 """A worker's model, which one thread updates with gradients while another averages it."""
 
+import functools
 import threading
 import time
 from array import array
@@ -15,8 +16,8 @@ from jaxdec.engines.node import Model
 from jaxdec.errors import NotFiniteError
 from jaxdec.training.configuration.factories import UPDATES
 
-# (gradient, optimizer state, parameters, step) → (parameters, optimizer state).
-Update = Callable[[PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
+# (gradient, optimizer state, parameters, step[, count]) → (parameters, optimizer state).
+Update = Callable[..., tuple[PyTree, PyTree]]
 
 PATIENCE = 60.0  # Seconds that a restarting worker waits for its pending global snapshot.
 MODES = UPDATES
@@ -108,6 +109,13 @@ def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
     )
 
 
+@functools.partial(jax.jit, static_argnums=0)
+def _moved_by_mean(
+    pairing: PairwiseAverage, params: PyTree, held: PyTree, sent: PyTree, other: PyTree
+) -> PyTree:
+    return moved(params, held, pairing.mean(held, sent, other))
+
+
 class ModelCopy(NamedTuple):
     """A copy of a model, from which a failed worker restarts."""
 
@@ -131,6 +139,10 @@ class Replica:
         held back until the exchange ends. This makes the exchange atomic as in the AD-PSGD paper.
       gradients: The number of gradients that were already applied.
       pairing: Encodes and averages the models of an exchange.
+      passes_count: Whether `update` also takes the number of gradients applied before.
+
+    Attributes:
+      averages: The number of exchanges that this object has completed.
     """
 
     def __init__(
@@ -140,12 +152,16 @@ class Replica:
         mode: str = "delta",
         gradients: int = 0,
         pairing: PairwiseAverage = PLAIN,
+        *,
+        passes_count: bool = False,
     ):
         if mode not in MODES:
             raise ValueError(f"{mode=} must be one of {', '.join(MODES)}")
         self._model, self._update = model, update
         self._is_strict = mode == "strict"
         self._pairing = pairing
+        self._passes_count = passes_count
+        self.averages = 0
         self._version, self._gradients = 0, gradients
         self._exchanging = False
         self._cut, self._cut_at = 0, 0  # The latest global snapshot, and the event count then.
@@ -167,9 +183,14 @@ class Replica:
         """Compiles the update and averaging functions, without changing the model."""
         params, opt_state, _ = self.model
         updated = self._update(grads, opt_state, params, 0)
-        sent = self._pairing.message(params, 0)
-        mean = moved(params, params, self._pairing.mean(params, sent, sent))
-        jax.block_until_ready((updated, mean, self._pairing.is_finite(params, sent)))
+        jax.block_until_ready(updated)
+        self._compile_averaging()
+
+    def _compile_averaging(self) -> None:
+        params, sent = self._model.params, self.like_sent()
+        self._is_finite(params, sent)
+        jax.block_until_ready(self._pairing.mean(params, sent, sent))
+        jax.block_until_ready(_moved_by_mean(self._pairing, params, params, sent, sent))
 
     def like_sent(self) -> PyTree:
         """Returns this worker's parameters, encoded in the dtype in which they are sent.
@@ -200,7 +221,8 @@ class Replica:
             self._changed.wait_for(lambda: not (self._is_strict and self._exchanging))
             self.events.add("apply", number, step)
             params, opt_state, _ = self._model
-            self._model = Model(*self._update(grads, opt_state, params, step), statistics)
+            count = [self._gradients] if self._passes_count else []
+            self._model = Model(*self._update(grads, opt_state, params, step, *count), statistics)
             self._version += 1
             self._gradients += 1
 
@@ -270,23 +292,33 @@ class Replica:
         Raises:
           NotFiniteError: `other` contains NaN or infinity. The exchange is abandoned.
         """
+        self._check_finite(exchange, own, other)
+        self._commit(exchange, own, other)
+
+    def _check_finite(self, exchange: int, own: Snapshot, other: PyTree) -> None:
         if not self._is_finite(own.held, other):
             self.abandon(exchange)
             raise NotFiniteError(f"exchange {exchange}: the neighbour's model is not finite")
+
+    def _commit(self, exchange: int, own: Snapshot, other: PyTree) -> PyTree:
+        """Ends an exchange with an average. Returns the parameters, which may not be ready."""
         with self._changed:
             self.events.add("average", exchange)
             self._mix(own, other)
             self._version += 1
+            self.averages += 1
             self._end()
+            return self._model.params
 
     def _is_finite(self, params: PyTree, message: PyTree) -> bool:
         return bool(self._pairing.is_finite(params, message))
 
     def _mix(self, own: Snapshot, other: PyTree) -> None:
         """Applies the average of two models to the parameters. The caller holds the lock."""
-        mean = self._pairing.mean(own.held, own.params, other)
-        if self._version != own.version:
-            mean = moved(self._model.params, own.held, mean)
+        if self._version == own.version:
+            mean = self._pairing.mean(own.held, own.params, other)
+        else:
+            mean = _moved_by_mean(self._pairing, self._model.params, own.held, own.params, other)
         self._model = self._model._replace(params=mean)
 
     def abandon(self, exchange: int) -> None:

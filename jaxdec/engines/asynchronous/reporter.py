@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from jaxdec.engines import node
-from jaxdec.engines.asynchronous import build
+from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import KINDS, Cut, Events
-from jaxdec.engines.asynchronous.trace import Mark, Trace, digest
+from jaxdec.engines.asynchronous.trace import Mark, Trace, Writer, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.configuration import serialization
@@ -23,6 +23,8 @@ from jaxdec.training.reporting.reporter import Reporter, due
 from jaxdec.training.reporting.throughput import Tally
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
+
+_SETTLED_STEPS = 100  # Before this step, unequal shares may only reflect who started first.
 
 
 class AsyncReporter(Reporter):
@@ -48,11 +50,13 @@ class AsyncReporter(Reporter):
         self.records: queue.SimpleQueue[GradientRecord] = queue.SimpleQueue()
         self.cuts, self._start, self._cut_at = cuts, self.step, self.step
         self.progress = Progress(self._n, self.step, session.window)
+        self.progress.rotates = shared_data.rotates(self._run, session.window)
+        self._watches_shares = not self.progress.rotates
         self._first = list(self.progress.gradients)
         self.stopped_at: int | None = None
         self._window: list[GradientRecord] = []
-        self._events = [Events() for _ in range(self._n)]
-        self._marks: list[Mark] = []
+        self._events = [Events() for _ in range(self._n)]  # Those since the last checkpoint.
+        self._writer = None if session.folder is None else Writer(session.folder)
 
     def take_over(self, known: Sequence[int]) -> None:
         """Starts writing the run's logs from this process, because the previous writer has died.
@@ -91,6 +95,7 @@ class AsyncReporter(Reporter):
         """
         if self.stopped_at is None:
             self._report_final(parts, min(tickets.applied // self._n, self._settings.steps))
+        self._check_shares()
         rates = self.progress.rates()
         return {
             **self._session.throughput.summary(sum(rates) / self._n),
@@ -101,7 +106,14 @@ class AsyncReporter(Reporter):
             "steps_per_second_workers": rates,
             **self.progress.staleness(),
             "exchanges": self.progress.exchanges,
+            "averages_per_step": self.progress.averages / sum(self.progress.at_cut),
+            "gradient_share_workers": shared_data.shares(self.progress.at_cut),
         }
+
+    def _check_shares(self) -> None:
+        if self._watches_shares:
+            shares = shared_data.shares(self.progress.at_cut)
+            self._watches_shares = not shared_data.warn_if_unequal(shares)
 
     def _report_final(self, parts: Mapping[int, Cut], step: int) -> None:
         while not self.records.empty():
@@ -147,6 +159,7 @@ class AsyncReporter(Reporter):
         rate = alive * tally.batches / max(tally.seconds, 1e-9)
         tally = tally._replace(seconds=tally.seconds / self._n, waited=tally.waited / self._n)
         speed = self._session.throughput.lap(tally, rate)
+        speed["averages_per_step"] = float(np.mean([each.averages for each in self._window]))
         self._session.log.record(step, speed | means(self._window, self._n))
         self._window = []
 
@@ -166,6 +179,8 @@ class AsyncReporter(Reporter):
             self._save(parts, step)
         if now.evaluates:
             self._evaluate(parts, step)
+        if step >= _SETTLED_STEPS:
+            self._check_shares()
 
     def _add(self, parts: Mapping[int, Cut]) -> None:
         average = KINDS.index("average")
@@ -194,15 +209,22 @@ class AsyncReporter(Reporter):
         return {worker: digest(part.model) for worker, part in parts.items()}
 
     def _write_trace(self, parts: Mapping[int, Cut], step: int) -> None:
-        known = self._hashes(parts)
-        hashes = [known.get(worker, "") for worker in range(self._n)]
-        cut = next(iter(parts.values())).events[-1].number
-        self._marks.append(Mark(step, cut, hashes))
-        config = serialization.to_json(self._run.config)
-        lost = sorted(self._group.lost)
-        trace = Trace(config, self._start, self._first, self._events, self._marks, lost)
-        if self._session.folder is not None:
-            trace.save(self._session.folder)
+        if self._writer is not None:
+            known = self._hashes(parts)
+            hashes = [known.get(worker, "") for worker in range(self._n)]
+            cut = next(iter(parts.values())).events[-1].number
+            piece = Trace(
+                serialization.to_json(self._run.config),
+                self._start,
+                self._first,
+                self._events,
+                [Mark(step, cut, hashes)],
+                sorted(self._group.lost),
+                rotates=self.progress.rotates,
+                sets_schedules=True,
+            )
+            self._writer.append(piece)
+        self._events = [Events() for _ in range(self._n)]
 
     def _save(self, parts: Mapping[int, Cut], step: int) -> None:
         """Checkpoints the workers' models in `parts`, and writes the log of updates for replay.
@@ -249,6 +271,7 @@ class Progress:
         an evaluation.
       averages: Twice the number of pairwise averages made before the models were last copied. Both
         workers of a pair count the same average.
+      rotates: Whether the workers take turns on all parts of the data.
     """
 
     def __init__(self, workers: int, start: int, window: list[dict[str, list[float]]]):
@@ -259,6 +282,7 @@ class Progress:
         # The count, sum and maximum of the staleness values.
         self._staleness = [int(each) for each in before["staleness"]]
         self.averages = int(before["averages"][0])
+        self.rotates = False
         # Per worker: the times of its first and last gradient, and the count after the first.
         self._seen: list[tuple[float, float, int] | None] = [None] * workers
 
@@ -302,5 +326,6 @@ class Progress:
                 "gradients": list(self.at_cut),
                 "staleness": list(self._staleness),
                 "averages": [self.averages],
+                shared_data.ROTATES: [int(self.rotates)],
             }
         ]

@@ -71,6 +71,8 @@ class Trace:
       marks: The hashes of the workers' models at each checkpoint, in order.
       lost: The workers that died or stopped responding. Their last events are unknown.
       machine: Where the segment was recorded. None for the traces of earlier jaxdec versions.
+      rotates: Whether the workers took turns on all parts of the data.
+      sets_schedules: Whether the schedules of an optax transform followed `asynchronous.schedule`.
     """
 
     config: dict[str, Any]
@@ -80,9 +82,15 @@ class Trace:
     marks: list[Mark]
     lost: list[int]
     machine: Machine | None = dataclasses.field(default_factory=this_machine)
+    rotates: bool = False
+    sets_schedules: bool = False
 
     def save(self, folder: storage.Path) -> None:
         """Writes this event log atomically to `folder`/trace_N.npz, where N is its first step."""
+        Writer(folder).append(self)
+
+    def encode(self, earlier: int) -> bytes:
+        """Returns the content of a file whose events follow those of `earlier` other files."""
         head = {
             "config": self.config,
             "start": self.start,
@@ -90,6 +98,9 @@ class Trace:
             "marks": [dataclasses.astuple(mark) for mark in self.marks],
             "lost": self.lost,
             "machine": self.machine and dataclasses.astuple(self.machine),
+            "rotates": self.rotates,
+            "sets_schedules": self.sets_schedules,
+            "earlier": earlier,
         }
         columns: Any = {
             f"{name}_{worker}": np.array(column)  # A view would keep the log from growing.
@@ -98,9 +109,36 @@ class Trace:
         }
         file = io.BytesIO()
         np.savez_compressed(file, head=np.array(json.dumps(head)), **columns)
-        path = folder / f"trace_{self.start:08d}.npz"
+        return file.getvalue()
+
+
+class Writer:
+    """Writes a segment's trace in pieces, so that a checkpoint's cost does not grow with the run.
+
+    The newest piece is trace_N.npz. It records how many earlier ones are in the folder traces/.
+    """
+
+    def __init__(self, folder: storage.Path):
+        self._folder = folder
+        self._count = 0
+        self._newest = b""
+
+    def append(self, piece: Trace) -> None:
+        """Atomically adds a piece, which has the events and marks since the previous one."""
+        path = self._folder / f"trace_{piece.start:08d}.npz"
+        content = piece.encode(self._count)
         with as_checkpoint_error(f"writing {path}"):
-            storage.write_atomically(path, file.getvalue())
+            if self._count:
+                previous = _piece_path(self._folder, piece.start, self._count - 1)
+                previous.parent.mkdir(exist_ok=True)
+                storage.write_atomically(previous, self._newest)
+            storage.write_atomically(path, content)
+        self._count += 1
+        self._newest = content
+
+
+def _piece_path(folder: storage.Path, start: int, index: int) -> storage.Path:
+    return folder / "traces" / f"{start:08d}_{index}.npz"
 
 
 _COLUMNS = ("kinds", "numbers", "steps", "times")
@@ -110,8 +148,24 @@ def load(path: str | os.PathLike[str]) -> Trace:
     """Reads a trace file, the event log from which an asynchronous run can be replayed.
 
     Raises:
-      ValueError: The file cannot be read or is not a trace.
+      ValueError: The file or one of its earlier pieces cannot be read, or is not a trace.
     """
+    newest, earlier = _load_piece(path)
+    folder = storage.path(path, "TRACE").parent
+    paths = [_piece_path(folder, newest.start, i) for i in range(earlier)]
+    if missing := [each for each in paths if not each.exists()]:
+        raise ValueError(f"{path} continues {missing[0]}, which is missing; copy traces/ with it")
+    events = [Events() for _ in newest.events]
+    marks = []
+    for piece in [*(_load_piece(each)[0] for each in paths), newest]:
+        marks += piece.marks
+        for own, more in zip(events, piece.events, strict=True):
+            own.extend(more)
+    return dataclasses.replace(newest, events=events, marks=marks)
+
+
+def _load_piece(path: str | os.PathLike[str]) -> tuple[Trace, int]:
+    """Returns the content of one file, and the number of pieces before it."""
     try:
         with storage.path(path, "TRACE").open("rb") as file, np.load(file) as arrays:
             head = json.loads(str(arrays["head"]))
@@ -121,9 +175,18 @@ def load(path: str | os.PathLike[str]) -> Trace:
             ]
             marks = [Mark(*mark) for mark in head["marks"]]
             machine = Machine(*head["machine"]) if head.get("machine") else None
-            return Trace(
-                head["config"], head["start"], head["taken"], events, marks, head["lost"], machine
+            piece = Trace(
+                head["config"],
+                head["start"],
+                head["taken"],
+                events,
+                marks,
+                head["lost"],
+                machine,
+                head.get("rotates", False),
+                head.get("sets_schedules", False),
             )
+            return piece, head.get("earlier", 0)
     except Exception as error:  # zipfile and NumPy raise many different types.
         reason = " ".join(str(error).split())
         raise ValueError(

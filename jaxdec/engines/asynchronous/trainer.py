@@ -25,7 +25,7 @@ from jaxdec.training.lifecycle import start_run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.store import Store
 
-# Seconds that a neighbour may take to answer.
+# Seconds that a neighbour may take to answer, unless `watchdog_seconds` is larger.
 DEADLINE = 60.0
 
 
@@ -60,7 +60,8 @@ def train(session: RunContext, world: World | None = None) -> dict[str, Any] | N
         build.replica(run, update, session.state, i, first[i], every[i % len(every)])
         for i in group.workers
     ]
-    endpoints = thread_endpoint.connect(settings.nodes, every, DEADLINE)
+    deadline = max(DEADLINE, settings.watchdog_seconds)
+    endpoints = thread_endpoint.connect(settings.nodes, every, deadline)
     for replica in replicas[: len(every)]:
         build.compile_ahead(session, replica, gradient_fn)
     record, warn = reporter.records.put, session.log.note

@@ -105,6 +105,7 @@ class GradientRecord(NamedTuple):
     metrics: PyTree
     seconds: float  # The `time.monotonic` at which it was applied.
     tally: Tally = Tally()  # Its batch, and the worker's time since the gradient before it.
+    averages: int = 0  # The worker's completed exchanges in that time.
 
 
 class Tickets(Iterator[int]):
@@ -260,6 +261,7 @@ class Worker:
     def _compute(self, tickets: Counter) -> None:
         batches = self.batches(self.first)
         previous = None
+        reported = 0  # The averages in earlier records.
         for number, ticket in enumerate(tickets, self.first):
             try:
                 tally, before, outcome = self._compute_gradient(batches, number, tickets)
@@ -276,7 +278,11 @@ class Worker:
             else:
                 tally = tally._replace(seconds=now - previous)
             previous = now
-            self.record(GradientRecord(self.number, ticket, staleness, metrics, now, tally))
+            averages = self.replica.averages - reported
+            reported += averages
+            self.record(
+                GradientRecord(self.number, ticket, staleness, metrics, now, tally, averages)
+            )
             self._gradients.release()
             del outcome, grads  # Frees their memory before the next gradient.
 
@@ -317,7 +323,15 @@ class Worker:
     def _ask(self, asks: tuple[int, ...]) -> None:
         if not self._gradients.acquire(timeout=self.endpoint.tend()):
             return
-        peer, exchange = int(self._rng.choice(asks)), self._exchange
+        peer = int(self._rng.choice(asks))
+        if not self._exchange_with(peer):
+            others = [each for each in self.group.asks(self.number) if each != peer]
+            if others:
+                self._exchange_with(int(self._rng.choice(others)))
+
+    def _exchange_with(self, peer: int) -> bool:
+        """Asks `peer` to average, and returns False if it declines or is lost."""
+        exchange = self._exchange
         self._exchange += len(self.group.workers)
         own = self.replica.snapshot(exchange)
         try:
@@ -325,13 +339,14 @@ class Worker:
         except PeerLostError as error:
             self.replica.abandon(exchange)
             self.endpoint.give_up(peer, error)
-            return
+            return False
         if answer is None:
             self.replica.abandon(exchange)
-            return
+            return False
         other, cut = answer
         self._cut_up_to(cut)
         self._average(exchange, own, other)
+        return True
 
     def _answer(self) -> None:
         request = self.endpoint.next_request()

@@ -40,9 +40,9 @@ def require_world(world: World | None, nodes: int) -> World:
             "set config.engine='spmd'"
         )
     raise ConfigError(
-        f"config.engine='host' needs one process per node; start it with mpirun -n {nodes} jaxdec "
-        f"train ... or jaxdec launch --processes={nodes} ... (a script must also call "
-        "jaxdec.initialize(engine='host')), or set config.engine='spmd'"
+        f"config.engine='host' needs one process per node; start it with mpirun -n {nodes} "
+        f"--bind-to none jaxdec train ... or jaxdec launch --processes={nodes} ... (a script must "
+        "also call jaxdec.initialize(engine='host')), or set config.engine='spmd'"
     )
 
 

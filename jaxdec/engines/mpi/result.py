@@ -1,12 +1,17 @@
 """Collects the `Result` of a run whose nodes are MPI processes."""
 
+import contextlib
 import functools
+import os
+import pathlib
+import warnings
 from typing import Any, NoReturn
 
 import jax
 import numpy as np
 
 from jaxdec import storage
+from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import find_latest
@@ -43,6 +48,30 @@ def collect_result(
     else:
         nodes, mean, states = _from_workdir(run, world, source)
     return make_result(run, nodes, jax.device_get(mean), records, summary, states)
+
+
+def warn_if_too_large(run: Run, world: World) -> None:
+    """Warns once per host if the result of a run without a workdir takes over half its memory."""
+    host = world.hosts[world.rank][0]
+    local = [rank for rank, (name, _) in enumerate(world.hosts) if name == host]
+    # Each process holds all models twice while it stacks them.
+    needed = 2 * world.size * len(local) * tree_bytes((run.model.params, run.model.statistics))
+    memory = _host_memory()
+    if world.rank == local[0] and needed > memory / 2:
+        warnings.warn(
+            f"with workdir=None, each process gathers all {world.size} models after training, "
+            f"which takes {needed / 1e9:.3g} GB of the {memory / 1e9:.3g} GB of memory on {host}; "
+            "pass a workdir, or the result may be lost",
+            stacklevel=2,
+        )
+
+
+def _host_memory() -> int:
+    """Returns the bytes of this host's memory, or the limit of its container if that is lower."""
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    with contextlib.suppress(OSError, ValueError):  # Without a limit, the file says "max".
+        return min(memory, int(pathlib.Path("/sys/fs/cgroup/memory.max").read_text()))
+    return memory
 
 
 def _from_memory(run: Run, world: World, memory: InMemory) -> _Parts:

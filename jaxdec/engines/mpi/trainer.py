@@ -6,7 +6,7 @@ from typing import Any
 
 from jaxdec import storage
 from jaxdec.distributed.world import World
-from jaxdec.engines.mpi import recovery
+from jaxdec.engines.mpi import recovery, result
 from jaxdec.engines.mpi.store import MpiStore
 from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
@@ -23,6 +23,8 @@ def train(
     world: World,
 ) -> Store:
     """Trains a run with an engine's training `loop`, and returns its store."""
+    if folder is None:
+        result.warn_if_too_large(run, world)
 
     def attempt(snapshots: recovery.Snapshots | None) -> Store:
         current = run

@@ -1,11 +1,17 @@
-"""Makes the schedules of a user's optimizer follow the run's step, instead of the peer's own."""
+"""Makes the schedules of a user's optimizer follow the run's step, instead of a node's own."""
 
+import dataclasses
 import functools
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
+
+from jaxdec.gossip import Gossip
+from jaxdec.topology import isolated
+from jaxdec.training.algorithm import Algorithm
+from jaxdec.training.build import Run
 
 
 def _is_state(x: Any) -> bool:
@@ -53,6 +59,32 @@ def at_step(state: optax.OptState, step: jax.Array, updates: jax.Array) -> optax
         return type(x)(*(at_step(field, step, updates) for field in x)) if _is_state(x) else x
 
     return jax.tree.map(visit, state, is_leaf=_is_state)
+
+
+def following(algorithm: Algorithm, step: jax.Array, updates: jax.Array) -> Algorithm:
+    """Returns an algorithm that applies `at_step` before each update of the user's optimizer."""
+    if (make := algorithm.own) is None:
+        return algorithm
+
+    def own(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+        tx = make(gossip)
+
+        def update(grads: optax.Updates, state: Any, *args: Any, **extra: Any) -> Any:
+            return tx.update(grads, at_step(state, step, updates), *args, **extra)
+
+        return optax.GradientTransformationExtraArgs(tx.init, update)
+
+    return dataclasses.replace(algorithm, own=own)
+
+
+def unknown_in(run: Run) -> list[str]:
+    """Returns the `unknown_counters` of the user's optimizer, if the run has one."""
+    if run.algorithm.own is None:
+        return []
+    inner = dataclasses.replace(run.algorithm.inner, layout=None, has_infinite=False)
+    layout = run.algorithm.layout
+    params = run.model.params if layout is None else layout.show(run.model.params)
+    return sorted(set(unknown_counters(jax.eval_shape(inner(Gossip(isolated(1))).init, params))))
 
 
 def unknown_counters(state: optax.OptState) -> list[str]:

@@ -57,17 +57,8 @@ def _node_step(
     scale: jax.Array,
 ) -> Any:
     updates = state.opt_state.steps
-
-    def own(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
-        assert run.algorithm.own is not None
-        tx = run.algorithm.own(gossip)
-
-        def update(grads: PyTree, inner: Any, *args: Any, **extra: Any) -> Any:
-            return tx.update(grads, schedules.at_step(inner, state.step, updates), *args, **extra)
-
-        return optax.GradientTransformationExtraArgs(tx.init, update)
-
-    algorithm = dataclasses.replace(run.algorithm, sync=None, own=run.algorithm.own and own)
+    algorithm = dataclasses.replace(run.algorithm, sync=None)
+    algorithm = schedules.following(algorithm, state.step, updates)
     tx = algorithm(ALONE, lambda _: run.settings.schedule(state.step))
 
     def update(grads: PyTree, outer: LocalStepsState, params: PyTree, **extra: Any) -> Any:

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import jax
 from ml_collections import ConfigDict
 
 from jaxdec import storage
@@ -16,7 +15,6 @@ from jaxdec.engines.peers import kinds, membership, schedules, terms, tuning
 from jaxdec.engines.peers.batches import batches_of, examples_of
 from jaxdec.engines.peers.evaluation import PeerEvaluation
 from jaxdec.engines.peers.outputs import Outputs
-from jaxdec.engines.peers.step import ALONE
 from jaxdec.engines.peers.store import PeerStore
 from jaxdec.errors import (
     CheckpointError,
@@ -149,13 +147,8 @@ def _introduce(context: RunContext, peer: Peer) -> None:
             f"to add a peer on this machine, start the same program with {options.HUB}="
             f"{peer.own_hub}; this hub ends with this process, and jaxdec hub starts a lasting one"
         )
-    if run.algorithm.own is not None:
-        inner = dataclasses.replace(run.algorithm.inner, layout=None, has_infinite=False)
-        params = run.model.params
-        layout = run.algorithm.layout
-        state = jax.eval_shape(inner(ALONE).init, params if layout is None else layout.show(params))
-        if unknown := sorted(set(schedules.unknown_counters(state))):
-            note(
-                f"warning: the optimizer's {', '.join(unknown)} counts this peer's own steps, so a "
-                "schedule in it does not follow the run; use optax.scale_by_schedule instead"
-            )
+    if unknown := schedules.unknown_in(run):
+        note(
+            f"warning: the optimizer's {', '.join(unknown)} counts this peer's own steps, so a "
+            "schedule in it does not follow the run; use optax.scale_by_schedule instead"
+        )

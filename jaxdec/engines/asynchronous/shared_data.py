@@ -1,0 +1,86 @@
+"""Lets all training data count equally, however fast each worker is, or warns that it cannot."""
+
+import functools
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import Any, SupportsIndex
+
+from jaxdec.data import Batch, prefetch
+from jaxdec.data.dataset import NodeBatches, StepsPlan
+from jaxdec.training.build import Run
+from jaxdec.training.checkpointing.checkpoint import Window
+
+ROTATES = "rotates"  # The key under which a checkpoint records the result of `rotates`.
+UNEQUAL = 2.0  # A share of the gradients is far from 1/n if it differs by more than this factor.
+
+
+def rotates(run: Run, window: Window | None = None) -> bool:
+    """Returns whether the workers take turns on all parts of the data, as on shared IID data.
+
+    `window` holds the counters of a checkpoint. A run that began with fixed parts keeps them.
+    """
+    if window:
+        return any(window[0].get(ROTATES, ()))
+    return run.dataset.train is not None and run.config.data.partition == "iid"
+
+
+class Rotation:
+    """Gives a worker, as its k-th batch, that of node (worker + k) mod n in synchronous step k.
+
+    No batch is used twice, and equally fast workers see each example once per epoch. The batches
+    that a slow worker leaves out are spread over all data, and hold other examples in each epoch.
+    """
+
+    def __init__(self, run: Run, worker: int, steps: int):
+        self._worker, self._nodes, self._steps = worker, run.settings.nodes, steps
+        self._of_node = functools.cache(lambda node: run.node_batches([node], steps))
+
+    def __len__(self) -> int:
+        return self._steps
+
+    def __getitem__(self, step: SupportsIndex) -> Batch:
+        return self._source(int(step))[step]
+
+    def after(self, start: int, budget: prefetch.Budget) -> Iterator[Batch]:
+        """Returns the batches from number `start` on, which are read ahead within `budget`."""
+        first = self._source(start)
+        is_indexed = type(first) is NodeBatches
+        if is_indexed and prefetch.is_parallel(StepsPlan([first], start).sources, budget):
+            turns = [self._source(start + i) for i in range(self._nodes)]
+            return prefetch.in_pieces(_RotatingPlan(turns, start), budget)
+        return prefetch.whole(self, start, budget)
+
+    def _source(self, step: int) -> Any:
+        return self._of_node((self._worker + step) % self._nodes)
+
+
+class _RotatingPlan(StepsPlan):
+    """Reads each batch from the next of `turns`."""
+
+    def __init__(self, turns: Sequence[NodeBatches], start: int):
+        super().__init__(turns[:1], start)
+        self._turns = [StepsPlan([each], start) for each in turns]
+
+    def read(self, batch: int, first: int, last: int, memo: dict[Any, Any]) -> list[Batch]:
+        return self._turns[batch % len(self._turns)].read(batch, first, last, memo)
+
+
+def shares(gradients: Sequence[int]) -> list[float]:
+    """Returns each worker's fraction of all gradients, given their counts."""
+    total = sum(gradients)
+    return [each / total for each in gradients]
+
+
+def warn_if_unequal(fractions: Sequence[float]) -> bool:
+    """Warns if workers with their own data have very unequal `shares`. Returns whether it did."""
+    equal, least, most = 1 / len(fractions), min(fractions), max(fractions)
+    if equal / UNEQUAL <= least and most <= equal * UNEQUAL:
+        return False
+    warnings.warn(
+        f"the workers' shares of the gradients range from {least:.2%} (worker "
+        f"{fractions.index(least)}) to {most:.2%} (worker {fractions.index(most)}), and each has "
+        "its own data, so the model favours the data of fast workers; give all workers one dataset "
+        "with data.partition='iid', or use a synchronous engine",
+        stacklevel=2,
+    )
+    return True
