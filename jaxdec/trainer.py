@@ -48,6 +48,7 @@ def fit(
     accumulate: int = 1,
     seed: int = 0,
     mesh: Mapping[str, int] | None = None,
+    clock: Mapping[str, object] | None = None,
     log_every: int = 10,
     eval_every: int = 100,
     checkpoint_every: int = 500,
@@ -114,6 +115,9 @@ def fit(
       seed: The seed for the data partition, the batch order and the PRNG keys of model and loss.
       mesh: The sizes of the device mesh axes. For example, `{"model": 4}` shards each node's
         parameters over four devices.
+      clock: A simulated cluster, as fields of `config.clock`, such as `{"seconds": 0.2}` per
+        gradient. The run then trains reproducibly in one process, and records "virtual_seconds".
+        `asynchronous={"slow_factor": 10.0}` makes node 0 a straggler, with any engine.
       log_every: The number of steps between records of the training metrics.
       eval_every: The number of steps between evaluations.
       checkpoint_every: The number of steps between checkpoints.
@@ -170,6 +174,7 @@ def fit(
             accumulate=accumulate,
             seed=seed,
             mesh=mesh,
+            clock=clock,
             log_every=log_every,
             eval_every=eval_every,
             checkpoint_every=checkpoint_every,

@@ -145,6 +145,9 @@ TABLE = {
         lower_step=_lazy("engines.peers.step:lower"),
     ),
 }
+# A run on the virtual clock has these two functions in place of its engine's.
+check_on_clock = _lazy("tools.simulator.trainer:checked")
+train_on_clock = _lazy("tools.simulator.trainer:train_run")
 
 
 def row(name: str) -> Engine:

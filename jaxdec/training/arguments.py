@@ -22,7 +22,7 @@ from jaxdec import topology as topologies
 from jaxdec.algorithms import table
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import EachNode
-from jaxdec.distributed import script
+from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology, changing, serialization
 from jaxdec.training import consistency
@@ -111,7 +111,7 @@ def parse(
     See `fit` for their meaning. The task holds the model, loss and data. `fit` handles `workdir`
     and `verbose` separately.
     """
-    optional = ("nodes", "steps", "mesh", "algorithm")
+    optional = ("nodes", "steps", "mesh", "algorithm", "clock")
     fields = {k: v for k, v in fields.items() if v is not None or k not in optional}
     if epochs is not None:
         if "steps" in fields:
@@ -149,8 +149,27 @@ def parse(
     options, own_outer = _parse_outer(outer)
     fields["outer"] = {"delay": delay, "fragments": fragments} | options
     config, own = make_config(optimizer, {"engine": script.default_engine()} | fields)
+    if "clock" in fields and dict(fields["clock"]).get("enabled", True):
+        config, own = make_config(optimizer, _on_clock(fields, config))
+        engine_table.check_on_clock(config)
     task = Task(model, loss, train, test, trainable=trainable)
     return Request(config, task, own, epochs, listed, own_outer, graphs)
+
+
+def _on_clock(fields: Mapping[str, Any], config: ConfigDict) -> dict[str, Any]:
+    """Completes the `fields` of `config` for a run on the virtual clock.
+
+    The engine and the algorithm select the clock's method. A given method selects them instead.
+    """
+    method = "allreduce" if config.algorithm.name in factories.ALL_REDUCING else "dpsgd"
+    if engine_table.row(config.engine).has_workers:
+        method = "ad_psgd"
+    clock = {"method": method, "enabled": True} | dict(fields["clock"])
+    implied = {"lift": "simulate"}
+    if clock["method"] == "allreduce" and config.algorithm.name == factories.DECENTRALIZED:
+        implied["algorithm"] = "allreduce"
+    engine = "async" if clock["method"] == "ad_psgd" else "spmd"
+    return {**implied, **fields, "engine": engine, "clock": clock}
 
 
 @contextlib.contextmanager

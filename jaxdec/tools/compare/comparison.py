@@ -9,7 +9,7 @@ import numpy as np
 from etils import epy
 
 from jaxdec import errors
-from jaxdec.tools.compare.outcome import BYTES, Outcome, mean_and_error, usable
+from jaxdec.tools.compare.outcome import BYTES, SECONDS, Outcome, mean_and_error, usable
 from jaxdec.training.results.result import Result
 
 with epy.lazy_imports():  # They take a second, and only plots and tables need them.
@@ -60,7 +60,7 @@ class Comparison:
                 "seeds": len(runs),
                 "diverged": sum(each.diverged is not None for each in outcomes),
             }
-            for metric in (*self._scores, BYTES):
+            for metric in (*self._columns, BYTES):
                 mean, error = mean_and_error([each.final(metric) for each in runs] or [math.nan])
                 row |= {metric: float(mean), f"{metric}_sem": float(error)}
             rows.append(row)
@@ -68,7 +68,7 @@ class Comparison:
 
     def plot(
         self,
-        x: Literal["steps", "bytes", "seconds"] = "steps",
+        x: Literal["steps", "bytes", "seconds"] | None = None,
         y: str | None = None,
         *,
         link: str | None = None,
@@ -79,8 +79,10 @@ class Comparison:
         A variant's curve ends at the last step that every run of that variant reached.
 
         Args:
-          x: The horizontal axis: steps, bytes sent per node, or seconds. Seconds are predicted from
-            `link` and `compute_seconds`, assuming one node per host.
+          x: The horizontal axis: steps, bytes sent per node, or seconds. A run on the virtual
+            clock has recorded its seconds. For others they are predicted from `link` and
+            `compute_seconds`, assuming one node per host. The default is seconds if all variants
+            were given `clock`, and otherwise steps.
           y: The metric, such as "eval/accuracy". Defaults to the test loss, or to the training loss
             if there is no test set.
           link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`.
@@ -94,6 +96,8 @@ class Comparison:
         Raises:
           ConfigError: `x` or `y` is unknown, or `x="seconds"` lacks a valid `link`.
         """
+        configs = [run.config for runs in self.outcomes.values() for run in runs]
+        x = x or ("seconds" if all(each.get("clock.enabled") for each in configs) else "steps")
         y = y or next(iter(self._scores), "train/loss")
         for field, value, choices in (("x", x, X_AXES), ("y", y, self._metrics or [y])):
             if value not in choices:
@@ -103,7 +107,7 @@ class Comparison:
         variants = {name: usable(outcomes) for name, outcomes in self.outcomes.items()}
         first = {name: runs[0] for name, runs in variants.items() if runs}
         if x == "seconds":
-            per_step, xlabel = timing.predict(first, link, compute_seconds)
+            per_step, xlabel = timing.time_axis(first, link, compute_seconds)
         elif x == "bytes":
             per_step, xlabel = {}, "bytes sent per node"
         else:
@@ -117,6 +121,8 @@ class Comparison:
             mean, error = mean_and_error([[curve[step] for step in steps] for curve in curves])
             if x == "bytes" and runs:
                 positions = np.mean([run.bytes_at(steps) for run in runs], axis=0)
+            elif x == "seconds" and runs and runs[0].is_clocked:
+                positions = np.mean([run.seconds_at(steps) for run in runs], axis=0)
             else:
                 positions = np.array([step * per_step[name] for step in steps])
             status = _status(self.outcomes[name])
@@ -155,12 +161,17 @@ class Comparison:
         tests = [name for name in self._metrics if name.startswith("eval/")]
         return tests or [name for name in self._metrics if name == "train/loss"]
 
+    @property
+    def _columns(self) -> list[str]:
+        """The scores, and the virtual time if some run has one."""
+        return self._scores + [name for name in self._metrics if name == SECONDS]
+
     def _cells(self) -> list[list[str]]:
         """Returns the table as text, with the header first and without empty columns."""
-        rows = [["variant", "learning rate", *self._scores, "sent per node", "seeds", "note"]]
+        rows = [["variant", "learning rate", *self._columns, "sent per node", "seeds", "note"]]
         for name, outcomes in self.outcomes.items():
             runs, rate = usable(outcomes), outcomes[0].learning_rate
-            scores = [_format([run.final(metric) for run in runs]) for metric in self._scores]
+            scores = [_format([run.final(metric) for run in runs]) for metric in self._columns]
             sent = sum(run.final(BYTES) for run in runs) / len(runs) if runs else math.nan
             size = "–" if math.isnan(sent) else ticker.EngFormatter("B", places=1)(sent)
             shown = "" if rate is None else f"{rate:g}"

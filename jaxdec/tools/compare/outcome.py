@@ -8,6 +8,7 @@ import numpy as np
 from ml_collections import ConfigDict
 
 BYTES = "bytes_sent_per_node"
+SECONDS = "virtual_seconds"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,6 +46,15 @@ class Outcome:
         """
         sent = {0: 0.0} | self.history.get(BYTES, {})
         return np.interp(steps, list(sent), list(sent.values()), right=np.nan)
+
+    @property
+    def is_clocked(self) -> bool:
+        """Whether the run trained on the virtual clock."""
+        return SECONDS in self.history or SECONDS in self.summary
+
+    def seconds_at(self, steps: Sequence[int]) -> list[float]:
+        """Returns the virtual times of the records at `steps`. One from before training has 0."""
+        return [self.history[SECONDS].get(step, 0.0) for step in steps]
 
     def final(self, metric: str) -> float:
         """Returns the last value of a metric, or NaN if it was never recorded."""

@@ -1,5 +1,6 @@
 """Predicts the step times of compared runs from their traffic and a given network bandwidth."""
 
+import warnings
 from collections.abc import Mapping
 
 import numpy as np
@@ -16,6 +17,29 @@ from jaxdec.tools.runtime.profile import ENGINES
 from jaxdec.training.configuration.settings import resolve
 
 BUCKETS = 16  # All-reduce overlaps with the backward pass in this many buckets.
+
+
+def time_axis(
+    runs: Mapping[str, Outcome], link: str | None, compute_seconds: float | None
+) -> tuple[dict[str, float], str]:
+    """Like `predict`, but leaves out the runs that have recorded their virtual time."""
+    others = {name: run for name, run in runs.items() if not run.is_clocked}
+    if not others:
+        if link is not None or compute_seconds is not None:
+            warnings.warn(
+                f"{link=} and {compute_seconds=} are ignored, because the runs have recorded their "
+                "virtual time; set clock.bandwidth and clock.seconds instead",
+                stacklevel=3,
+            )
+        return {}, "virtual seconds"
+    seconds, label = predict(others, link, compute_seconds)
+    if (factor := max(run.config.asynchronous.slow_factor for run in others.values())) > 1:
+        warnings.warn(
+            f"the predicted seconds ignore asynchronous.slow_factor={factor}; pass clock={{...}} "
+            "to compare, or use jaxdec simulate",
+            stacklevel=3,
+        )
+    return seconds, label if len(others) == len(runs) else f"virtual or {label}"
 
 
 def predict(

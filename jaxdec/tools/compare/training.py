@@ -63,7 +63,8 @@ def compare(
       workdir: A folder in which each run gets its own subfolder. Repeat the call to resume an
         interrupted comparison. If you add variants, seeds or rates, only the new runs are trained.
       verbose: Whether to show progress.
-      **options: Other arguments of `fit`, such as `nodes` and `steps`.
+      **options: Other arguments of `fit`, such as `nodes` and `steps`. With `clock`, the variants
+        run on a simulated cluster, and the figure shows their progress over its time.
 
     Returns:
       A `Comparison`.

@@ -82,9 +82,14 @@ class Asynchronous:
 
     def __init__(self, cluster: Cluster, gradient: Gradient, total: int):
         self.cluster, self.clock, self._gradient = cluster, cluster.clock, gradient
-        self.tickets = Tickets(total)
+        self.tickets, self._total = Tickets(total), total
         self._begun = [0] * cluster.workers
         self._applied: list[Applied] = []
+
+    def start_at(self, step: int) -> None:
+        """Makes the simulation begin as if each worker had already applied `step` gradients."""
+        self.tickets = Tickets(self._total, step * self.cluster.workers)
+        self._begun = [step] * self.cluster.workers
 
     def __iter__(self) -> Iterator[Applied]:
         for worker in range(self.cluster.workers):

@@ -6,6 +6,7 @@ from jaxdec import algorithms
 from jaxdec.errors import ConfigError
 from jaxdec.tools.simulator import clock
 from jaxdec.topology import pairs as graph
+from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.factories import GOSSIPED_ONCE, as_config_error, make_topology
 from jaxdec.training.configuration.validate import check_choice
 
@@ -45,14 +46,16 @@ def check_clock(config: ConfigDict) -> None:
     if config.local_steps is not None:
         raise ConfigError(
             f"config.local_steps={config.local_steps} is not supported by the simulator; set "
-            "config.local_steps=None, or use jaxdec train"
+            "config.local_steps=None, or train without the virtual clock"
         )
     of_method = {"allreduce": ("allreduce",), "dpsgd": GOSSIPED_ONCE}
     wanted = of_method.get(fields.method, algorithms.LOCAL)
-    if config.algorithm.name not in wanted:
+    of_optax = factories.ALLREDUCED if fields.method == "allreduce" else factories.DECENTRALIZED
+    if config.algorithm.name not in (*wanted, of_optax):
         raise ConfigError(
             f"config.algorithm.name={config.algorithm.name!r} is not supported by "
-            f"config.clock.method={fields.method!r}; use one of {', '.join(wanted)}"
+            f"config.clock.method={fields.method!r}; use one of {', '.join(wanted)}, or an optax "
+            "transform"
         )
     for field, value in (
         ("topology.mean_every", config.topology.mean_every),

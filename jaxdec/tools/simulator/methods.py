@@ -9,9 +9,8 @@ import jax
 import numpy as np
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms
 from jaxdec._typing import PyTree
-from jaxdec.engines.asynchronous import build, shardings
+from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import Model, make_gradient_fn, stacked
 from jaxdec.tools.runtime.compute import Compute
@@ -19,6 +18,7 @@ from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.simulator.ad_psgd import (
     AdPsgd,
     Applied,
+    Asynchronous,
     Cluster,
     Gradient,
     TimingOnlyReplica,
@@ -31,6 +31,7 @@ from jaxdec.topology import pairs as graph
 from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration import factories
+from jaxdec.training.configuration.settings import AlgorithmSettings
 from jaxdec.training.state import TrainState
 
 Metrics = dict[str, float]
@@ -77,12 +78,13 @@ class Method:
         return found
 
 
-def make(config: ConfigDict, run: Run | None) -> Method:
+def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -> Method:
     """Builds the simulation for a config.
 
     Args:
       config: a validated config.
       run: the model, data and optimizer to train; None simulates timing only.
+      start: the state from which an asynchronous method starts, if not the initial one.
     """
     n, total = config.nodes, config.steps * config.nodes
     cluster = _cluster(config, run)
@@ -92,21 +94,25 @@ def make(config: ConfigDict, run: Run | None) -> Method:
         return Method(cluster, steps, lambda: steps.state)
     replicas: list[Replica] = [TimingOnlyReplica() for _ in range(n)]
     gradient: Gradient = no_gradient
+    first = 0 if start is None else int(start.step)
     if run is not None:
-        update, start = build.make_update_fn(run), run.initial_state()
+        update, start = build.make_update_fn(run), start or run.initial_state()
         sharding = shardings.worker_shardings(jax.local_devices(), config.mesh.data)[0]
-        replicas = [build.replica(run, update, start, i, 0, sharding) for i in range(n)]
-        gradient = _gradient(run)
+        replicas = [build.replica(run, update, start, i, first, sharding) for i in range(n)]
+        gradient = _gradient(run, first)
     if name == "parameter_server":
         del replicas[1:]
 
     def state() -> TrainState:
         return stacked([replica.model for replica in replicas], 0)
 
+    events: Asynchronous
     if name == "parameter_server":
-        return Method(cluster, ParameterServer(cluster, replicas[0], gradient, total), state)
-    asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
-    events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
+        asks, events = {}, ParameterServer(cluster, replicas[0], gradient, total)
+    else:
+        asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
+        events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
+    events.start_at(first)
     return Method(cluster, events, state, asks)
 
 
@@ -136,10 +142,11 @@ def _cluster(config: ConfigDict, run: Run | None) -> Cluster:
     return Cluster(n, times, nics, size)
 
 
-def _gradient(run: Run) -> Gradient:
+def _gradient(run: Run, first: int) -> Gradient:
     """Returns a function that computes a worker's gradient on its next batch."""
     gradient_fn = make_gradient_fn(run)
-    batches = [build.batches(run, worker, 0) for worker in range(run.config.nodes)]
+    rotates = shared_data.rotates(run)
+    batches = [build.batches(run, i, first, rotates=rotates) for i in range(run.config.nodes)]
 
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
         return gradient_fn(worker, model, next(batches[worker]), number)
@@ -156,9 +163,9 @@ class _Steps:
         if config.clock.method == "allreduce":
             self._ends = allreduce_ends(cluster, config.steps, config.clock.bucket_bytes)
         else:
-            waits = algorithms.waits_for_gradient(config.algorithm.name, config.algorithm.order)
+            algorithm = AlgorithmSettings(config.algorithm.name, {"order": config.algorithm.order})
             topology = factories.make_topology(config)
-            self._ends = dpsgd_ends(cluster, topology, config.steps, waits)
+            self._ends = dpsgd_ends(cluster, topology, config.steps, algorithm.waits_for_gradient)
 
     def __iter__(self) -> Iterator[Applied]:
         still: Iterator[list[Metrics]] = itertools.repeat([{}] * self._n)

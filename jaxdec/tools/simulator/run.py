@@ -8,6 +8,7 @@ from ml_collections import ConfigDict
 from rich.console import Console
 
 from jaxdec import storage
+from jaxdec.engines.asynchronous import shared_data
 from jaxdec.engines.asynchronous.reporter import means
 from jaxdec.tools.simulator import methods
 from jaxdec.tools.simulator.ad_psgd import Applied
@@ -20,7 +21,7 @@ from jaxdec.training.checkpointing import workdir
 from jaxdec.training.configuration import validate
 from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.console import screen
-from jaxdec.training.reporting.metrics import RunLog, check_finite, summary_table
+from jaxdec.training.reporting.metrics import RunLog, summary_table
 from jaxdec.training.reporting.reporter import due
 
 
@@ -115,15 +116,9 @@ def _trained(run: Run, method: Method, folder: storage.Path, console: Console) -
     throughput, evaluation = Throughput(n), run.evaluation()
     window: list[Applied] = []
     with RunLog(folder, config.steps, console) as log:
-        for applied in method.events:
-            throughput.add(applied)
-            when = f"virtual second {applied.seconds:.6g}"
-            check_finite(applied.metrics, f"worker {applied.worker}", when)
-            window.append(applied)
-            # One step is n gradients, regardless of which workers computed them.
-            if throughput.gradients % n:
-                continue
-            step, now = throughput.gradients // n, {"virtual_seconds": throughput.seconds}
+        for step, gradients in enumerate(throughput.steps(method.events), 1):
+            window += gradients
+            now = {"virtual_seconds": throughput.seconds}
             logs, evaluates, _ = due(config, step)
             log.advance()
             if logs:
@@ -135,6 +130,8 @@ def _trained(run: Run, method: Method, folder: storage.Path, console: Console) -
                     step, now | evaluation(state.params, state.statistics, step, state.node_weights)
                 )
         evaluated = log.last_evaluation()
+    if not shared_data.rotates(run):
+        shared_data.warn_if_unequal(throughput.shares)
     title = f"{config.clock.method}, {n} workers"
     with storage.Mirror(folder / "plots") as mirror:
         plots.plot_virtual_time(log.history, title).savefig(mirror.folder / "loss.png", dpi=130)

@@ -1,11 +1,12 @@
 """Statistics of a simulated run: throughput, staleness, and the mean mixing matrix."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 
 from jaxdec.tools.simulator.ad_psgd import Applied
+from jaxdec.training.reporting.metrics import check_finite
 
 
 class Throughput:
@@ -32,6 +33,30 @@ class Throughput:
         self._staleness[0] += staleness
         self._staleness[1] = np.maximum(self._staleness[1], staleness)
 
+    def steps(self, events: Iterable[Applied]) -> Iterator[list[Applied]]:
+        """Adds the gradients of a simulation, and yields those of each step.
+
+        One step is n gradients, regardless of which workers computed them.
+
+        Raises:
+          TrainingDivergedError: a loss or gradient is not finite.
+        """
+        step = []
+        for applied in events:
+            self.add(applied)
+            if applied.metrics:
+                when = f"virtual second {applied.seconds:.6g}"
+                check_finite(applied.metrics, f"worker {applied.worker}", when)
+            step.append(applied)
+            if len(step) == len(self._counts):
+                yield step
+                step = []
+
+    @property
+    def shares(self) -> list[float]:
+        """Each worker's fraction of the gradients so far."""
+        return (self._counts / self.gradients).tolist()
+
     def summary(self) -> dict[str, Any]:
         """Returns the elapsed virtual time, the gradients per second, and the staleness so far."""
         means = (self._staleness[0] / self.gradients).tolist()
@@ -40,6 +65,7 @@ class Throughput:
             "virtual_seconds": self.seconds,
             "gradients_per_virtual_second": self.gradients / self.seconds,
             "gradients_per_virtual_second_workers": (self._counts / self.seconds).tolist(),
+            "gradient_share_workers": self.shares,
             "staleness_mean": means[0],
             "staleness_max": most[0],
             "own_staleness_mean": means[1],

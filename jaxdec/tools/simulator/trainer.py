@@ -1,0 +1,178 @@
+"""Trains a run of `fit` or `compare` on the virtual clock, with checkpoints and callbacks."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.engines import spmd
+from jaxdec.engines.asynchronous import build, shared_data
+from jaxdec.engines.asynchronous.reporter import means
+from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.tools.simulator import methods
+from jaxdec.tools.simulator.ad_psgd import AdPsgd, Applied
+from jaxdec.tools.simulator.run import resolved
+from jaxdec.tools.simulator.statistics import Throughput
+from jaxdec.training.build import Run
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.configuration import factories
+from jaxdec.training.lifecycle import start_run
+from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.run_context import RunContext
+from jaxdec.training.state import TrainState
+from jaxdec.training.store import Store
+
+# These metrics would describe the machine that simulates.
+_OF_REAL_TIME = ("examples_per_second", "tokens_per_second", "mfu", "data_wait")
+
+
+def checked(config: ConfigDict) -> ConfigDict:
+    """Returns a copy of a config with its preset applied.
+
+    Raises:
+      ConfigError: The run cannot train on the virtual clock.
+    """
+    if config.topology.name == factories.FUNCTION:
+        raise ConfigError(
+            "the virtual clock does not support a function as topology; pass its matrices instead"
+        )
+    if not (factor := config.asynchronous.slow_factor) >= 1:
+        raise ConfigError(f"config.asynchronous.slow_factor={factor} must be 1 or more")
+    simulated = resolved(config)
+    for field, needed in (
+        ("engine", simulated.engine),
+        ("lift", "simulate"),
+        ("participation", 1.0),
+        ("weight_nodes", "equal"),
+        ("clock.timing_only", False),
+    ):
+        if config[field] != needed:
+            raise ConfigError(
+                f"config.{field}={config[field]!r} cannot be combined with training on the virtual "
+                f"clock by config.clock.method={config.clock.method!r}; set it to {needed!r}"
+            )
+    return simulated
+
+
+def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+    """Trains a run on the virtual clock unless it has finished, and returns its store."""
+    if run.processes.count > 1:
+        raise ConfigError(
+            f"clock= simulates all nodes in one process, but this job has {run.processes.count}; "
+            "start one process, or remove it"
+        )
+    config, store = checked(run.config), Store(run, folder)
+    if config.clock.method == "parameter_server" and run.draws_in_order:
+        raise ConfigError(
+            "config.clock.method='parameter_server' does not support train as an iterator shared "
+            "by all nodes; pass arrays, an indexable dataset, or train=jaxdec.each_node(load)"
+        )
+    if config.clock.model_bytes is None:
+        config.clock.model_bytes = build.model_bytes(run)
+    with start_run(store, callbacks) as session:
+        if session is not None:
+            session.log.note(f"time is virtual, for clock.method={config.clock.method!r}")
+            is_synchronous = config.clock.method in ("allreduce", "dpsgd")
+            train = _train_synchronous if is_synchronous else _train_asynchronous
+            throughput = Throughput(config.nodes)
+            measured = train(session, config, throughput)
+            store.measured = {
+                "method": config.clock.method,
+                "steps_per_second": throughput.gradients / config.nodes / throughput.seconds,
+                **measured,
+                **throughput.summary(),
+            }
+    return store
+
+
+def _origin(session: RunContext) -> TrainState:
+    """Returns the state at virtual time 0, which a resumed run has left behind."""
+    if session.checkpoints.latest_step() is None:
+        return session.state
+    store = Store(session.run, None)
+    with store.open():
+        return store.start(lambda note: None).state
+
+
+def _train_synchronous(
+    session: RunContext, config: ConfigDict, throughput: Throughput
+) -> dict[str, Any]:
+    """Runs the usual training loop, whose results do not depend on time, and dates its records."""
+    first = 0 if config.restore is None else int(_origin(session).step)
+    steps = throughput.steps(methods.make(config, None).events)
+
+    def seconds_at(step: int) -> float:
+        while throughput.gradients < (step - first) * config.nodes:
+            next(steps)
+        return throughput.seconds
+
+    def dated(step: int, metrics: Mapping[str, Any]) -> dict[str, Any]:
+        kept = {name: x for name, x in metrics.items() if name not in _OF_REAL_TIME}
+        return kept | {"virtual_seconds": seconds_at(step)}
+
+    seconds_at(int(session.state.step))  # A resumed run may have nothing left to record.
+    session.log.amend = dated
+    sent = spmd.train(session, None)["bytes_sent_per_node_per_step"]
+    return {"bytes_sent_per_node_per_step": sent}
+
+
+def _train_asynchronous(
+    session: RunContext, config: ConfigDict, throughput: Throughput
+) -> dict[str, Any]:
+    """Runs the simulation of AD-PSGD or of a parameter server.
+
+    A checkpoint lacks the gradients and messages that were under way. To reach the same result, a
+    resumed run therefore repeats its earlier steps, without reporting them.
+    """
+    run, n, origin = session.run, config.nodes, _origin(session)
+    first, resumed = int(origin.step), int(session.state.step)
+    if resumed > first:
+        session.log.note(f"repeating the simulation up to step {resumed}")
+    method, reporter = methods.make(config, run, origin), Reporter(session)
+    session.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
+    size = build.model_bytes(run)  # As in synchronous runs, `clock.model_bytes` only sets times.
+    window: list[Applied] = []
+    for step, gradients in enumerate(throughput.steps(method.events), first + 1):
+        window += gradients
+        sent = size * _messages(method, throughput) / throughput.gradients
+        stops = session.terminated.is_set()
+        if step == resumed:
+            reporter.catch_up(sent * step)
+        elif step > resumed:
+            reporter.advance()
+            if reporter.due.logs:
+                averages = np.mean([each.own_staleness for each in window])
+                session.log.record(step, means(window, n) | {"averages_per_step": averages})
+            if reporter.due.saves or reporter.due.evaluates or stops:
+                reporter.keep(_state_of_nodes(method, n, step), sent, stops)
+        if step % config.log_every == 0:
+            window = []
+        if stops:
+            raise TrainingInterruptedError(reporter.step)
+        if reporter.is_stopped:
+            break
+    if not shared_data.rotates(run):
+        shared_data.warn_if_unequal(throughput.shares)
+    found = method.summary()
+    return found | {
+        "averages_per_step": 2 * found.get("exchanges", 0) / throughput.gradients,
+        "bytes_sent_per_node_per_step": sent,
+    }
+
+
+def _messages(method: methods.Method, throughput: Throughput) -> int:
+    """Returns the number of models and gradients that have been delivered."""
+    if isinstance(method.events, AdPsgd):
+        return int(method.events.meetings.sum())
+    return 2 * throughput.gradients
+
+
+def _state_of_nodes(method: methods.Method, n: int, step: int) -> TrainState:
+    """Returns the state of n workers. With a parameter server, each gets that of the server."""
+    state = dataclasses.replace(method.state(), step=jnp.int32(step))
+    return jax.tree.map(lambda x: jnp.broadcast_to(x, (n, *x.shape[1:])) if x.ndim else x, state)
