@@ -17,6 +17,7 @@ import numpy as np
 from matplotlib.figure import Figure
 from rich.progress import track
 
+from experiments.async_engine import busy
 from experiments.study import markdown, read_lines, report
 
 HERE = pathlib.Path(__file__).parent
@@ -93,6 +94,7 @@ def tables() -> dict[str, str]:
         if method != "all-reduce" or role == ROLES[0]
     ]
     return {
+        "busy": busy.table(),
         "exchanges": markdown(
             ["run", "exchanges", "ms per exchange", "drift", "torn", "idle: unequal"], exchanges
         ),

@@ -10,7 +10,7 @@ from jaxdec.models.adapters.base import is_key
 
 
 class ProcessReplica(Replica):
-    """A `Replica` whose messages, and copies for checkpoints and evaluations, are in host memory.
+    """A `Replica` that receives models in host memory, and keeps copies for checkpoints there.
 
     The device holds the training state, the gradient, and the parameters for which that gradient is
     being computed. An exchange adds the parameters at its start and those of the neighbour. The
@@ -30,7 +30,11 @@ class ProcessReplica(Replica):
 
     def snapshot(self, exchange: int) -> Snapshot:
         own = super().snapshot(exchange)
-        return own._replace(params=jax.device_get(own.params))
+        # Encoding may queue behind a gradient, for which the asked neighbour should not wait. Plain
+        # parameters are fetched only when they are sent, by both workers at the same time.
+        if own.params is not own.held:
+            jax.block_until_ready(own.params)
+        return own
 
     def average(self, exchange: int, own: Snapshot, other: PyTree) -> None:
         """Also waits for the device, so that the caller may then overwrite `other`."""
@@ -38,19 +42,28 @@ class ProcessReplica(Replica):
         received = jax.device_put(other, sharding)
         if self._pairing.wire_dtype is None:
             self._check_finite(exchange, own, other)
-            mixed = self._commit(exchange, own._replace(params=own.held), received)
+            mixed = self._commit(exchange, own, received)
         else:
-            sent = jax.device_put(own.params, sharding)
             # This check runs on the device. The lock keeps another gradient from following it.
             with self._changed:
                 self._check_finite(exchange, own, received)
-                mixed = self._commit(exchange, own._replace(params=sent), received)
+                mixed = self._commit(exchange, own, received)
         jax.block_until_ready(mixed)
 
     def _is_finite(self, params: PyTree, message: PyTree) -> bool:
         if self._pairing.wire_dtype is None:  # The device would first finish its gradient.
-            return all(np.isfinite(x).all() for x in jax.tree.leaves(message))
+            return all(map(_is_finite_on_host, jax.tree.leaves(message)))
         return super()._is_finite(params, message)
 
     def _on_host(self) -> Model:
         return jax.tree.map(lambda x: x.copy() if is_key(x) else np.array(x), self._model)
+
+
+def _is_finite_on_host(x: np.ndarray) -> bool:
+    """Tries the squared norm first, which needs no temporary array, but may overflow.
+
+    >>> [_is_finite_on_host(np.float32([1, x])) for x in (1, 1e30, -np.inf, np.nan)]
+    [True, True, False, False]
+    """
+    with np.errstate(all="ignore"):
+        return bool(np.isfinite(np.vdot(x, x)) or np.isfinite(x).all())
