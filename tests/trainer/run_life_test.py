@@ -285,11 +285,6 @@ def _allowed(setting, algorithm):
     return setting
 
 
-def _suits_clock(setting):
-    is_plain = not (setting.local_steps or setting.wire_dtype) and setting.participation == 1
-    return is_plain and setting.lift == "simulate" and setting.graph != "changing"
-
-
 def _draw_life(rng, model):
     flip = functools.partial(rng.choice, [False, True])
     is_optax, names = rng.random() < 0.6, list(reference.ALGORITHMS)
@@ -327,9 +322,6 @@ def _draw_life(rng, model):
         options["eval_nodes"] = (None, False, True)[after % 3]
         calls.append(Call(restores, setting, steps, interruption, after, shift, options))
     life = Life(model, algorithm, flip(), flip(), rng.random() < 2 / 3, flip(), calls)
-    if algorithm in ("optax", "injected") and all(_suits_clock(x.setting) for x in calls):
-        for call in calls:
-            call.options["clock"] = {}
     needs_one_start = any(x.setting.local_steps and x.setting.graph == "complete" for x in calls)
     if is_optax and not (is_text or needs_one_start) and flip():
         return life._replace(spread=0.1)
@@ -685,6 +677,24 @@ def test_a_fine_tuning_keeps_its_meaning(seed, tmp_path):
     rng = random.Random(seed)
     model = Pretrained.draw(rng)
     check_life(*_first_decided(lambda: _draw_life(rng, model), _predict), tmp_path)
+
+
+def _draw_on_clock(rng):
+    life = _draw_life(rng, Model.draw(rng))
+    fixed = dict(
+        graph="ring", lift="simulate", participation=1.0, local_steps=None, wire_dtype=None
+    )
+    calls = [
+        call._replace(setting=dataclasses.replace(call.setting, **fixed), options={"clock": {}})
+        for call in life.calls
+    ]
+    return life._replace(algorithm="optax", calls=calls)
+
+
+@seeds(1)
+def test_a_run_on_the_virtual_clock_keeps_its_meaning(seed, tmp_path):
+    rng = random.Random(seed)
+    check_life(*_first_decided(lambda: _draw_on_clock(rng), _predict), tmp_path)
 
 
 def _draw_peer(rng, outer):
