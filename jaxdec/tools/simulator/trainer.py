@@ -154,7 +154,7 @@ def _train_asynchronous(
             window = []
         if stops:
             raise TrainingInterruptedError(reporter.step)
-        if reporter.is_stopped:
+        if reporter.is_stopped or step == config.steps:  # Later exchanges are in no result.
             break
     if not shared_data.rotates(run):
         shared_data.warn_if_unequal(throughput.shares)
