@@ -696,6 +696,24 @@ def test_a_fine_tuning_keeps_its_meaning(seed, tmp_path):
     check_life(*_first_decided(lambda: _draw_life(rng, model), _predict), tmp_path)
 
 
+def _draw_on_clock(rng):
+    life = _draw_life(rng, Model.draw(rng))
+    fixed = dict(
+        graph="ring", lift="simulate", participation=1.0, local_steps=None, wire_dtype=None
+    )
+    calls = [
+        call._replace(setting=dataclasses.replace(call.setting, **fixed), options={"clock": {}})
+        for call in life.calls
+    ]
+    return life._replace(algorithm="optax", calls=calls)
+
+
+@seeds(1)
+def test_a_run_on_the_virtual_clock_keeps_its_meaning(seed, tmp_path):
+    rng = random.Random(seed)
+    check_life(*_first_decided(lambda: _draw_on_clock(rng), _predict), tmp_path)
+
+
 def _draw_peer(rng, outer):
     """Fails, resumes and is restored between blocks, since a peer repeats a block that it began."""
     life = _draw_life(rng, Model.draw(rng))
