@@ -185,6 +185,23 @@ def test_skipped_steps_do_not_end_a_run(capsys):
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("clock", [None, {}], ids=["threads", "virtual clock"])
+def test_asynchronous_workers_skip_steps_too(clock):
+    rows = np.ones((32, 2), "f")
+    rows[::8] = np.nan
+    result = jaxdec.fit(
+        np.ones(2, "f"),
+        lambda w, x: jnp.mean((x @ w) ** 2),
+        train=rows,
+        optimizer=optax.apply_if_finite(optax.sgd(0.1), 9),
+        clock=clock,
+        **dict(engine="async", topology="chain", nodes=2, batch_size=2, steps=40, log_every=40),
+    )
+    assert result.history["skipped_steps"][40] > 0
+    assert result.history["train/loss"][40] < 1
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("optimizer", "message", "saved"),
     [

@@ -18,7 +18,7 @@ from jaxdec.engines.asynchronous.trace import Mark, Trace, Writer, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.configuration import serialization
-from jaxdec.training.reporting.metrics import check_finite, means_by_worker
+from jaxdec.training.reporting.metrics import means_by_worker
 from jaxdec.training.reporting.reporter import Reporter, due
 from jaxdec.training.reporting.throughput import Tally
 from jaxdec.training.run_context import RunContext
@@ -142,7 +142,7 @@ class AsyncReporter(Reporter):
 
     def _count(self, record: GradientRecord) -> None:
         when = f"its gradient {self.progress.gradients[record.worker]}"
-        check_finite(record.metrics, f"worker {record.worker}", when)
+        self._failures.check(record.metrics, f"worker {record.worker}", when)
         self.progress.add(record)
         self._window.append(record)
         while self.step < min(self.progress.total // self._n, self._settings.steps):

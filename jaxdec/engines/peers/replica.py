@@ -168,7 +168,7 @@ class Replica(abc.ABC):
                 for name, x in self._pending.items()
             }
             self._pending = None
-            if not self._failures.is_skipped(found, "this peer", f"step {self._at + 1}"):
+            if self._failures.check(found, "this peer", f"step {self._at + 1}"):
                 self._window.append(found)
 
     def metrics(self) -> dict[str, float]:

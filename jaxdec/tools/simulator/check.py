@@ -48,6 +48,11 @@ def check_clock(config: ConfigDict) -> None:
             f"config.local_steps={config.local_steps} is not supported by the simulator; set "
             "config.local_steps=None, or train without the virtual clock"
         )
+    if config.skip_batches is not None and fields.method == "parameter_server":
+        raise ConfigError(
+            f"config.skip_batches={config.skip_batches} needs synchronous steps, which "
+            "config.clock.method='parameter_server' lacks; set it to None"
+        )
     of_method = {"allreduce": ("allreduce",), "dpsgd": GOSSIPED_ONCE}
     wanted = of_method.get(fields.method, algorithms.LOCAL)
     of_optax = factories.ALLREDUCED if fields.method == "allreduce" else factories.DECENTRALIZED

@@ -32,6 +32,7 @@ from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.settings import AlgorithmSettings
+from jaxdec.training.data_order import DataOrder
 from jaxdec.training.state import TrainState
 
 Metrics = dict[str, float]
@@ -178,7 +179,9 @@ class _Steps:
         """Trains, and yields a list of per-worker metrics for each step."""
         self.state = run.initial_state()
         train_step = run.train_step()
-        for batch, phase in zip(run.batches(), itertools.cycle(run.phases), strict=False):
+        for batch, phase in zip(
+            DataOrder(run).batches(), itertools.cycle(run.phases), strict=False
+        ):
             self.state, metrics = train_step(
                 self.state, run.placement.put_batch(batch), phase=phase
             )

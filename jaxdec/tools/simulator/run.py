@@ -116,7 +116,7 @@ def _trained(run: Run, method: Method, folder: storage.Path, console: Console) -
     throughput, evaluation = Throughput(n), run.evaluation()
     window: list[Applied] = []
     with RunLog(folder, config.steps, console) as log:
-        for step, gradients in enumerate(throughput.steps(method.events), 1):
+        for step, gradients in enumerate(throughput.steps(method.events, run), 1):
             window += gradients
             now = {"virtual_seconds": throughput.seconds}
             logs, evaluates, _ = due(config, step)

@@ -6,7 +6,8 @@ from typing import Any
 import numpy as np
 
 from jaxdec.tools.simulator.ad_psgd import Applied
-from jaxdec.training.reporting.metrics import check_finite
+from jaxdec.training.build import Run
+from jaxdec.training.reporting.divergence import Failures
 
 
 class Throughput:
@@ -33,20 +34,20 @@ class Throughput:
         self._staleness[0] += staleness
         self._staleness[1] = np.maximum(self._staleness[1], staleness)
 
-    def steps(self, events: Iterable[Applied]) -> Iterator[list[Applied]]:
+    def steps(self, events: Iterable[Applied], run: Run) -> Iterator[list[Applied]]:
         """Adds the gradients of a simulation, and yields those of each step.
 
         One step is n gradients, regardless of which workers computed them.
 
         Raises:
-          TrainingDivergedError: a loss or gradient is not finite.
+          TrainingDivergedError: see `Failures`.
         """
-        step = []
+        step, failures = [], Failures(run)
         for applied in events:
             self.add(applied)
             if applied.metrics:
                 when = f"virtual second {applied.seconds:.6g}"
-                check_finite(applied.metrics, f"worker {applied.worker}", when)
+                failures.check(applied.metrics, f"worker {applied.worker}", when)
             step.append(applied)
             if len(step) == len(self._counts):
                 yield step

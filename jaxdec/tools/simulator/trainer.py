@@ -104,7 +104,7 @@ def _train_synchronous(
 ) -> dict[str, Any]:
     """Runs the usual training loop, whose results do not depend on time, and dates its records."""
     first = 0 if config.restore is None else int(_origin(session).step)
-    steps = throughput.steps(methods.make(config, None).events)
+    steps = throughput.steps(methods.make(config, None).events, session.run)
 
     def seconds_at(step: int) -> float:
         while throughput.gradients < (step - first) * config.nodes:
@@ -137,7 +137,7 @@ def _train_asynchronous(
     session.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
     size = build.model_bytes(run)  # As in synchronous runs, `clock.model_bytes` only sets times.
     window: list[Applied] = []
-    for step, gradients in enumerate(throughput.steps(method.events), first + 1):
+    for step, gradients in enumerate(throughput.steps(method.events, run), first + 1):
         window += gradients
         sent = size * _messages(method, throughput) / throughput.gradients
         stops = session.terminated.is_set()

@@ -30,17 +30,17 @@ class Failures:
         self._in_a_row: collections.Counter[str] = collections.Counter()
         self._checked = 0  # The latest step that `check_steps` has seen.
 
-    def is_skipped(self, metrics: Mapping[str, Any], whose: str, when: str) -> bool:
-        """Checks the metrics of one worker's step. `whose` and `when` describe it in messages."""
+    def check(self, metrics: Mapping[str, Any], whose: str, when: str) -> bool:
+        """Returns whether a worker's step succeeded. `whose` and `when` describe it in messages."""
         try:
             check_finite(metrics, whose, when)
         except TrainingDivergedError:
             if not self._optimizer_skips:
                 raise
             self._count([whose], when)
-            return True
+            return False
         del self._in_a_row[whose]
-        return False
+        return True
 
     def check_steps(self, entries: Sequence[dict[str, list[float]]], taken: int) -> None:
         """Checks all nodes' metrics of consecutive steps, the last of which is step `taken`."""

@@ -185,7 +185,7 @@ def means_by_worker(
 ) -> dict[str, Any]:
     """Averages the metrics of gradient computations, both over all workers and for each worker.
 
-    The mean of a worker that computed no gradient is None.
+    The mean of a worker that computed no gradient is None. Skipped steps are only counted.
 
     Args:
       workers: The worker that computed each gradient.
@@ -198,9 +198,14 @@ def means_by_worker(
     found: dict[str, Any] = {}
     of = np.array(workers)
     batch_weights = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
+    checked = [[float(x.get(what, 0)) for what in ("loss", "gradient_norm")] for x in metrics]
+    counts = np.isfinite(checked).all(axis=1)
+    if not counts.all():
+        batch_weights = np.where(counts, batch_weights, 0)
+        found["skipped_steps"] = int(np.sum(~counts))
     for name in (name for name in metrics[0] if name != WEIGHT):
         values = np.array([float(each[name]) for each in metrics])
-        weights = np.ones(len(of)) if name == "gradient_norm" else batch_weights
+        weights = counts if name == "gradient_norm" else batch_weights
         found[f"train/{name}"] = float(weighted_mean(values, weights))
         found[f"train/{name}_nodes"] = [
             float(weighted_mean(values[of == worker], weights[of == worker]))
