@@ -41,7 +41,7 @@ from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Model, Profile
 from jaxdec.training import arguments
-from jaxdec.training.build import Run
+from jaxdec.training.run import Run
 
 HERE = pathlib.Path(__file__).parent
 GBITS = (5, 7, 10, 14, 18, 25, 35, 50, 70, 100, 200, 400, 800, 3200)  # Per host.

@@ -26,7 +26,7 @@ MEMBERS: dict[str, dict[str, str]] = {
     "engines.host.exchange:Exchange": {"meet": "_compat.mpi:meet"},
     "engines.host.rounds:Rounds": {"parts": "routes", "tells": "has_receivers"},
     "training.algorithm:Algorithm": {"config": "_compat.config:config_of"},
-    "training.build:Run": {"world": "_compat.lifecycle:world"},
+    "training.run:Run": {"world": "_compat.lifecycle:world"},
     "training.checkpointing.checkpoint:Checkpoints": {
         "arrays": "_compat.checkpoints:arrays",
         "difference": "_compat.checkpoints:difference",
@@ -62,7 +62,7 @@ PARAMETERS: dict[str, dict[str, str]] = {
     "tools.runtime.host:Engine.__init__": {"messages": "world"},
     "tools.runtime.host:time_messages": {"messages": "world"},
     "training.arguments:Request.build": {"world": "processes"},
-    "training.build:Run.__init__": {"world": "processes"},
+    "training.run:Run.__init__": {"world": "processes"},
     "training.build:build": {"world": "processes"},
     "training.checkpointing.restore:describe_resume": {"config": "settings"},
     "training.configuration.elastic:fit_to_job": {"world": "processes"},

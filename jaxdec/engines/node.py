@@ -16,10 +16,9 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdec import data, nodes
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.build import Run
 from jaxdec.training.communication import worker_options
-from jaxdec.training.optimizer_noise import NODE
-from jaxdec.training.state import TrainState
+from jaxdec.training.run import Run
+from jaxdec.training.state import NODE, TrainState
 from jaxdec.training.step import VALUE, make_gradient
 from jaxdec.training.tasks.assignments import ASSIGNED
 

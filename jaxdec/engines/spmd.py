@@ -1,6 +1,5 @@
 """Synchronous training in which one compiled step updates all nodes."""
 
-import contextlib
 import functools
 from collections.abc import Sequence
 
@@ -10,12 +9,12 @@ import numpy as np
 from jaxdec import data, storage
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
-from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training import device_memory, step_loop
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.lifecycle import start_run
 from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.store import Store
 
@@ -46,37 +45,28 @@ def train(
     sent = run.mean_bytes_sent()
     reporter.catch_up(sent * start)
     train_step = run.train_step()
-    if loop is None and step_loop.suits(run, train_step.lifted, state, train_step.placed_frozen):
-        loop = step_loop.StepLoop(train_step.lifted, run)
-        loop.prepare(state, train_step.placed_frozen)
-        reporter.prepare_evaluation(state)
-    pace = step_loop.Pace(run, loop)
-    load_batches = step_loop.loader(run, start, loop, session.position)
+    runner = step_loop.runner_for(session, train_step, loop)
+    reporter.prepare_evaluation(state)
     pending: tuple[dict[str, jax.Array], int] | None = None  # A call's metrics, and its steps.
 
     def load(step: int, count: int) -> data.Batch:
         with session.terminated.interruptible(step):
-            return load_batches(step, count)
+            return runner.load(step, count)
 
     while reporter.step < settings.steps and not reporter.is_stopped:
         step = reporter.step
-        count = 1 if session.terminated.is_set() else pace.next_count(step)
-        phase = 0 if loop else run.phases[step % len(run.phases)]
+        count = 1 if session.terminated.is_set() else runner.next_count(step)
         try:
-            batch = reporter.clock.fetch(functools.partial(load, step, count), pending, phase)
-            batch = batch if loop else run.placement.put_batch(batch)
-        except (
-            Exception
-        ):  # The batch is invalid or overdue, or its loader failed. Save the finished steps.
+            fetch = functools.partial(load, step, count)
+            batch = runner.put(reporter.clock.fetch(fetch, pending, runner.phase(step)))
+        except Exception:
+            # The batch is invalid or overdue, or its loader failed. Save the finished steps.
             if step > reporter.saved and jax.process_count() == 1:
                 if pending is not None:
                     reporter.window.add(*pending)
                 reporter.save(step, state, reporter.window.entries())
             raise
-        if loop:
-            state, metrics = loop(state, batch, train_step.placed_frozen)
-        else:
-            state, metrics = train_step(state, batch, phase=phase)
+        state, metrics = runner(state, batch, step)
         if step == start and (note := train_step.note) is not None:
             session.log.note(note)
         # The metrics of call k − 1 are fetched once call k is dispatched: the device never
@@ -88,9 +78,7 @@ def train(
             jax.block_until_ready(pending)
         reporter.advance(count)
         if any(reporter.due):
-            if loop:  # The next call probably has as many steps. It reports bad data itself.
-                with contextlib.suppress(ConfigError):
-                    load_batches(reporter.step, count)
+            runner.load_ahead(reporter.step, count)  # The next call probably has as many steps.
             reporter.clock.wait_for(pending)
         # Processes agree to stop only at logging steps, where they synchronize anyway.
         asked, syncs = session.terminated.is_set(), reporter.due.logs or jax.process_count() == 1

@@ -12,8 +12,9 @@ import jax
 import numpy as np
 
 from jaxdec.distributed.watchdog import MainThread
-from jaxdec.training.build import Run, TrainStep, build
+from jaxdec.training.build import build
 from jaxdec.training.evaluate import consensus_distance
+from jaxdec.training.run import Run, TrainStep
 
 COMPARED_STEPS = 4
 # A few steps in bfloat16 or TensorFloat-32 amplify differences in rounding to less than this.

@@ -27,10 +27,10 @@ from jaxdec.engines.asynchronous.replica import Event, ModelCopy, Replica, Snaps
 from jaxdec.engines.asynchronous.trace import Mark, Trace, config_of, digest, load, this_machine
 from jaxdec.engines.node import Model, make_gradient_fn, stacked
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
 from jaxdec.training.checkpointing import frozen, migration, restore, stored
 from jaxdec.training.reporting.console import screen
+from jaxdec.training.run import Run
 from jaxdec.training.tasks.task import announce_stored_code
 
 TOLERANCE = 2e-3  # The default for the relative difference between two models.

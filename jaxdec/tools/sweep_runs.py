@@ -18,9 +18,9 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools import own_modules
 from jaxdec.tools.compare import rows, trials
 from jaxdec.training import batched, consistency
-from jaxdec.training.build import Run
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.reporting.console import screen, silenced
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import keep_compiled
 
 

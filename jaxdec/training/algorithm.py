@@ -30,8 +30,8 @@ from jaxdec.training import chosen_rounds, infinite_entries, optimizer_noise, ph
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.optimizer_layout import Layout, layouts
-from jaxdec.training.optimizer_noise import NODE
 from jaxdec.training.phases import Pattern
+from jaxdec.training.state import NODE
 from jaxdec.training.step import shared_key
 from jaxdec.training.tasks import assignments
 from jaxdec.training.tasks.assignments import ASSIGNED

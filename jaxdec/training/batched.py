@@ -19,8 +19,8 @@ from jaxdec._typing import PyTree
 from jaxdec.data.sources import UserData
 from jaxdec.data.streams import Stream
 from jaxdec.training import device_memory, step_loop
-from jaxdec.training.build import Run
 from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.run import Run
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
 from jaxdec.xla import footprint, internals
@@ -250,6 +250,8 @@ class BatchedRuns:
         optimizer: AtRate | Programs | None,
     ):
         self._states: Any = list(states)
+        self._count = len(runs)
+        self._phases = runs[0].phases
         self._step_all = None
         self.loop: step_loop.StepLoop | None = None
         if optimizer is None or not all(map(_can_share_step, runs)):
@@ -316,6 +318,20 @@ class BatchedRuns:
         for i, results in zip(batches, self.loop.of_runs(calls), strict=True):
             self._states[i], metrics[i] = results
         return metrics
+
+    def phase(self, step: int) -> int:
+        """Returns which compiled program a call at `step` runs."""
+        return 0 if self.loop else self._phases[step % len(self._phases)]
+
+    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
+        """Trains the runs whose indices are in `batches`. See `metrics_of` for the result."""
+        if self.loop:
+            return self.steps(batches)
+        return self.step([batches.get(i) for i in range(self._count)], self.phase(step))
+
+    def metrics_of(self, index: int, result: Any) -> step_loop.Metrics:
+        """Returns one run's metrics from the result of a call."""
+        return result[index] if self.loop else {name: x[index] for name, x in result.items()}
 
     def state(self, index: int) -> TrainState:
         """Returns one run's current state. Its next step may delete these arrays by donation."""

@@ -23,12 +23,13 @@ from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.errors import ConfigError, first_few
 from jaxdec.training import device_memory
-from jaxdec.training.build import Run, build
+from jaxdec.training.build import build
 from jaxdec.training.checkpointing import corrected_recipes, former_splits, probes, stored, workdir
 from jaxdec.training.checkpointing.base_model import pinned
 from jaxdec.training.configuration import automatic, elastic, serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.processes import JAX_PROCESSES, Processes
+from jaxdec.training.run import Run
 from jaxdec.training.tasks import task
 
 PACKAGES = ("jax", "jaxlib", "flax", "optax", "numpy")

@@ -15,7 +15,7 @@ import numpy as np
 
 from jaxdec import data
 from jaxdec.data import partition, sources
-from jaxdec.training.build import Run
+from jaxdec.training.run import Run
 
 
 class Position(NamedTuple):

@@ -17,10 +17,9 @@ from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import factories
 from jaxdec.training.reporting.console import screen
+from jaxdec.training.run import Run
 from jaxdec.training.step import make_gradient
 from jaxdec.xla.footprint import buffers, peak
-
-Run = Any  # `build.Run`, whose module imports this one.
 
 FRACTION = "XLA_CLIENT_MEM_FRACTION"  # The share of a GPU's memory that JAX takes.
 _DEPRECATED_FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"

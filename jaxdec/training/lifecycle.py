@@ -17,7 +17,6 @@ from jaxdec.data.translation import PairsDataset
 from jaxdec.errors import ConfigError
 from jaxdec.models.gpt import Gpt
 from jaxdec.training import hierarchy, idle_devices, muon_run, tuning_checks
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import best, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
@@ -29,6 +28,7 @@ from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.reporting.metrics import RunLog, history_of, with_null
 from jaxdec.training.results import model_files
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import (
     RunContext,
     Trace,

@@ -21,8 +21,6 @@ from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import is_key
 from jaxdec.xla.jaxprs import walk
 
-# The keyword of `update` with the index of the node.
-NODE = "node"
 # Spreads node indices over all bits, so that no node gets a neighbouring seed such as `key=1`.
 _SPREAD = 0x9E3779B9
 

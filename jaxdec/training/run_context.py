@@ -20,13 +20,13 @@ from jaxdec.data import sources
 from jaxdec.distributed import script, signals
 from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.storage import as_checkpoint_error
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.checkpointing.workdir import write_whole
 from jaxdec.training.data_order import Position
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.reporting.throughput import Throughput
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 from jaxdec.xla import cache
 

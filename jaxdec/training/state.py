@@ -8,6 +8,9 @@ import jax
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import by_name
 
+# The keyword of `update` with the index of the node.
+NODE = "node"
+
 
 @flax.struct.dataclass
 class TrainState:

@@ -13,8 +13,7 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.gossip import Delivered, Gossip
 from jaxdec.training.configuration.factories import MAX_UNROLLED_MICROBATCHES
-from jaxdec.training.optimizer_noise import NODE
-from jaxdec.training.state import TrainState
+from jaxdec.training.state import NODE, TrainState
 from jaxdec.training.tasks.assignments import ASSIGNED, Assigning, no_changes
 from jaxdec.training.tasks.objective import REPORTED, WEIGHT, MeshObjective, Metrics, Objective
 from jaxdec.xla.overlap import after

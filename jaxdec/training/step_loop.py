@@ -1,5 +1,6 @@
 """Takes several steps of a small model in one call, because a call takes longer than its step."""
 
+import contextlib
 import functools
 import time
 from collections.abc import Callable, Sequence
@@ -12,10 +13,12 @@ from jax import lax
 
 from jaxdec import data
 from jaxdec._arrays import tree_bytes
+from jaxdec.errors import ConfigError
 from jaxdec.training import device_memory
-from jaxdec.training.build import Run
 from jaxdec.training.data_order import DataOrder, Position
 from jaxdec.training.reporting.reporter import intervals
+from jaxdec.training.run import Run, TrainStep
+from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 from jaxdec.xla import footprint
 from jaxdec.xla.dispatch import Lifted
@@ -209,3 +212,64 @@ class Pace:
         self._finished += self._latest
         self._latest = max(1, min(in_time, until_due, self._steps - step, self._capacity))
         return self._latest
+
+
+class Runner:
+    """Trains a run with one step per call. `runner_for` chooses between this and a loop.
+
+    Attributes:
+      load: Loads the batches of a call, given its first step and their number.
+      next_count: Returns the number of steps for a call that begins at a given step.
+    """
+
+    def __init__(self, run: Run, step: TrainStep, load: Loader, pace: Pace):
+        self._run = run
+        self._step = step
+        self.load = load
+        self.next_count = pace.next_count
+
+    def phase(self, step: int) -> int:
+        """Returns which compiled program a call at `step` runs."""
+        return self._run.phases[step % len(self._run.phases)]
+
+    def put(self, batches: data.Batch) -> data.Batch:
+        """Moves the result of `load` to where a call needs it."""
+        return self._run.placement.put_batch(batches)
+
+    def load_ahead(self, step: int, count: int) -> None:
+        """Prepares a likely call of `load`. Single batches are prefetched anyway."""
+
+    def __call__(self, state: TrainState, batches: data.Batch, step: int) -> Any:
+        """Starts the steps of `batches`, and returns the new state and the metrics."""
+        return self._step(state, batches, phase=self.phase(step))
+
+
+class _LoopRunner(Runner):
+    def __init__(self, run: Run, step: TrainStep, load: Loader, loop: StepLoop):
+        super().__init__(run, step, load, Pace(run, loop))
+        self._loop = loop
+
+    def phase(self, step: int) -> int:
+        return 0
+
+    def put(self, batches: data.Batch) -> data.Batch:
+        return batches
+
+    def load_ahead(self, step: int, count: int) -> None:
+        with contextlib.suppress(ConfigError):  # The call itself reports bad data.
+            self.load(step, count)
+
+    def __call__(self, state: TrainState, batches: data.Batch, step: int) -> Any:
+        return self._loop(state, batches, self._step.placed_frozen)
+
+
+def runner_for(context: RunContext, step: TrainStep, loop: StepLoop | None = None) -> Runner:
+    """Returns the quicker way to take a run's steps. `loop` is the result of `check_memory`."""
+    run, state = context.run, context.state
+    if loop is None and suits(run, step.lifted, state, step.placed_frozen):
+        loop = StepLoop(step.lifted, run)
+        loop.prepare(state, step.placed_frozen)
+    load = loader(run, int(state.step), loop, context.position)
+    if loop is None:
+        return Runner(run, step, load, Pace(run, None))
+    return _LoopRunner(run, step, load, loop)

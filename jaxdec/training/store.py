@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, TypeVar
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.training import data_order, tuning_checks
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import (
     best,
     corrected_muon,
@@ -24,6 +23,7 @@ from jaxdec.training.checkpointing.stored import Saved
 from jaxdec.training.reporting.metrics import read_records
 from jaxdec.training.results.collect import collect_result
 from jaxdec.training.results.result import Result, with_best
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
 T = TypeVar("T")

@@ -12,8 +12,8 @@ from jaxdec.data import packing
 from jaxdec.errors import ConfigError, first_few
 from jaxdec.models import pretrained
 from jaxdec.models.adapters.base import by_name
-from jaxdec.training.build import Run
 from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 
 # An embedding is untrained if it is this near to another or to zero, in units of a typical

@@ -9,7 +9,7 @@ import jax
 import pytest
 
 from jaxdec.training import communication
-from jaxdec.training.build import TrainStep
+from jaxdec.training.run import TrainStep
 from jaxdec.xla import late_gather, streams
 from tests import runs
 

@@ -15,8 +15,9 @@ import jaxdec
 from jaxdec import topology
 from jaxdec.errors import ConfigError
 from jaxdec.topology import changing
-from jaxdec.training import arguments, build
+from jaxdec.training import arguments
 from jaxdec.training.processes import JAX_PROCESSES
+from jaxdec.training.step import make_node_step
 
 N, RATE, MOMENTUM = 8, 0.1, 0.5
 SIZES = np.array([2, 2, 4, 6, 2, 10, 4, 2])
@@ -100,7 +101,7 @@ def test_500_graphs_compile_one_step_and_resume_bitwise(tmp_path):
     matrices = list(map(random_graph, range(500)))
     assert len({W.tobytes() for W in matrices}) == 500
     fields = {"topology": matrices.__getitem__, "steps": 500, "log_every": 100}
-    with mock.patch.object(build, "make_node_step", wraps=build.make_node_step) as traced:
+    with mock.patch("jaxdec.training.run.make_node_step", wraps=make_node_step) as traced:
         whole = fit(**fields)
     assert traced.call_count == whole.summary["executables"] == 1
     assert_close(models(whole), momentum_sgd(matrices))

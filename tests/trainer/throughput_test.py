@@ -9,9 +9,10 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.training.build import TrainStep, build
+from jaxdec.training.build import build
 from jaxdec.training.reporting import throughput
 from jaxdec.training.reporting.throughput import BatchClock, Tally, WorkCounter, count_tokens
+from jaxdec.training.run import TrainStep
 from jaxdec.xla import flops
 
 IDS = np.ones((2, 3, 4), np.int32)

@@ -27,7 +27,7 @@ from jaxdec.data import stdlib
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.tools.runtime.traces import step_seconds
 from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.build import TrainStep, build
+from jaxdec.training.build import build
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.configuration.factories import make_algorithm, make_schedule
 from jaxdec.training.configuration.settings import resolve
@@ -35,6 +35,7 @@ from jaxdec.training.configuration.validate import validate
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.metrics import StepClock
+from jaxdec.training.run import TrainStep
 from jaxdec.training.run_context import keep_compiled, wandb_board
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.tasks.classification import token_scores

@@ -7,8 +7,8 @@ from typing import Any, SupportsIndex
 
 from jaxdec.data import Batch, prefetch
 from jaxdec.data.dataset import NodeBatches, StepsPlan
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing.checkpoint import Window
+from jaxdec.training.run import Run
 
 ROTATES = "rotates"  # The key under which a checkpoint records the result of `rotates`.
 UNEQUAL = 2.0  # A share of the gradients is far from 1/n if it differs by more than this factor.

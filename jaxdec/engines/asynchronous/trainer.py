@@ -19,9 +19,9 @@ from jaxdec.engines.asynchronous.worker import (
 )
 from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.topology import pairs as graph
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.lifecycle import start_run
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.store import Store
 

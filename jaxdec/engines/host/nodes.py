@@ -23,8 +23,8 @@ from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.stages import AXIS, Program
 from jaxdec.engines.node import Model, make_gradient_fn
-from jaxdec.training.build import Run
 from jaxdec.training.placement import REPLICATED
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 from jaxdec.training.step import make_node_step, shared_key
 from jaxdec.training.tasks.objective import WEIGHT

@@ -17,10 +17,10 @@ from jaxdec.engines.mpi.checkpoints import NodeCheckpoints
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.node import host_state, take_model
 from jaxdec.errors import ConfigError, PeerTimeoutError
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.data_order import DataOrder
 from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.store import Store
 

@@ -12,12 +12,12 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.processes import MpiProcesses
 from jaxdec.errors import ConfigError, PeerLostError, print_warning
-from jaxdec.training.build import Run
 from jaxdec.training.configuration import elastic
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.data_order import DataOrder, Position
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 

@@ -16,13 +16,13 @@ from jaxdec._typing import PyTree
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import find_latest
 from jaxdec.errors import CheckpointError
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import migration, stored
 from jaxdec.training.checkpointing.checkpoint import InMemory
 from jaxdec.training.results import optimizer_states
 from jaxdec.training.results.collect import NodeModels, make_result
 from jaxdec.training.results.loading import stored_models
 from jaxdec.training.results.result import Result
+from jaxdec.training.run import Run
 
 # The nodes' models, the mean model, and the nodes' optimizer states.
 _Parts = tuple[PyTree, PyTree, optimizer_states.Reader | None]

@@ -12,11 +12,11 @@ from jaxdec.engines.mpi.disks import Disks
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.mpi.result import collect_result
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import best, frozen, restore, stored, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.checkpointing.stored import Saved
 from jaxdec.training.results.result import Result
+from jaxdec.training.run import Run
 from jaxdec.training.store import Note, Start, Store
 
 

@@ -12,8 +12,8 @@ from jaxdec.engines.peers.sparse_replica import SparseReplica
 from jaxdec.peers import PROTOCOL
 from jaxdec.peers.plan import Kind, Plan
 from jaxdec.peers.records import Tuning
-from jaxdec.training.build import Run
 from jaxdec.training.configuration.settings import Settings
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
 _KINDS: dict[str, Kind] = {"diloco": "exact", "sparseloco": "sparse"}

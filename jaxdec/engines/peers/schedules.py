@@ -11,7 +11,7 @@ import optax
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
 from jaxdec.training.algorithm import Algorithm
-from jaxdec.training.build import Run
+from jaxdec.training.run import Run
 
 
 def _is_state(x: Any) -> bool:

@@ -13,8 +13,8 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import FragmentState, LocalStepsState
 from jaxdec.algorithms.outer import RoundingState
-from jaxdec.training.build import Run
 from jaxdec.training.placement import uncached_to_host
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 from jaxdec.xla.dispatch import Lifted
 

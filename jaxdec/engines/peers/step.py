@@ -15,9 +15,8 @@ from jaxdec.algorithms.local_updates import LocalStepsState
 from jaxdec.engines.peers import schedules, states
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
-from jaxdec.training.build import Run
-from jaxdec.training.optimizer_noise import NODE
-from jaxdec.training.state import AXES, TrainState
+from jaxdec.training.run import Run
+from jaxdec.training.state import AXES, NODE, TrainState
 from jaxdec.training.step import make_node_step
 from jaxdec.xla.dispatch import Lifted
 

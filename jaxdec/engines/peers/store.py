@@ -11,11 +11,11 @@ from jaxdec.engines.peers import membership, states, terms
 from jaxdec.engines.peers.batches import examples_of
 from jaxdec.engines.peers.replica import LARGE_BYTES
 from jaxdec.peers.peer import Peer
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import migration, restore, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.checkpointing.stored import Saved
 from jaxdec.training.lifecycle import console_for
+from jaxdec.training.run import Run
 from jaxdec.training.store import Note, Start, Store
 
 

@@ -21,10 +21,10 @@ from jaxdec.peers import PROTOCOL, UNRECORDED_PROTOCOL, options, records
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.training import consistency, device_memory
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import corrected_muon, probes
 from jaxdec.training.configuration import automatic, serialization
 from jaxdec.training.configuration.factories import differences
+from jaxdec.training.run import Run
 
 # The config fields that all peers share. Data, devices, evaluations and logs are a peer's own.
 SHARED = (

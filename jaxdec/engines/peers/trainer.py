@@ -28,11 +28,11 @@ from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.rounds import Rounds
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.lifecycle import start_run
 from jaxdec.training.processes import Processes
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.store import Store
 

@@ -19,9 +19,9 @@ from jaxdec.peers import pacing, records, survey
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Speed, Tuning
-from jaxdec.training.build import Run
 from jaxdec.training.configuration import automatic
 from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.run import Run
 
 TIMED_STEPS = 3
 TERM = "tuning"  # The key of a `Tuning` in the terms of a run.

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from jaxdec.tools.audit.targets import Target
-from jaxdec.training.build import Run
 from jaxdec.training.device_memory import DEFAULT_GPU_FRACTION, FRACTION, MAX_GPU_FRACTION
+from jaxdec.training.run import Run
 from jaxdec.xla.footprint import Buffers, buffers, peak
 
 __all__ = ["Memory", "buffers", "peak", "summarize"]

@@ -67,16 +67,12 @@ class Lockstep:
         """Starts the next steps, and returns whether `record` and `report` are due after them."""
         active = self._active()
         count = self._pace.next_count(self.step)
-        phase = 0 if self._runs.loop else self._first.phases[self.step % len(self._first.phases)]
+        phase = self._runs.phase(self.step)
         batches = {}
         for i, reporter in active.items():
             load = functools.partial(self._loaders[i], self.step, count)
             batches[i] = reporter.clock.fetch(load, self._pending[-1:], phase)
-        if self._runs.loop:
-            metrics: Any = self._runs.steps(batches)
-        else:
-            metrics = self._runs.step([batches.get(i) for i in range(len(self))], phase)
-        self._pending.append((metrics, count))
+        self._pending.append((self._runs(batches, self.step), count))
         self.step += count
         jax.block_until_ready(self._pending[-2:-1])  # Stay at most one call ahead of the device.
         for reporter in active.values():
@@ -91,8 +87,7 @@ class Lockstep:
             reporter.clock.pause()
         for i, reporter in self._active().items():
             for metrics, count in calls:
-                own = metrics[i] if self._runs.loop else {k: x[i] for k, x in metrics.items()}
-                reporter.window.add(own, count)
+                reporter.window.add(self._runs.metrics_of(i, metrics), count)
             try:
                 reporter.record()
             except TrainingDivergedError as error:

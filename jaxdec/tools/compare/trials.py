@@ -19,12 +19,12 @@ from jaxdec.errors import TrainingDivergedError
 from jaxdec.tools.compare import together
 from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.training import batched, device_memory, idle_devices, lifecycle
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.reporting.console import ProgressBar, silenced
 from jaxdec.training.reporting.metrics import history_of
 from jaxdec.training.results.result import Result
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext, keeping_compiled
 from jaxdec.training.store import Store
 

@@ -18,8 +18,8 @@ from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders
 from jaxdec.training import arguments, batched
-from jaxdec.training.build import Run
 from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.run import Run
 
 VALIDATION = "validation"
 _Tee = type(itertools.tee([0])[0])

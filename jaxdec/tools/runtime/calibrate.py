@@ -33,9 +33,10 @@ from jaxdec.tools.runtime.fitting import Line, Point
 from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Calibration, Model, Profile
 from jaxdec.training import consistency
-from jaxdec.training.build import Run, build
+from jaxdec.training.build import build
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.reporting.console import screen
+from jaxdec.training.run import Run
 from jaxdec.xla import compiler
 
 OUT = flags.DEFINE_string("out", None, "Writes the profile to this JSON file.")

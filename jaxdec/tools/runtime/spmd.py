@@ -12,7 +12,7 @@ from jaxdec.engines.asynchronous import build
 from jaxdec.engines.node import Model, make_gradient_fn
 from jaxdec.gossip import exchange
 from jaxdec.tools.runtime.fitting import Point
-from jaxdec.training.build import Run
+from jaxdec.training.run import Run
 
 IN_A_ROW = 5  # transfers per executable, to amortize the dispatch overhead
 

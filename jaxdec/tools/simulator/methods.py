@@ -28,11 +28,11 @@ from jaxdec.tools.simulator.baselines import ParameterServer, allreduce_ends, dp
 from jaxdec.tools.simulator.clock import GradientTimes, NicQueues, measured
 from jaxdec.tools.simulator.statistics import gap, mixing, odds
 from jaxdec.topology import pairs as graph
-from jaxdec.training.build import Run
 from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.settings import AlgorithmSettings
 from jaxdec.training.data_order import DataOrder
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
 Metrics = dict[str, float]

@@ -16,13 +16,14 @@ from jaxdec.tools.simulator.check import check_clock
 from jaxdec.tools.simulator.clock import PRESETS
 from jaxdec.tools.simulator.methods import Method
 from jaxdec.tools.simulator.statistics import Throughput
-from jaxdec.training.build import Run, build
+from jaxdec.training.build import build
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.configuration import validate
 from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.console import screen
 from jaxdec.training.reporting.metrics import RunLog, summary_table
 from jaxdec.training.reporting.reporter import due
+from jaxdec.training.run import Run
 
 
 def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 
 from jaxdec.tools.simulator.ad_psgd import Applied
-from jaxdec.training.build import Run
 from jaxdec.training.reporting.divergence import Failures
+from jaxdec.training.run import Run
 
 
 class Throughput:

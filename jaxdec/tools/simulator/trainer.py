@@ -18,11 +18,11 @@ from jaxdec.tools.simulator import methods
 from jaxdec.tools.simulator.ad_psgd import AdPsgd, Applied
 from jaxdec.tools.simulator.run import resolved
 from jaxdec.tools.simulator.statistics import Throughput
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.configuration import factories
 from jaxdec.training.lifecycle import start_run
 from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 from jaxdec.training.store import Store

@@ -18,9 +18,9 @@ from jaxdec.errors import CheckpointError, ConfigError, first_few
 from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.storage import retried
 from jaxdec.training import consistency, device_memory
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import corrected_rows, frozen, per_node, probes, workdir
 from jaxdec.training.checkpointing.checkpoint import is_saved
+from jaxdec.training.run import Run
 
 FILE = "fingerprint.json"
 Fingerprint = dict[str, Any]

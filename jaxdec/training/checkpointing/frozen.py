@@ -16,11 +16,11 @@ from jaxdec.models.adapters.base import is_key
 from jaxdec.models.gpt import Origin
 from jaxdec.models.tensors import StoredWeight
 from jaxdec.storage import as_checkpoint_error
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import base_model, empty_arrays, migration, workdir
 from jaxdec.training.checkpointing.checkpoint import is_saved
 from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, open_frozen
 from jaxdec.training.checkpointing.stored_arrays import place
+from jaxdec.training.run import Run
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp

@@ -31,8 +31,8 @@ from jaxdec.gossip import Gossip
 from jaxdec.models.sharding import default_spec, shard_locally
 from jaxdec.training import optimizer_noise
 from jaxdec.training.algorithm import Algorithm
-from jaxdec.training.build import Run
 from jaxdec.training.placement import Placement
+from jaxdec.training.run import Run
 from jaxdec.training.tasks.objective import Objective
 from jaxdec.xla import dispatch, internals
 from jaxdec.xla.jaxprs import walk

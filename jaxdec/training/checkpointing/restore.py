@@ -9,13 +9,13 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import conversion, stored, workdir
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.placement import Placement
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
 # The ways to initialize nodes when their number changes.

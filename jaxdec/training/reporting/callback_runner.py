@@ -12,11 +12,11 @@ from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.errors import PeerLostError
 from jaxdec.models.sharding import shard_locally
-from jaxdec.training.build import Run
 from jaxdec.training.callbacks import Callback, KeepBest, Progress
 from jaxdec.training.checkpointing import best, migration
 from jaxdec.training.placement import to_host
 from jaxdec.training.reporting.metrics import RunLog, history_of, read_records
+from jaxdec.training.run import Run
 
 
 class CallbackRunner:

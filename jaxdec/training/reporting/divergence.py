@@ -11,9 +11,9 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import TrainingDivergedError, print_warning
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import probes
 from jaxdec.training.reporting.metrics import check_finite, failed_nodes, finite
+from jaxdec.training.run import Run
 
 MAX_IN_A_ROW = 10  # A run ends when this many consecutive steps of one node have failed.
 

@@ -6,12 +6,12 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxdec.training import tuning_checks
-from jaxdec.training.build import Run
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.evaluate import Evaluation
 from jaxdec.training.reporting.divergence import Failures, check_parameters
 from jaxdec.training.reporting.metrics import Window
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
+from jaxdec.training.run import Run
 from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 

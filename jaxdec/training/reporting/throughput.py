@@ -11,8 +11,8 @@ import numpy as np
 
 from jaxdec import data
 from jaxdec._typing import PyTree
-from jaxdec.training.build import Run
 from jaxdec.training.reporting.metrics import StepClock
+from jaxdec.training.run import Run
 from jaxdec.xla import flops
 
 # A run gets a warning once it has waited for data for more than this share of its recent time, and

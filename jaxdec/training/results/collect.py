@@ -9,7 +9,6 @@ import jax
 
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory
 from jaxdec.training.checkpointing.stored_arrays import mean_of
@@ -17,6 +16,7 @@ from jaxdec.training.placement import to_host
 from jaxdec.training.results import model_files, optimizer_states
 from jaxdec.training.results.loading import stored_models
 from jaxdec.training.results.result import Result
+from jaxdec.training.run import Run
 
 
 @dataclasses.dataclass(frozen=True)

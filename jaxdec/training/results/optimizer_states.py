@@ -13,9 +13,9 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import is_key
 from jaxdec.topology import isolated
-from jaxdec.training.build import Run
 from jaxdec.training.checkpointing import migration
 from jaxdec.training.checkpointing.stored import StoredState
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
 Reader = Callable[[int], PyTree]
