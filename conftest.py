@@ -92,14 +92,14 @@ def uncollected():
 @pytest.fixture(autouse=True, scope="session")
 def unhurried():
     """Keeps the machine's speed from deciding how many steps a call takes."""
-    with mock.patch("jaxdec.training.step_loop.CALL_SECONDS", 1e9):
+    with mock.patch("jaxdec.training.loop.step_loop.CALL_SECONDS", 1e9):
         yield
 
 
 @pytest.fixture
 def single_steps(monkeypatch):
     """Makes each call take one step, so that a test can act between any two."""
-    monkeypatch.setattr("jaxdec.training.step_loop.CALL_SECONDS", 0)
+    monkeypatch.setattr("jaxdec.training.loop.step_loop.CALL_SECONDS", 0)
 
 
 @pytest.fixture(autouse=True)

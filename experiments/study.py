@@ -15,7 +15,7 @@ from ml_collections import ConfigDict
 
 from jaxdec.tools import sweep
 from jaxdec.tools.compare import rates, rows
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.loop.run_context import keep_compiled
 
 
 class Cell(NamedTuple):

@@ -12,15 +12,16 @@ from jaxdec import engines, storage
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
-from jaxdec.training import arguments, consistency
-from jaxdec.training.algorithm import Optimizer
+from jaxdec.training import arguments
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import frozen, migration, restore, stored, workdir
-from jaxdec.training.lifecycle import console_for
-from jaxdec.training.reporting.console import silenced
+from jaxdec.training.console import silenced
+from jaxdec.training.identity import consistency
+from jaxdec.training.loop.lifecycle import console_for
+from jaxdec.training.loop.run_context import keeping_compiled
+from jaxdec.training.optimizer.algorithm import Optimizer
 from jaxdec.training.reporting.metrics import summary_table
 from jaxdec.training.results.result import Result
-from jaxdec.training.run_context import keeping_compiled
 from jaxdec.training.tasks.task import Data, Loss, Model, Trainable
 
 

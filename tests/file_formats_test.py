@@ -11,7 +11,7 @@ import scipy.io
 import scipy.sparse
 
 from jaxdec import data
-from jaxdec.data import stdlib
+from jaxdec.data.text import stdlib
 from jaxdec.tools import data as command
 from jaxdec.topology import from_matrices, from_networkx
 

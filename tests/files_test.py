@@ -11,7 +11,9 @@ import pytest
 
 from jaxdec import data, storage
 from jaxdec import topology as topologies
-from jaxdec.data import fashion_mnist_files, stdlib, trans_de_en, translation
+from jaxdec.data.parallel_text import trans_de_en, translation
+from jaxdec.data.text import stdlib
+from jaxdec.data.vision import fashion_mnist_files
 from jaxdec.errors import ConfigError
 from jaxdec.tools import data as command
 from jaxdec.tools.runtime import plan, profile

@@ -19,7 +19,7 @@ from configs.small_batches import CHARACTERS, CONTEXT, initial, loss
 from experiments.study import Results
 from jaxdec import algorithms
 from jaxdec._typing import PyTree
-from jaxdec.data import stdlib
+from jaxdec.data.text import stdlib
 
 TOGETHER = 4  # Runs per vmapped batch. More would not fit in the CPU cache.
 TESTED = 40_000  # The number of validation sequences, and of test sequences.

@@ -33,7 +33,7 @@ from experiments.study import (
     report,
 )
 from jaxdec.tools.simulator.run import simulate, timed
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.loop.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
 METHODS: dict[str, dict[str, Any]] = {

@@ -6,7 +6,7 @@ import pathlib
 from ml_collections import ConfigDict
 
 from configs import finetune
-from jaxdec.data import trans_de_en
+from jaxdec.data.parallel_text import trans_de_en
 from jaxdec.topology import text_files
 
 NODES, TEST_PAIRS = 4, 120

@@ -16,8 +16,9 @@ from PIL import Image
 from configs import imagenet_decentlam
 from experiments import study
 from jaxdec import data
-from jaxdec.data import imagenet, prefetch
+from jaxdec.data import prefetch
 from jaxdec.data.dataset import StepsPlan
+from jaxdec.data.vision import imagenet
 from jaxdec.training.build import build
 
 FOLDER = pathlib.Path(__file__).parent

@@ -24,7 +24,7 @@ from jaxdec.peers import dense
 from jaxdec.peers.donating import Layout
 from jaxdec.peers.learner import OuterStep
 from jaxdec.training.build import build
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.loop.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
 LOCAL_STEPS = 16

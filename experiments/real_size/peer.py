@@ -28,7 +28,7 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
     from jaxdec.engines.peers.outputs import Outputs
     from jaxdec.engines.peers.replica import Replica
     from jaxdec.peers.peer import Peer
-    from jaxdec.training.checkpointing import probes
+    from jaxdec.training.identity import probes
 
     spent = collections.defaultdict[str, float](float)
     found: dict[str, Any] = {"rounds": [], "live_bytes": 0}

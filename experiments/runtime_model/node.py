@@ -19,7 +19,7 @@ from jaxdec.tools.runtime.calibrate import of_processes
 from jaxdec.tools.runtime.host import Engine
 from jaxdec.tools.runtime.profile import Profile
 from jaxdec.training.build import build
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.loop.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
 FAST, CALIBRATED = 4000, 250  # Mbit/s during compilation and during calibration.

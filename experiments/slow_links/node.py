@@ -9,7 +9,7 @@ import jaxdec
 from experiments.slow_links import baselines, pacing, setting
 from experiments.slow_links.setting import MBITS, NODES, SETTINGS, Setting
 from jaxdec.training.build import build
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.loop.run_context import keep_compiled
 
 
 def train(pacer: pacing.Pacer, batch: int = 1, **options: Any) -> None:

@@ -20,7 +20,7 @@ import optax
 
 from experiments import study
 from jaxdec.trainer import fit
-from jaxdec.training.checkpointing import fingerprint
+from jaxdec.training.identity import fingerprint
 
 FOLDER = pathlib.Path(__file__).parent
 ARRAYS = (250, 500, 1000)

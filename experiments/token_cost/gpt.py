@@ -18,7 +18,7 @@ from jax.flatten_util import ravel_pytree
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.data import stdlib
+from jaxdec.data.text import stdlib
 
 VOCABULARY, CONTEXT, HEADS = 96, 16, 2
 TEST_ROWS = 8192

@@ -20,7 +20,8 @@ import pyarrow.parquet
 import tokenizers
 
 from experiments import study
-from jaxdec.data import huggingface, token_writer
+from jaxdec.data import huggingface
+from jaxdec.data.text import token_writer
 
 FOLDER = pathlib.Path(__file__).parent
 TOKENIZER = "openai-community/gpt2"

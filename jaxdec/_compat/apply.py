@@ -18,7 +18,8 @@ from jaxdec.data import Batch, Examples
 from jaxdec.gossip import Gossip
 from jaxdec.models import Functional
 from jaxdec.models.pure import Pure
-from jaxdec.training import evaluate, step
+from jaxdec.training import step
+from jaxdec.training.evaluation import evaluate
 from jaxdec.training.placement import Placement
 from jaxdec.training.state import TrainState
 from jaxdec.training.tasks.classification import make_loss

@@ -15,10 +15,10 @@ from ml_collections import ConfigDict
 from jaxdec import nodes, storage
 from jaxdec.training.checkpointing import best, restore, stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
+from jaxdec.training.loop.store import Store
 from jaxdec.training.processes import JAX_PROCESSES
 from jaxdec.training.results.arrays import model_arrays
 from jaxdec.training.state import TrainState
-from jaxdec.training.store import Store
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp

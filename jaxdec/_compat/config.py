@@ -13,9 +13,10 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology, isolated
-from jaxdec.training import algorithm, build, communication
-from jaxdec.training.configuration import validate
+from jaxdec.training import build
+from jaxdec.training.configuration import communication, validate
 from jaxdec.training.configuration.settings import Settings, resolve, resolve_data, resolve_mesh
+from jaxdec.training.optimizer import algorithm
 from jaxdec.training.tasks.objective import Objective
 from jaxdec.xla import compiler
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
-from jaxdec.training.run_context import RunContext
+from jaxdec.training.loop.run_context import RunContext
 
 MODULES = {
     "spmd": "spmd",

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 import jax
 
 from jaxdec._typing import PyTree
-from jaxdec.training.eval_batches import row_count
+from jaxdec.training.evaluation.eval_batches import row_count
 
 
 @dataclasses.dataclass(frozen=True)

@@ -9,15 +9,16 @@ from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import SavedNodes
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.mpi.store import MpiStore
-from jaxdec.training import lifecycle
 from jaxdec.training.callbacks import Callback
-from jaxdec.training.checkpointing import fingerprint, restore
+from jaxdec.training.checkpointing import restore
 from jaxdec.training.checkpointing.checkpoint import Window
+from jaxdec.training.identity import fingerprint
+from jaxdec.training.loop import lifecycle
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
-from jaxdec.training.store import Store
 
 world = property(lambda run: getattr(run.processes, "world", None))  # Of a `Run`.
 

@@ -25,7 +25,7 @@ MEMBERS: dict[str, dict[str, str]] = {
     "engines.asynchronous.trace:Trace": {"taken": "gradients"},
     "engines.host.exchange:Exchange": {"meet": "_compat.mpi:meet"},
     "engines.host.rounds:Rounds": {"parts": "routes", "tells": "has_receivers"},
-    "training.algorithm:Algorithm": {"config": "_compat.config:config_of"},
+    "training.optimizer.algorithm:Algorithm": {"config": "_compat.config:config_of"},
     "training.run:Run": {"world": "_compat.lifecycle:world"},
     "training.checkpointing.checkpoint:Checkpoints": {
         "arrays": "_compat.checkpoints:arrays",
@@ -66,11 +66,11 @@ PARAMETERS: dict[str, dict[str, str]] = {
     "training.build:build": {"world": "processes"},
     "training.checkpointing.restore:describe_resume": {"config": "settings"},
     "training.configuration.elastic:fit_to_job": {"world": "processes"},
-    "training.consistency:build_alike": {"world": "processes"},
-    "training.consistency:built": {"world": "processes"},
+    "training.identity.consistency:build_alike": {"world": "processes"},
+    "training.identity.consistency:built": {"world": "processes"},
     "training.epochs:steps_for": {"world": "processes"},
-    "training.lifecycle:console_for": {"world": "processes"},
-    "training.reporting.reporter:due": {"config": "settings"},
+    "training.loop.lifecycle:console_for": {"world": "processes"},
+    "training.loop.reporter:due": {"config": "settings"},
 }
 
 MODULES = {f"jaxdec.{key.partition(':')[0]}" for key in (*MEMBERS, *PARAMETERS)}

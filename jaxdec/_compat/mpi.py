@@ -13,7 +13,7 @@ from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.errors import ConfigError
 from jaxdec.topology.pairs import Pairs
-from jaxdec.training import consistency
+from jaxdec.training.identity import consistency
 
 T = TypeVar("T")
 ASK, REPLY, MODEL, NOTE, START, FAILED = range(1, 7)

@@ -13,9 +13,10 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec.data import chat_tokenizer, packing, record_readers, template_sandbox
-from jaxdec.data.chat_template import shared_length
-from jaxdec.data.chat_tokenizer import Tokens
+from jaxdec.data import record_readers
+from jaxdec.data.chats import chat_tokenizer, packing, template_sandbox
+from jaxdec.data.chats.chat_template import shared_length
+from jaxdec.data.chats.chat_tokenizer import Tokens
 from jaxdec.data.huggingface import Repository
 
 _SUFFIXES = {".json", ".jsonl", ".ndjson", ".parquet"}

@@ -12,15 +12,15 @@ from jaxdec import engines
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.tools.compare import rows, together
 from jaxdec.tools.compare.outcome import Outcome
-from jaxdec.training import batched
 from jaxdec.training.build import build
-from jaxdec.training.evaluate import Evaluation
-from jaxdec.training.reporting.console import silenced
+from jaxdec.training.console import silenced
+from jaxdec.training.evaluation.evaluate import Evaluation
+from jaxdec.training.loop import batched
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.reporting.metrics import history_of
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
-from jaxdec.training.store import Store
 
 
 class AlikeRuns:

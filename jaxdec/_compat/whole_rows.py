@@ -8,9 +8,10 @@ import pathlib
 from collections.abc import Iterator
 from typing import Any
 
-from jaxdec.data import conversations, record_readers, tokenized
-from jaxdec.data.chat_tokenizer import ChatTokenizer
-from jaxdec.data.record_forms import Forms
+from jaxdec.data import record_readers
+from jaxdec.data.chats import conversations, tokenized
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
+from jaxdec.data.chats.record_forms import Forms
 from jaxdec.errors import DataError
 
 

@@ -8,18 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from jaxdec import errors
-from jaxdec.data import (
-    cifar10,
-    conversations,
-    digits,
-    fashion_mnist,
-    imagenet,
-    stdlib,
-    synthetic,
-    token_files,
-    trans_de_en,
-    wmt14,
-)
+from jaxdec.data import synthetic
+from jaxdec.data.chats import conversations
 from jaxdec.data.dataset import (
     ArrayExamples,
     Batch,
@@ -30,10 +20,13 @@ from jaxdec.data.dataset import (
     NodeBatches,
     prefetched,
 )
+from jaxdec.data.parallel_text import trans_de_en, wmt14
+from jaxdec.data.parallel_text.translation import Translation
 from jaxdec.data.partition import split
 from jaxdec.data.placeholders import OUTLINES
 from jaxdec.data.prepared import root
-from jaxdec.data.translation import Translation
+from jaxdec.data.text import stdlib, token_files
+from jaxdec.data.vision import cifar10, digits, fashion_mnist, imagenet
 from jaxdec.errors import DataError
 
 NAMES: dict[str, Callable[..., Any]] = {

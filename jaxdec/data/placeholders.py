@@ -4,12 +4,12 @@ import dataclasses
 
 import numpy as np
 
-from jaxdec.data.chat_tokenizer import Tokens
-from jaxdec.data.conversations import MAX_DEFAULT_CONTEXT
+from jaxdec.data.chats.chat_tokenizer import Tokens
+from jaxdec.data.chats.conversations import MAX_DEFAULT_CONTEXT
+from jaxdec.data.chats.packing import pack
 from jaxdec.data.dataset import ArrayExamples, Batch, Dataset
-from jaxdec.data.packing import pack
-from jaxdec.data.sentence_pairs import SentencePairs, Texts
-from jaxdec.data.translation import LONGEST, PairsDataset
+from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
+from jaxdec.data.parallel_text.translation import LONGEST, PairsDataset
 
 
 @dataclasses.dataclass(frozen=True)

@@ -14,13 +14,14 @@ from typing import Any
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from jaxdec.data import conversations, huggingface, packing
-from jaxdec.data.chat_tokenizer import Tokens
+from jaxdec.data import huggingface
+from jaxdec.data.chats import conversations, packing
+from jaxdec.data.chats.chat_tokenizer import Tokens
 from jaxdec.data.dataset import ArrayExamples, Batch, Dataset
-from jaxdec.data.images import ImageExamples
+from jaxdec.data.parallel_text.sentence_pairs import END, SentencePairs, Texts
+from jaxdec.data.parallel_text.translation import LONGEST, Translation
 from jaxdec.data.placeholders import OUTLINES, Outline, PackedOutline, PairsOutline
-from jaxdec.data.sentence_pairs import END, SentencePairs, Texts
-from jaxdec.data.translation import LONGEST, Translation
+from jaxdec.data.vision.images import ImageExamples
 from jaxdec.errors import DataError
 
 REPORT = "synthetic (random examples), so the loss and all scores mean nothing"

@@ -10,9 +10,9 @@ from jaxdec import storage
 from jaxdec.distributed import engine_table, script
 from jaxdec.distributed.world import World
 from jaxdec.training.callbacks import Callback
+from jaxdec.training.loop.store import Store
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.run import Run
-from jaxdec.training.store import Store
 
 # Takes the engine and `watchdog_seconds`, and provides and watches the processes of a job.
 Job = Callable[[str, float], contextlib.AbstractContextManager[World | None]]

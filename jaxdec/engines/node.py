@@ -16,7 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdec import data, nodes
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.communication import worker_options
+from jaxdec.training.configuration.communication import worker_options
 from jaxdec.training.run import Run
 from jaxdec.training.state import NODE, TrainState
 from jaxdec.training.step import VALUE, make_gradient

@@ -10,13 +10,14 @@ from jaxdec import data, storage
 from jaxdec.distributed import hosts
 from jaxdec.distributed.world import World
 from jaxdec.errors import TrainingInterruptedError
-from jaxdec.training import device_memory, step_loop
+from jaxdec.training import device_memory
 from jaxdec.training.callbacks import Callback
-from jaxdec.training.lifecycle import start_run
-from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.loop import step_loop
+from jaxdec.training.loop.lifecycle import start_run
+from jaxdec.training.loop.reporter import Reporter
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
-from jaxdec.training.store import Store
 
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:

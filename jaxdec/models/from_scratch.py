@@ -4,7 +4,7 @@ from typing import Any
 
 from flax import nnx
 
-from jaxdec.data import token_files
+from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError
 from jaxdec.models import families
 from jaxdec.models.gpt import Block, Gpt

@@ -13,8 +13,9 @@ from flax import nnx
 from jax.typing import DTypeLike
 
 from jaxdec import errors
-from jaxdec.data import huggingface, token_files
-from jaxdec.data.chat_tokenizer import ChatTokenizer
+from jaxdec.data import huggingface
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
+from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError
 from jaxdec.models import families, from_scratch, pretrained, tensors
 from jaxdec.models.adapters.base import by_name

@@ -41,11 +41,12 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.tools import check_steps, command
 from jaxdec.training import build as runs
-from jaxdec.training import communication, consistency, device_memory
-from jaxdec.training.configuration import serialization
+from jaxdec.training import device_memory
+from jaxdec.training.configuration import communication, serialization
 from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.console import screen
+from jaxdec.training.identity import consistency
 from jaxdec.training.placement import Placement
-from jaxdec.training.reporting.console import screen
 from jaxdec.xla import compiler
 
 Exchange = Callable[[jax.Array], jax.Array]

@@ -13,7 +13,7 @@ import numpy as np
 
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.training.build import build
-from jaxdec.training.evaluate import consensus_distance
+from jaxdec.training.evaluation.evaluate import consensus_distance
 from jaxdec.training.run import Run, TrainStep
 
 COMPARED_STEPS = 4

@@ -16,20 +16,13 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from jaxdec import errors, storage
-from jaxdec.data import (
-    cifar10,
-    conversations,
-    fashion_mnist,
-    imagenet,
-    prepared,
-    stdlib,
-    token_files,
-    token_writer,
-    trans_de_en,
-    wmt14,
-)
+from jaxdec.data import prepared
+from jaxdec.data.chats import conversations
+from jaxdec.data.parallel_text import trans_de_en, wmt14
+from jaxdec.data.text import stdlib, token_files, token_writer
+from jaxdec.data.vision import cifar10, fashion_mnist, imagenet
 from jaxdec.errors import DataError
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.console import screen
 
 
 class Preparable(Protocol):

@@ -16,8 +16,9 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DataError
 from jaxdec.models import publish
-from jaxdec.training.checkpointing import base_model, fingerprint, stored
+from jaxdec.training.checkpointing import base_model, stored
 from jaxdec.training.checkpointing.workdir import read_config, read_if_exists
+from jaxdec.training.identity import fingerprint
 from jaxdec.training.results import model_files
 from jaxdec.training.results.arrays import RunArrays, load_arrays
 from jaxdec.training.results.loading import load

@@ -29,7 +29,7 @@ from jaxdec.engines.node import Model, make_gradient_fn, stacked
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training.build import build as build_run
 from jaxdec.training.checkpointing import frozen, migration, restore, stored
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.console import screen
 from jaxdec.training.run import Run
 from jaxdec.training.tasks.task import announce_stored_code
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from jaxdec.tools import command
 from jaxdec.tools.simulator.run import simulate
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.loop.run_context import keep_compiled
 
 
 def main(_: Sequence[str]) -> None:

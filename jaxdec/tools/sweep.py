@@ -34,8 +34,8 @@ from jaxdec.tools import sweep_runs
 from jaxdec.tools.compare import rows, workdirs
 from jaxdec.training.checkpointing.workdir import locked, write_json
 from jaxdec.training.configuration import recipes, serialization, validate
-from jaxdec.training.reporting.console import screen
-from jaxdec.training.run_context import keep_compiled
+from jaxdec.training.console import screen
+from jaxdec.training.loop.run_context import keep_compiled
 from jaxdec.training.tasks import task
 
 Overrides = dict[str, Any]

@@ -17,11 +17,12 @@ from jaxdec import storage
 from jaxdec.errors import ConfigError
 from jaxdec.tools import own_modules
 from jaxdec.tools.compare import rows, trials
-from jaxdec.training import batched, consistency
+from jaxdec.training.console import screen, silenced
+from jaxdec.training.identity import consistency
+from jaxdec.training.loop import batched
+from jaxdec.training.loop.run_context import keep_compiled
 from jaxdec.training.processes import JAX_PROCESSES, Processes
-from jaxdec.training.reporting.console import screen, silenced
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import keep_compiled
 
 
 @dataclasses.dataclass

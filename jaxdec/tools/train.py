@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from jaxdec import trainer
 from jaxdec.tools import command
-from jaxdec.training.run_context import keeping_compiled
+from jaxdec.training.loop.run_context import keeping_compiled
 
 
 def main(_: Sequence[str]) -> None:

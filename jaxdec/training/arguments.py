@@ -25,14 +25,14 @@ from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology, changing, serialization
-from jaxdec.training import consistency
-from jaxdec.training.algorithm import Factory, Optimizer, own_algorithm
 from jaxdec.training.build import build
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import former_splits
 from jaxdec.training.configuration import elastic, factories, validate
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.epochs import steps_for
+from jaxdec.training.identity import consistency
+from jaxdec.training.optimizer.algorithm import Factory, Optimizer, own_algorithm
 from jaxdec.training.processes import Processes
 from jaxdec.training.run import Run
 from jaxdec.training.tasks.task import OBJECTS, Data, Loss, Model, Task, Trainable

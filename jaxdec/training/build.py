@@ -21,24 +21,18 @@ from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.pure import Pure, with_master_weights
 from jaxdec.models.sharding import Annotation
 from jaxdec.topology import isolated
-from jaxdec.training import (
-    communication,
-    device_memory,
-    hierarchy,
-    muon_run,
-    node_starts,
-    precision,
-)
-from jaxdec.training.algorithm import Factory, make_algorithm
-from jaxdec.training.configuration import factories, serialization, sharing, validate
+from jaxdec.training import device_memory, node_starts, precision
+from jaxdec.training.configuration import communication, factories, serialization, sharing, validate
 from jaxdec.training.configuration.settings import BuiltinData, Settings, resolve, resolve_data
+from jaxdec.training.console import screen
 from jaxdec.training.initialization import (
     frozen_initializer,
     initializes_infinite,
 )
+from jaxdec.training.optimizer import hierarchy, muon_run
+from jaxdec.training.optimizer.algorithm import Factory, make_algorithm
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.processes import JAX_PROCESSES, Processes
-from jaxdec.training.reporting.console import screen
 from jaxdec.training.run import Run, model_name, nodes_of, weight_bytes
 from jaxdec.training.tasks.builtin import make_task
 from jaxdec.training.tasks.objective import Objective, objective

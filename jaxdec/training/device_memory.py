@@ -12,11 +12,11 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec._arrays import tree_bytes
-from jaxdec.data import conversations
+from jaxdec.data.chats import conversations
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import factories
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.console import screen
 from jaxdec.training.run import Run
 from jaxdec.training.step import make_gradient
 from jaxdec.xla.footprint import buffers, peak

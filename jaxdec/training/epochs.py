@@ -11,9 +11,9 @@ from ml_collections import ConfigDict
 from jaxdec import nodes, storage
 from jaxdec.data.indexed import examples, known_length
 from jaxdec.data.normalize import Normalizer
+from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import EachNode
-from jaxdec.data.translation import PairsDataset
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing.base_model import pinned

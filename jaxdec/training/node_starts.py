@@ -14,7 +14,7 @@ from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import by_name
-from jaxdec.training.algorithm import Algorithm, averages_gradients
+from jaxdec.training.optimizer.algorithm import Algorithm, averages_gradients
 from jaxdec.training.tasks.objective import Objective
 
 _MODEL = "model=each_node(...)"

@@ -6,7 +6,7 @@ from typing import Any
 import jax
 
 from jaxdec.distributed import hosts
-from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.evaluation.evaluate import Evaluation
 
 
 class Processes:

@@ -21,25 +21,22 @@ from jaxdec.models import sharding
 from jaxdec.models.gpt import Gpt, Origin
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology
-from jaxdec.training import (
-    clocks,
-    communication,
-    eval_batches,
-    reading,
-)
-from jaxdec.training.algorithm import Algorithm, averages_gradients
-from jaxdec.training.configuration import sharing
+from jaxdec.training import reading
+from jaxdec.training.configuration import communication, sharing
 from jaxdec.training.configuration.settings import Settings
-from jaxdec.training.evaluate import Evaluation, NodeMetrics
-from jaxdec.training.given_rounds import GivenRounds
+from jaxdec.training.evaluation import eval_batches
+from jaxdec.training.evaluation.evaluate import Evaluation, NodeMetrics
+from jaxdec.training.evaluation.own_tests import OwnTests
+from jaxdec.training.evaluation.small_evaluation import SmallEvaluation
 from jaxdec.training.initialization import (
     frozen_initializer,
     params_initializer,
 )
-from jaxdec.training.own_tests import OwnTests
+from jaxdec.training.optimizer import clocks
+from jaxdec.training.optimizer.algorithm import Algorithm, averages_gradients
+from jaxdec.training.optimizer.given_rounds import GivenRounds
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.processes import JAX_PROCESSES, Processes
-from jaxdec.training.small_evaluation import SmallEvaluation
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import Overlapped, make_node_step
 from jaxdec.training.tasks.objective import MeshObjective, Objective

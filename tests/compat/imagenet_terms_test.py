@@ -8,7 +8,7 @@ import pytest
 import jaxdec
 from jaxdec.engines.peers import terms
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing import probes
+from jaxdec.training.identity import probes
 
 
 @pytest.mark.thorough

@@ -7,8 +7,8 @@ import tokenizers
 
 from jaxdec import data
 from jaxdec.data import huggingface
-from jaxdec.data.chat_template import ChatTemplate
-from jaxdec.data.chat_tokenizer import ChatTokenizer
+from jaxdec.data.chats.chat_template import ChatTemplate
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from tests import tiny_llama
 from tests.data.conversations_test import examples, load, only
 from tests.tiny_llama import END, START, chat

@@ -8,8 +8,8 @@ import pyarrow.parquet
 import pytest
 
 from jaxdec import data
-from jaxdec.data import tokenized
-from jaxdec.data.chat_tokenizer import ChatTokenizer
+from jaxdec.data.chats import tokenized
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from tests import tiny_llama
 from tests.tiny_llama import END, START, chat, write_records
 

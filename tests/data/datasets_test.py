@@ -17,15 +17,9 @@ import tensorflow_datasets as tfds
 from PIL import Image
 
 from jaxdec import data
-from jaxdec.data import (
-    fashion_mnist,
-    fashion_mnist_files,
-    imagenet,
-    placeholders,
-    stdlib,
-    token_files,
-    tokens,
-)
+from jaxdec.data import placeholders
+from jaxdec.data.text import stdlib, token_files, tokens
+from jaxdec.data.vision import fashion_mnist, fashion_mnist_files, imagenet
 from jaxdec.tools import data as command
 
 pytestmark = pytest.mark.usefixtures("undrawn")

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from jaxdec.data import images
+from jaxdec.data.vision import images
 
 
 def test_crop_and_flip_gives_windows_of_the_padded_image():

@@ -22,9 +22,10 @@ from PIL import Image
 import jaxdec
 from configs import imagenet_decentlam
 from jaxdec import data
-from jaxdec.data import imagenet, images, indexed, prefetch, sources
+from jaxdec.data import indexed, prefetch, sources
 from jaxdec.data.dataset import StepsPlan
 from jaxdec.data.prefetch import Budget
+from jaxdec.data.vision import imagenet, images
 from jaxdec.errors import ConfigError
 from jaxdec.training import reading
 from jaxdec.training.configuration import factories

@@ -6,7 +6,7 @@ import pytest
 
 from jaxdec import data
 from jaxdec.data import record_files, record_readers
-from jaxdec.data.record_forms import Forms
+from jaxdec.data.chats.record_forms import Forms
 from tests.data.conversations_test import examples, load
 from tests.tiny_llama import END, chat, write_records
 

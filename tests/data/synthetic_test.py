@@ -11,7 +11,7 @@ import jaxdec
 from configs import small_batches
 from jaxdec import data
 from jaxdec.data import synthetic
-from jaxdec.data.sentence_pairs import END
+from jaxdec.data.parallel_text.sentence_pairs import END
 from jaxdec.errors import ConfigError
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.build import build

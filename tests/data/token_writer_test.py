@@ -19,7 +19,8 @@ import tokenizers
 from configs import gpt2_small
 from experiments.tokenization import corpus as study
 from jaxdec import data
-from jaxdec.data import corpus, record_files, token_files, token_writer
+from jaxdec.data import record_files
+from jaxdec.data.text import corpus, token_files, token_writer
 from jaxdec.training.configuration import factories
 from tests import runs
 

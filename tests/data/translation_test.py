@@ -12,9 +12,11 @@ import numpy as np
 import pytest
 import tensorflow_datasets as tfds
 
-from jaxdec.data import outline, partition, records, trans_de_en, translation, wmt14
-from jaxdec.data.buckets import BucketedNodeBatches, least_padding
-from jaxdec.data.translation import BEGIN, END, PAD, SentencePairs, Texts
+from jaxdec.data import outline, partition
+from jaxdec.data.parallel_text import trans_de_en, translation, wmt14
+from jaxdec.data.parallel_text.buckets import BucketedNodeBatches, least_padding
+from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, SentencePairs, Texts
+from jaxdec.data.vision import records
 from jaxdec.models import transformer
 from jaxdec.tools import data as command
 

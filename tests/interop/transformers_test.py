@@ -17,7 +17,7 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.data import huggingface
-from jaxdec.data.chat_tokenizer import ChatTokenizer
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.models import from_pretrained, publish
 from jaxdec.models.gpt import Gpt, RopeScaling
 from tests import ROOT, pretraining, runs, tiny_llama

@@ -10,7 +10,7 @@ import optax
 import pytest
 from flax import nnx
 
-from jaxdec.data.translation import BEGIN, END, PAD, SentencePairs, Texts
+from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, SentencePairs, Texts
 from jaxdec.models.transformer import Transformer, sinusoids
 from jaxdec.training.tasks import decoding
 from tests import execution_modes

@@ -6,7 +6,7 @@ import time
 
 from jaxdec import __main__
 from jaxdec.distributed import world
-from jaxdec.training import consistency
+from jaxdec.training.identity import consistency
 
 build = consistency.build
 

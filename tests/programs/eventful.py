@@ -9,8 +9,8 @@ import signal
 import sys
 
 from jaxdec import cli
-from jaxdec.training import step_loop
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.loop import step_loop
 
 killed_at, loader, save = int(sys.argv.pop(1)), step_loop.loader, Checkpoints.save
 

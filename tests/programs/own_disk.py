@@ -14,7 +14,7 @@ import jaxdec
 from jaxdec.distributed import transport
 from jaxdec.errors import CheckpointError
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.store import Store
+from jaxdec.training.loop.store import Store
 from tests.programs import undrawn
 from tests.programs.mpi_features import MODEL, X, fit, loss
 

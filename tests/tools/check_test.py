@@ -8,7 +8,7 @@ import sys
 import jax
 import pytest
 
-from jaxdec.training import communication
+from jaxdec.training.configuration import communication
 from jaxdec.training.run import TrainStep
 from jaxdec.xla import late_gather, streams
 from tests import runs

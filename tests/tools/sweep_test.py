@@ -19,8 +19,8 @@ from jaxdec.tools import sweep as sweeps
 from jaxdec.tools import sweep_runs
 from jaxdec.tools.compare import rows, together
 from jaxdec.trainer import train_and_evaluate
-from jaxdec.training import idle_devices
 from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.loop import idle_devices
 from tests import ROOT, runs
 
 pytestmark = pytest.mark.usefixtures("undrawn", "in_folder")

@@ -14,7 +14,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 import jaxdec
 from jaxdec.errors import CheckpointError, PeerLostError, TrainingInterruptedError
-from jaxdec.training import run_context
+from jaxdec.training.loop import run_context
 from tests.trainer.loop_control_test import fit
 
 pytestmark = pytest.mark.usefixtures("undrawn")

@@ -21,7 +21,7 @@ from jaxdec.models import blocks, from_pretrained, publish
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training import device_memory
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing import probes
+from jaxdec.training.identity import probes
 from tests import runs, tiny_llama
 from tests.engines.host_test import start
 from tests.peers.conftest import hub

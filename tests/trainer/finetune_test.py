@@ -18,7 +18,8 @@ from jaxdec.errors import ConfigError
 from jaxdec.models import from_pretrained, publish
 from jaxdec.models.tensors import StoredWeight
 from jaxdec.trainer import train_and_evaluate
-from jaxdec.training import build, tuning_checks
+from jaxdec.training import build
+from jaxdec.training.loop import tuning_checks
 from jaxdec.training.results import model_files
 from tests import ROOT, runs, tiny_llama
 from tests.engines.host_test import start

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.reporting.metrics import means_by_worker, summary_table
 
 slow = pytest.mark.slow

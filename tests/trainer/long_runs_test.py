@@ -13,8 +13,8 @@ from safetensors.numpy import load_file
 import jaxdec
 from configs import adpsgd_imagenet, gpt2_small, imagenet_decentlam, llama, transformer_wmt14
 from jaxdec import data
-from jaxdec.data.buckets import BucketedNodeBatches
-from jaxdec.data.sentence_pairs import SentencePairs, Texts
+from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
+from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.tools.export import export
 from jaxdec.training.checkpointing import stored

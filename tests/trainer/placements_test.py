@@ -11,8 +11,8 @@ import pytest
 import jaxdec
 from jaxdec.engines.asynchronous import trace
 from jaxdec.tools import replay
-from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import build
+from jaxdec.training.optimizer.algorithm import own_algorithm
 from tests.cluster import ROOT, Cluster
 from tests.programs import placements
 

@@ -32,8 +32,8 @@ from jaxdec.algorithms import outer_rates
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.models import from_pretrained
 from jaxdec.tools.export import export
-from jaxdec.training.reporting.reporter import Reporter
-from jaxdec.training.step_loop import Pace
+from jaxdec.training.loop.reporter import Reporter
+from jaxdec.training.loop.step_loop import Pace
 from tests import run_life_reference as reference
 from tests import tiny_llama
 from tests.reference import orthogonalized

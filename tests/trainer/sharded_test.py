@@ -22,9 +22,10 @@ from jax import P
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.models.pure import arrays
-from jaxdec.training import arguments, eval_batches
+from jaxdec.training import arguments
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing.migration import named_leaves
+from jaxdec.training.evaluation import eval_batches
 from tests import ROOT, runs
 
 pytestmark = pytest.mark.usefixtures("undrawn")

@@ -23,7 +23,7 @@ from configs import quickstart
 from jaxdec import data, models, nodes
 from jaxdec import topology as topologies
 from jaxdec._compat.apply import Evaluation, make_node_step
-from jaxdec.data import stdlib
+from jaxdec.data.text import stdlib
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.tools.runtime.traces import step_seconds
 from jaxdec.trainer import train_and_evaluate
@@ -32,11 +32,11 @@ from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.configuration.factories import make_algorithm, make_schedule
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.configuration.validate import validate
+from jaxdec.training.loop.run_context import keep_compiled, wandb_board
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.metrics import StepClock
 from jaxdec.training.run import TrainStep
-from jaxdec.training.run_context import keep_compiled, wandb_board
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.tasks.classification import token_scores
 from jaxdec.xla import compiler

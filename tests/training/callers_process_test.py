@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import pytest
 
-from jaxdec.training import run_context
+from jaxdec.training.loop import run_context
 from jaxdec.xla import cache
 from tests.cluster import ROOT
 

@@ -14,9 +14,9 @@ import pytest
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.training import consistency
-from jaxdec.training.algorithm import own_algorithm
 from jaxdec.training.build import build
+from jaxdec.training.identity import consistency
+from jaxdec.training.optimizer.algorithm import own_algorithm
 from jaxdec.training.processes import Processes
 from tests import ROOT, runs
 from tests.distributed.hosts_test import _environment, _free_port

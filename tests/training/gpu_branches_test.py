@@ -12,8 +12,8 @@ import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.models import attention
 from jaxdec.training import device_memory
-from jaxdec.training.checkpointing import probes
 from jaxdec.training.configuration import sharing
+from jaxdec.training.identity import probes
 from jaxdec.xla import memory
 from tests.card import Card
 

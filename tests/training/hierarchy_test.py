@@ -14,8 +14,8 @@ from configs import quickstart
 from jaxdec import algorithms
 from jaxdec.distributed import hosts
 from jaxdec.tools.audit import audit, targets
-from jaxdec.training import hierarchy
 from jaxdec.training.build import build
+from jaxdec.training.optimizer import hierarchy
 
 GRAPH = jaxdec.topology.alternating_exponential_ring(8, local=4)
 TARGETS = np.random.default_rng(0).normal(size=(8, 3)).astype(np.float32)

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.training import step_loop
+from jaxdec.training.loop import step_loop
 from tests import runs
 
 X = np.random.default_rng(0).normal(size=(50, 3)).astype(np.float32)

@@ -10,7 +10,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.engines import encoding
 from jaxdec.gossip import wire
-from jaxdec.training import infinite_entries
+from jaxdec.training.optimizer import infinite_entries
 
 
 @dataclasses.dataclass(frozen=True)

@@ -24,11 +24,11 @@ from jaxdec.engines.node import GradientFn, Model, update_keywords
 from jaxdec.engines.peers import schedules
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.training.communication import worker_options
+from jaxdec.training.configuration.communication import worker_options
 from jaxdec.training.configuration.settings import Settings
+from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.reporting.throughput import WorkCounter
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 
 

@@ -37,8 +37,8 @@ from jaxdec.errors import (
 )
 from jaxdec.topology import pairs as graph
 from jaxdec.training.checkpointing.checkpoint import Window
+from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.reporting.throughput import Tally
-from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 
 _CHANNEL = "async"

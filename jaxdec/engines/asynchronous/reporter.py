@@ -18,10 +18,10 @@ from jaxdec.engines.asynchronous.trace import Mark, Trace, Writer, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training.configuration import serialization
+from jaxdec.training.loop.reporter import Reporter, due
+from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.reporting.metrics import means_by_worker
-from jaxdec.training.reporting.reporter import Reporter, due
 from jaxdec.training.reporting.throughput import Tally
-from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 
 _SETTLED_STEPS = 100  # Before this step, unequal shares may only reflect who started first.

@@ -20,10 +20,10 @@ from jaxdec.engines.asynchronous.worker import (
 from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.topology import pairs as graph
 from jaxdec.training.callbacks import Callback
-from jaxdec.training.lifecycle import start_run
+from jaxdec.training.loop.lifecycle import start_run
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
-from jaxdec.training.store import Store
 
 # Seconds that a neighbour may take to answer, unless `watchdog_seconds` is larger.
 DEADLINE = 60.0

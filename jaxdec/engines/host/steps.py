@@ -28,8 +28,8 @@ from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.gossip import Delivered
 from jaxdec.gossip.packing import unravel
-from jaxdec.training import infinite_entries
 from jaxdec.training.configuration.settings import AlgorithmSettings
+from jaxdec.training.optimizer import infinite_entries
 from jaxdec.training.run import Run
 from jaxdec.training.step import shared_key
 

@@ -18,11 +18,11 @@ from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.node import host_state, take_model
 from jaxdec.errors import ConfigError, PeerTimeoutError
 from jaxdec.training.callbacks import Callback
-from jaxdec.training.data_order import DataOrder
-from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.loop.data_order import DataOrder
+from jaxdec.training.loop.reporter import Reporter
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
-from jaxdec.training.store import Store
 
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:

@@ -13,8 +13,8 @@ from jaxdec import nodes
 from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.world import World
-from jaxdec.training.eval_batches import row_count
-from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.evaluation.eval_batches import row_count
+from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.placement import REPLICATED
 
 

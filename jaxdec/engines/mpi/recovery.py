@@ -14,11 +14,11 @@ from jaxdec.engines.mpi.processes import MpiProcesses
 from jaxdec.errors import ConfigError, PeerLostError, print_warning
 from jaxdec.training.configuration import elastic
 from jaxdec.training.configuration.settings import resolve
-from jaxdec.training.data_order import DataOrder, Position
+from jaxdec.training.loop.data_order import DataOrder, Position
+from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
 
 T = TypeVar("T")

@@ -15,9 +15,9 @@ from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training.checkpointing import best, frozen, restore, stored, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.checkpointing.stored import Saved
+from jaxdec.training.loop.store import Note, Start, Store
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
-from jaxdec.training.store import Note, Start, Store
 
 
 class MpiStore(Store):

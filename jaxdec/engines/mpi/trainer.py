@@ -9,10 +9,10 @@ from jaxdec.distributed.world import World
 from jaxdec.engines.mpi import recovery, result
 from jaxdec.engines.mpi.store import MpiStore
 from jaxdec.training.callbacks import Callback
-from jaxdec.training.lifecycle import console_for, start_run
+from jaxdec.training.loop.lifecycle import console_for, start_run
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
-from jaxdec.training.store import Store
 
 
 def train(

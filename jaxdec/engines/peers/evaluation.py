@@ -8,8 +8,8 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.eval_batches import row_count
-from jaxdec.training.evaluate import Evaluation
+from jaxdec.training.evaluation.eval_batches import row_count
+from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.placement import REPLICATED, uncached_to_host
 
 

@@ -16,8 +16,8 @@ from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Entry
 from jaxdec.storage import as_checkpoint_error
-from jaxdec.training.reporting.reporter import Reporter, due
-from jaxdec.training.run_context import RunContext
+from jaxdec.training.loop.reporter import Reporter, due
+from jaxdec.training.loop.run_context import RunContext
 
 JOURNAL = "rounds.jsonl"
 ABSENT_ENTRIES = 3  # A part of the data gets a warning if this many entries in a row lack it.

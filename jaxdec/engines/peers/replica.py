@@ -28,8 +28,8 @@ from jaxdec.peers import PROTOCOL, messages
 from jaxdec.peers.dense import checksum, chunks
 from jaxdec.peers.learner import PARTS, Arrays, Part
 from jaxdec.storage import as_checkpoint_error
+from jaxdec.training.loop.divergence import Failures
 from jaxdec.training.placement import uncached_to_host
-from jaxdec.training.reporting.divergence import Failures
 from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.training.run import Run

@@ -10,7 +10,7 @@ import optax
 
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
-from jaxdec.training.algorithm import Algorithm
+from jaxdec.training.optimizer.algorithm import Algorithm
 from jaxdec.training.run import Run
 
 

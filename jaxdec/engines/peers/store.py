@@ -14,9 +14,9 @@ from jaxdec.peers.peer import Peer
 from jaxdec.training.checkpointing import migration, restore, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.checkpointing.stored import Saved
-from jaxdec.training.lifecycle import console_for
+from jaxdec.training.loop.lifecycle import console_for
+from jaxdec.training.loop.store import Note, Start, Store
 from jaxdec.training.run import Run
-from jaxdec.training.store import Note, Start, Store
 
 
 class PeerStore(Store):

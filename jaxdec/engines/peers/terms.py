@@ -12,18 +12,20 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import data
-from jaxdec.data import digests, imagenet
+from jaxdec.data import digests
 from jaxdec.data.normalize import columns
+from jaxdec.data.vision import imagenet
 from jaxdec.engines.peers import tuning
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.peers import PROTOCOL, UNRECORDED_PROTOCOL, options, records
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
-from jaxdec.training import consistency, device_memory
-from jaxdec.training.checkpointing import corrected_muon, probes
+from jaxdec.training import device_memory
+from jaxdec.training.checkpointing import corrected_muon
 from jaxdec.training.configuration import automatic, serialization
 from jaxdec.training.configuration.factories import differences
+from jaxdec.training.identity import consistency, probes
 from jaxdec.training.run import Run
 
 # The config fields that all peers share. Data, devices, evaluations and logs are a peer's own.

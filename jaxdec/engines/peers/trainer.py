@@ -30,11 +30,11 @@ from jaxdec.peers.peer import Peer
 from jaxdec.peers.rounds import Rounds
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import workdir
-from jaxdec.training.lifecycle import start_run
+from jaxdec.training.loop.lifecycle import start_run
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.processes import Processes
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
-from jaxdec.training.store import Store
 
 LINGER_SECONDS = 120.0  # A peer with a hub of its own keeps it this long for the others' results.
 

@@ -28,11 +28,11 @@ from jaxdec.tools.audit.memory import Memory, buffers, peak, summarize
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology, complete
-from jaxdec.training.algorithm import Factory
 from jaxdec.training.build import build
 from jaxdec.training.configuration import automatic, factories
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.optimizer.algorithm import Factory
 from jaxdec.training.run import Run
 from jaxdec.training.tasks.task import Task
 from jaxdec.xla.compiler import Options

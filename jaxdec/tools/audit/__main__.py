@@ -18,7 +18,7 @@ from absl import flags
 from jaxdec.distributed import engine_table
 from jaxdec.tools import command
 from jaxdec.tools.audit import audit, report, targets
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.console import screen
 
 TARGET = flags.DEFINE_string("target", None, "The platform to compile for; it need not be present.")
 JSON = flags.DEFINE_string("json", None, "Writes the full results to this JSON file.")

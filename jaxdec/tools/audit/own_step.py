@@ -11,7 +11,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.replicas import Step
 from jaxdec.tools.audit import Audit, analyze, least_messages, report, targets
 from jaxdec.topology import complete
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.console import screen
 
 
 def audit_step(

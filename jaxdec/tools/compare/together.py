@@ -8,9 +8,9 @@ from typing import Any
 import jax
 
 from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
-from jaxdec.training import batched, step_loop
-from jaxdec.training.reporting.reporter import Reporter
-from jaxdec.training.run_context import RunContext
+from jaxdec.training.loop import batched, step_loop
+from jaxdec.training.loop.reporter import Reporter
+from jaxdec.training.loop.run_context import RunContext
 
 Ending = dict[str, float] | TrainingDivergedError
 

@@ -19,9 +19,9 @@ from jaxdec.tools.compare import rates, trials, workdirs
 from jaxdec.tools.compare.comparison import Comparison
 from jaxdec.tools.compare.variants import VALIDATION, Variant, replayable, warn_of_resets
 from jaxdec.training import arguments
-from jaxdec.training.algorithm import Optimizer
 from jaxdec.training.checkpointing.workdir import write_json
-from jaxdec.training.reporting.console import screen, silenced
+from jaxdec.training.console import screen, silenced
+from jaxdec.training.optimizer.algorithm import Optimizer
 from jaxdec.training.tasks.task import Data, Loss, Model
 
 

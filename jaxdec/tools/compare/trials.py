@@ -18,15 +18,16 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.tools.compare import together
 from jaxdec.tools.compare.outcome import Outcome
-from jaxdec.training import batched, device_memory, idle_devices, lifecycle
+from jaxdec.training import device_memory
 from jaxdec.training.callbacks import Callback
+from jaxdec.training.console import ProgressBar, silenced
+from jaxdec.training.loop import batched, idle_devices, lifecycle
+from jaxdec.training.loop.run_context import RunContext, keeping_compiled
+from jaxdec.training.loop.store import Store
 from jaxdec.training.processes import JAX_PROCESSES, Processes
-from jaxdec.training.reporting.console import ProgressBar, silenced
 from jaxdec.training.reporting.metrics import history_of
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext, keeping_compiled
-from jaxdec.training.store import Store
 
 # Limits for one batch of runs: their number, and the parameters of all their nodes.
 MAX_RUNS = 32

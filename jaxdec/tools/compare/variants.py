@@ -17,8 +17,9 @@ from ml_collections import ConfigDict
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders
-from jaxdec.training import arguments, batched
+from jaxdec.training import arguments
 from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.loop import batched
 from jaxdec.training.run import Run
 
 VALIDATION = "validation"

@@ -13,7 +13,8 @@ from jaxdec import storage
 from jaxdec.errors import ConfigError
 from jaxdec.tools.compare import rows
 from jaxdec.tools.compare.outcome import Outcome
-from jaxdec.training.checkpointing import fingerprint, workdir
+from jaxdec.training.checkpointing import workdir
+from jaxdec.training.identity import fingerprint
 from jaxdec.training.reporting.metrics import history_of, read_records
 
 # {variant: [{"folder", "learning_rate", "diverged"} for each seed]}, from `compare` or a sweep. For

@@ -32,10 +32,10 @@ from jaxdec.tools.runtime import fitting, host, spmd, traces
 from jaxdec.tools.runtime.fitting import Line, Point
 from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Calibration, Model, Profile
-from jaxdec.training import consistency
 from jaxdec.training.build import build
 from jaxdec.training.configuration.defaults import default_config
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.console import screen
+from jaxdec.training.identity import consistency
 from jaxdec.training.run import Run
 from jaxdec.xla import compiler
 

@@ -16,8 +16,8 @@ from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.steps import stepper
 from jaxdec.engines.node import Model, make_gradient_fn
 from jaxdec.topology import Topology
+from jaxdec.training.loop.run_context import no_gc_of_existing_objects
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import no_gc_of_existing_objects
 
 T = TypeVar("T")
 

@@ -27,12 +27,12 @@ from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.runtime.peers import Peers
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
-from jaxdec.training import hierarchy
-from jaxdec.training.algorithm import Algorithm, make_algorithm
 from jaxdec.training.build import objective_of
 from jaxdec.training.configuration import automatic, factories
 from jaxdec.training.configuration.settings import resolve, resolve_mesh, resolve_outer
 from jaxdec.training.configuration.validate import instability, outer_instability
+from jaxdec.training.optimizer import hierarchy
+from jaxdec.training.optimizer.algorithm import Algorithm, make_algorithm
 from jaxdec.training.tasks.objective import Objective
 
 ALL_REDUCE = "all-reduce"

@@ -30,7 +30,7 @@ from jaxdec.tools.runtime.options import load_of, options
 from jaxdec.tools.runtime.profile import ENGINES, load
 from jaxdec.topology import text_files
 from jaxdec.training.configuration import factories
-from jaxdec.training.reporting.console import screen
+from jaxdec.training.console import screen
 
 PROFILE = flags.DEFINE_string("profile", None, "The JSON profile of the cluster and the model.")
 NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes to plan for; defaults to config.nodes.")

@@ -31,7 +31,7 @@ from jaxdec.topology import pairs as graph
 from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.settings import AlgorithmSettings
-from jaxdec.training.data_order import DataOrder
+from jaxdec.training.loop.data_order import DataOrder
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 

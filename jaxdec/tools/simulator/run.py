@@ -19,10 +19,10 @@ from jaxdec.tools.simulator.statistics import Throughput
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.configuration import validate
+from jaxdec.training.console import screen
+from jaxdec.training.loop.reporter import due
 from jaxdec.training.reporting import plots
-from jaxdec.training.reporting.console import screen
 from jaxdec.training.reporting.metrics import RunLog, summary_table
-from jaxdec.training.reporting.reporter import due
 from jaxdec.training.run import Run
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from jaxdec.tools.simulator.ad_psgd import Applied
-from jaxdec.training.reporting.divergence import Failures
+from jaxdec.training.loop.divergence import Failures
 from jaxdec.training.run import Run
 
 

@@ -20,12 +20,12 @@ from jaxdec.tools.simulator.run import resolved
 from jaxdec.tools.simulator.statistics import Throughput
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.configuration import factories
-from jaxdec.training.lifecycle import start_run
-from jaxdec.training.reporting.reporter import Reporter
+from jaxdec.training.loop.lifecycle import start_run
+from jaxdec.training.loop.reporter import Reporter
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.loop.store import Store
 from jaxdec.training.run import Run
-from jaxdec.training.run_context import RunContext
 from jaxdec.training.state import TrainState
-from jaxdec.training.store import Store
 
 # These metrics would describe the machine that simulates.
 _OF_REAL_TIME = ("examples_per_second", "tokens_per_second", "mfu", "data_wait")

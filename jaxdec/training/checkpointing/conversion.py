@@ -11,11 +11,11 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer as outers
 from jaxdec.algorithms import table
-from jaxdec.training import infinite_entries
 from jaxdec.training.checkpointing import migration
 from jaxdec.training.checkpointing.migration import Named, Selection
 from jaxdec.training.checkpointing.stored_arrays import place
 from jaxdec.training.configuration import factories, serialization
+from jaxdec.training.optimizer import infinite_entries
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 

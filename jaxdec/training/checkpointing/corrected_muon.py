@@ -9,10 +9,10 @@ import numpy as np
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.training import muon_run
-from jaxdec.training.algorithm import Algorithm
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.checkpointing.migration import Named
+from jaxdec.training.optimizer import muon_run
+from jaxdec.training.optimizer.algorithm import Algorithm
 
 _MOMENT = re.compile(r"(opt_state.*\.inner_states)\.(muon|adam)\.inner_state\.0\.(mu|nu)\.(.+)")
 # With a momentum of β, the mean square of noisy gradients is (1 + β) / (1 − β) times their

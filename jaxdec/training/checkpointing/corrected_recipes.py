@@ -10,8 +10,8 @@ from ml_collections import ConfigDict, FieldReference
 from jaxdec import storage
 from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing import workdir
+from jaxdec.training.console import screen
 from jaxdec.training.processes import Processes
-from jaxdec.training.reporting.console import screen
 
 
 class _Corrected(FieldReference):

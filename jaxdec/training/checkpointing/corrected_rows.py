@@ -7,7 +7,8 @@ from typing import Any
 from jaxdec import storage
 from jaxdec._compat import rows as first_rows
 from jaxdec._compat import whole_rows
-from jaxdec.data import conversations, digests, packing
+from jaxdec.data import digests
+from jaxdec.data.chats import conversations, packing
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.configuration import serialization
 

@@ -8,7 +8,8 @@ from typing import Any
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.data import conversations, digests, packing, record_files
+from jaxdec.data import digests, record_files
+from jaxdec.data.chats import conversations, packing
 from jaxdec.errors import DataError, print_warning
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.configuration import serialization

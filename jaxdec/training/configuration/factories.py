@@ -19,8 +19,11 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, errors, models
 from jaxdec import topology as topologies
-from jaxdec.data import conversations, imagenet, packing, synthetic, token_files
+from jaxdec.data import synthetic
+from jaxdec.data.chats import conversations, packing
 from jaxdec.data.sources import UserData
+from jaxdec.data.text import token_files
+from jaxdec.data.vision import imagenet
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
 from jaxdec.topology import Topology, changing, serialization

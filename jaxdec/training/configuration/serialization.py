@@ -24,17 +24,11 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec._compat import rows
-from jaxdec.data import (
-    conversations,
-    fashion_mnist,
-    imagenet,
-    prepared,
-    record_files,
-    stdlib,
-    token_files,
-    trans_de_en,
-    wmt14,
-)
+from jaxdec.data import prepared, record_files
+from jaxdec.data.chats import conversations
+from jaxdec.data.parallel_text import trans_de_en, wmt14
+from jaxdec.data.text import stdlib, token_files
+from jaxdec.data.vision import fashion_mnist, imagenet
 from jaxdec.errors import ConfigError
 from jaxdec.storage import digest
 from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH, default_config

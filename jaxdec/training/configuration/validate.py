@@ -24,8 +24,7 @@ from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
 from jaxdec.topology import pairs as graph
 from jaxdec.topology.core import check_neighbours
-from jaxdec.training import communication
-from jaxdec.training.configuration import factories, sharing
+from jaxdec.training.configuration import communication, factories, sharing
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import (
     BuiltinData,

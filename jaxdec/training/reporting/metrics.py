@@ -17,9 +17,9 @@ from jaxdec import storage
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
+from jaxdec.training.console import ProgressBar
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting import events
-from jaxdec.training.reporting.console import ProgressBar
 from jaxdec.training.tasks.objective import WEIGHT
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.

@@ -16,7 +16,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import data, storage
 from jaxdec._typing import PyTree
-from jaxdec.data import token_files
+from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError
 from jaxdec.models import publish, pure, tensors
 from jaxdec.models.adapters.base import by_name, is_array, is_key

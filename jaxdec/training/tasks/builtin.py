@@ -10,7 +10,7 @@ from flax import nnx
 from ml_collections import ConfigDict
 
 from jaxdec import data
-from jaxdec.data import imagenet, images
+from jaxdec.data.vision import imagenet, images
 from jaxdec.training.configuration import factories
 from jaxdec.training.tasks import decoding
 from jaxdec.training.tasks.classification import make_loss

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from jaxdec.data.translation import BEGIN, END, PAD, Texts, Translation
+from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, Texts, Translation
 from jaxdec.models.transformer import Transformer
 
 # (token [rows], position, cache) → logits [rows, classes], cache

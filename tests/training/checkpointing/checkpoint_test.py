@@ -98,7 +98,7 @@ def _at_step(step, monkeypatch, do):
             do()
         advance(log, count)
 
-    monkeypatch.setattr("jaxdec.training.step_loop.CALL_SECONDS", 0)
+    monkeypatch.setattr("jaxdec.training.loop.step_loop.CALL_SECONDS", 0)
     monkeypatch.setattr(RunLog, "advance", advance_or_do)
 
 

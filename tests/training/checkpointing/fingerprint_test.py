@@ -16,8 +16,8 @@ from flax import nnx
 import jaxdec
 from jaxdec.data import digests
 from jaxdec.errors import ConfigError, TrainingDivergedError
-from jaxdec.training.checkpointing import fingerprint
-from jaxdec.training.store import Store
+from jaxdec.training.identity import fingerprint
+from jaxdec.training.loop.store import Store
 from tests import ROOT
 from tests.cluster import Cluster
 

@@ -12,11 +12,11 @@ import pytest
 from configs import default, quickstart
 from jaxdec import algorithms, data, models, topology
 from jaxdec.data import placeholders
-from jaxdec.data.translation import END, PairsDataset, SentencePairs, Texts
+from jaxdec.data.parallel_text.translation import END, PairsDataset, SentencePairs, Texts
 from jaxdec.errors import ConfigError
-from jaxdec.training import lifecycle
 from jaxdec.training.build import build
 from jaxdec.training.configuration import factories, settings, validate
+from jaxdec.training.loop import lifecycle
 from tests import ROOT, runs, tiny_llama
 
 FILES = sorted(path.stem for path in (ROOT / "configs").glob("*.py") if path.stem != "__init__")

@@ -1,0 +1,267 @@
+"""Prepares and loads translation datasets, with one vocabulary for both languages.
+
+`write` trains a SentencePiece BPE model on the training split and stores the tokenized pairs, which
+`load` reads. Requires `pip install 'jaxdec[text]'`.
+"""
+
+import array
+import dataclasses
+import io
+import json
+import pathlib
+import zipfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, TextIO
+
+import numpy as np
+from rich.progress import track
+
+from jaxdec.data import prepared
+from jaxdec.data.dataset import Dataset
+from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
+from jaxdec.data.parallel_text.sentence_pairs import BEGIN, END, PAD, UNKNOWN, SentencePairs, Texts
+from jaxdec.errors import DataError
+from jaxdec.topology import text_files
+
+SPLITS = ("train", "valid", "test")
+SIDES = ("source", "target")
+LONGEST = 250  # the maximum length of a training sentence in tokens, including END
+SAMPLE = 2_000_000  # the maximum number of sentences used to train the tokenizer
+
+Pairs = Iterable[tuple[str, str]]  # (source, target); must support repeated iteration
+
+
+@dataclasses.dataclass(frozen=True)
+class PairsDataset(Dataset):
+    """Sentence pairs for training, in batches of similar length."""
+
+    train: SentencePairs
+    test: SentencePairs
+
+    def with_validation(self, share: float) -> "PairsDataset":
+        raise ValueError(
+            f"data.validation_split={share} is not supported for sentence pairs; set it to None"
+        )
+
+    def batches(
+        self,
+        parts: Sequence[np.ndarray],
+        batch_size: int,
+        seed: int,
+        steps: int,
+        nodes: Sequence[int] | None = None,
+        accumulate: int = 1,
+    ) -> BucketedNodeBatches:
+        """Returns the training batches. `batch_size` counts tokens per node, padding included.
+
+        `parts` holds one array of example indices per node. `nodes` lists the nodes to make batches
+        for, by default all. `accumulate` is the number of microbatches per step.
+        """
+        return BucketedNodeBatches(
+            self.train, parts, batch_size, seed, steps, nodes=nodes, accumulate=accumulate
+        )
+
+
+@dataclasses.dataclass(frozen=True)
+class Translation(PairsDataset):
+    """A translation dataset. `input_shape` holds the maximum source and target lengths."""
+
+    valid: SentencePairs
+    references: dict[str, list[str]]  # the target sentences of "valid" and "test", as text
+    tokenizer: Any  # sentencepiece.SentencePieceProcessor
+
+    def text(self, tokens: np.ndarray) -> str:
+        """Decodes token ids to a string, stopping at the first end-of-sentence token."""
+        (ends,) = np.nonzero(tokens == END)
+        return self.tokenizer.decode(tokens[: ends[0] if len(ends) else None].tolist())
+
+
+def splits(name: str, data_dir: pathlib.Path) -> list[prepared.Split] | None:
+    """Returns each split's name and size, or None if `write` has not stored the dataset yet."""
+    folder = data_dir.expanduser() / name
+    if not folder.is_dir():
+        return None
+    try:
+        pairs = json.loads((folder / "metadata.json").read_text())["pairs"]
+        sizes = {
+            split: sum(path.stat().st_size for path in folder.glob(f"{split}.*")) for split in pairs
+        }
+    except (OSError, KeyError, json.JSONDecodeError) as error:
+        raise prepared.damaged(name, folder, data_dir, error) from error
+    return [
+        prepared.Split(split, f"{count:,} sentence pairs", sizes[split])
+        for split, count in pairs.items()
+    ]
+
+
+def write(
+    name: str,
+    data_dir: pathlib.Path,
+    languages: tuple[str, str],
+    pairs: Mapping[str, Pairs],
+    vocabulary: int,
+    about: Mapping[str, Any],
+) -> pathlib.Path:
+    """Tokenizes a dataset and writes it atomically to data_dir/name.
+
+    The tokenizer is trained on the training split only. Training pairs in which either sentence is
+    empty or longer than `LONGEST` tokens are dropped, and counted in metadata.json. The output is
+    deterministic.
+
+    Args:
+      name: the dataset's name.
+      data_dir: the folder of prepared datasets.
+      languages: the source and target language codes.
+      pairs: the sentence pairs for each of `SPLITS`.
+      vocabulary: the vocabulary size, including special tokens; at most 65536.
+      about: metadata that identifies the origin of the pairs.
+
+    Returns:
+      The dataset's folder. If it exists with the same `about` and `vocabulary`, it is reused.
+
+    Raises:
+      DataError: there is too little text for the vocabulary, the folder holds different data, or
+        sentencepiece is not installed.
+    """
+    folder = data_dir.expanduser() / name
+    about = {**about, "vocabulary": vocabulary}
+    if folder.exists():
+        known = folder / "metadata.json"
+        if known.is_file() and about.items() <= json.loads(known.read_text()).items():
+            return folder
+        raise DataError(
+            f"{folder} was prepared from another source or vocabulary; remove it, or use another "
+            "data_dir"
+        )
+    model = _trained_tokenizer(pairs["train"], vocabulary)
+    with prepared.atomic_folder(folder) as partial:
+        (partial / "sentencepiece.model").write_bytes(model)
+        counts = _write_pairs(partial, languages, pairs, model)
+        metadata = json.dumps({**about, **counts}, indent=2)
+        (partial / "metadata.json").write_text(metadata + "\n")
+    return folder
+
+
+def load(name: str, data_dir: pathlib.Path, languages: tuple[str, str]) -> Translation:
+    """Loads a dataset that was stored by `write`.
+
+    Raises:
+      DataError: the dataset is missing or damaged, or sentencepiece is not installed.
+    """
+    folder = data_dir.expanduser() / name
+    if not folder.is_dir():
+        raise prepared.missing(name, data_dir)
+    try:
+        return _read(folder, languages)
+    except DataError:
+        raise
+    except (OSError, ValueError, KeyError, RuntimeError, zipfile.BadZipFile) as error:
+        raise prepared.damaged(name, folder, data_dir, error) from error
+
+
+def lines(path: pathlib.Path) -> Iterator[str]:
+    r"""Returns the stripped lines of a text file. Only \n counts as a line ending."""
+    return map(str.strip, text_files.lines(path))
+
+
+def _read(folder: pathlib.Path, languages: tuple[str, str]) -> Translation:
+    with np.load(folder / "tokens.npz") as arrays:
+        texts = {
+            (split, side): Texts(
+                arrays[f"{split}_{side}_tokens"], arrays[f"{split}_{side}_lengths"]
+            )
+            for split in SPLITS
+            for side in SIDES
+        }
+    longest = [max(int(texts[split, side].lengths.max()) for split in SPLITS) for side in SIDES]
+    shape = longest[0], longest[1]
+    splits = {
+        split: SentencePairs(texts[split, "source"], texts[split, "target"], shape)
+        for split in SPLITS
+    }
+    references = {
+        split: list(lines(folder / f"{split}.{languages[1]}.txt")) for split in ("valid", "test")
+    }
+    tokenizer = _sentencepiece().SentencePieceProcessor(
+        model_file=str(folder / "sentencepiece.model")
+    )
+    return Translation(
+        **splits,
+        input_shape=shape,
+        classes=tokenizer.vocab_size(),
+        references=references,
+        tokenizer=tokenizer,
+    )
+
+
+def _trained_tokenizer(pairs: Pairs, vocabulary: int) -> bytes:
+    model = io.BytesIO()
+    try:
+        _sentencepiece().SentencePieceTrainer.train(
+            sentence_iterator=(text for pair in pairs for text in pair),
+            model_writer=model,
+            model_type="bpe",
+            vocab_size=vocabulary,
+            character_coverage=1.0,
+            normalization_rule_name="identity",
+            input_sentence_size=SAMPLE,
+            shuffle_input_sentence=True,  # samples from the whole corpus, with a fixed seed
+            pad_id=PAD,
+            unk_id=UNKNOWN,
+            bos_id=BEGIN,
+            eos_id=END,
+            num_threads=1,
+            minloglevel=2,
+        )
+    except RuntimeError as error:
+        reason = " ".join(str(error).split())
+        raise DataError(
+            f"cannot train a tokenizer with {vocabulary=}; there may be too few sentences: {reason}"
+        ) from error
+    return model.getvalue()
+
+
+def _write_pairs(
+    folder: pathlib.Path, languages: tuple[str, str], splits: Mapping[str, Pairs], model: bytes
+) -> dict[str, Any]:
+    """Writes the text and tokens of all splits, and returns counts of kept and dropped pairs.
+
+    `model` is the SentencePiece tokenizer.
+    """
+    tokenizer = _sentencepiece().SentencePieceProcessor(model_proto=model)
+    arrays: dict[str, Any] = {}
+    dropped = 0
+    for split, pairs in splits.items():
+        # With millions of sentences, 2 bytes per token instead of a list's 8 matter.
+        tokens = {side: array.array("H") for side in SIDES}
+        lengths = {side: array.array("L") for side in SIDES}
+        source_path, target_path = (folder / f"{split}.{language}.txt" for language in languages)
+        with _open_for_writing(source_path) as sources, _open_for_writing(target_path) as targets:
+            for pair in track(pairs, split):
+                encoded = [tokenizer.encode(text, add_eos=True) for text in pair]
+                if split == "train" and not all(1 < len(text) <= LONGEST for text in encoded):
+                    dropped += 1
+                    continue
+                sources.write(f"{pair[0]}\n")
+                targets.write(f"{pair[1]}\n")
+                for side, text in zip(SIDES, encoded, strict=True):
+                    tokens[side].extend(text)
+                    lengths[side].append(len(text))
+        for side in SIDES:
+            arrays[f"{split}_{side}_tokens"] = np.asarray(tokens[side])
+            arrays[f"{split}_{side}_lengths"] = np.asarray(lengths[side], np.int64)
+    np.savez(folder / "tokens.npz", **arrays)
+    counts = {split: len(arrays[f"{split}_source_lengths"]) for split in splits}
+    return {"pairs": counts, "dropped": dropped}
+
+
+def _open_for_writing(path: pathlib.Path) -> TextIO:
+    return open(path, "w", encoding="utf-8", newline="\n")
+
+
+def _sentencepiece() -> Any:
+    try:
+        import sentencepiece
+    except ImportError as error:
+        raise DataError("translation needs sentencepiece: pip install 'jaxdec[text]'") from error
+    return sentencepiece

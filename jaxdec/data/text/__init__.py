@@ -1,0 +1,1 @@
+"""Corpora and token files, for pretraining a language model."""

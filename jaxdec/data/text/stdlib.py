@@ -1,0 +1,145 @@
+"""A byte-level text corpus made from Python's standard library, which needs no download.
+
+The corpus depends on the Python version; metadata.json records that version and the SHA-256 hash of
+each split.
+"""
+
+import itertools
+import json
+import pathlib
+import platform
+import sysconfig
+from collections.abc import Iterator, Mapping
+
+import numpy as np
+from rich.progress import track
+
+from jaxdec.data import prepared
+from jaxdec.data.dataset import Dataset
+from jaxdec.data.text import texts, tokens
+from jaxdec.errors import DataError
+
+NEEDS = (
+    "nothing: Python's own source files; or --source=FOLDER containing .txt, .jsonl or .py files"
+)
+FOLDER = "jaxdec_stdlib"
+TEST_SHARE = 0.08  # of the bytes
+# Folders to skip: tests, demo programs, the bundled pip, and third-party packages.
+SKIPPED = {
+    "__pycache__",
+    "dist-packages",
+    "ensurepip",
+    "idle_test",
+    "idlelib",
+    "site-packages",
+    "test",
+    "tests",
+    "turtledemo",
+}
+
+
+def source_paths(folder: pathlib.Path) -> dict[str, pathlib.Path]:
+    """Returns {relative path: path} for the non-empty Python files under `folder`.
+
+    Subfolders whose names are in `SKIPPED` are ignored.
+
+    Python's own build settings (_sysconfigdata) are left out: they differ between machines.
+    """
+    folder = folder.expanduser()
+    paths = {
+        path.relative_to(folder).as_posix(): path
+        for path in folder.rglob("*.py")
+        if not SKIPPED.intersection(path.relative_to(folder).parts[:-1])
+        and not path.name.startswith("_sysconfigdata")
+        and path.stat().st_size
+    }
+    return dict(sorted(paths.items()))
+
+
+def source_files(folder: pathlib.Path) -> dict[str, np.ndarray]:
+    """Reads the corpus's Python files in `folder`, each into a uint8 array of its bytes."""
+    return dict(_contents(source_paths(folder)))
+
+
+def _contents(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarray]]:
+    for name, path in paths.items():
+        yield name, np.frombuffer(path.read_bytes(), np.uint8)
+
+
+def divide(sizes: np.ndarray) -> np.ndarray:
+    """Chooses the files of the test split, given the size of every file in bytes.
+
+    Returns a deterministic boolean mask. The chosen files hold at most 8% of all bytes.
+
+    >>> divide(np.full(25, 10)).sum()
+    np.int64(2)
+    """
+    test = np.zeros(len(sizes), bool)
+    room = TEST_SHARE * sizes.sum()
+    for file in np.random.default_rng(0).permutation(len(sizes)):
+        if sizes[file] <= room:
+            test[file] = True
+            room -= sizes[file]
+    return test
+
+
+def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
+    """Builds a byte-level text dataset, and writes it to a subfolder of `data_dir`.
+
+    The text comes from the folder `source`. If `source` is None, it comes from the standard library
+    of the running Python interpreter.
+
+    If `source` has both text files and Python files, only the kind with more bytes in total is
+    used.
+    """
+    prose = texts.find(source) if source else {}
+    source = source or pathlib.Path(sysconfig.get_path("stdlib"))
+    code = source_paths(source)
+    paths = max(code, prose, key=lambda found: sum(p.stat().st_size for p in found.values()))
+    read = _contents if paths is code else texts.sections
+    test = divide(np.array([len(content) for _, content in read(paths)], int))
+    if not test.any():
+        raise DataError(
+            f"stdlib: {source} holds {len(code)} Python files and {len(prose)} .txt or .jsonl "
+            f"files, too few to hold out {TEST_SHARE:.0%} of the text as a test set; set --source "
+            "to a folder with more text"
+        )
+    with prepared.atomic_folder(data_dir / FOLDER) as folder:
+        tokens.write(
+            folder,
+            {
+                split: track(itertools.compress(read(paths), chosen), split, int(chosen.sum()))
+                for split, chosen in (("train", ~test), ("test", test))
+            },
+            python=platform.python_version(),
+            source=str(source.expanduser().absolute()),
+        )
+
+
+def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
+    """Raises DataError if `data_dir` already holds a corpus from another source."""
+    if splits(data_dir) is None:
+        return
+    before = json.loads((data_dir / FOLDER / tokens.METADATA).read_text())["source"]
+    if pathlib.Path(before).expanduser().resolve() != source.expanduser().resolve():
+        raise DataError(
+            f"--source={source}: {data_dir / FOLDER} already holds the corpus of another source, "
+            f"{before}; remove {data_dir / FOLDER}, or use another --data_dir"
+        )
+
+
+def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
+    """Returns the name and size of each split on disk, or None if `prepare` has not run."""
+    return tokens.splits("stdlib", data_dir / FOLDER, data_dir)
+
+
+def load(data_dir: pathlib.Path, context: int = 256) -> Dataset:
+    """Loads the corpus for next-byte prediction.
+
+    Non-IID partitioning splits the sequences by the file that they come from.
+
+    Args:
+      data_dir: the folder of prepared datasets.
+      context: the sequence length in bytes.
+    """
+    return tokens.load("stdlib", data_dir / FOLDER, data_dir, context, vocabulary=256)

@@ -1,0 +1,1 @@
+"""Evaluates the mean model and the nodes' models on test data."""

@@ -1,0 +1,274 @@
+"""Checks that all processes use the same config, model, data, loss and optimizer.
+
+A mismatch would hang or corrupt training.
+"""
+
+import functools
+import hashlib
+import importlib.metadata
+import json
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from flax.traverse_util import flatten_dict, unflatten_dict
+from ml_collections import ConfigDict
+
+import jaxdec
+from jaxdec import storage
+from jaxdec.data import sources
+from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
+from jaxdec.errors import ConfigError, first_few
+from jaxdec.training import device_memory
+from jaxdec.training.build import build
+from jaxdec.training.checkpointing import corrected_recipes, former_splits, stored, workdir
+from jaxdec.training.checkpointing.base_model import pinned
+from jaxdec.training.configuration import automatic, elastic, serialization
+from jaxdec.training.configuration.factories import differences
+from jaxdec.training.identity import probes
+from jaxdec.training.processes import JAX_PROCESSES, Processes
+from jaxdec.training.run import Run
+from jaxdec.training.tasks import task
+
+PACKAGES = ("jax", "jaxlib", "flax", "optax", "numpy")
+SETTINGS = ("jax_enable_x64", "jax_default_prng_impl", "jax_threefry_partitionable")
+# `OWN` fields may differ between processes. `FILES` are compared by content rather than by path.
+OWN = ("watchdog_seconds", "profile_steps", "wandb")
+FILES = (
+    *("restore", "task.file", "task.source", "data.data_dir", "data.folder"),
+    *("topology.matrices", "clock.measured", "data.files", "data.test_files", "model.pretrained"),
+    "model.base",
+)
+READ = 2**26  # At most this many bytes of a dataset split are compared.
+SHOWN = 4  # An error lists at most this many differences.
+
+
+def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JAX_PROCESSES) -> Run:
+    """Builds a run and checks that it is the same on all processes.
+
+    A loss or optimizer that differs only gives a warning, because the difference may be intended.
+
+    Args:
+      config: The run's config.
+      make: A function that builds the run.
+      processes: The processes of the run.
+
+    Raises:
+      ConfigError: The runs differ, or one could not be built. All processes raise it.
+    """
+    if processes.count == 1 and processes.nodes is None:
+        return make()
+    run: Run | None = None
+    report: dict[str, Any] = {"given": _describe_inputs(config)}
+    try:
+        if (size := processes.nodes) not in (None, config.nodes):
+            raise ConfigError(
+                f"config.nodes={config.nodes}, but mpirun started {size} processes; set "
+                f"--config.nodes={size}, or use mpirun -n {config.nodes} --bind-to none"
+            )
+        run = make()
+        report["built"] = _describe_run(run)
+        if isinstance(run.dataset, sources.UserData):
+            report["programs"] = probes.program_digests(run)
+    except ConfigError as error:
+        report["error"] = str(error)
+    everyone = [json.loads(each) for each in processes.gather(json.dumps(report))]
+
+    def check() -> list[str]:
+        """Returns the names of the programs whose code differs."""
+        compare(everyone)
+        programs = [each.get("programs", {}) for each in everyone]
+        return [name for name, own in programs[0].items() if any(x[name] != own for x in programs)]
+
+    suspects = processes.on_first(check, ConfigError)
+    assert run is not None
+    if suspects:
+        outputs = processes.gather(json.dumps(_probe(run, suspects)))
+        found = processes.on_first(lambda: _unlike(list(map(json.loads, outputs))), ConfigError)
+        if found:
+            warnings.warn(
+                f"THE PROCESSES OF THIS RUN DO NOT TRAIN THE SAME THING: {'; '.join(found)}. Their "
+                "models are averaged anyway. Unless you intend this, stop the run, and start the "
+                "same version of your code on every host.",
+                RuntimeWarning,
+                stacklevel=6,  # The caller of `fit`.
+            )
+    return run
+
+
+def _probe(run: Run, names: Sequence[str]) -> dict[str, Any]:
+    """Runs the named programs of this process on inputs that are made from shapes and a seed."""
+    found, shards = {}, min(run.model_shards, jax.local_device_count())
+    if probes.LOSS in names:
+        batch = run.abstract_batch(), probes.synthetic_batch(run)
+        with device_memory.room_for(run.model.frozen if shards == 1 else ()):
+            found[probes.LOSS] = probes.attempt(probes.probe_loss, run.objective, *batch, shards)
+    for name, algorithm in probes.optimizers(run).items():
+        if name in names:
+            arguments = algorithm, run.model.params, run.settings.steps, shards
+            found[name] = probes.attempt(probes.probe_optimizer, *arguments)
+    return {"probes": found, "hardware": probes.hardware(run)}
+
+
+def _unlike(everyone: Sequence[dict[str, Any]]) -> list[str]:
+    """Lists the programs whose outputs differ between processes, given each process's `_probe`."""
+
+    def differs(name: str, other: dict[str, Any]) -> bool:
+        ours, theirs = everyone[0]["probes"][name], other["probes"][name]
+        if not (ours.get("finite") and theirs.get("finite")):
+            return True  # The code differs, and nothing shows that the results do not.
+        return bool(probes.differing(ours, theirs, everyone[0]["hardware"] != other["hardware"]))
+
+    found = []
+    for name in everyone[0]["probes"]:
+        if others := [i for i, each in enumerate(everyone) if i and differs(name, each)]:
+            listed = first_few(others, SHOWN)
+            found.append(f"the {name} of process {listed} differs from that of process 0")
+    return found
+
+
+def with_saved_rounds(
+    config: ConfigDict, folder: storage.Path | None, processes: Processes
+) -> ConfigDict:
+    """Returns a config in which `local_steps="auto"` keeps what it chose for a workdir's run."""
+    if folder is None or not automatic.is_open(config):
+        return config
+
+    def read() -> dict[str, Any] | None:
+        if workdir.read_if_exists(folder / "config.json") is None:
+            return None
+        saved = workdir.read_config(folder, f"--workdir={folder}")
+        return {name: saved[name] for name in ("local_steps", "outer")}
+
+    return automatic.as_saved(config, processes.on_first(read, ConfigError))
+
+
+def build_alike(
+    config: ConfigDict,
+    processes: Processes = JAX_PROCESSES,
+    folder: storage.Path | None = None,
+    like: Run | None = None,
+) -> Run:
+    """Builds the run of a config, and checks that all processes have built the same run.
+
+    If `config.elastic` is true, `config.nodes` is first set to fit the available processes or
+    devices. A pretrained model keeps the revision that it has in the workdir `folder`. `like` is a
+    run with the same code, whose traced functions can serve another seed.
+
+    Raises:
+      ConfigError: The config is invalid on some process, or differs between processes.
+    """
+    config = corrected_recipes.as_started(config, folder, processes)
+    config = elastic.fit_to_job(with_saved_rounds(config, folder, processes), processes)
+    make = functools.partial(build, processes=processes, like=like)
+    return built(
+        config, lambda: make(former_splits.of_config(pinned(config, folder), folder)), processes
+    )
+
+
+def compare(everyone: Sequence[dict[str, Any]]) -> None:
+    """Checks that all processes are about to train the same run.
+
+    `everyone` holds one description per process, with items such as its config and data hashes.
+
+    Raises:
+      ConfigError: The descriptions differ, or one of them reports an error.
+
+    Examples:
+      >>> compare([{"given": {"config": {"seed": 0}}}, {"given": {"config": {"seed": 5}}}])
+      Traceback (most recent call last):
+      jaxdec.errors.ConfigError: process 0 and process 1 differ in config.seed: 0 vs. 5; ...
+    """
+    for part in ("given", "error", "built"):
+        for process, theirs in enumerate(everyone):
+            if part == "error" and part in theirs:
+                raise ConfigError(theirs[part])
+            found = differences(everyone[0].get(part, {}), theirs.get(part, {}))
+            if found:
+                more = f"; {len(found) - SHOWN} more" if len(found) > SHOWN else ""
+                raise ConfigError(
+                    f"process 0 and process {process} differ in {'; '.join(found[:SHOWN])}{more}; "
+                    "start all with the same command, data and packages"
+                )
+
+
+def _describe_inputs(config: ConfigDict) -> dict[str, Any]:
+    """Describes this process's config (without file paths), package versions and JAX settings."""
+    fields = flatten_dict(serialization.fields_of(config), keep_empty_nodes=True, sep=".")
+    versions = {name: importlib.metadata.version(name) for name in PACKAGES}
+    return {
+        "config": unflatten_dict(
+            {name: value for name, value in fields.items() if name not in OWN + FILES}, sep="."
+        ),
+        "version of": versions
+        | {"jaxdec": jaxdec.__version__, "Python": "{}.{}".format(*sys.version_info)},
+        "setting": {name: getattr(jax.config, name) for name in SETTINGS},
+    }
+
+
+def _describe_run(run: Run) -> dict[str, Any]:
+    """Describes a built run by its model and batch shapes, and digests of its files and data."""
+    config, model = run.config, run.model
+    digests = {
+        field: digest[:8] for field, digest in serialization.digests(config.to_dict()).items()
+    }
+    return {
+        "config": digests
+        | {"task": task.label(config.task.to_dict()), "restore": _describe_source(config.restore)},
+        "revision of the pretrained model": run.origin and run.origin.revision,
+        "parameters": _shapes((model.params, model.statistics, model.frozen)),
+        "batch": _shapes(run.abstract_batch()),
+        "graphs": run.settings.graphs and run.settings.graphs.digest()[:8],
+        "data": {"train": _describe_split(run.dataset.train), "test": "none"}
+        | {f"test {name}".strip(): _describe_split(x) for name, x in run.test_sets.items()}
+        | {"order of test sets": list(run.test_sets) or [""]},
+    }
+
+
+def _shapes(tree: Any) -> dict[str, str]:
+    leaves = jax.tree_util.tree_leaves_with_path(tree)
+    return {jax.tree_util.keystr(path): f"{x.shape} {x.dtype}" for path, x in leaves}
+
+
+def _describe_source(folder: str | None) -> str | None:
+    """Describes the checkpoint that `config.restore` points to."""
+    if folder is None:
+        return None
+    path, step = stored.split(storage.path(folder, "config.restore"))
+    if not stored.steps(path):
+        return "missing"
+    step = max(stored.steps(path)) if step is None else step
+    digest = hashlib.sha256((path / "config.json").read_bytes()).hexdigest()
+    return f"{digest[:8]} at step {step}"
+
+
+def _describe_split(split: Any) -> str:
+    """Describes a dataset split by its size and, if it is in memory, a digest of its examples."""
+    if split is None:
+        return "none, or each node's own"
+    if isinstance(split, list):
+        return f"{len(split)} batches ({_digest(jax.tree.leaves(split))})"
+    if not isinstance(split, ArrayExamples | sources.Arrays):
+        return f"{len(split)} examples"
+    size = sum(x.nbytes for x in jax.tree.leaves(split.take(np.zeros(1, int))))
+    some = EvenlySpaced(split, max(1, READ // max(size, 1)))
+    return f"{len(split)} examples ({_digest(jax.tree.leaves(some.take(np.arange(len(some)))))})"
+
+
+def _digest(arrays: Iterable[Any]) -> str:
+    """Returns a short hash of arrays, for comparing data between hosts.
+
+    Integer arrays are hashed exactly. Of a float array, only a few rounded values are hashed,
+    because hosts may round differently.
+    """
+    found = hashlib.sha256()
+    for x in map(np.asarray, arrays):
+        if x.dtype.kind in "iub":
+            found.update(np.ascontiguousarray(x).tobytes())
+        else:
+            few = x.reshape(-1)[np.linspace(0, x.size - 1, 16).astype(int)] if x.size else x
+            found.update(" ".join(f"{value:.3g}" for value in few.reshape(-1)).encode())
+    return found.hexdigest()[:8]

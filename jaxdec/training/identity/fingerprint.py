@@ -1,0 +1,339 @@
+"""Checks that a resumed run has the same model, loss, optimizer and data as when it started."""
+
+import collections
+import contextlib
+import functools
+import importlib.metadata
+import json
+import warnings
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+import jax
+import numpy as np
+
+from jaxdec import storage
+from jaxdec.data import digests, sources
+from jaxdec.errors import CheckpointError, ConfigError, first_few
+from jaxdec.models.adapters.flax_linen import LinenAdapter
+from jaxdec.storage import retried
+from jaxdec.training import device_memory
+from jaxdec.training.checkpointing import corrected_rows, frozen, per_node, workdir
+from jaxdec.training.checkpointing.checkpoint import is_saved
+from jaxdec.training.identity import consistency, probes
+from jaxdec.training.run import Run
+
+FILE = "fingerprint.json"
+Fingerprint = dict[str, Any]
+
+_SHOWN = 3  # changes that an error lists
+_SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
+
+
+class _Disks(Protocol):
+    """The part of a `Store` that deals with the copies of a workdir."""
+
+    @property
+    def is_owner(self) -> bool: ...
+    def on_each_disk(self, f: Callable[[], Any], error: type[Exception]) -> Any: ...
+
+
+def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> None:
+    """Checks that a resumed run has its original model, loss, optimizer and data.
+
+    They are compared with a summary in the workdir's fingerprint.json. A new run, which has no
+    checkpoint yet, writes that file instead. `finished` means that the saved run has already
+    completed training. In that case the file is only read. All processes must call this.
+
+    If hosts have separate disks, each gets a copy of the file, so that any of them can provide it.
+
+    Raises:
+      ConfigError: The task differs from the one that wrote the checkpoints.
+      CheckpointError: fingerprint.json cannot be read or written.
+    """
+    processes, dataset = run.processes, run.dataset
+    if not isinstance(dataset, sources.UserData) and not finished:
+        corrected_rows.warn_if_changed(dataset.train, dataset.test, folder)
+    if finished and not run.settings.check_workdir:
+        return
+    if not isinstance(dataset, sources.UserData):
+        _check_optimizers(run, folder, store, finished=finished)
+        return
+    before = _read(run, folder, store) if run.settings.check_workdir else None
+    if finished and before is None:
+        return
+    local = dataset.named_sources(run.own_nodes, run.settings.node_batch_size)
+    has_many_disks = processes.any(store.is_owner and not processes.is_first)
+    own = _describe_data(run, folder, local, before, has_many_disks)
+    reports = processes.gather(json.dumps(own))
+
+    train = next(iter(local.values()))
+    now: Fingerprint = {"nodes": run.settings.nodes, "data": {}}  # Only process 0 fills this in.
+
+    def describe() -> dict[str, Any]:
+        """Checks the data and the model's shapes, and returns the batch for the loss's probe."""
+        changes = []
+        for described, changed in map(json.loads, reports):
+            now["data"] |= described
+            changes += changed
+        now.update(_describe_model(run), keeps_assignments=True)
+        if run.settings.graphs is not None:
+            now["graphs"] = run.settings.graphs.digest()
+            if before and before["nodes"] == now["nodes"] and before["graphs"] != now["graphs"]:
+                changes.append("topology (the graphs that it returns)")
+        now["linen"] = isinstance(run.model.adapter, LinenAdapter)  # For `jaxdec export`.
+        if before is None:  # The quantiles of a node's own data must not reach other disks.
+            is_private = has_many_disks and "train" not in local
+            return probes.synthetic_batch(run) if is_private else _describe_batch(run, train)
+        is_upgraded = _has_parameters_turned_state(run, before, now)
+        _refuse(folder, changes + ([] if is_upgraded else _model_changes(before, now)))
+        return before["batch"]
+
+    batch = processes.on_first(describe, ConfigError)
+    probe_loss = functools.cache(lambda: _probe_loss(run, train, batch, folder, before))
+    if run.model_shards > 1 and not run.settings.is_one_node:
+        probe_loss()  # It runs on the mesh, so all processes take part.
+
+    def decide() -> str | None:
+        """Checks the loss and optimizer, and returns the file's new content, if any."""
+        now["probes"] = {probes.LOSS: probe_loss(), **_probe_optimizers(run, before)}
+        now.update(batch=batch, software=_software(), hardware=probes.hardware(run))
+        if before is not None and _has_parameters_turned_state(run, before, now):
+            _warn(
+                f"{folder} is from a jaxdec version that ignored assignments inside the loss; they "
+                "now take effect, and the loss and optimizer are not compared with the saved ones"
+            )
+        elif before is not None:
+            _refuse(folder, _probe_changes(before, now))
+            weights = before["weights"], now["weights"]
+            if (
+                run.settings.restore is None
+                and None not in weights
+                and not digests.same_digest(*weights)
+            ):
+                _warn(f"{folder} began with other initial weights; its saved weights are used")
+        if finished:
+            return None
+        if before is not None and before["nodes"] == now["nodes"]:
+            return json.dumps(before)
+        return json.dumps(
+            (before or now) | {k: now[k] for k in ("nodes", "data", "graphs") if k in now}
+        )
+
+    _write(folder, store, processes.on_first(decide, ConfigError))
+
+
+def _check_optimizers(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> None:
+    """Like `check`, for a built-in task. Its config describes all but a user's optimizers."""
+    if not probes.optimizers(run):
+        return
+    before = _read(run, folder, store) if run.settings.check_workdir else None
+    if finished and before is None:
+        return
+
+    def decide() -> str | None:
+        now: Fingerprint = {"software": _software(), "hardware": probes.hardware(run)}
+        now["probes"] = _probe_optimizers(run, before)
+        if before is not None:
+            _refuse(folder, _probe_changes(before, now))
+        return None if finished else json.dumps(before or now)
+
+    _write(folder, store, run.processes.on_first(decide, ConfigError))
+
+
+def _write(folder: storage.Path, store: _Disks, content: str | None) -> None:
+    """Gives each disk a fingerprint.json with `content`, unless that is None."""
+
+    def write(content: str) -> None:
+        if workdir.read_if_exists(folder / FILE) != content.encode():
+            workdir.write_whole(folder / FILE, content)
+
+    if content is not None:
+        store.on_each_disk(lambda: write(content), CheckpointError)
+
+
+def _read(run: Run, folder: storage.Path, store: _Disks) -> Fingerprint | None:
+    """Reads fingerprint.json, which summarizes the saved run's model, loss, optimizer and data.
+
+    Of several disks, it reads the copy beside the newest checkpoint. Returns None if no disk has
+    the file, or none has a checkpoint. All processes must call this.
+    """
+    own: list[_Copy] = []
+    store.on_each_disk(lambda: own.append(_copy_in(folder)), CheckpointError)
+    everyone = map(json.loads, run.processes.gather(json.dumps(own)))
+    copies = [_Copy(*each) for found in everyone for each in found]
+
+    def choose() -> Fingerprint | None:
+        if not any(each.is_saved for each in copies):
+            return None
+        newest = max(copies, key=lambda x: (x.content is not None, x.is_saved, x.newest))
+        if newest.content is None:
+            print(f"{folder} has no {FILE}, so its loss, optimizer and data are not checked")
+            return None
+        try:
+            return json.loads(newest.content)
+        except ValueError as error:
+            raise CheckpointError(f"{folder / FILE} is damaged ({error}); remove it") from error
+
+    return run.processes.on_first(choose, CheckpointError)
+
+
+class _Copy(NamedTuple):
+    """What one disk holds of a workdir."""
+
+    content: str | None  # The text of fingerprint.json.
+    is_saved: bool
+    newest: list[int]  # The generation and step of the newest checkpoint of a single node.
+
+
+def _copy_in(folder: storage.Path) -> _Copy:
+    content = workdir.read_if_exists(folder / FILE)
+    parts = retried(f"listing {folder}", lambda: per_node.list_parts(folder))
+    newest = max(([x.manifest.generation, x.step] for x in parts if x.is_finished), default=[])
+    text = None if content is None else content.decode(errors="replace")
+    return _Copy(text, is_saved(folder), newest)
+
+
+def _refuse(folder: storage.Path, changes: list[str]) -> None:
+    if changes := list(dict.fromkeys(changes)):
+        raise ConfigError(
+            f"--workdir={folder} holds another experiment; changed: {first_few(changes, _SHOWN)}; "
+            "use another --workdir, or config.check_workdir=False to use the saved run "
+            "despite these changes"
+        )
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, stacklevel=2)
+
+
+def _describe_data(
+    run: Run,
+    folder: storage.Path,
+    local: dict[str, Any],
+    before: Fingerprint | None,
+    may_move: bool,
+) -> tuple[dict[str, Any], list[str]]:
+    """Summarizes the datasets in `local`, and lists how they have changed since the run began.
+
+    `local` holds this process's datasets by name. `before` is the content of fingerprint.json from
+    when the run began, or None for a new run. `may_move` allows a node to have the former data of
+    another node, as happens if hosts with their own data return in another order.
+    """
+    described = {name: digests.describe(source) for name, source in local.items()}
+    if before is None:
+        return described, []
+    if "train" in described and "train" not in before["data"]:
+        return described, ["train (no longer each_node)"]
+    if "train(0)" in described and "train" in before["data"]:
+        return described, ["train (now each_node)"]
+    renamed = sorted(described.keys() ^ before["data"].keys())
+    changes = [f"{name} (added or removed)" for name in renamed if name.startswith("test[")]
+    for name, source in local.items():
+        if (old := before["data"].get(name)) is None:
+            continue
+        # Resizing a run changes the data of each node, and possibly the number of batches.
+        is_divided = name.startswith("train(") or isinstance(source, sources.Stream)
+        if is_divided and before["nodes"] != run.settings.nodes:
+            old = old | {"length": None, "digests": {}}
+        found = digests.changes(name, old, described[name], source)
+        if found and corrected_rows.explains(old, source, folder):
+            continue
+        if found and may_move and name.startswith("train("):
+            others = (x for other, x in before["data"].items() if other.startswith("train("))
+            if not all(digests.changes(name, x, described[name], source) for x in others):
+                continue
+        changes += found
+    return described, changes
+
+
+def _describe_model(run: Run) -> Fingerprint:
+    shapes = [list(x.shape) for x in jax.tree.leaves(run.model.params)]
+    if run.model_shards > 1:  # No single process has the initial weights.
+        return {"parameters": shapes, "weights": None}
+    weights = jax.tree.leaves((run.model.params, run.model.frozen))
+    numeric = (x for x in weights if not jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key))
+    some = [np.asarray(x).flat[:: 1 + x.size // _SAMPLED_WEIGHTS].real for x in numeric]
+    return {
+        "parameters": shapes,
+        "weights": digests.digest(np.concatenate([x.astype(float) for x in some])),
+    }
+
+
+def _model_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
+    same = before["parameters"] == now["parameters"]
+    return [] if same else ["model (the number or shapes of its trained parameters)"]
+
+
+def _has_parameters_turned_state(run: Run, before: Fingerprint, now: Fingerprint) -> bool:
+    """Returns whether an earlier version trained arrays that are now state, such as an EMA."""
+    old, new = (collections.Counter(map(tuple, x["parameters"])) for x in (before, now))
+    state = collections.Counter(x.shape for x in jax.tree.leaves(run.model.statistics))
+    return "keeps_assignments" not in before and new < old <= new + state
+
+
+def _describe_batch(run: Run, train: Any) -> dict[str, Any]:
+    """Describes a synthetic batch that imitates one device's microbatch of the dataset `train`."""
+    rows = {name: x["shape"][0] for name, x in probes.synthetic_batch(run).items()}
+    return probes.describe_batch(digests.sample(train, _SAMPLED_EXAMPLES), rows)
+
+
+def _probe_loss(
+    run: Run, train: Any, batch: dict[str, Any], folder: storage.Path, before: Fingerprint | None
+) -> probes.Probe:
+    """Runs the loss on synthetic inputs. Comparing its outputs on resume reveals changed code.
+
+    A sharded model runs on the mesh, because it may not fit on the devices of one process. A
+    published model keeps its frozen weights, unless the saved run's probe did not.
+    """
+    if before is None:
+        own_frozen = run.origin is not None and bool(run.origin.lora_rank)
+    elif own_frozen := "own_frozen" in before["probes"][probes.LOSS]:
+        with contextlib.suppress(CheckpointError):  # The probe of another model will differ.
+            run = frozen.restored(run, folder)
+    like = digests.sample(train, 1)
+    probe = functools.partial(probes.probe_loss, own_frozen=own_frozen)
+    if run.model_shards > 1:
+        return probes.attempt(probe, run.mesh_objective, like, batch, run.placement)
+    with device_memory.room_for(() if own_frozen else run.model.frozen):
+        return probes.attempt(probe, run.objective, like, batch)
+
+
+def _probe_optimizers(run: Run, before: Fingerprint | None) -> dict[str, probes.Probe]:
+    """Runs user-defined optimizers on synthetic inputs, in the same way as the saved run did."""
+    found = {}
+    for name, algorithm in probes.optimizers(run).items():
+        may_sample = before is None or "sampled" in before["probes"][name]
+        probe = functools.partial(probes.probe_optimizer, may_sample=may_sample)
+        arguments = algorithm, run.model.params, run.settings.steps, run.model_shards
+        found[name] = probes.attempt(probe, *arguments)
+    return found
+
+
+def _software() -> list[Any]:
+    """Returns the package versions and JAX settings that can affect random numbers."""
+    versions = map(importlib.metadata.version, ("jax", "jaxlib", "flax", "optax"))
+    settings = (getattr(jax.config, name) for name in consistency.SETTINGS)
+    return [*versions, *settings]
+
+
+def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
+    upgraded = before["software"] != now["software"]
+    moved = upgraded or before["hardware"] != now["hardware"]
+    changes = []
+    for name, new in now["probes"].items():
+        old = before["probes"][name]
+        if error := old.get("error") or new.get("error"):
+            _warn(f"the {name} cannot be compared with that of the workdir: {error}")
+            continue
+        differing = probes.differing(old, new, moved)
+        if differing and upgraded and old["random"] and new["random"]:
+            _warn(
+                f"the {name} differs from that of the workdir, possibly only because this JAX "
+                "version or setting draws other random numbers; the saved run is used"
+            )
+        elif differing:
+            changes.append(f"{name} ({differing[0]})")
+        elif not new["finite"]:
+            _warn(f"the {name} is not finite on synthetic inputs, so a change would go unnoticed")
+    return changes

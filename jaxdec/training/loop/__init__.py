@@ -1,0 +1,1 @@
+"""What a training loop needs: its store, its context, its batches and its reports."""

@@ -1,0 +1,357 @@
+"""Trains several single-device runs that differ only in seed and learning rate, compiling once."""
+
+import copy
+import dataclasses
+import functools
+import hashlib
+import itertools
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jaxdec import data, nodes
+from jaxdec._arrays import tree_bytes
+from jaxdec._typing import PyTree
+from jaxdec.data.sources import UserData
+from jaxdec.data.streams import Stream
+from jaxdec.training import device_memory
+from jaxdec.training.evaluation.evaluate import Evaluation
+from jaxdec.training.loop import step_loop
+from jaxdec.training.run import Run
+from jaxdec.training.state import AXES, TrainState
+from jaxdec.training.step import make_node_step
+from jaxdec.xla import footprint, internals
+
+# Creates the runs' optimizer for a learning rate, which may be traced.
+AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
+
+
+def can_batch(run: Run) -> bool:
+    """Returns whether a run can be trained together with other runs in this process.
+
+    Its nodes must be simulated on one device, at least if it is built under `jax.default_device`.
+    The run must not read from a data iterator, because an iterator cannot always be shared. It must
+    not use the profiler or Weights & Biases, because both are global to the process.
+    """
+    settings, dataset = run.settings, run.dataset
+    is_chosen = settings.nodes_per_device > 1 and run.config.lift == "auto"
+    can_simulate = settings.lift == "simulate" or (is_chosen and jax.process_count() == 1)
+    if not (settings.traits.is_one_program and can_simulate):
+        return False
+    if run.config.clock.enabled:  # The simulator has its own training loop.
+        return False
+    if isinstance(dataset, UserData):
+        sources = dataset.named_sources(run.placement.own, settings.node_batch_size)
+        if any(isinstance(source, Stream) for source in sources.values()):
+            return False
+    return not (settings.profile_steps or settings.wandb)
+
+
+def builtin_at_rate(run: Run) -> AtRate:
+    """Returns a function from a peak learning rate to the optimizer that the run's config names."""
+    shape = run.settings.unit_schedule
+    return lambda rate: run.algorithm(run.gossip, lambda step: rate * shape(step))
+
+
+def named_at_rate(run: Run) -> AtRate | None:
+    """Like `builtin_at_rate`, but returns None if the algorithm cannot take a traced rate."""
+
+    def try_update(rate: jax.Array) -> None:
+        shape = run.settings.unit_schedule
+        settings = dataclasses.replace(run.settings, schedule=lambda step: rate * shape(step))
+        dataclasses.replace(run.algorithm, settings=settings).trace(run.gossip, run.model.params, 0)
+
+    try:
+        jax.eval_shape(try_update, 1.0)
+    except (TypeError, ValueError):  # A registered algorithm may read its schedule in Python.
+        return None
+    return builtin_at_rate(run)
+
+
+def code_of(run: Run) -> Hashable:
+    """Returns a value that is equal for two runs only if their model and loss compute the same.
+
+    The weights may differ. A task can depend on its seed in any other way too, for example through
+    a constant in the loss, and then one compiled step cannot serve both runs.
+    """
+    objective = run.objective
+
+    def compute(
+        params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, step: Any
+    ) -> Any:
+        inputs = statistics, objective.at_step(frozen, step), batch, jax.random.key(step)
+
+        def loss(params: PyTree) -> Any:
+            value, *others = objective(params, *inputs, train=True)
+            return value, others
+
+        return jax.value_and_grad(loss, has_aux=True)(params), objective(
+            params, *inputs, train=False
+        )
+
+    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:]), run.abstract_batch())
+    inputs = run.model.params, run.model.statistics, run.model.frozen, batch, np.int32(0)
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), inputs)
+    try:
+        lowered = jax.jit(compute).lower(*shapes)
+    except Exception:  # In evaluation, the loss may need columns that only test batches have.
+        return object()
+    program = hashlib.sha256(internals.program_key(lowered).encode()).digest()
+    return program, jax.tree.structure(inputs), objective.assigned, objective.has_infinite
+
+
+def _have_same_frozen(runs: Sequence[Run]) -> bool:
+    """Returns whether all runs have the same values for their frozen (untrained) parameters.
+
+    The values can differ if the runs initialized their models with different seeds.
+    """
+    leaves = zip(*(jax.tree.leaves(run.model.frozen) for run in runs), strict=True)
+    return all(x is first or (x == first).all() for first, *others in leaves for x in others)
+
+
+def _can_share_step(run: Run) -> bool:
+    """The shared step takes neither graphs and masses as data, nor a seed of more than 32 bits."""
+    return not run.given_rounds and run.settings.seed < 2**32
+
+
+def _rate_and_seed(run: Run, rate: float) -> tuple[float, np.uint32]:
+    return float(rate), np.uint32(run.settings.seed)
+
+
+class Programs:
+    """The jitted step and evaluation that runs with the same code share on one device.
+
+    The step takes the seed and the learning rate as arguments.
+
+    Args:
+      run: One of the runs.
+      optimizer: Creates the optimizer for a learning rate.
+
+    Attributes:
+      step_one: The step of one run.
+      step_all: The step of several runs, whose arrays are stacked.
+      width: The most runs that `step_all` has been given. Fewer are padded to this number.
+    """
+
+    def __init__(self, run: Run, optimizer: AtRate):
+        def node_step(
+            state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *, phase: int
+        ) -> Any:
+            rate, seed = own
+            return make_node_step(
+                run.objective,
+                optimizer(rate),
+                accumulate=run.settings.accumulate,
+                seed=seed,
+                extra_args=run.algorithm.extra_args,
+            )(state, batch, frozen, phase=phase)
+
+        one = nodes.simulate(
+            node_step,
+            (AXES, 0, None, None),
+            (AXES, 0),
+            vmapped=run.settings.vmapped,
+            compiler_options=run.placement.compiler_options,
+            disable_passes=run.settings.disable_passes,
+        )
+
+        def step_all(*arguments: Any, phase: int) -> Any:
+            return jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0))(*arguments)
+
+        self.step_one = one
+        self.step_all = jax.jit(
+            step_all,
+            static_argnames="phase",
+            donate_argnums=0,
+            compiler_options=run.placement.compiler_options,
+        )
+        self.width = 1
+        self._run = run
+
+    def prepare(self, state: TrainState, rate: float) -> None:
+        """Starts to compile for its own run, so that further runs can be built meanwhile."""
+        run = self._run
+        if run.is_small and run.placement.platform == "cpu" and _can_share_step(run):
+            others = jax.device_put((run.model.frozen, _rate_and_seed(run, rate)))
+            if step_loop.suits(run, self.step_one, state, *others):
+                self.loop.prepare(state, *others)
+                self._evaluation.prepare(state.params, state.statistics, state.node_weights)
+
+    def fits(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> bool:
+        """Returns whether the device can run `step_all` for `count` runs like the given one."""
+        if (available := device_memory.limit()) is None:
+            return True
+        each = state, self._run.abstract_batch(), own
+        states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
+        available -= count * tree_bytes(state)  # The runs keep their initial states.
+        phases = set(self._run.phases[: self._run.settings.steps])
+        steps = (self.step_all.lower(states, batches, frozen, owns, phase=t) for t in phases)
+        return all(footprint.peak(footprint.buffers(x.compile())) <= available for x in steps)
+
+    def evaluation(self, run: Run) -> Evaluation:
+        """Returns an evaluator for the run's own test data.
+
+        It shares its compiled functions, unless the run has other frozen parameters or recomputes
+        batch statistics from its training data.
+        """
+        if run is self._run:
+            return self._evaluation
+        own = run.evaluation()
+        if run.settings.recalibrate_batches or not _have_same_frozen([self._run, run]):
+            return own
+        shared = copy.copy(self._evaluation)
+        shared.test_sets = own.test_sets
+        shared.batches = own.batches
+        return shared
+
+    @functools.cached_property
+    def loop(self) -> step_loop.StepLoop:
+        """Several steps of one run."""
+        return step_loop.StepLoop(self.step_one, self._run)
+
+    def sends_like(self, run: Run) -> Run:
+        """Returns a run that sends the bytes of `run`, if possible one that has counted them."""
+        # The seed decides which nodes are absent, and when a method gossips by chance.
+        return run if run.given_rounds or run.algorithm.pattern.branches else self._run
+
+    @functools.cached_property
+    def _evaluation(self) -> Evaluation:
+        return self._run.evaluation()
+
+
+class BatchedRuns:
+    """Trains several runs with one compiled step.
+
+    For a small model, the step is vectorized over nodes and over runs with `jax.vmap`. For a model
+    so large that its nodes are computed one at a time, the runs also take turns. So do runs whose
+    frozen parameters or batch shapes differ, or that do not fit on the device at once. They still
+    share the compiled step. On a CPU, runs that suit a `StepLoop` take several steps at a time, and
+    share the cores.
+
+    Args:
+      runs: Simulated runs with the same model structure, loss and topology.
+      states: Each run's current state.
+      rates: Each run's learning rate.
+      optimizer: Creates the optimizer for one of `rates`. Pass `Programs` instead to reuse what
+        other runs have compiled, or None to let each run compile its own step.
+
+    Attributes:
+      loop: The loop that `steps` calls, or None if only `step` can be used.
+    """
+
+    def __init__(
+        self,
+        runs: Sequence[Run],
+        states: Sequence[TrainState],
+        rates: Sequence[float],
+        optimizer: AtRate | Programs | None,
+    ):
+        self._states: Any = list(states)
+        self._count = len(runs)
+        self._phases = runs[0].phases
+        self._step_all = None
+        self.loop: step_loop.StepLoop | None = None
+        if optimizer is None or not all(map(_can_share_step, runs)):
+            steps = [run.train_step() for run in runs]
+            self._steps: list[Callable[..., Any]] = list(steps)
+            self._others: list[tuple[Any, ...]] = [(step.placed_frozen,) for step in steps]
+            lifted = steps[0].lifted
+            if len(runs) == 1 and step_loop.suits(runs[0], lifted, states[0], *self._others[0]):
+                self.loop = step_loop.StepLoop(lifted, runs[0])
+            return
+        first = runs[0]
+        programs = optimizer if isinstance(optimizer, Programs) else Programs(first, optimizer)
+        is_shared = _have_same_frozen(runs)
+        frozen = [jax.device_put(x.model.frozen) for x in (runs[:1] if is_shared else runs)]
+        own = [_rate_and_seed(run, rate) for run, rate in zip(runs, rates, strict=True)]
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), first.abstract_batch())
+        one = programs.step_one
+        self._others = list(zip(itertools.cycle(frozen), jax.device_put(own)))
+        is_alone = max(len(runs), programs.width) == 1
+        if (is_alone or first.placement.platform == "cpu") and all(
+            step_loop.suits(run, one, states[0], *self._others[0]) for run in runs
+        ):
+            self.loop = programs.loop
+        if (
+            is_shared
+            and not (is_alone or self.loop)
+            and all(run.batch_shapes == 1 for run in runs)
+            # Other generators draw different numbers under `vmap`.
+            and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
+            and one.is_one_program(states[0], batch, frozen[0], own[0], phase=first.phases[0])
+            and programs.fits(len(runs), states[0], frozen[0], own[0])
+        ):
+            self._width = programs.width = max(len(runs), programs.width)
+            self._states = _stack(self._padded(states))
+            self._step_all = _bound(programs.step_all, frozen[0], _stack(self._padded(own)))
+        else:
+            self._steps = [_bound(one, *others) for others in self._others]
+
+    def step(self, batches: Sequence[data.Batch | None], phase: int) -> dict[str, jax.Array]:
+        """Trains each run on its batch, and returns the metrics with shape [runs, nodes].
+
+        `phase` selects the step's mixing matrix. A run that has ended gets None as its batch. Its
+        metrics and its state mean nothing from then on, but a state taken earlier stays valid.
+        """
+        if self._step_all is not None:
+            # Such a run stays in the batch, which is cheaper than compiling a smaller one.
+            filler = next(batch for batch in batches if batch is not None)
+            filled = self._padded([filler if batch is None else batch for batch in batches])
+            batch = jax.tree.map(lambda *leaves: np.stack(leaves), *filled)
+            self._states, stacked = self._step_all(self._states, batch, phase=phase)
+            return stacked
+        metrics = {}
+        for i, batch in enumerate(batches):
+            if batch is not None:
+                self._states[i], metrics[i] = self._steps[i](self._states[i], batch, phase=phase)
+        filler = next(iter(metrics.values()))
+        return _stack([metrics.get(i, filler) for i in range(len(batches))])
+
+    def steps(self, batches: Mapping[int, data.Batch]) -> dict[int, step_loop.Metrics]:
+        """Calls `loop` for each run whose index is in `batches`, and returns their metrics."""
+        assert self.loop is not None
+        calls = [(self._states[i], own, *self._others[i]) for i, own in batches.items()]
+        metrics = {}
+        for i, results in zip(batches, self.loop.of_runs(calls), strict=True):
+            self._states[i], metrics[i] = results
+        return metrics
+
+    def phase(self, step: int) -> int:
+        """Returns which compiled program a call at `step` runs."""
+        return 0 if self.loop else self._phases[step % len(self._phases)]
+
+    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
+        """Trains the runs whose indices are in `batches`. See `metrics_of` for the result."""
+        if self.loop:
+            return self.steps(batches)
+        return self.step([batches.get(i) for i in range(self._count)], self.phase(step))
+
+    def metrics_of(self, index: int, result: Any) -> step_loop.Metrics:
+        """Returns one run's metrics from the result of a call."""
+        return result[index] if self.loop else {name: x[index] for name, x in result.items()}
+
+    def state(self, index: int) -> TrainState:
+        """Returns one run's current state. Its next step may delete these arrays by donation."""
+        return self._states[index] if self._step_all is None else _select(self._states, index)
+
+    def _padded(self, values: Sequence[Any]) -> list[Any]:
+        return [*values, *[values[-1]] * (self._width - len(values))]
+
+
+def _bound(step: Callable[..., Any], frozen: PyTree, own: PyTree) -> Callable[..., Any]:
+    """Binds a step of `Programs` to the frozen parameters, and to the rate and seed in `own`."""
+    return lambda state, batch, *, phase: step(state, batch, frozen, own, phase=phase)
+
+
+@jax.jit
+def _stack(trees: Sequence[PyTree]) -> PyTree:
+    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
+
+
+@jax.jit
+def _select(tree: PyTree, index: int) -> PyTree:
+    return jax.tree.map(lambda x: x[index], tree)

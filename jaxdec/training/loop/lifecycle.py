@@ -1,0 +1,265 @@
+"""Starts a run from its store, and writes its summary and plots after training."""
+
+import contextlib
+import functools
+import importlib.util
+import inspect
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+from rich.console import Console
+
+from jaxdec import storage
+from jaxdec.algorithms import outer, outer_rates
+from jaxdec.data.parallel_text.translation import PairsDataset
+from jaxdec.errors import ConfigError
+from jaxdec.models.gpt import Gpt
+from jaxdec.training.callbacks import Callback
+from jaxdec.training.checkpointing import best, workdir
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.configuration import factories, ignored, stable_graphs
+from jaxdec.training.configuration.settings import Settings
+from jaxdec.training.console import screen
+from jaxdec.training.loop import idle_devices, tuning_checks
+from jaxdec.training.loop.data_order import DataOrder
+from jaxdec.training.loop.run_context import (
+    RunContext,
+    Trace,
+    no_gc_of_existing_objects,
+    stop_requests,
+    wandb_board,
+)
+from jaxdec.training.loop.store import Store
+from jaxdec.training.optimizer import hierarchy, muon_run
+from jaxdec.training.processes import Processes
+from jaxdec.training.reporting.callback_runner import CallbackRunner
+from jaxdec.training.reporting.metrics import RunLog, history_of, with_null
+from jaxdec.training.results import model_files
+from jaxdec.training.run import Run
+
+
+def console_for(processes: Processes) -> Console:
+    """Returns a console that prints only on the first process."""
+    return screen(quiet=not processes.is_first)
+
+
+@contextlib.contextmanager
+def start_run(store: Store, callbacks: Sequence[Callback] = ()) -> Iterator[RunContext | None]:
+    """Yields all that a training loop needs, or None if the store's run has already finished.
+
+    To finish the run, set `store.measured` inside the `with` block.
+    """
+    console = console_for(store.run.processes)
+    _check(store.run.settings, store.folder)
+    with store.open() as is_finished:
+        if is_finished:
+            message = f"the run in {store.folder} has already finished; nothing to do"
+            console.print(message, soft_wrap=True)
+            yield None
+            return
+        for line in _introduction(store.run, store.folder):
+            console.print(line, soft_wrap=True)
+        with _context(store, console, callbacks) as context:
+            yield context
+        store.records = context.log.history
+        store.kept = None if context.callbacks is None else context.callbacks.best
+        if store.measured is not None:
+            _finish(store, store.measured, context.log)
+
+
+def _check(settings: Settings, folder: storage.Path | None) -> None:
+    if settings.wandb is not None and importlib.util.find_spec("wandb") is None:
+        raise ConfigError(
+            f"config.wandb={settings.wandb!r} needs the package wandb: pip install "
+            "'jaxdec[wandb]'; or leave the field None"
+        )
+    for field in ("wandb", "profile_steps"):
+        if (value := getattr(settings, field)) and folder is None:
+            raise ConfigError(f"config.{field}={value!r} needs a workdir; pass one")
+
+
+def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
+    """Yields the first lines of a run's output."""
+    settings = run.settings
+    placed = {"simulate": "simulated", "mesh": "on a mesh"}[settings.lift]
+    placed += f" with {settings.nodes_per_device} per device" * (settings.nodes_per_device > 1)
+    placed = placed if settings.traits.is_one_program else f"engine {settings.engine}"
+    has_graph = settings.algorithm.gossips and not settings.traits.uses_hub
+    graph = f" on {run.topology.name}" if has_graph else ""
+    yield (
+        f"{settings.algorithm.name}{graph}: {settings.nodes} nodes, {placed}, "
+        f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
+        + ("" if folder is None else f" → {folder}")
+    )
+    yield from filter(None, (idle_devices.note(settings), _hierarchy_note(run)))
+    _, obstacle = stable_graphs.for_elastic_run(run.config, factories.topology_fields(run.config))
+    if obstacle and has_graph:
+        yield f"elastic: {run.topology.name} replaces the config's graph ({obstacle})"
+    if settings.skip_batches is not None:
+        yield "data: the batches between steps {} and {} are skipped".format(*settings.skip_batches)
+    if sync := settings.sync:
+        chosen = {} if settings.open_config is None else settings.outer.options
+        yield (
+            f"{sync.every} local steps per exchange: outer optimizer {settings.outer.name}, "
+            f"delay={sync.delay}, fragments={sync.fragments}"
+            + "".join(f", {name}={value}" for name, value in chosen.items())
+        )
+    yield from muon_run.describe(run.algorithm, run.model.params)
+    if origin := run.origin:
+        adapters = f"LoRA of rank {origin.lora_rank}" if origin.lora_rank else "no LoRA"
+        dtypes = origin.dtype + (f" with {origin.quantize} weights" if origin.quantize else "")
+        yield f"pretrained: {origin.name} at {origin.revision[:8]}, {adapters}, {dtypes}"
+    if report := getattr(run.dataset.train, "report", None):
+        yield f"data: {report}"
+    if isinstance(run.dataset, PairsDataset):
+        batches = run.node_batches(run.own_nodes[:1])
+        yield (
+            f"data: {settings.steps / batches.steps_per_epoch:.3g} epochs, with "
+            f"{settings.nodes * batches.real_tokens:,.0f} real tokens per step and language"
+        )
+    if advice := tuning_checks.repetition(run):
+        yield advice
+    if isinstance(run.task.model, Gpt):
+        batch = run.abstract_batch()
+        is_packed = isinstance(batch, dict) and "segments" in batch
+        yield "attention: XLA (packed rows)" if is_packed else run.task.model.describe_attention()
+    if hint := run.hint:
+        yield hint
+
+
+def _hierarchy_note(run: Run) -> str | None:
+    """Says whether a mesh whose graph has groups uses hierarchical gossip, or why it does not."""
+    settings = run.settings
+    if run.gossip.local_axis is not None:
+        return (
+            f"hierarchical gossip: groups of {settings.mesh.local} nodes on a host average first, "
+            "and send one model"
+        )
+    if settings.lift != "mesh" or not settings.algorithm.gossips or run.topology.local == 1:
+        return None
+    obstacle = hierarchy.obstacle(run.algorithm, run.objective)
+    reason = obstacle or "the hosts, which hold no two nodes of a group"
+    return f"each node sends its own model, because of {reason}"
+
+
+@contextlib.contextmanager
+def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> Iterator[RunContext]:
+    """Finds the run's starting state, and opens its logs and checkpoints."""
+    run, folder, settings = store.run, store.folder, store.run.settings
+    state, window, sent, position = store.start(functools.partial(console.print, soft_wrap=True))
+    start, checkpoints, is_first = int(state.step), store.checkpoints, run.processes.is_first
+    if is_first:
+        _warn_if_never_exchanged(settings, settings.steps)
+        _warn_if_unstable(settings)
+        ignored.warn(settings)
+    # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
+    offset = 0 if sent is None else round(sent - run.bytes_until(start))
+    if isinstance(checkpoints, Checkpoints):
+        order = DataOrder(run, start, position)
+        checkpoints.describe = lambda step: {
+            "bytes_sent": run.bytes_until(step) + offset,
+            "paths": model_files.ambiguous_paths(run.model),
+            "data": order.position(step)._asdict() if settings.traits.is_synchronous else None,
+        }
+    board, finishing = None, contextlib.ExitStack()
+    if settings.wandb is not None and folder is not None and is_first:
+        board = wandb_board(settings.wandb, folder, run.config.to_dict(), finishing)
+    # Of asynchronous workers, only the leader knows all metrics.
+    writes = store.is_owner if settings.traits.is_synchronous else is_first
+    is_alone = settings.traits.is_one_program and run.processes.count == 1
+    with (
+        finishing,
+        stop_requests(run, checkpoints) as terminated,
+        checkpoints,
+        Trace(folder, start + run.first_steps, settings.profile_steps) as trace,
+        RunLog(folder, settings.steps, console, start, board, quiet=not writes) as log,
+        contextlib.nullcontext() if is_alone else no_gc_of_existing_objects(),
+    ):
+        runner = None
+        if folder is not None:
+            store.rewind_best(folder, _rewind(log, start, settings))
+        if callbacks:
+            runner = CallbackRunner(callbacks, run, folder, log, checkpoints.steps)
+            if store.source is not None:
+                runner.inherit_best(store.source.folder, start, store.read_best)
+        yield RunContext(
+            run,
+            folder,
+            state,
+            window,
+            checkpoints,
+            log,
+            trace,
+            terminated,
+            runner,
+            bytes_offset=offset,
+            position=position,
+        )
+
+
+def _rewind(log: RunLog, step: int, settings: Settings) -> int:
+    """Returns the last step up to which the evaluations in `log` still apply."""
+    history = history_of(record for record in log.history if record["step"] == step)
+    scores = (x[step] for name, x in history.items() if name.startswith("eval/"))
+    is_resized = any(isinstance(x, list) and len(x) != settings.nodes for x in scores)
+    if not (is_resized and settings.restore_rule == "nearest"):
+        return step
+    # Other nodes have another mean model, so this step is evaluated again.
+    log.history = [x for x in log.history if x["step"] < step or "consensus_distance" not in x]
+    return step - 1
+
+
+def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
+    """Sets the store's summary, and writes it and the plots to the workdir."""
+    run, folder, settings = store.run, store.folder, store.run.settings
+    store.summary = {
+        "algorithm": settings.algorithm.name,
+        "topology": settings.topology_name,
+        "nodes": settings.nodes,
+        "lift": settings.lift,
+        "steps": log.history[-1]["step"],  # A callback may have stopped the run early.
+        "seed": settings.seed,
+        **measured,
+        "examples_per_second": measured["steps_per_second"] * settings.batch_size,
+        **log.last_evaluation(),
+        "executables": run.executables,
+        "processes": run.processes.count,
+        "device": jax.devices()[0].device_kind,
+        "jax": jax.__version__,
+    }
+    if store.summary["steps"] < settings.steps and run.processes.is_first:
+        _warn_if_never_exchanged(settings, store.summary["steps"])
+    if folder is not None and not log.quiet:
+        from jaxdec.training.reporting import plots
+
+        best.finish(folder)
+        plots.save_run(folder / "plots", settings.graphs or run.topology, log.history)
+        workdir.write_json(folder / "summary.json", with_null(store.summary))
+
+
+def _warn_if_unstable(settings: Settings) -> None:
+    """Warns if the outer learning rate is too large for the momentum and the delay."""
+    name, sync = settings.outer.name, settings.sync
+    if sync is None or name not in outer_rates.COVERED:
+        return
+    defaults = inspect.signature(outer.NAMES[name]).parameters
+    values = {"momentum": 0, **{x: defaults[x].default for x in defaults}, **settings.outer.options}
+    rate, momentum = values["learning_rate"], values["momentum"]
+    if problem := outer_rates.instability(rate, momentum, sync.every, sync.delay):
+        warnings.warn(problem, stacklevel=2)
+
+
+def _warn_if_never_exchanged(settings: Settings, steps: int) -> None:
+    """Warns if some parameters are never exchanged in a run of `steps` steps."""
+    sync = settings.sync
+    if sync is None or settings.nodes == 1 or steps >= sync.every + sync.delay:
+        return
+    which = "some parameters" if steps > sync.offsets[0] + sync.delay else "their models"
+    warnings.warn(
+        f"the run ends at step {steps}, before the nodes have exchanged {which}, which takes "
+        f"{sync.every + sync.delay} steps with local_steps={sync.every} and delay={sync.delay}; "
+        "train for longer, or take fewer local steps",
+        stacklevel=2,
+    )

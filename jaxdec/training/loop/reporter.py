@@ -1,0 +1,216 @@
+"""Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from jaxdec.training.configuration.settings import Settings
+from jaxdec.training.evaluation.evaluate import Evaluation
+from jaxdec.training.loop import tuning_checks
+from jaxdec.training.loop.divergence import Failures, check_parameters
+from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.reporting.metrics import Window
+from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
+from jaxdec.training.run import Run
+from jaxdec.training.state import TrainState
+
+Entries = list[dict[str, list[float]]]
+
+
+class Due(NamedTuple):
+    """Whether logging, evaluation and checkpointing are due after a step."""
+
+    logs: bool
+    evaluates: bool
+    saves: bool
+
+
+def due(settings: Settings, step: int, since: int | None = None) -> Due:
+    """Returns whether logging, evaluation and checkpointing are due at any step in (since, step].
+
+    `since` defaults to the previous step. At the last step, all actions are due.
+
+    >>> from jaxdec import default_config
+    >>> from jaxdec.training.configuration.settings import resolve
+    >>> config = default_config()
+    >>> config.log_every, config.eval_every, config.checkpoint_every = 10, 20, 30
+    >>> due(resolve(config), 20)
+    Due(logs=True, evaluates=True, saves=False)
+    >>> due(resolve(config), 31, since=21)
+    Due(logs=True, evaluates=False, saves=True)
+    """
+    since = step - 1 if since is None else since
+    is_last = step == settings.steps
+    passed = (is_last or step // each > since // each for each in intervals(settings))
+    logs, evaluates, *saves = passed
+    return Due(logs, evaluates, any(saves))
+
+
+def intervals(settings: Settings) -> tuple[int, ...]:
+    """Returns the steps between two logs, evaluations and checkpoints, and any milestones."""
+    milestones = [] if settings.keep_every is None else [settings.keep_every]
+    return settings.log_every, settings.eval_every, settings.checkpoint_every, *milestones
+
+
+class Reporter:
+    """Logs, evaluates and checkpoints a run.
+
+    Args:
+      session: The run's setup, initial state, log and checkpoints.
+      evaluation: Computes the test metrics. The default is `session.run.evaluation()`.
+      sends_like: A run that sends the same bytes, and may have counted them already.
+
+    Attributes:
+      is_stopped: Whether a callback has ended the run. If so, the final state has been saved.
+      step: The number of completed steps.
+      due: Whether logging, evaluation and checkpointing are due after the latest step.
+      saved: The step of the latest checkpoint.
+      clock: Measures throughput. The training loop fetches its batches through it, and pauses it
+        while doing other work.
+      window: The training metrics that have not been logged yet.
+    """
+
+    def __init__(
+        self,
+        session: RunContext,
+        evaluation: Evaluation | None = None,
+        sends_like: Run | None = None,
+    ):
+        run = session.run
+        self._session, self._run, self._evaluation = session, run, evaluation or run.evaluation()
+        self._sends_like = sends_like or run
+        self.is_stopped = False
+        self.step = self.saved = int(session.state.step)
+        self.due = Due(False, False, False)
+        self.clock = BatchClock(run.first_steps, WorkCounter(run))
+        self.window = Window(run.placement, session.window)
+        self._failures = Failures(run)
+        self._started: Callable[[], dict[str, np.ndarray]] | None = None
+        tuning_checks.print_first_loss(session, self._evaluation)
+
+    def advance(self, steps: int = 1) -> None:
+        """Counts completed steps, and works out whether to log, evaluate or save after the last."""
+        self._session.checkpoints.check()
+        self.step += steps
+        self.due = due(self._run.settings, self.step)
+        self.clock.step(steps)
+        self._session.log.advance(steps)
+        self._session.trace.step(self.step)
+
+    def record(self, waited: float | None = None) -> None:
+        """Checks the buffered training metrics, and logs them if logging is due.
+
+        `waited` is the largest `clock.waited` of all processes, and by default this one's.
+
+        Raises:
+          TrainingDivergedError: See `Failures`.
+        """
+        entries = self.window.entries()
+        self._failures.check_steps(entries, self.step)
+        if self.due.logs:
+            tally, rate = self.clock.end_lap()
+            if waited is not None:
+                tally = tally._replace(waited=waited)
+            speed = self._session.throughput.lap(tally, rate)
+            self._session.log.training(self.step, entries, **speed)
+            self.window.clear()
+
+    def keep(self, state: TrainState, sent: float, stops: bool) -> None:
+        """Saves `state` if a checkpoint is due, and evaluates it if an evaluation is due.
+
+        `stops` means that the run is ending early, in which case the state is always saved.
+
+        Saving comes first, so that a failed evaluation loses nothing. `sent` is the number of bytes
+        that a node sends per step on average. The log records the total so far.
+
+        Raises:
+          TrainingDivergedError: The parameters are not finite. They are not saved.
+        """
+        if self.due.saves or self.due.evaluates or stops:
+            check_parameters(self._run, state.params, self.step)
+        if self.due.saves or stops:
+            self.save(self.step, state, self.window.entries())
+        if self.due.evaluates:
+            self.evaluate(self.step, state, sent * self.step * self._traffic)
+            self.run_callbacks(self.step, state)
+
+    def catch_up(self, sent: float) -> None:
+        """Runs an evaluation that was missed because the run was interrupted.
+
+        This happens if the run stopped after saving a step's checkpoint but before evaluating that
+        step. The step's callbacks run again too, because they may not have finished. `sent` is the
+        number of bytes that a node sends in as many average steps.
+        """
+        session = self._session
+        if (
+            session.checkpoints.latest_step() != self.step
+            or not due(self._run.settings, self.step).evaluates
+        ):
+            return
+        if self._run.processes.any(not session.log.has_evaluation(self.step)):
+            self.evaluate(self.step, session.state, sent * self._traffic)
+        self.run_callbacks(self.step, session.state)
+
+    @property
+    def _traffic(self) -> float:
+        return self._sends_like.relative_traffic(self.step)
+
+    def run_callbacks(
+        self,
+        step: int,
+        state: TrainState,
+        save: Callable[[], None] | None = None,
+        any_process: Callable[[bool], bool] | None = None,
+    ) -> None:
+        """Runs the callbacks after an evaluation, and saves the run if they stop it or raise.
+
+        `save` replaces the saving of `state`. See `CallbackRunner` for `any_process`.
+        """
+        if (callbacks := self._session.callbacks) is None:
+            return
+        self.is_stopped = True
+        try:
+            self.is_stopped = callbacks(
+                step,
+                lambda: self._evaluation.mean_model(
+                    state.params, state.statistics, state.node_weights
+                ),
+                any_process,
+            )
+        finally:
+            if self.is_stopped and self.saved != step:
+                save() if save else self.save(step, state, self.window.entries())
+        if self.is_stopped:
+            self._session.log.note(f"a callback stopped the run at step {step}")
+
+    def prepare_evaluation(self, state: TrainState) -> None:
+        """Starts to compile the evaluation of a small model, without waiting for that."""
+        self._evaluation.prepare(state.params, state.statistics, state.node_weights)
+
+    def start_evaluation(self, state: TrainState) -> None:
+        """Starts to evaluate the current state. The next call of `evaluate` takes the result."""
+        self._started = self._evaluation.start(
+            state.params, state.statistics, self.step, state.node_weights
+        )
+
+    def evaluate(self, step: int, state: TrainState, sent: float) -> None:
+        """Evaluates `state`, and logs the metrics with `sent`, the bytes sent per node so far.
+
+        At the last step, it also computes the task's expensive final metrics, such as BLEU.
+        """
+        if self._started is None:
+            scores = self._evaluation(state.params, state.statistics, step, state.node_weights)
+        else:
+            scores = self._started()
+            self._started = None
+        if step == self._run.settings.steps:
+            scores |= self._run.final_scores(self._evaluation, state)
+        sent += self._session.bytes_offset
+        self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
+
+    def save(self, step: int, state: TrainState, window: Entries) -> None:
+        """Saves a checkpoint of `state` and of `window`, the metrics not yet logged."""
+        self._session.log.flush()
+        self._session.checkpoints.save(step, state, window, self._run.model.dtypes)
+        self.saved = step

@@ -1,0 +1,1 @@
+"""Builds a run's optimizer, and finds out how it communicates."""

@@ -1,0 +1,136 @@
+"""Finds out which steps of a user's method can share a compiled program.
+
+A method's `phase` is the number of the step. Up to version 0.2 it was the index of the step's round
+in the topology's period, and a method that can only work with that index still gets it.
+"""
+
+import contextlib
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax.experimental import checkify
+
+from jaxdec.algorithms.local_updates import MAX_PERIOD
+from jaxdec.training.configuration.settings import Settings
+from jaxdec.training.optimizer.chosen_rounds import Chosen
+from jaxdec.xla.jaxprs import inputs_of, walk
+from jaxdec.xla.watched_step import Watch
+
+# At least this many steps are compared, so that a short run has the same cycle as a long one.
+LEAST_STEPS = 2**16
+
+
+class Pattern(NamedTuple):
+    """How a run's communication changes from step to step.
+
+    Attributes:
+      phases: For each step of a cycle, the first step that runs the same code. The compiled step
+        takes it as its static argument `phase`.
+      periods: The values of `every` in the calls of gossip, and 1 for other communication.
+      branches: Whether a compiled step chooses its communication with `lax.cond` or `lax.switch`.
+      is_traced: Whether a user's method gets the traced step as `phase`.
+      chosen: The rounds that it asks for in place of the step's own.
+    """
+
+    phases: tuple[int, ...]
+    periods: tuple[int, ...] = (1,)
+    branches: bool = False
+    is_traced: bool = False
+    chosen: Chosen = {}  # noqa: RUF012 (it is never changed)
+
+
+class TableOfRoundsError(Exception):
+    """An update looks up `phase` in a table with one entry per round."""
+
+
+def of_rounds(settings: Settings) -> tuple[int, ...]:
+    """Returns the phases with which a method gets the index of each step's round."""
+    graph = settings.topology
+    if not settings.graph_is_data or settings.graphs is not None:
+        return settings.phases
+    rounds = tuple(map(graph.phase, range(graph.period)))
+    return rounds if settings.sync is None else settings.sync.phases(rounds)
+
+
+def indexes_rounds(update: Callable[[int], Any], settings: Settings) -> bool:
+    """Returns whether `update(phase)` indexes a JAX array or a switch with one entry per round.
+
+    Unlike a list, these take their last entry for an index that is too large.
+    """
+    period, sync = settings.topology.period, settings.sync
+    if period == 1 or (settings.graphs is not None and settings.graph_is_data):
+        return False
+
+    def overruns(round_: int) -> bool:
+        phase = round_ if sync is None else (round_ + 1) * sync.every - 1 + sync.delay
+        checked = checkify.checkify(lambda: update(phase), checkify.index_checks)
+        traced = jax.jit(lambda: checked()[0]).trace()  # Only the indices are computed.
+        # `lax.switch` clamps its index itself.
+        clamps = (x for x in walk(traced.jaxpr.eqns) if x.primitive.name == "clamp")
+        operands: list[Any] = [x.invars for x in clamps if not inputs_of(x)]
+        if any(index.val > last.val == period - 1 for _, index, last in operands):
+            return True
+        return f"with size {period}." in (traced.lower().compile()().get() or "")
+
+    return overruns(2 * period - 1) and not overruns(period - 1)
+
+
+def counted_steps(settings: Settings) -> int:
+    """Returns the length of a cycle for something that does not repeat within the run."""
+    return min(settings.steps, MAX_PERIOD)
+
+
+def find(
+    trace: Callable[[int, Any], None], settings: Settings, limit: int
+) -> tuple[int, ...] | None:
+    """Returns `Pattern.phases`, or None if that would take more than `limit` programs.
+
+    `trace(step, phase)` traces the update of a step, with a stand-in for its number as `phase`.
+
+    Raises:
+      TableOfRoundsError: The update's list or dict ends with the topology's period.
+    """
+    count = max(counted_steps(settings), LEAST_STEPS)
+    programs = np.full(count, -1, np.int32)
+    firsts: list[int] = []
+    while programs[step := int(programs.argmin())] < 0:
+        try:
+            alike = _steps_like(step, count, trace, settings)
+        except LookupError as error:
+            lacks_keyword = isinstance(error, KeyError) and str in map(type, error.args)
+            if lacks_keyword or step // len(of_rounds(settings)) != 1:
+                raise
+            raise TableOfRoundsError from error
+        if alike is None or len(firsts) == limit:
+            return None
+        programs[alike & (programs < 0)] = len(firsts)
+        firsts.append(step)
+    length = _period(programs) or counted_steps(settings)
+    return tuple(np.take(firsts, programs[:length]).tolist())
+
+
+def _steps_like(
+    step: int, count: int, trace: Callable[[int, Any], None], settings: Settings
+) -> np.ndarray | None:
+    """Returns which steps run the code of `step`, or None if that code needs a true int."""
+    rounds = {id(settings.topology): settings.rounds}
+    for reads_remainders in (False, True):
+        watch = Watch(step, count, rounds, reads_remainders=reads_remainders)
+        with contextlib.suppress(Exception):
+            trace(step, watch.number)
+            return watch.alike
+    trace(step, step)  # This raises a fault of the update itself.
+    return None
+
+
+def _period(sequence: np.ndarray) -> int | None:
+    """Returns the shortest period of small integers, or None unless it occurs at least twice.
+
+    >>> _period(np.array([0, 0, 1, 0, 0, 1, 0])), _period(np.array([0, 0, 1, 1, 1, 1]))
+    (3, None)
+    """
+    text = sequence.astype("<u4").tobytes().decode("utf-32-le")  # Its search takes linear time.
+    period = text.find(text[: (len(text) + 1) // 2], 1)
+    return period if period > 0 and text[period:] == text[:-period] else None
