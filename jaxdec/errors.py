@@ -4,6 +4,8 @@ import difflib
 import importlib.metadata
 import inspect
 import sys
+import traceback
+import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -23,6 +25,9 @@ __all__ = [
 ]
 
 Factory = TypeVar("Factory", bound=Callable[..., Any])
+
+# Their frames can stand between the user's call and a warning.
+_LIBRARIES = {"jaxdec", "jax", "flax", "optax", "absl", *sys.stdlib_module_names}
 
 
 def suggestion(name: object, choices: Iterable[str]) -> str:
@@ -46,8 +51,16 @@ def first_few(items: Sequence[object], shown: int) -> str:
     return ", ".join(map(str, items[:shown])) + more
 
 
+def warn(message: str, category: type[Warning] = UserWarning) -> None:
+    """Issues a Python warning that points at the nearest line of the user's own code."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    packages = (frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames)
+    level = next((i for i, name in enumerate(packages, 1) if name not in _LIBRARIES), 2)
+    warnings.warn(message, category, stacklevel=level)  # noqa: TID251
+
+
 def print_warning(text: str) -> None:
-    """Reports an event of a running job. Unlike `warnings.warn`, it is never filtered or raised."""
+    """Reports an event of a running job. Unlike `warn`, it is never filtered or raised."""
     print(f"warning: {text}", file=sys.stderr, flush=True)
 
 

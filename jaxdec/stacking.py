@@ -2,7 +2,6 @@
 
 import functools
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +10,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import warn
 
 
 def copies(x: Any, n: int) -> jax.Array:
@@ -82,10 +82,9 @@ def warn_of_raw_keys(tree: PyTree) -> None:
     """Warns if a tree that is copied to all nodes seems to hold raw PRNG keys."""
     for path, x in jax.tree.leaves_with_path(tree):
         if has_raw_keys(x):
-            warnings.warn(
+            warn(
                 f"tree{jax.tree_util.keystr(path)} looks like raw PRNG keys, with which all nodes "
-                "draw the same numbers; use jax.random.key instead of jax.random.PRNGKey",
-                stacklevel=3,
+                "draw the same numbers; use jax.random.key instead of jax.random.PRNGKey"
             )
 
 

@@ -10,12 +10,13 @@ import gc
 import inspect
 import numbers
 import types
-import warnings
 from collections.abc import Iterator
 from typing import Any
 
 import jax
 import optax
+
+from jaxdec.errors import warn
 
 STEP = "step"
 _OF_LOSS = ((), ("value",), ("value", "grad", "value_fn"))
@@ -58,10 +59,9 @@ def warn_of_default_step(tx: optax.GradientTransformation) -> None:
         default = parameters[STEP].default
         is_zero = isinstance(default, float) and default == 0
         if is_zero or isinstance(default, numbers.Integral | None):
-            warnings.warn(
+            warn(
                 f"{function.__qualname__} has the default step={default!r}, which it keeps in "
-                "every step; remove the default to get the run's step",
-                stacklevel=2,
+                "every step; remove the default to get the run's step"
             )
 
 

@@ -3,7 +3,6 @@
 import functools
 import math
 import re
-import warnings
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -16,7 +15,7 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks, matrices
 from jaxdec.algorithms.decentralize import decentralize
 from jaxdec.algorithms.matrices import NO_MATRIX
-from jaxdec.errors import first_few
+from jaxdec.errors import first_few, warn
 from jaxdec.gossip import Gossip
 
 # The usual names of embeddings and output layers, in a parameter's dotted path.
@@ -241,11 +240,10 @@ class Choice:
 def _warn_of_guesses(chosen: list[Chosen]) -> None:
     guesses = [f"{x.name} {list(x.shape)} as {x.layout}" for x in chosen if x.is_guess]
     if guesses:
-        warnings.warn(
+        warn(
             "Muon cannot tell which axes form a matrix, and treats "
             f"{first_few(guesses, _SHOWN)}; set the algorithm's matrix_axes='PATTERN:AXES', "
-            f"with i (input), o (output) or s (stack) for each axis, or 'PATTERN:{NO_MATRIX}'",
-            stacklevel=1,  # The state is initialized from several places, and one warning will do.
+            f"with i (input), o (output) or s (stack) for each axis, or 'PATTERN:{NO_MATRIX}'"
         )
 
 

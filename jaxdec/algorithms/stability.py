@@ -1,13 +1,13 @@
 """Computes whether differences between nodes grow under an algorithm's transition matrices."""
 
 import functools
-import warnings
 from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from jaxdec.algorithms.blocks import is_traced
 from jaxdec.algorithms.linear import Step
+from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology, blocks, iteration, spectrum
 from jaxdec.topology.core import TOLERANCE
@@ -33,10 +33,9 @@ def warn_if_unstable(
     if (growth := radius(float(momentum))) > _GROWS:
         largest = int(100 * largest_stable(radius)) / 100
         lower = f"a momentum up to {largest:g}, or " if 0 < largest < momentum else ""
-        warnings.warn(
+        warn(
             f"{name} with momentum={momentum:g} is unstable on {topology.name}: differences "
-            f"between nodes grow by a factor of {growth:.4f} per step; use {lower}a lazy ring",
-            stacklevel=3,
+            f"between nodes grow by a factor of {growth:.4f} per step; use {lower}a lazy ring"
         )
 
 

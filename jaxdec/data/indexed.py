@@ -4,7 +4,6 @@ import contextlib
 import functools
 import itertools
 import threading
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -24,7 +23,7 @@ from jaxdec.data.normalize import (
     leading_sizes,
     named_arrays,
 )
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 
 with epy.lazy_imports():
     from jaxdec.data import grain_pipelines
@@ -180,11 +179,10 @@ class Indexed:
         rows, *others = leading_sizes(example)
         signs = rows == batch_size, len({x.ndim for x in leaves}) > 1, len(self) < batch_size
         if rows > 1 and not others and sum(signs) >= (1 if isinstance(self.source, list) else 2):
-            warnings.warn(
+            warn(
                 f"each item of {self._name} is read as one example, but the first looks like a "
                 f"batch: {format_shapes(example)}; pass batches as an iterator: "
-                f"{'iter' if self._name == 'test' else 'itertools.cycle'}(batches)",
-                stacklevel=2,
+                f"{'iter' if self._name == 'test' else 'itertools.cycle'}(batches)"
             )
         elif isinstance(item, list) and isinstance(example, np.ndarray) and len(item) == 2:
             self._normalizer.note(

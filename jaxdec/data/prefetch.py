@@ -22,7 +22,6 @@ import os
 import queue
 import shutil
 import threading
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
@@ -210,7 +209,7 @@ def _processes(plan: Plan, budget: Budget, piece_bytes: int) -> int:
         obstacle = errors.unsupported("grain", "the known process iterator", "none can start")
     else:
         return count
-    warnings.warn(f"the data is read without worker processes, because {obstacle}", stacklevel=1)
+    errors.warn(f"the data is read without worker processes, because {obstacle}")
     return 0
 
 

@@ -3,7 +3,6 @@
 import copy
 import dataclasses
 import functools
-import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -25,7 +24,7 @@ from jaxdec.data.indexed import Arrays, Indexed, InOrder, examples, known_length
 from jaxdec.data.normalize import Normalizer, format_shapes, leading_sizes
 from jaxdec.data.shards import Shards
 from jaxdec.data.streams import Stream, StreamBatches
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 
 # A test iterator without a length that yields more than this is taken to be endless.
 MAX_TEST_BATCHES, MAX_TEST_BYTES = 100_000, 2**32
@@ -364,10 +363,9 @@ class UserData:
                     batches.abstract()
                     sources.append(batches)
             except (OSError, LookupError) as error:
-                warnings.warn(
+                warn(
                     f"node {node} cannot load train({dead}), the data of a dead node ({error!r}), "
-                    "and continues without it; keep that data where all hosts can read it",
-                    stacklevel=1,
+                    "and continues without it; keep that data where all hosts can read it"
                 )
         turns = [0] * len(self._survivors) + list(range(1, len(sources)))
         return InTurn(sources, turns[index:] + turns[:index])

@@ -9,7 +9,6 @@ import os
 import pathlib
 import signal
 import sys
-import warnings
 from collections.abc import Iterator
 from types import TracebackType
 
@@ -220,9 +219,8 @@ def _check_unconnected(engine: str) -> None:
     if jax.process_count() > 1:
         raise HostsError(f"the {jax.process_count()} hosts of this pod are not connected; {remedy}")
     if (variable := launchers.several_processes(os.environ)) is not None:
-        warnings.warn(
+        errors.warn(
             f"EACH PROCESS OF THIS JOB TRAINS ALONE ({variable}). To train one run together, "
             f"{remedy}. If the runs are meant to be independent, set {launchers.PROCESSES}=1.",
             RuntimeWarning,
-            stacklevel=7,  # The caller of `fit`.
         )

@@ -9,7 +9,6 @@ import socket
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Callable, Iterator
 
 from jaxdec import errors
@@ -40,7 +39,7 @@ class MainThread:
             self._clock = None  # A long compilation would be taken for a hang.
             consequence = "a collective that hangs does not end the job"
             message = errors.unsupported("jax", OWN_WORK[0], consequence)
-            warnings.warn(message, RuntimeWarning, stacklevel=1)
+            errors.warn(message, RuntimeWarning)
         self._used, self._since = -1.0, time.monotonic()
         self._signals: socket.socket | None = None
         self._terminated: float | None = None

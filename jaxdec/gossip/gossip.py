@@ -7,7 +7,6 @@ on one device, and under `jax.shard_map`, which gives each node its own devices.
 import dataclasses
 import functools
 import re
-import warnings
 from collections.abc import Callable, Sequence
 
 import jax
@@ -17,6 +16,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import warn
 from jaxdec.gossip import permute, slices, stack_inspection, wire
 from jaxdec.gossip.packing import (
     by_shard,
@@ -622,11 +622,10 @@ class Gossip:
         """Returns a traced phase with which `vmap` runs one branch, instead of all of them."""
         is_mapped = self.axis_name in jax.sharding.get_abstract_mesh().manual_axes
         if is_mapped and self.safeguards:
-            warnings.warn(
+            warn(
                 f"gossip on {self.topology.name} cannot overlap with computation, because the "
                 "step selects its round while it runs; pass a Python int as phase, or compile "
-                "the step with jaxdec.Nodes",
-                stacklevel=2,
+                "the step with jaxdec.Nodes"
             )
         return phase if is_mapped else lax.pmax(phase, self.axes)
 

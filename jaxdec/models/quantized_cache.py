@@ -4,12 +4,13 @@ import contextlib
 import hashlib
 import pathlib
 import tempfile
-import warnings
 import zipfile
 from collections.abc import Callable
 
 import jax.numpy as jnp
 import numpy as np
+
+from jaxdec.errors import warn
 
 Parts = tuple[np.ndarray, np.ndarray]  # The codes and the scales.
 
@@ -56,8 +57,7 @@ def _save(entry: pathlib.Path, version: str, parts: Parts) -> None:
             np.savez(partial, version=version, codes=codes, scales=scales.view(np.uint16))
             partial.replace(entry)
     except OSError as error:
-        warnings.warn(
+        warn(
             f"the quantized weights cannot be cached in {folder()} ({error.strerror}), so the next "
-            "start computes them again; set HF_ASSETS_CACHE to a folder with room",
-            stacklevel=1,  # It then appears once, and not for every matrix.
+            "start computes them again; set HF_ASSETS_CACHE to a folder with room"
         )

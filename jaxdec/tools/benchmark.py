@@ -76,10 +76,9 @@ def _best_rate(name: str, train: Callable[..., Comparison]) -> tuple[float, dict
             warnings.filterwarnings("ignore", "the best learning rate|variant .* diverged")
             losses = dict(sorted((losses | train(learning_rates=more).tuning[name]).items()))
     if rates.is_at_edge(losses):
-        warnings.warn(
+        errors.warn(
             f"the best learning rate of {name!r}, {rates.best(losses):g}, is still at the edge of "
-            f"a grid of {len(losses)} rates; check that the method converges",
-            stacklevel=3,
+            f"a grid of {len(losses)} rates; check that the method converges"
         )
     return rates.best(losses), losses
 

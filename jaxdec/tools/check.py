@@ -47,6 +47,7 @@ from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.console import screen
 from jaxdec.training.identity import consistency
 from jaxdec.training.placement import Placement
+from jaxdec.training.run import Run, TrainStep
 from jaxdec.xla import compiler
 
 Exchange = Callable[[jax.Array], jax.Array]
@@ -56,7 +57,7 @@ PACKAGES = (
 )
 
 
-def sources(run: runs.Run) -> dict[str, tuple[int, ...]]:
+def sources(run: Run) -> dict[str, tuple[int, ...]]:
     """Returns each distinct permutation that the run's gossip uses, keyed by a label to print.
 
     Entry i of a permutation is the node from which node i receives.
@@ -162,7 +163,7 @@ class Check:
             times.append(time.perf_counter() - start)
         return self._slowest(min(times))
 
-    def step(self, run: runs.Run, steps: int, train_step: runs.TrainStep | None = None) -> float:
+    def step(self, run: Run, steps: int, train_step: TrainStep | None = None) -> float:
         """Returns the training step time of the slowest process, in seconds."""
         seconds, metrics = check_steps.time_steps(run, steps, train_step)
         norms = run.placement.fetch(metrics["train/gradient_norm_nodes"])
@@ -174,9 +175,7 @@ class Check:
             )
         return self._slowest(seconds)
 
-    def gossip_cost(
-        self, run: runs.Run, steps: int, train_step: runs.TrainStep | None = None
-    ) -> str:
+    def gossip_cost(self, run: Run, steps: int, train_step: TrainStep | None = None) -> str:
         """Returns lines that say how much time gossip adds to a step, and how much is hidden."""
         with_gossip = self.step(run, steps, train_step)
         if run.placement.mesh is None or not run.settings.algorithm.gossips:
@@ -190,7 +189,7 @@ class Check:
             + check_steps.hidden_share(with_gossip - without, update - bare)
         )
 
-    def passes(self, run: runs.Run, train_step: runs.TrainStep | None = None) -> str:
+    def passes(self, run: Run, train_step: TrainStep | None = None) -> str:
         """Compares steps with and without the optimization passes, and returns a line to print."""
         try:
             difference = check_steps.difference_without_passes(run, train_step)
@@ -263,7 +262,7 @@ def _with_enough_steps(config: ConfigDict, steps: int) -> ConfigDict:
     return config
 
 
-def _description(run: runs.Run, config: ConfigDict) -> Iterator[str]:
+def _description(run: Run, config: ConfigDict) -> Iterator[str]:
     """Yields the lines that describe the machine, its software and the config."""
     yield (
         f"{run.topology.name}: {run.settings.nodes} nodes on {jax.process_count()} processes × "
@@ -284,7 +283,7 @@ def _description(run: runs.Run, config: ConfigDict) -> Iterator[str]:
 
 
 def _check_links(
-    run: runs.Run, sizes: Sequence[int], repeats: int, slow: float, console: Console
+    run: Run, sizes: Sequence[int], repeats: int, slow: float, console: Console
 ) -> list[str]:
     """Verifies and times the run's collectives, prints a table, and returns any problems."""
     config, mesh = run.config, run.placement.mesh

@@ -17,7 +17,6 @@ import json
 import re
 import signal
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any
@@ -29,7 +28,7 @@ from rich.table import Table
 
 from jaxdec import storage
 from jaxdec.distributed import engine_table
-from jaxdec.errors import EXIT_CODES, ConfigError, exit_code
+from jaxdec.errors import EXIT_CODES, ConfigError, exit_code, warn
 from jaxdec.tools import sweep_runs
 from jaxdec.tools.compare import rows, workdirs
 from jaxdec.training.checkpointing.workdir import locked, write_json
@@ -210,11 +209,10 @@ def sweep(
         write()
     if changed:
         modules = ", ".join(sorted(set().union(*changed.values())))
-        warnings.warn(
+        warn(
             f"the code of {modules} has changed since {len(changed)} of the runs began, such as "
             f"{folder / min(changed)}, so their rows may be outdated; remove their workdirs to "
-            "train them again, or set config.check_workdir=False to keep them",
-            stacklevel=2,
+            "train them again, or set config.check_workdir=False to keep them"
         )
     return [done[key] for key in keys]
 
@@ -247,11 +245,10 @@ def _requests(
         row = {"key": own, "overrides": overrides, "workdir": path}
         requests.setdefault(own, sweep_runs.Request(config, row))
     for doubt, affected in doubts.items():
-        warnings.warn(
+        warn(
             f"{len(affected)} of the rows, such as that of {affected[0]}, may be wrong, because "
             f"they are from an earlier jaxdec that {doubt}; to train them again, remove them from "
-            f"{rows.FILE}, or use another --workdir",
-            stacklevel=3,
+            f"{rows.FILE}, or use another --workdir"
         )
     return keys, list(requests.values()), reasons
 

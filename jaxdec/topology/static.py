@@ -2,12 +2,12 @@
 
 import numbers
 import reprlib
-import warnings
 from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from jaxdec.errors import warn
 from jaxdec.topology.core import (
     Topology,
     check_dense,
@@ -402,10 +402,9 @@ def from_networkx(graph: "networkx.Graph", nodelist: Iterable[Hashable] | None =
         )
     moved = [label for label, i in index.items() if label != i]
     if nodelist is None and moved and all(isinstance(x, numbers.Integral) for x in labels):
-        warnings.warn(
+        warn(
             f"from_networkx: the node labelled {moved[0]} becomes node {index[moved[0]]}, its "
-            "position in graph.nodes; pass nodelist=sorted(graph) to order nodes by label",
-            stacklevel=2,
+            "position in graph.nodes; pass nodelist=sorted(graph) to order nodes by label"
         )
     adjacency = np.zeros((len(index), len(index)), bool)
     for a, b in graph.edges():

@@ -1,12 +1,12 @@
 """Finds out whether a model computes in bfloat16, and warns if the GPU has no units for it."""
 
 import functools
-import warnings
 
 import jax
 import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import warn
 from jaxdec.models import blocks
 from jaxdec.training.tasks.objective import Objective
 from jaxdec.xla.jaxprs import inputs_of, walk
@@ -32,9 +32,8 @@ def has_bfloat16_products(objective: Objective, batch: PyTree) -> bool:
 def warn_if_bfloat16(objective: Objective, batch: PyTree, device: jax.Device) -> None:
     """Warns if the model or its loss has bfloat16 products, for a device that lacks them."""
     if has_bfloat16_products(objective, batch):
-        warnings.warn(
+        warn(
             f"the model's dtype is bfloat16, but a {device.device_kind} computes such products in "
             "float32, so they are rounded without being faster; use float32 "
-            "(config.model.dtype=float32), or a GPU of compute capability 8.0 or more",
-            stacklevel=2,
+            "(config.model.dtype=float32), or a GPU of compute capability 8.0 or more"
         )

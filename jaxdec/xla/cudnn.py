@@ -7,7 +7,6 @@ head if heads are sharded. The rules here use only that the examples of a batch 
 """
 
 import functools
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -39,7 +38,7 @@ def register_rules() -> bool:
         if jax.default_backend() == "gpu":
             consequence = "built-in models use XLA's attention, and yours may fail with cuDNN's"
             message = errors.unsupported("jax", "the known rules of cuDNN attention", consequence)
-            warnings.warn(message, RuntimeWarning, stacklevel=1)
+            errors.warn(message, RuntimeWarning)
         return False
     for (primitive, lowering), fallback in zip(kernels, fallbacks, strict=True):
         batchers[primitive] = functools.partial(_vmap, primitive, fallback)

@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import functools
 import math
-import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, Protocol
@@ -13,6 +12,7 @@ import jax
 import numpy as np
 from jax import lax
 
+from jaxdec.errors import warn
 from jaxdec.xla import footprint, in_place, internals
 from jaxdec.xla.compiler import Options
 
@@ -299,11 +299,10 @@ def bind_keywords(
         for name, value in keywords.items():
             arrays = [x for x in jax.tree.leaves(value) if isinstance(x, jax.Array | np.ndarray)]
             if nodes > 1 and any(x.ndim > 1 and x.shape[0] == nodes for x in arrays):
-                warnings.warn(
+                warn(
                     f"{name} was passed by keyword, so each node receives all {nodes} "
                     "entries; pass it by position to split it across nodes, or with "
-                    "in_axes=None to share it",
-                    stacklevel=2,
+                    "in_axes=None to share it"
                 )
         return f(*args, **keywords)
 

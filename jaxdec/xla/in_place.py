@@ -5,7 +5,6 @@ that it changed, and the caller writes them to the original objects.
 """
 
 import functools
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -14,6 +13,7 @@ from flax import nnx
 from jax.api_util import flatten_axes
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import warn
 
 
 class Updated(NamedTuple):
@@ -48,11 +48,10 @@ def reporting(
         }
         changed = [path for path, x in after.items() if x is not before[path]]
         if shared := [path for path in changed if axes.get(path) is None]:
-            warnings.warn(
+            warn(
                 f"the function changes {jax.tree_util.keystr(shared[0][1:])} of an NNX object that "
                 "all nodes share, and the change is lost; return the object, or give each node its "
-                "own with jaxdec.nodes.stack",
-                stacklevel=2,
+                "own with jaxdec.nodes.stack"
             )
         kept = set(changed) - set(shared)
         if kept:  # Donation deletes the unchanged arrays of these objects too.

@@ -3,7 +3,6 @@
 import functools
 import hashlib
 import uuid
-import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -55,7 +54,7 @@ def program_key(lowered: jax.stages.Lowered) -> str:
     except AttributeError:
         consequence = "equal programs are compiled separately"
         message = errors.unsupported("jax", "Lowered._lowering.const_args", consequence)
-        warnings.warn(message, RuntimeWarning, stacklevel=1)
+        errors.warn(message, RuntimeWarning)
         return uuid.uuid4().hex
 
     def digest(x: Any) -> str:

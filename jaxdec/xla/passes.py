@@ -3,7 +3,6 @@
 docs/passes.md describes each of them.
 """
 
-import warnings
 from collections.abc import Collection
 
 import jax
@@ -47,11 +46,10 @@ def understands(name: str, jaxpr: core.Jaxpr) -> bool:
     """Returns whether the pass `name` may rewrite `jaxpr`, and warns if it may not."""
     unknown = first_unknown(jaxpr.eqns)
     if unknown is not None:
-        warnings.warn(
+        errors.warn(
             f"the optimization {name!r} is skipped, because it does not know the primitive "
             f"{unknown.primitive.name} (jax {jax.__version__}); steps may need more time or "
             f"memory, and disable_passes={name!r} silences this note",
             RuntimeWarning,
-            stacklevel=2,
         )
     return unknown is None

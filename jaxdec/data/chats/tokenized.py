@@ -10,7 +10,6 @@ import json
 import os
 import pathlib
 import tempfile
-import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -22,7 +21,7 @@ from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, Tokens
 from jaxdec.data.chats.prompt_tokens import Aligner
 from jaxdec.data.chats.record_forms import Forms, Text
 from jaxdec.data.progress import Progress
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, warn
 
 CACHED_BYTES = 100_000  # Smaller files take no time, and would only fill the cache.
 _BATCH = 512  # records that are tokenized together
@@ -218,8 +217,7 @@ def _save(entry: pathlib.Path, version: str, file: File) -> None:
             partial.chmod(0o600)  # The tokens reveal the user's text.
             partial.replace(entry)
     except OSError as error:
-        warnings.warn(
+        warn(
             f"the tokens cannot be cached in {entry.parent} ({error.strerror}), so the next start "
-            "computes them again; set data.data_dir to a folder with room",
-            stacklevel=2,
+            "computes them again; set data.data_dir to a folder with room"
         )

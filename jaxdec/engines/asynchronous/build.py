@@ -2,14 +2,13 @@
 
 import functools
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
 import optax
 
-from jaxdec import data, topology
+from jaxdec import data, errors, topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.data import sources
@@ -69,10 +68,9 @@ def make_update_fn(run: Run, *, donate: bool = False, sets_schedules: bool = Tru
     is_shared = run.settings.asynchronous.schedule == "global"
     sets_schedules = sets_schedules and is_shared
     if sets_schedules and run.processes.is_first and (unknown := schedules.unknown_in(run)):
-        warnings.warn(
+        errors.warn(
             f"asynchronous.schedule='global' does not reach a schedule in {', '.join(unknown)}, "
-            "which counts each worker's own steps; use optax.scale_by_schedule, or 'local'",
-            stacklevel=2,
+            "which counts each worker's own steps; use optax.scale_by_schedule, or 'local'"
         )
     options = worker_options(run.settings, run.placement.platform)
 

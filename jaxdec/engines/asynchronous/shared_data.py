@@ -1,12 +1,12 @@
 """Lets all training data count equally, however fast each worker is, or warns that it cannot."""
 
 import functools
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, SupportsIndex
 
 from jaxdec.data import Batch, prefetch
 from jaxdec.data.dataset import NodeBatches, StepsPlan
+from jaxdec.errors import warn
 from jaxdec.training.checkpointing.checkpoint import Window
 from jaxdec.training.run import Run
 
@@ -76,11 +76,10 @@ def warn_if_unequal(fractions: Sequence[float]) -> bool:
     equal, least, most = 1 / len(fractions), min(fractions), max(fractions)
     if equal / UNEQUAL <= least and most <= equal * UNEQUAL:
         return False
-    warnings.warn(
+    warn(
         f"the workers' shares of the gradients range from {least:.2%} (worker "
         f"{fractions.index(least)}) to {most:.2%} (worker {fractions.index(most)}), and each has "
         "its own data, so the model favours the data of fast workers; give all workers one dataset "
-        "with data.partition='iid', or use a synchronous engine",
-        stacklevel=2,
+        "with data.partition='iid', or use a synchronous engine"
     )
     return True

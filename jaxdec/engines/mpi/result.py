@@ -4,7 +4,6 @@ import contextlib
 import functools
 import os
 import pathlib
-import warnings
 from typing import Any, NoReturn
 
 import jax
@@ -15,7 +14,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import find_latest
-from jaxdec.errors import CheckpointError
+from jaxdec.errors import CheckpointError, warn
 from jaxdec.training.checkpointing import migration, stored
 from jaxdec.training.checkpointing.checkpoint import InMemory
 from jaxdec.training.results import optimizer_states
@@ -58,11 +57,10 @@ def warn_if_too_large(run: Run, world: World) -> None:
     needed = 2 * world.size * len(local) * tree_bytes((run.model.params, run.model.statistics))
     memory = _host_memory()
     if world.rank == local[0] and needed > memory / 2:
-        warnings.warn(
+        warn(
             f"with workdir=None, each process gathers all {world.size} models after training, "
             f"which takes {needed / 1e9:.3g} GB of the {memory / 1e9:.3g} GB of memory on {host}; "
-            "pass a workdir, or the result may be lost",
-            stacklevel=2,
+            "pass a workdir, or the result may be lost"
         )
 
 

@@ -5,12 +5,12 @@ with an Equinox model has already imported the package.
 """
 
 import sys
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
 import jax
 
+from jaxdec.errors import warn
 from jaxdec.models.adapters.base import PyTree, name_of
 
 
@@ -53,8 +53,7 @@ def warn_if_in_inference_mode(leaves: Mapping[str, Any]) -> None:
     """
     flags = inference_flags(leaves)
     if flags and all(leaves[name] for name in flags):
-        warnings.warn(
+        warn(
             f"model has {flags[0]}=True and is trained in inference mode; for dropout and batch "
-            "statistics, pass equinox.nn.inference_mode(model, False)",
-            stacklevel=2,
+            "statistics, pass equinox.nn.inference_mode(model, False)"
         )

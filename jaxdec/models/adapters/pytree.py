@@ -1,7 +1,6 @@
 """Supports pytree models: containers of arrays, Equinox modules, and (model, state) pairs."""
 
 import dataclasses
-import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -10,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.models.adapters import equinox
 from jaxdec.models.adapters.base import (
     Adapter,
@@ -175,10 +174,9 @@ def _find_state(
     leaves = {name: x for state in states.values() for name, x in state.items()}
     is_excluded = leaves and not any(_is_selected(trainable, *item) for item in leaves.items())
     if is_excluded and use is not None and not _returns_state(tree, use):
-        warnings.warn(
+        warn(
             "the model's equinox.nn.State stays constant, because the loss does not return it; to "
-            "update it, end the loss with: return loss, metrics, new_state",
-            stacklevel=2,
+            "update it, end the loss with: return loss, metrics, new_state"
         )
         return None, {}
     if len(states) == 1:
@@ -207,14 +205,12 @@ def _stored(x: jax.Array) -> jax.Array:
 def _warn_of_constants(constants: dict[str, Any], trainable: Any) -> None:
     for name, x in constants.items():
         if isinstance(x, float | np.floating) and _is_selected(trainable, name, np.asarray(x)):
-            warnings.warn(
+            warn(
                 f"model has {name}={x}, which is a number and not an array, so it stays constant; "
-                f"to train it, use jnp.asarray({x})",
-                stacklevel=2,
+                f"to train it, use jnp.asarray({x})"
             )
         elif isinstance(x, nn.Module) and x.scope is not None:
-            warnings.warn(
+            warn(
                 f"model has a bound Linen module at {name}, whose weights stay constant inside a "
-                "container; to train them, put its variables there and call apply in the loss",
-                stacklevel=2,
+                "container; to train them, put its variables there and call apply in the loss"
             )

@@ -1,12 +1,11 @@
 """Predicts the step times of compared runs from their traffic and a given network bandwidth."""
 
-import warnings
 from collections.abc import Mapping
 
 import numpy as np
 
 from jaxdec import topology
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.tools.audit.targets import rate
 from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.tools.runtime import local_steps, pairs
@@ -26,18 +25,16 @@ def time_axis(
     others = {name: run for name, run in runs.items() if not run.is_clocked}
     if not others:
         if link is not None or compute_seconds is not None:
-            warnings.warn(
+            warn(
                 f"{link=} and {compute_seconds=} are ignored, because the runs have recorded their "
-                "virtual time; set clock.bandwidth and clock.seconds instead",
-                stacklevel=3,
+                "virtual time; set clock.bandwidth and clock.seconds instead"
             )
         return {}, "virtual seconds"
     seconds, label = predict(others, link, compute_seconds)
     if (factor := max(run.config.asynchronous.slow_factor for run in others.values())) > 1:
-        warnings.warn(
+        warn(
             f"the predicted seconds ignore asynchronous.slow_factor={factor}; pass clock={{...}} "
-            "to compare, or use jaxdec simulate",
-            stacklevel=3,
+            "to compare, or use jaxdec simulate"
         )
     return seconds, label if len(others) == len(runs) else f"virtual or {label}"
 

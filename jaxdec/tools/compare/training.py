@@ -5,7 +5,6 @@ import functools
 import itertools
 import math
 import numbers
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -14,7 +13,7 @@ import numpy as np
 from jaxdec import engines, storage
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table, script
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.tools.compare import rates, trials, workdirs
 from jaxdec.tools.compare.comparison import Comparison
 from jaxdec.tools.compare.variants import VALIDATION, Variant, replayable, warn_of_resets
@@ -115,7 +114,7 @@ def compare(
             for trial in tried:
                 trial.result = None  # This frees the models of the other rates.
             if errors := [trial.outcome.diverged for trial in chosen if trial.outcome.diverged]:
-                warnings.warn(f"variant {name!r} diverged: {errors[0]}", stacklevel=2)
+                warn(f"variant {name!r} diverged: {errors[0]}")
             if not (console.is_terminal or console.is_jupyter):
                 console.print(f"{name}: trained {len(tried)} runs", soft_wrap=True)
             for outcome in study.outcomes[name]:
@@ -177,15 +176,11 @@ def _choose_rate(
     }
     best = rates.best(losses)
     if recorded and not validated:
-        warnings.warn(
-            f"learning rates are chosen by {metric}, which biases it; pass validation data",
-            stacklevel=3,
-        )
+        warn(f"learning rates are chosen by {metric}, which biases it; pass validation data")
     if rates.is_at_edge(losses):
-        warnings.warn(
+        warn(
             f"the best learning rate of {name!r}, {best:g}, is at the edge of the grid; add "
-            f"{'smaller' if best == min(losses) else 'larger'} learning_rates",
-            stacklevel=3,
+            f"{'smaller' if best == min(losses) else 'larger'} learning_rates"
         )
     return by_rate[best]
 

@@ -7,7 +7,6 @@ import inspect
 import itertools
 import math
 import reprlib
-import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -15,7 +14,7 @@ import jax
 from ml_collections import ConfigDict
 
 from jaxdec.data.sources import EachNode
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.models import builders
 from jaxdec.training import arguments
 from jaxdec.training.configuration.defaults import default_config
@@ -111,10 +110,9 @@ def warn_of_resets(name: str, shared: Mapping[str, Any], overrides: Mapping[str,
             if not (is_kept or repr(value) == repr(defaults[group].get(field))):
                 lost.append(f"{group}.{field}={reprlib.repr(value)}")
     if lost:
-        warnings.warn(
+        warn(
             f"variant {name!r} resets the shared {', '.join(lost)}, because it replaces the whole "
-            "argument; repeat these fields in the variant, or set them only in those that use them",
-            stacklevel=3,
+            "argument; repeat these fields in the variant, or set them only in those that use them"
         )
 
 

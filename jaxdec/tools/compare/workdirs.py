@@ -3,14 +3,13 @@
 import hashlib
 import json
 import re
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.tools.compare import rows
 from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.training.checkpointing import workdir
@@ -102,10 +101,9 @@ def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a comparison or a sweep, except those that have not started."""
     index = _read_json(folder / INDEX) or sweep_index(list(rows.read(folder).values()))
     if any("row" in entry for entries in index.values() for entry in entries):
-        warnings.warn(
+        warn(
             f"{folder} has rows of an earlier jaxdec, which have no curves and may be wrong; "
-            "repeat its command `jaxdec sweep` to see which",
-            stacklevel=3,
+            "repeat its command `jaxdec sweep` to see which"
         )
     variants: dict[str, list[Outcome]] = {}
     for name, entries in index.items():

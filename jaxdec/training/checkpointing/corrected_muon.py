@@ -2,13 +2,13 @@
 
 import json
 import re
-import warnings
 from typing import Any
 
 import numpy as np
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.errors import warn
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.checkpointing.migration import Named
 from jaxdec.training.optimizer import muon_run
@@ -31,10 +31,9 @@ def warn_if_changed(algorithm: Algorithm, params: PyTree, folder: storage.Path) 
     if named.options.get("dtype") == "bfloat16":
         changes.append("multiplied in float32 for a bfloat16 model")
     if changes:
-        warnings.warn(
+        warn(
             f"{folder} began with a jaxdec version whose Muon {' and '.join(changes)}; the run "
-            "continues with the corrected Muon, so begin anew in another workdir to use that alone",
-            stacklevel=2,
+            "continues with the corrected Muon, so begin anew in another workdir to use that alone"
         )
 
 

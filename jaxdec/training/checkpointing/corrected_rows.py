@@ -1,7 +1,6 @@
 """Lets a run resume with a warning if a later jaxdec version makes other rows of its files."""
 
 import json
-import warnings
 from typing import Any
 
 from jaxdec import storage
@@ -9,6 +8,7 @@ from jaxdec._compat import rows as first_rows
 from jaxdec._compat import whole_rows
 from jaxdec.data import digests
 from jaxdec.data.chats import conversations, packing
+from jaxdec.errors import warn
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.configuration import serialization
 
@@ -51,9 +51,8 @@ def _earlier(rows: packing.Rows, folder: storage.Path) -> list[Any] | None:
 
 
 def _warn(folder: storage.Path) -> None:
-    warnings.warn(
+    warn(
         f"{folder} began with a jaxdec version that made other rows of the same files; the run "
         "continues with the corrected rows, and may have trained on some of its test records, so "
-        "use another workdir to learn from the corrected rows alone",
-        stacklevel=2,
+        "use another workdir to learn from the corrected rows alone"
     )

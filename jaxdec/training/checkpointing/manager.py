@@ -1,7 +1,5 @@
 """Orbax's checkpoint manager, made to report a failed write at once."""
 
-import warnings
-
 import jax
 import orbax.checkpoint as ocp
 
@@ -29,7 +27,7 @@ class Manager(ocp.CheckpointManager):
             name = "CheckpointManager._wait_for_checkpointers"
             consequence = "a failed checkpoint write will hang all processes for twenty minutes"
             message = errors.unsupported("orbax-checkpoint", name, consequence)
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+            errors.warn(message, RuntimeWarning)
 
     def _wait_for_checkpointers(self) -> None:
         try:

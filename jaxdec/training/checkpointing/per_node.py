@@ -10,14 +10,13 @@ An elastic run can also use a checkpoint without the nodes whose disks are lost.
 
 import contextlib
 import json
-import warnings
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from etils import epy
 
 from jaxdec import storage
-from jaxdec.errors import CheckpointError
+from jaxdec.errors import CheckpointError, warn
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
@@ -124,12 +123,11 @@ def warn_if_partial(workdir: storage.Path, parts: Sequence[Part]) -> None:
     """Warns if `parts`, the parts of one checkpoint, lack nodes whose disks are lost."""
     step, _, _, manifest = parts[0]
     if len(parts) < manifest.nodes:
-        warnings.warn(
+        warn(
             f"{workdir} holds only {len(parts)} of the {manifest.nodes} nodes of step {step}, so "
             f"the others are left out; if their disks still exist, copy {workdir / FOLDER} from "
             "all hosts into one workdir",
             RuntimeWarning,
-            stacklevel=1,
         )
 
 

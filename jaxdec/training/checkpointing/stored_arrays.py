@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import itertools
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -155,12 +154,11 @@ def _has_known_layout(folder: storage.Path, tree: PyTree) -> bool:
 
 def _restored_whole(folders: Sequence[storage.Path], tree: PyTree) -> PyTree:
     """Gives each `StoredArray` of `tree` the values that Orbax's own reader returns."""
-    warnings.warn(
+    errors.warn(
         errors.unsupported(
             "orbax-checkpoint", "the known file layout", f"all of {folders[0]} is read into memory"
         ),
         RuntimeWarning,
-        stacklevel=1,
     )
     as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), tree)
 

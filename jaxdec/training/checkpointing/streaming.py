@@ -2,7 +2,6 @@
 
 import asyncio
 import dataclasses
-import warnings
 from typing import Any
 
 import jax
@@ -61,7 +60,7 @@ def handler() -> ocp.PyTreeCheckpointHandler:
         message = errors.unsupported(
             "orbax-checkpoint", "NumpyHandler._open_and_write", consequence
         )
-        warnings.warn(message, RuntimeWarning, stacklevel=2)
+        errors.warn(message, RuntimeWarning)
     registry = ocp.type_handlers.create_type_handler_registry(
         (_Unread, _InTurn()), (jax.Array, ocp.type_handlers.get_type_handler(jax.Array))
     )

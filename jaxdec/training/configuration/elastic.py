@@ -1,11 +1,10 @@
 """Sets a config's node count from the available processes or devices, if `elastic=True`."""
 
-import warnings
-
 import jax
 from ml_collections import ConfigDict
 
 from jaxdec.distributed import engine_table
+from jaxdec.errors import warn
 from jaxdec.training.configuration.settings import resolve_mesh
 from jaxdec.training.processes import Processes
 
@@ -20,12 +19,11 @@ def fit_to_job(config: ConfigDict, processes: Processes) -> ConfigDict:
         return config
     resized = with_nodes(config, processes.nodes or _nodes_for_devices(config))
     if resized.batch_size != config.batch_size and processes.is_first:
-        warnings.warn(
+        warn(
             f"elastic: batch_size={config.batch_size} does not divide over {resized.nodes} nodes "
             f"and becomes {resized.batch_size}, so the steps train on "
             f"{resized.batch_size / config.batch_size:.3g} times as much data; to avoid that, "
-            "start runs with a batch_size that divides over every size of the job",
-            stacklevel=2,
+            "start runs with a batch_size that divides over every size of the job"
         )
     return resized
 

@@ -1,8 +1,8 @@
 """Warns of settings that have no effect with the engine of a run."""
 
-import warnings
 from collections.abc import Iterator
 
+from jaxdec import errors
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import Settings
 
@@ -17,7 +17,7 @@ def warn(settings: Settings) -> None:
         reader = f"clock.method={config.clock.method!r}"
     for names, remedy in _unread(settings):
         if given := [f"{x}={config[x]!r}" for x in names if config[x] != default[x]]:
-            warnings.warn(f"{reader} ignores {', '.join(given)}; {remedy}", stacklevel=2)
+            errors.warn(f"{reader} ignores {', '.join(given)}; {remedy}")
 
 
 def _unread(settings: Settings) -> Iterator[tuple[list[str], str]]:

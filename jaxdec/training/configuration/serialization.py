@@ -16,7 +16,6 @@ import hashlib
 import json
 import os
 import pathlib
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -29,7 +28,7 @@ from jaxdec.data.chats import conversations
 from jaxdec.data.parallel_text import trans_de_en, wmt14
 from jaxdec.data.text import stdlib, token_files
 from jaxdec.data.vision import fashion_mnist, imagenet
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.storage import digest
 from jaxdec.training.configuration.defaults import MAX_EVAL_BATCH, default_config
 from jaxdec.training.tasks import task
@@ -185,10 +184,9 @@ def complete_file(config: ConfigDict) -> list[str]:
         for name in names:
             config.update({SHADOWED: ConfigDict({name: dict(config.items(True))[name]})})
             del config[name]
-            warnings.warn(
+            warn(
                 f"config.{name} is taken as a field of your own, because the file is for jaxdec "
-                "0.1.0; to train with local steps, start it from jaxdec.default_config()",
-                stacklevel=2,
+                "0.1.0; to train with local steps, start it from jaxdec.default_config()"
             )
     complete(config)
     return names

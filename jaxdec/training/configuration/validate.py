@@ -9,7 +9,6 @@ import importlib.util
 import itertools
 import math
 import operator
-import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -418,11 +417,10 @@ def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
             f"shorter period, or set config.max_executables={rounds * shapes}"
         )
     if settings.sync and (count := len(set(settings.phases)) * shapes) > limit:
-        warnings.warn(
+        errors.warn(
             f"outer.fragments={settings.sync.fragments} on {settings.topology.name} needs {count} "
             f"compilations of the step, more than max_executables={limit}; use fewer fragments, or "
-            f"set max_executables={count} to silence this warning",
-            stacklevel=2,
+            f"set max_executables={count} to silence this warning"
         )
 
 

@@ -8,7 +8,6 @@ import hashlib
 import importlib.metadata
 import json
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -21,7 +20,7 @@ import jaxdec
 from jaxdec import storage
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
-from jaxdec.errors import ConfigError, first_few
+from jaxdec.errors import ConfigError, first_few, warn
 from jaxdec.training import device_memory
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing import corrected_recipes, former_splits, stored, workdir
@@ -89,12 +88,11 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
         outputs = processes.gather(json.dumps(_probe(run, suspects)))
         found = processes.on_first(lambda: _unlike(list(map(json.loads, outputs))), ConfigError)
         if found:
-            warnings.warn(
+            warn(
                 f"THE PROCESSES OF THIS RUN DO NOT TRAIN THE SAME THING: {'; '.join(found)}. Their "
                 "models are averaged anyway. Unless you intend this, stop the run, and start the "
                 "same version of your code on every host.",
                 RuntimeWarning,
-                stacklevel=6,  # The caller of `fit`.
             )
     return run
 

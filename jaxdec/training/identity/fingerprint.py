@@ -5,7 +5,6 @@ import contextlib
 import functools
 import importlib.metadata
 import json
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
@@ -14,7 +13,7 @@ import numpy as np
 
 from jaxdec import storage
 from jaxdec.data import digests, sources
-from jaxdec.errors import CheckpointError, ConfigError, first_few
+from jaxdec.errors import CheckpointError, ConfigError, first_few, warn
 from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.storage import retried
 from jaxdec.training import device_memory
@@ -204,7 +203,7 @@ def _refuse(folder: storage.Path, changes: list[str]) -> None:
 
 
 def _warn(message: str) -> None:
-    warnings.warn(message, stacklevel=2)
+    warn(message)
 
 
 def _describe_data(

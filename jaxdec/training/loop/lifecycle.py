@@ -4,7 +4,6 @@ import contextlib
 import functools
 import importlib.util
 import inspect
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -14,7 +13,7 @@ from rich.console import Console
 from jaxdec import storage
 from jaxdec.algorithms import outer, outer_rates
 from jaxdec.data.parallel_text.translation import PairsDataset
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.models.gpt import Gpt
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import best, workdir
@@ -248,7 +247,7 @@ def _warn_if_unstable(settings: Settings) -> None:
     values = {"momentum": 0, **{x: defaults[x].default for x in defaults}, **settings.outer.options}
     rate, momentum = values["learning_rate"], values["momentum"]
     if problem := outer_rates.instability(rate, momentum, sync.every, sync.delay):
-        warnings.warn(problem, stacklevel=2)
+        warn(problem)
 
 
 def _warn_if_never_exchanged(settings: Settings, steps: int) -> None:
@@ -257,9 +256,8 @@ def _warn_if_never_exchanged(settings: Settings, steps: int) -> None:
     if sync is None or settings.nodes == 1 or steps >= sync.every + sync.delay:
         return
     which = "some parameters" if steps > sync.offsets[0] + sync.delay else "their models"
-    warnings.warn(
+    warn(
         f"the run ends at step {steps}, before the nodes have exchanged {which}, which takes "
         f"{sync.every + sync.delay} steps with local_steps={sync.every} and delay={sync.delay}; "
-        "train for longer, or take fewer local steps",
-        stacklevel=2,
+        "train for longer, or take fewer local steps"
     )

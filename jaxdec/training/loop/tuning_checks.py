@@ -1,6 +1,5 @@
 """Checks that a fine-tuning run can learn its data, and tells where it starts."""
 
-import warnings
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,7 +8,7 @@ import numpy as np
 from flax import nnx
 
 from jaxdec.data.chats import packing
-from jaxdec.errors import ConfigError, first_few
+from jaxdec.errors import ConfigError, first_few, warn
 from jaxdec.models import pretrained
 from jaxdec.models.adapters.base import by_name
 from jaxdec.training.evaluation.evaluate import Evaluation
@@ -102,7 +101,7 @@ def refuse_untrained(tokens: list[str], run: Run, *, has_begun: bool) -> None:
     )
     if not has_begun:
         raise ConfigError(message)
-    warnings.warn(message, stacklevel=2)
+    warn(message)
 
 
 def print_first_loss(session: RunContext, evaluation: Evaluation) -> None:

@@ -5,7 +5,6 @@ import dataclasses
 import functools
 import itertools
 import textwrap
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
@@ -23,7 +22,7 @@ from jaxdec.algorithms.keywords import STEP
 from jaxdec.algorithms.local_updates import LocalSteps, LocalStepsState, SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
 from jaxdec.training.configuration import factories
@@ -391,11 +390,10 @@ def make_algorithm(
             algorithm = search(_as_in_earlier_releases)
         except Exception:
             raise refusal from refusal.__cause__
-        warnings.warn(
+        warn(
             "the optimizer gets the index of the round as phase, as in jaxdec 0.2, because it "
             f"fails with the number of the step ({refusal}); if it needs that index, write "
-            "phase % gossip.topology.period",
-            stacklevel=2,
+            "phase % gossip.topology.period"
         )
     _warn_of_default_step(algorithm, gossip)
     return algorithm
@@ -529,12 +527,11 @@ def _with_pattern(
     algorithm = _with_traced_phase(algorithm, gossip, params)
     algorithm = _completed(algorithm, algorithm.pattern, gossip, params)
     if algorithm.pattern.branches:
-        warnings.warn(
+        warn(
             f"the optimizer's use of phase and every= needs more than max_executables="
             f"{settings.max_executables} compiled steps, so it gets a traced phase, with which "
             "gossip cannot overlap with computation; raise max_executables, use periods that "
-            "divide each other, or compute with the keyword step instead of phase",
-            stacklevel=2,
+            "divide each other, or compute with the keyword step instead of phase"
         )
     return algorithm
 
@@ -587,11 +584,10 @@ def _with_rounds(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> Algori
             "steps; write table[phase % gossip.topology.period]"
         )
     if is_merged:
-        warnings.warn(
+        warn(
             f"the {count} rounds of {settings.topology.name} exceed max_executables="
             f"{settings.max_executables}, so the optimizer's phase does not tell them apart; set "
-            f"max_executables={count}",
-            stacklevel=2,
+            f"max_executables={count}"
         )
     if is_merged or settings.graphs is not None:  # Gossip still runs the step's own round.
         return dataclasses.replace(algorithm, found=algorithm.pattern._replace(chosen={}))

@@ -7,7 +7,6 @@ counters, such as Adam's, belong to the statistics beside them.
 import dataclasses
 import functools
 import re
-import warnings
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -16,6 +15,7 @@ import jax.numpy as jnp
 from jax.extend import core
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import by_name, name_of
 from jaxdec.training.optimizer.algorithm import Algorithm, Traced
@@ -74,11 +74,10 @@ def of_method(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> set[str]:
         x for x in _own_integers(state) if not any(f"{y}.".startswith(f"{x}.") for y in known)
     ]
     if others and not (algorithm.takes_step or algorithm.outer_takes_step):
-        warnings.warn(
+        warn(
             f"with participation={settings.participation}, the counter {others[0]!r} in the "
             "optimizer's state stops while a node is absent; if it drives a schedule or selects "
-            "the steps that communicate, let update() require the keyword step, and use that",
-            stacklevel=2,
+            "the steps that communicate, let update() require the keyword step, and use that"
         )
     return clocks
 

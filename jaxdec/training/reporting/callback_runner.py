@@ -1,7 +1,6 @@
 """Calls a run's callbacks, and shares their requests, such as stopping, among all processes."""
 
 import functools
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -10,7 +9,7 @@ import numpy as np
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.errors import PeerLostError
+from jaxdec.errors import PeerLostError, warn
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.callbacks import Callback, KeepBest, Progress
 from jaxdec.training.checkpointing import best, migration
@@ -104,10 +103,9 @@ class CallbackRunner:
         )
         scores = run.evaluation()(*stacked, kept.step)
         if unknown := [metric for metric in watched if metric not in scores]:
-            warnings.warn(
+            warn(
                 f"result.best starts anew at step {until}, because {unknown[0]!r} cannot be "
-                f"computed for the best model of {source}; that model stays in its workdir",
-                stacklevel=2,
+                f"computed for the best model of {source}; that model stays in its workdir"
             )
             return
         if not log.has_evaluation(kept.step):

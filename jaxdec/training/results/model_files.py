@@ -3,7 +3,6 @@
 import importlib.util
 import pathlib
 import tempfile
-import warnings
 from typing import Any
 
 import flax.linen as nn
@@ -17,7 +16,7 @@ from ml_collections import ConfigDict
 from jaxdec import data, storage
 from jaxdec._typing import PyTree
 from jaxdec.data.text import token_files
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.models import publish, pure, tensors
 from jaxdec.models.adapters.base import by_name, is_array, is_key
 from jaxdec.storage import as_checkpoint_error, retried
@@ -55,10 +54,9 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
             _write_safetensors(_unboxed(arrays), out)
             return
         if empty := [name for name, x in by_name(arrays).items() if 0 in x.shape]:
-            warnings.warn(
+            warn(
                 f"Orbax cannot store empty arrays, so {out} has None for {', '.join(empty)}; a "
-                ".safetensors file keeps them",
-                stacklevel=2,
+                ".safetensors file keeps them"
             )
             arrays = jax.tree.map(lambda x: None if 0 in x.shape else x, arrays)
         if jax.process_count() > 1:  # Orbax rejects process-local JAX arrays there.
