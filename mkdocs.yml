@@ -88,7 +88,7 @@ nav:
       - Design: design.md
       - Contributing: CONTRIBUTING.md
       - Changelog: CHANGELOG.md
-      - Upgrading from 0.2: upgrading.md
+      - Upgrading: upgrading.md
       - Bibliography: bibliography.md
   - Evidence:
       - All studies: experiments/README.md
