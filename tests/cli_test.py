@@ -208,7 +208,7 @@ def test_a_group_of_fields_can_be_given_its_name():
 @pytest.mark.parametrize(
     ("flag", "meant"),
     [
-        ("--nodes=4", "--config.nodes"),
+        ("--log_every=4", "--config.log_every"),
         ("--topology.name=ring", "--config.topology.name"),
         ("--config.learning_rate=0.1", "--config.algorithm.learning_rate"),
         ("--config.algorithm.warmup_step=5", "--config.schedule.warmup_steps"),

@@ -131,6 +131,8 @@ def _start_jax(service: str, processes: int, process: int, timeout: float) -> No
 
 def _bypass_proxy(address: str) -> None:
     """Keeps gRPC from reaching `address` through a web proxy that the environment names."""
+    if not os.environ.keys() & {"grpc_proxy", "https_proxy", "http_proxy"}:
+        return
     # gRPC reads the second variable only if the first is not set.
     direct = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy"))  # noqa: SIM112
     os.environ["no_grpc_proxy"] = f"{direct},{address}" if direct else address  # noqa: SIM112

@@ -17,7 +17,7 @@ from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DataError
 from jaxdec.models import publish
 from jaxdec.training.checkpointing import base_model, stored
-from jaxdec.training.checkpointing.workdir import read_config, read_if_exists
+from jaxdec.training.checkpointing.workdir import read_config, read_if_exists, split_path
 from jaxdec.training.identity import fingerprint
 from jaxdec.training.results import model_files
 from jaxdec.training.results.arrays import RunArrays, load_arrays
@@ -40,7 +40,7 @@ def export(
       ConfigError: `workdir` holds no run, the run has no checkpoint, or `out` exists.
       CheckpointError: the checkpoint cannot be read.
     """
-    folder, _ = stored.split(storage.path(workdir, "workdir"))
+    folder, _ = split_path(storage.path(workdir, "workdir"))
     out = storage.path(out, "OUT")
     model_files.check_destination(out, format, dtype, merge_onto)
     config = read_config(folder, f"workdir={folder}")

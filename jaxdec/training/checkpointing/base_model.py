@@ -15,7 +15,7 @@ from jaxdec.errors import CheckpointError
 from jaxdec.models import pretrained
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Origin
-from jaxdec.training.checkpointing import stored, workdir
+from jaxdec.training.checkpointing import workdir
 
 FILE = "pretrained.json"
 
@@ -62,7 +62,9 @@ def pinned(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
     if name is None:
         return config
     base = config.model.get("base")
-    restored = config.restore and stored.split(storage.path(config.restore, "config.restore"))[0]
+    restored = (
+        config.restore and workdir.split_path(storage.path(config.restore, "config.restore"))[0]
+    )
     for each in filter(None, (folder, restored)):
         if revision is None and workdir.read_if_exists(each / "config.json") is not None:
             saved = workdir.read_config(each, str(each))["model"]

@@ -42,7 +42,7 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
       ConfigError: There is no checkpoint, it has already reached `config.steps`, or it has another
         model or algorithm.
     """
-    folder, step = stored.split(storage.path(config.restore, "config.restore"))
+    folder, step = workdir.split_path(storage.path(config.restore, "config.restore"))
     workdir.num_nodes_of(folder, config)
     model = {"params": like.params, "statistics": like.statistics}
     saved = open_compatible(folder, f"config.restore={folder}", config, model, step)

@@ -72,20 +72,6 @@ def is_milestone(folder: storage.Path, step: int) -> bool:
     return retried(f"reading {path}", read)
 
 
-def split(path: storage.Path) -> tuple[storage.Path, int | None]:
-    """Returns the workdir of a path, and the step if the path names one of its checkpoints.
-
-    >>> split(storage.path("run/checkpoints/40")), split(storage.path("run"))
-    ((PosixPath('run'), 40), (PosixPath('run'), None))
-    """
-    is_step = path.parent.name == "checkpoints" and path.name.isdecimal()
-    if not is_step or retried(f"reading {path}", (path / "config.json").exists):
-        return path, None
-    folder = path.parent.parent
-    is_of_node = folder.parent.name == per_node.FOLDER and not (folder / "config.json").exists()
-    return folder.parent.parent if is_of_node else folder, int(path.name)
-
-
 def set_aside(workdir: storage.Path, step: int) -> str | None:
     """Moves this disk's files of a damaged checkpoint to damaged/, and returns one new path."""
     aside = None

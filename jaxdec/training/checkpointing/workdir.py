@@ -14,6 +14,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import as_checkpoint_error, retried
+from jaxdec.training.checkpointing import per_node
 from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task
@@ -127,6 +128,20 @@ def record_size(workdir: storage.Path, config: ConfigDict) -> None:
         write_json(workdir / "config.json", stored | _size_fields(stored, config))
     elif changes:
         write_json(workdir / "config.json", stored)
+
+
+def split_path(path: storage.Path) -> tuple[storage.Path, int | None]:
+    """Returns the workdir of a path, and the step if the path names one of its checkpoints.
+
+    >>> split_path(storage.path("run/checkpoints/40"))
+    (PosixPath('run'), 40)
+    """
+    is_step = path.parent.name == "checkpoints" and path.name.isdecimal()
+    if not is_step or retried(f"reading {path}", (path / "config.json").exists):
+        return path, None
+    folder = path.parent.parent
+    is_of_node = folder.parent.name == per_node.FOLDER and not (folder / "config.json").exists()
+    return folder.parent.parent if is_of_node else folder, int(path.name)
 
 
 def read_summary(workdir: storage.Path) -> dict[str, Any] | None:

@@ -235,7 +235,7 @@ def _describe_source(folder: str | None) -> str | None:
     """Describes the checkpoint that `config.restore` points to."""
     if folder is None:
         return None
-    path, step = stored.split(storage.path(folder, "config.restore"))
+    path, step = workdir.split_path(storage.path(folder, "config.restore"))
     if not stored.steps(path):
         return "missing"
     step = max(stored.steps(path)) if step is None else step

@@ -11,7 +11,7 @@ from jaxdec import storage
 from jaxdec.training.checkpointing import stored
 from jaxdec.training.checkpointing.frozen_files import read_frozen
 from jaxdec.training.checkpointing.stored_arrays import mean_of
-from jaxdec.training.checkpointing.workdir import read_config, read_summary
+from jaxdec.training.checkpointing.workdir import read_config, read_summary, split_path
 from jaxdec.training.reporting.metrics import history_of, read_records
 
 with epy.lazy_imports():
@@ -71,7 +71,7 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
       >>> arrays.step, arrays.params["w"].shape
       (1, (2,))
     """
-    folder, step = stored.split(storage.path(workdir, "workdir"))
+    folder, step = split_path(storage.path(workdir, "workdir"))
     config = read_config(folder, f"workdir={folder}")
     saved = stored.latest(folder, step=step)
     saved.verify(models_only=True)

@@ -22,7 +22,7 @@ from jaxdec.training.checkpointing import base_model, best, frozen, migration, s
 from jaxdec.training.checkpointing.frozen_files import has_frozen, read_frozen
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
-from jaxdec.training.checkpointing.workdir import read_config
+from jaxdec.training.checkpointing.workdir import read_config, split_path
 from jaxdec.training.placement import Placement
 from jaxdec.training.results import model_files, optimizer_states
 from jaxdec.training.results.arrays import metrics_until, model_arrays
@@ -64,7 +64,7 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
       >>> print(f"{result.model['w'][0]:.3f}")
       0.999
     """
-    folder, step = stored.split(storage.path(workdir, "workdir"))
+    folder, step = split_path(storage.path(workdir, "workdir"))
     config = ConfigDict(read_config(folder, f"workdir={folder}"))
     saved, run = stored.latest(folder, step=step), None
     saved.verify(models_only=True)
