@@ -68,7 +68,6 @@ JOBS = tests/distributed tests/engines tests/training/checkpointing tests/traini
 	tests/trainer/faults_test.py tests/trainer/loop_control_test.py tests/trainer/placements_test.py \
 	tests/trainer/plain_loop_test.py tests/trainer/run_life_test.py \
 	tests/algorithms/algorithms_test.py::test_execution_modes_agree_in_float32 \
-	tests/trainer/train_test.py::test_any_algorithm_topology_and_partition_runs \
 	tests/trainer/train_test.py::test_a_mesh_of_any_shape_is_the_same_run \
 	tests/trainer/train_test.py::test_a_model_mixed_in_place_makes_the_same_run \
 	tests/documentation_test.py \
@@ -84,7 +83,8 @@ test-jobs: $(BIN)/.dev
 # What another version of JAX is most likely to break: the tests that depend on its internals, and
 # one test of each engine on separate hosts.
 INTERNALS = tests/xla tests/nodes_test.py tests/replicas_test.py \
-	tests/gossip/stack_inspection_test.py \
+	tests/gossip/stack_inspection_test.py tests/trainer/phase_test.py \
+	tests/trainer/shared_devices_test.py::test_an_exchange_can_be_vmapped_and_differentiated \
 	tests/models/cudnn_test.py tests/engines/stages_test.py tests/gossip/sparse_test.py \
 	tests/gossip/slices_test.py tests/data/prefetch_test.py tests/private_interfaces_test.py \
 	tests/distributed/initialize_test.py::test_processes_on_one_gpu_share_its_memory \

@@ -93,6 +93,7 @@ def test_equals_oracle(key, topology, lift):
         np.testing.assert_allclose(models[t], expected[t], rtol=0, atol=1e-10 * scale)
 
 
+@pytest.mark.weekly_cases("[!a]*")
 @pytest.mark.thorough
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
 def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):

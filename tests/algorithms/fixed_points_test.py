@@ -46,6 +46,7 @@ def _fixed_point(rate, order):
     return reference.fixed_point(A, B, MESH.matrix(0), rate, order)
 
 
+@pytest.mark.weekly_cases("*0.5", "*0.8")
 @pytest.mark.thorough
 @pytest.mark.parametrize("beta", [0.5, 0.8, 0.9])
 @pytest.mark.parametrize("name", ["decentlam", "qg_dmsgd"])
@@ -61,6 +62,7 @@ def test_overlapping_decentlam_ends_where_cta_dsgd_does(beta, nesterov):
     np.testing.assert_allclose(models, _fixed_point(RATE, "awc"), rtol=0, atol=1e-9)
 
 
+@pytest.mark.weekly_cases("*0.5", "*0.8")
 @pytest.mark.thorough
 @pytest.mark.parametrize("beta", [0.5, 0.8, 0.9])
 @pytest.mark.parametrize(("name", "order"), [("dmsgd", "atc"), ("awc_dmsgd", "awc")])

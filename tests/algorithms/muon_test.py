@@ -78,7 +78,7 @@ def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
     assert loss(result.model, np.ones(1)) < 0.1
 
 
-@pytest.mark.thorough
+@pytest.mark.weekly
 @pytest.mark.usefixtures("undrawn")
 def test_the_settings_of_pretrain_resume_exactly_and_restore_on_other_nodes(tmp_path):
     rng = np.random.default_rng(0)

@@ -251,7 +251,8 @@ data.main("prepare tokens --source=a.jsonl --tokenizer=bpe.json --folder=out".sp
 def test_a_killed_command_leaves_nothing_that_loads(tmp_path):
     (tmp_path / "a.jsonl").write_text(LINES)
     with subprocess.Popen([sys.executable, "-c", STOPS], stdout=subprocess.PIPE) as child:
-        child.stdout.readline()
+        while child.stdout.readline().strip():  # The list of files comes first.
+            pass
         second = prepare("a.jsonl")
         child.kill()
     assert child.returncode == -signal.SIGKILL

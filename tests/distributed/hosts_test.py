@@ -209,7 +209,7 @@ def test_two_processes_fall_back_from_a_damaged_checkpoint(alone, together, tmp_
     _assert_same_end(folder, alone)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 @pytest.mark.usefixtures("single_steps")
 def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatch):
     """Each segment ends with SIGTERM. If one of two processes receives it, both save and exit."""
@@ -299,7 +299,7 @@ def test_a_process_prefers_its_own_error(tmp_path):
     assert [process.returncode for process in processes] == [2, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_links_between_processes_are_calibrated(tmp_path):
     ends = _Pair(tmp_path / "profile.json", "jaxdec.runtime.calibrate", "out").end()
     assert [code for code, _ in ends] == [0, 0], ends

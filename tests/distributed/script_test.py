@@ -157,6 +157,7 @@ def test_a_script_that_ends_on_one_host_ends_the_job(statement, reason, cluster,
     second.finish(1)
 
 
+@pytest.mark.weekly
 def test_all_hosts_save_a_base_model_that_the_script_has_changed(cluster, tmp_path):
     text = """
 import json, sys, jaxdec

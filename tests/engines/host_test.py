@@ -120,7 +120,7 @@ def test_all_reduce_and_its_metrics_are_weighted(tmp_path, start):
     assert rounded.summary["eval/loss_nodes"] == [rounded.summary["eval/loss"]] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_a_users_periodic_methods_match_numpy(tmp_path, start):
     program = "tests.programs.undrawn", "tests.programs.host_methods"
     running = start(methods.NODES, *program, str(tmp_path))
@@ -259,7 +259,7 @@ LONG = ("Adam on a star, int8", "SGD in matchings of five, means, int8", "Decent
 
 
 @pytest.mark.thorough
-@pytest.mark.weekly_cases("SGD in matchings*")
+@pytest.mark.weekly_cases("Adam on a star*", "SGD in matchings*")
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=pytest.mark.slow if name in LONG else ()) for name in ALGORITHMS],

@@ -120,6 +120,11 @@ def test_other_engines_take_a_fixed_number_and_a_workdir_keeps_it(tmp_path):
 
 @pytest.mark.thorough
 def test_the_flag_takes_auto(tmp_path):
-    flags = "--config=quickstart", "--config.local_steps=auto", "--config.steps=40"
+    flags = (
+        "--config=quickstart",
+        "--config.local_steps=auto",
+        "--config.steps=40",
+        "--config.lift=simulate",
+    )
     done = runs.call("train", *flags, "--config.schedule.warmup_steps=0", f"--workdir={tmp_path}")
     assert "2 local steps per exchange" in done.stdout, done.stderr

@@ -338,7 +338,8 @@ def test_synchronous_models_are_those_of_the_trainer(tmp_path):
     for name, method in (("one", ALLREDUCE), ("two", DPSGD)):
         found = simulate(_config(**method | fields), tmp_path / name)
         config = _config(**method | fields, lift="simulate")
-        trained = train_and_evaluate(config, tmp_path / f"{name}_trainer")
+        with pytest.warns(UserWarning, match="ignores clock.method"):
+            trained = train_and_evaluate(config, tmp_path / f"{name}_trainer")
         assert found["eval/loss_nodes"] == trained["eval/loss_nodes"]
 
 

@@ -94,7 +94,7 @@ def test_the_export_needs_no_data_and_is_the_trained_model(run, files, tmp_path,
     assert loss == pytest.approx(runs.summary(run)["eval/loss"], abs=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_a_run_resumes_to_the_bit_and_is_evaluated_and_restored(run, files, tmp_path, capsys):
     copy = shutil.copytree(run, tmp_path / "copy")
     (copy / "summary.json").unlink()
@@ -161,7 +161,7 @@ def test_fsdp_reads_weights_into_shards_and_matches_simulation(rank, files, tmp_
     assert (tmp_path / "peft").exists() == bool(rank)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_the_host_engine_matches_simulation(run, files, tmp_path, start):
     fields = SMALL | {"engine": "host", "algorithm.learning_rate": 0.02, "data.files": files}
     fields |= {"model.pretrained": tiny_llama.folder()}

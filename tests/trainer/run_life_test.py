@@ -604,7 +604,7 @@ def _periodic_life():
 def seeds(count):
     count = int(os.environ.get("JAXDEC_SEQUENCES", count))
     cases = [
-        pytest.param(first_seed() + i, marks=pytest.mark.weekly if i >= 2 else ())
+        pytest.param(first_seed() + i, marks=pytest.mark.weekly if i >= 1 else ())
         for i in range(count)
     ]
     return pytest.mark.parametrize("seed", cases)
@@ -618,6 +618,7 @@ def _forget_programs():
         jax.clear_caches()
 
 
+@pytest.mark.weekly_cases("sparseloco")
 @pytest.mark.parametrize(
     "life",
     [
@@ -689,6 +690,7 @@ def test_a_run_keeps_its_meaning(seed, tmp_path):
     check_life(*_first_decided(lambda: _draw_life(rng, Model.draw(rng)), _predict), tmp_path)
 
 
+@pytest.mark.weekly
 @seeds(1)
 def test_a_fine_tuning_keeps_its_meaning(seed, tmp_path):
     rng = random.Random(seed)
@@ -746,6 +748,7 @@ def _predict_peer(life):
         yield state
 
 
+@pytest.mark.weekly_cases("sparseloco-*", "local_sgd-*")
 @seeds(1)
 @pytest.mark.parametrize("outer", ["local_sgd", "sparseloco", "diloco"])
 def test_a_lone_peer_keeps_its_meaning(outer, seed, tmp_path, monkeypatch):

@@ -348,6 +348,7 @@ MIXED = {
 
 @pytest.mark.thorough
 @pytest.mark.weekly_cases(
+    "hosts-5",
     "devices that share parameters-5",
     "ring-5",
     "devices that share a batch-5",

@@ -130,6 +130,7 @@ def test_only_runs_that_it_cannot_change_choose_it(options, local, choices):
     np.testing.assert_allclose(on_mesh, train(**options, lift="simulate"), atol=1e-5)
 
 
+@pytest.mark.weekly_cases("[!ac]*")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(algorithms.table.BUILTIN - {"relay_sgd"}))
 def test_every_algorithm_gives_its_simulated_result(name, choices):
