@@ -91,6 +91,11 @@ if __name__ == "__main__":
     for name in ("dsgd", "allreduce"):
         result = fit(name, 0.0, nodes=2, mesh={"data": 2}, steps=2, restore=name)
         print("model", name, result.node(1)["w"].tolist())
+    StoredArray.row = row
+    fields = dict(nodes=2, mesh={"model": 2}, steps=4)
+    whole = fit("allreduce", 0.1, workdir="saved", keep_every=2, **fields)
+    again = fit("allreduce", 0.1, restore="saved/checkpoints/2", **fields)
+    np.testing.assert_array_equal(again.node(1)["w"], whole.node(1)["w"])
 """
 
 
