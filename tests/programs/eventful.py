@@ -12,7 +12,7 @@ from jaxdec import cli
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.loop import step_loop
 
-killed_at, loader, save = int(sys.argv.pop(1)), step_loop.loader, Checkpoints.save
+loader, save = step_loop.loader, Checkpoints.save
 
 
 def recording_loader(*arguments):
@@ -33,5 +33,7 @@ def save_or_die(checkpoints, step, *arguments):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-step_loop.loader, Checkpoints.save = recording_loader, save_or_die
-sys.exit(cli.main())
+if __name__ == "__main__":
+    killed_at = int(sys.argv.pop(1))
+    step_loop.loader, Checkpoints.save = recording_loader, save_or_die
+    sys.exit(cli.main())
