@@ -24,6 +24,7 @@ from jaxdec.training.tasks.objective import WEIGHT
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
 OF_NODES = ("_nodes", "_node_mean", "_worst_tenth")  # Suffixes of the metrics of nodes' models.
+MUST_BE_FINITE = ("loss", "gradient_norm")  # Otherwise a step is skipped, or ends the run.
 SHOWN = {
     "train/loss": "loss",
     "eval/accuracy": "test acc",
@@ -138,7 +139,7 @@ def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, 
       TrainingDivergedError: If a loss or gradient norm is not finite.
     """
     for step, entry in enumerate(entries, taken - len(entries) + 1):
-        for what in ("loss", "gradient_norm"):
+        for what in MUST_BE_FINITE:
             values = entry[f"train/{what}_nodes"]
             if not all(map(math.isfinite, values)):
                 bad = np.flatnonzero(~np.isfinite(values))
@@ -148,7 +149,7 @@ def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, 
 
 def failed_nodes(entry: Mapping[str, Sequence[float]]) -> list[int]:
     """Returns the nodes whose loss or gradient norm is not finite in one step's metrics."""
-    checked = [entry.get(f"train/{what}_nodes", ()) for what in ("loss", "gradient_norm")]
+    checked = [entry.get(f"train/{what}_nodes", ()) for what in MUST_BE_FINITE]
     if math.isfinite(sum(map(sum, checked))):  # Much quicker, and the usual case.
         return []
     return sorted({i for values in checked for i, x in enumerate(values) if not math.isfinite(x)})
@@ -162,7 +163,7 @@ def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
     Raises:
       TrainingDivergedError: If either is not finite.
     """
-    for what in ("loss", "gradient_norm"):
+    for what in MUST_BE_FINITE:
         if not np.isfinite(metrics[what]):
             raise diverged(what, whose, when)
 
@@ -198,7 +199,7 @@ def means_by_worker(
     found: dict[str, Any] = {}
     of = np.array(workers)
     batch_weights = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
-    checked = [[float(x.get(what, 0)) for what in ("loss", "gradient_norm")] for x in metrics]
+    checked = [[float(x.get(what, 0)) for what in MUST_BE_FINITE] for x in metrics]
     counts = np.isfinite(checked).all(axis=1)
     if not counts.all():
         batch_weights = np.where(counts, batch_weights, 0)
