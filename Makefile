@@ -53,7 +53,7 @@ test-draws: $(BIN)/.dev
 # The slow tests of old programs, workdirs and stores.
 PROMISED = tests/compat \
 	tests/engines/peers_test.py::test_unfinished_runs_of_protocol_1_continue \
-	tests/engines/peers_test.py::test_unfinished_runs_of_protocol_3_continue \
+	tests/engines/peers_test.py::test_unfinished_exact_averages_continue \
 	tests/peers/protocol_test.py::test_a_store_of_format_1_opens \
 	tests/training/checkpointing/fingerprint_test.py::test_a_fingerprint_of_version_0_2_still_matches
 NOT_PROMISED = $(addprefix --deselect=,$(PROMISED))
@@ -118,9 +118,12 @@ $(VENV)/cuda/.installed: $(BIN)/.dev
 	touch $@
 
 # Compiles steps for GPUs, which need not be present. These tests never skip.
+# With CUDA_MARKS= the weekly ones run too.
+CUDA_MARKS ?= not weekly
+
 test-cuda: install-cuda
-	PYTHONPATH=$(abspath $(VENV)/cuda) $(BIN)/python -m pytest -q tests/cuda/overlap_test.py \
-		tests/cuda/own_step_test.py
+	PYTHONPATH=$(abspath $(VENV)/cuda) $(BIN)/python -m pytest -q -m "$(CUDA_MARKS)" \
+		tests/cuda/*_test.py
 
 lint: $(BIN)/.dev
 	$(BIN)/ruff check .

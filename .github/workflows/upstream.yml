@@ -28,5 +28,5 @@ jobs:
         run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/*.txt
       - run: .ci/install-packages
       - run: python .ci/check_install.py
-      - run: make --keep-going EXTRAS=dev,audit-tpu test test-cuda test-thorough test-slow
+      - run: make --keep-going EXTRAS=dev,audit-tpu CUDA_MARKS= test test-cuda test-thorough test-slow
         if: ${{ !cancelled() }}

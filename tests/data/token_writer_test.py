@@ -5,7 +5,9 @@ import functools
 import gzip
 import json
 import lzma
+import os
 import pydoc_data.topics
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,7 +24,7 @@ from jaxdec import data
 from jaxdec.data import record_files
 from jaxdec.data.text import corpus, token_files, token_writer
 from jaxdec.training.configuration import factories
-from tests import runs
+from tests import ROOT, runs
 
 MANUAL = "".join(pydoc_data.topics.topics.values())
 TEXTS = [f"{i} é 很\u2028{MANUAL[400 * i : 400 * i + 300]}" for i in range(100)]
@@ -142,6 +144,17 @@ def test_a_folder_keeps_the_splits_of_an_earlier_version(tmp_path, monkeypatch):
     assert (done.returncode, written()) == (0, before)
     assert "keeps these splits" in done.stderr
     assert prepare("train,val", "--folder=new").stderr == "test: val/a.jsonl\n"
+
+
+def test_a_folder_of_version_0_3_is_read_and_not_written_again(tmp_path):
+    shutil.copytree(ROOT / "tests/workdirs/tokens_0_3", ".", dirs_exist_ok=True)
+    found = data.load("tokens", folder="out", context=9)
+    assert found.classes == 10
+    assert found.test.take(np.array([0]))["labels"].tolist() == [[*range(2, 10), END]]
+    for name in ("train.txt", "test.txt", "data/out/train.bin"):
+        os.utime(name, (0, 0))  # The record covers the sources' times, which git does not keep.
+    assert prepare("train.txt,test.txt", "--tokenizer=words.json").returncode == 0
+    assert (tmp_path / "data/out/train.bin").stat().st_mtime == 0
 
 
 def test_another_column_and_half_characters(tokenizer, tmp_path):

@@ -580,11 +580,12 @@ def test_unfinished_runs_of_protocol_1_continue(hub, tmp_path, monkeypatch, caps
 
 
 @pytest.mark.slow
-def test_unfinished_runs_of_protocol_3_continue(hub, tmp_path, monkeypatch, capsys, undrawn):
-    """Commit 640ccc7 has stopped both runs at step 24. Only the first had a workdir."""
+@pytest.mark.parametrize("protocol", [3, 4])
+def test_unfinished_exact_averages_continue(protocol, hub, tmp_path, monkeypatch, capsys, undrawn):
+    """Commit 640ccc7 or 6236e3f has stopped both runs at step 24. Only the first had a workdir."""
     line = hub.invitation_file().read_text()
-    hub.adopt("store_3_unfinished")
-    shutil.copytree(HERE / "store_3_unfinished" / "workdir", tmp_path / "old")
+    hub.adopt(f"store_{protocol}_unfinished")
+    shutil.copytree(HERE / f"store_{protocol}_unfinished" / "workdir", tmp_path / "old")
     monkeypatch.setenv("JAXDEC_HUB", line)
     exact = dict(outer="diloco", wire_dtype="int8", local_steps="auto", workdir=tmp_path / "old")
     for name, options, source in [
@@ -599,7 +600,7 @@ def test_unfinished_runs_of_protocol_3_continue(hub, tmp_path, monkeypatch, caps
             0,
         )
         np.testing.assert_allclose(flat(result.model), [1, 1, -2, 0.5], atol=0.6)
-    assert json.loads((tmp_path / "old" / "run.json").read_text())["protocol"] == 3
+    assert json.loads((tmp_path / "old" / "run.json").read_text())["protocol"] == protocol
 
 
 @pytest.mark.slow

@@ -322,6 +322,17 @@ def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
     assert "needs the workdir of 'default'" in done.stderr
 
 
+def test_a_sweep_of_version_0_3_keeps_its_run_and_trains_the_missing_one(steps):
+    shutil.copytree(ROOT / "tests/workdirs/sweep_with_runs", ".", dirs_exist_ok=True)
+    [before] = rows.read(pathlib.Path("sweep")).values()
+    kept, added = sweeps.sweep(sweeps.read("mine.py"), "sweep")
+    assert kept == before
+    assert [count for _, count in steps] == [1] * 6
+    assert outdated("sweep") == [None, None]
+    # The second run starts twice as far from its optimum.
+    assert added["eval/loss"] == pytest.approx(4 * kept["eval/loss"])
+
+
 @pytest.mark.thorough
 def test_the_former_class_trains_the_same_runs():
     [(_, config)] = added = read([{"log_every": 1}])
