@@ -78,6 +78,7 @@ CHECKED = test_python_runs[README] or test_commands_run[README]
 
 test-jobs: $(BIN)/.dev
 	$(PYTEST) -m "slow and not weekly" $(JOBS) $(NOT_PROMISED) -k 'not ($(CHECKED))' \
+		--deselect=tests/engines/stages_test.py \
 		--deselect=tests/peers/faults_test.py::test_schedules_of_faults_break_no_invariant
 
 # What another version of JAX is most likely to break: the tests that depend on its internals, and

@@ -185,7 +185,7 @@ def test_a_death_brings_the_others_down_and_is_named(killed):
     assert error.count("\n") == code == 1
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_two_processes_are_the_same_run_as_one(alone, together):
     _assert_same_end(together, alone)
     ours, theirs = runs.summary(together), runs.summary(alone)

@@ -477,7 +477,7 @@ def test_a_lone_sparse_peer_matches_the_simulation_and_saves_an_update_in_flight
     np.testing.assert_allclose(flat(unsent), -flat(alone.model), atol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_a_run_survives_a_schedule_of_faults(internet):
     machines = [trial.Machine(0.1, uplink=4, is_reachable=i == 2) for i in range(5)]
     events = [(0, "join", 4), (2, "cut off", 0), (3, "kill", 1), (5, "freeze", 2), (9, "thaw", 2)]
@@ -707,7 +707,7 @@ result.export(sys.argv[1] + "/model.safetensors")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_launched_peers_with_private_classes_learn_them_all(hub, tmp_path):
     (tmp_path / "script.py").write_text(CLASSES)
     words = ["launch", "--processes=2", "--devices=1", "--engine=peers", "script.py", "run"]

@@ -320,7 +320,7 @@ def check_over_mpi(folder):
         assert 0 <= result.summary["consensus_distance"] < 0.5
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_over_mpi(tmp_path, start):
     job = start(2, "tests.programs.plain_loop", str(tmp_path / "run"))
     out, err = job.communicate(timeout=runs.HANGS)

@@ -105,7 +105,7 @@ def cluster():
         assert not any(list(host.path(HOME).glob("gs*")) for host in cluster.hosts)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_hosts_without_a_shared_disk_are_killed_resume_bitwise_and_export(cluster):
     def start(name):
         flags = ("--config=/tmp/lora.py", f"--workdir=gs://bucket/{name}")

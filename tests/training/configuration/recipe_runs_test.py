@@ -80,6 +80,12 @@ def test_the_variants_are_found():
 
 @pytest.mark.thorough
 @pytest.mark.weekly_cases(
+    "pretrain:1b",
+    "pretrain:fast",
+    "pretrain:scaled",
+    "pretrain:int2",
+    "finetune:fast",
+    "slow_links:short",
     "transformer_wmt14:*",
     "imagenet_decentlam:8k",
     "imagenet_decentlam:16k",
