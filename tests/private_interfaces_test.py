@@ -147,6 +147,7 @@ REMOVALS |= {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", REMOVALS)
 def test_a_plain_fit_trains_without_a_warning(name, monkeypatch):
     REMOVALS[name](monkeypatch)

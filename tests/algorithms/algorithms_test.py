@@ -170,6 +170,7 @@ def test_matrices_alone_decay_when_asked(key, lift):
 GOSSIPING = [key for key in execution_modes.ALGORITHMS if not key.startswith("allreduce")]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("key", GOSSIPING)
 def test_bfloat16_gradients_do_not_round_the_mixing(key):
     """At γ = 0 a step is gossip alone, in float32."""
@@ -313,6 +314,7 @@ def test_accumulated_adam_equals_two_windows_and_a_half_by_hand():
     np.testing.assert_allclose(models, expected, rtol=1e-12)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "fields"),
     [

@@ -56,6 +56,7 @@ def test_limit_is_that_of_atc_dsgd_whatever_the_momentum(name, beta):
     assert ours == pytest.approx(_error(_limit("dsgd", MESH, order="atc")), rel=1e-3)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("beta", "nesterov"), [(0.5, False), (0.9, False), (0.3, True)])
 def test_overlapping_decentlam_ends_where_cta_dsgd_does(beta, nesterov):
     models = _limit("decentlam", MESH, momentum=beta, order="awc", nesterov=nesterov)

@@ -76,6 +76,7 @@ def test_matches_the_reference(name, every, delay, fragments, phases, mode):
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("mode", "delay", "fragments"), [("simulate", 0, 1), ("mesh", 3, 2), ("apart", 1, 1)]
 )
@@ -119,6 +120,7 @@ def test_diloco_matches_torchft(mode):
     np.testing.assert_allclose(found, saved["params_after_step"], rtol=0, atol=1e-10)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("every", [3, 50])
 def test_local_steps_share_one_executable_without_collectives(every):
     tx = local_steps(optax.adam(0.01), outer.nesterov(GOSSIP), every)
@@ -129,6 +131,7 @@ def test_local_steps_share_one_executable_without_collectives(every):
     assert exchange.count("collective_permute") == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "int8"])
 def test_wire_formats_perturb_the_nodes_but_not_their_mean(wire_dtype):
     def after_one_exchange(gossip):

@@ -29,6 +29,7 @@ def _reference(x, gradients, is_muon, rate=0.1, decay=0.5, b2=0.7):
     return x
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("scales", [{}, {"adam_scale": 0.5, "embedding_scale": 6}], ids=str)
 def test_it_matches_numpy(scales):
     muon = {"kernel": (3, 5), "stack": (2, 6, 4), "multi_head_attention": (4, 4)}
@@ -64,6 +65,7 @@ def test_a_gpt_uses_muon_only_within_its_blocks(scan_layers):
     assert _with_muon(model, adam_for="embed|down") == kernels - {"down.kernel"}
 
 
+@pytest.mark.thorough
 def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
     model = nnx.Dict(stacked=Adapter((2, 6, 5), 3, np.random.default_rng(0)))
     assert _with_muon(model) == {"stacked.a", "stacked.b"}

@@ -38,6 +38,7 @@ COUNTED = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("name", COUNTED)
 def test_flax_train_state_advances_the_round(name, lift):
@@ -78,6 +79,7 @@ def test_missing_phase_without_a_step_counter_is_rejected():
         step(np.arange(N, dtype=np.float32))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_passed", [True, False])
 @pytest.mark.parametrize("name", ["decentlam", "constant"])
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
@@ -119,6 +121,7 @@ def _two_steps(make, x):
     return x
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", jaxdec.algorithms.NAMES)
 def test_injected_hyperparameters_are_those_of_the_algorithm(name):
     make, fields = jaxdec.algorithms.NAMES[name], HYPERPARAMETERS.get(name, {})

@@ -59,6 +59,7 @@ def source_of(read, count=64):
     return type("Source", (), {"__len__": lambda _: count, "__getitem__": lambda _, i: read(i)})()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("cores", "room"), [(1, 10**9), (3, 10**9), (16, 10**9), (3, 60_000)])
 @pytest.mark.parametrize("rows", [1, 5, 70])
 def test_pieces_make_the_batches_that_are_read_whole(cores, room, rows, monkeypatch, caplog):

@@ -361,6 +361,7 @@ def test_the_schedule_follows_the_global_or_local_step(schedule, step):
     jax.tree.map(lambda x: np.testing.assert_allclose(x, rate, rtol=1e-2), change)
 
 
+@pytest.mark.thorough
 def test_divergence_is_named_and_ends_all(tmp_path):
     config = _config(**SGD | {"algorithm.learning_rate": 1e20})
     with pytest.raises(TrainingDivergedError, match=r"of worker \d is not finite at its gradient"):

@@ -54,6 +54,7 @@ def test_the_memory_of_an_mpi_process_is_as_reported():
         assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", RUN)
 def test_plots_are_drawn_from_the_results(name):
     if hasattr(MODULES[name], "plot"):

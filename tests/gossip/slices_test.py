@@ -48,6 +48,7 @@ def test_the_rounded_mean_lacks_only_the_errors(wire_dtype):
     np.testing.assert_allclose(mean[0] + error.mean(0), NOISE.mean(0), atol=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("wire_dtype", "message"),
     [("bfloat16", "u16 76"), ("int8", "u8 80"), ("int4", "u8 42"), ("int2", "u8 23")],

@@ -28,6 +28,7 @@ def value_and_gradients(attend, q, k, v):
     return value, *backward(q)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("rows", "window", "dtype", "tolerance"),
     [

@@ -96,6 +96,7 @@ def test_scanned_layers_match_unrolled_layers(fields):
     _assert_close((loss, _unstacked(grads, like)), _loss_and_gradient(_unstacked(scanned, like)))
 
 
+@pytest.mark.thorough
 def test_scanned_layers_start_differently_and_only_their_kernels_decay():
     layers = compiled(lambda: _initialized(scan_layers=True))().blocks.layers
     first, second = layers.up.kernel[...]
@@ -178,6 +179,7 @@ def test_fit_with_every_memory_option_matches_a_plain_step(
     assert "attention: cuDNN" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("capability", "fields", "described"),
     [
@@ -210,6 +212,7 @@ def test_invalid_sizes_are_named(fields, message):
         _initialized(**fields)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("trained", [(0, 1), (0,), (1,)])
 def test_chunks_give_the_gradient_of_whatever_is_trained(trained):
     rng = np.random.default_rng(0)

@@ -240,6 +240,7 @@ def test_statistics_pass_through_in_eval_mode(name):
     assert set(jaxpr.outvars) <= set(jaxpr.invars)
 
 
+@pytest.mark.thorough
 def test_eval_outputs_do_not_depend_on_other_examples():
     model, batch = build("resnet20"), inputs("resnet20", 4)
     assert np.abs(call(model, batch)[:2] - call(model, batch[:2])).max() > 1e-2
@@ -367,6 +368,7 @@ def test_the_future_does_not_change_the_past(name):
         assert (difference[t:] > 1e-6).all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_positions_matter(name, monkeypatch):
     """With one block, only positions tell the order of the tokens before the last."""

@@ -92,6 +92,7 @@ def test_sinusoids_are_the_papers():
         np.testing.assert_allclose(found[t, 2 * i + 1], np.cos(angle), atol=1e-5)
 
 
+@pytest.mark.thorough
 def test_it_starts_at_a_uniform_guess_with_normalized_layers():
     model = jax.jit(functools.partial(construct, width=64, heads=4))()
     assert np.std(model.embed.embedding[...]) == pytest.approx(1 / 8, rel=0.1)
@@ -104,6 +105,7 @@ def test_it_starts_at_a_uniform_guess_with_normalized_layers():
     np.testing.assert_allclose(memory.std(-1), 1.0, atol=1e-3)
 
 
+@pytest.mark.thorough
 def test_no_target_token_changes_the_logits_before_it():
     model, (inputs, _) = build(), texts()
     apply = compiled(lambda inputs: model(inputs))
@@ -202,6 +204,7 @@ def test_every_dropout_draws_by_its_own_key(monkeypatch):
     assert len(np.unique(found, axis=0)) == len(found) == 2 + 2 * 2 + 2 * 3
 
 
+@pytest.mark.thorough
 def test_both_execution_modes_give_the_same_logits():
     """The nodes have different parameters and different inputs."""
     n = 2

@@ -51,6 +51,7 @@ def test_a_schedule_that_has_broken_the_protocol_passes(name):
     play(REGRESSIONS[name])
 
 
+@pytest.mark.thorough
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)

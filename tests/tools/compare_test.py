@@ -17,7 +17,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools.compare import together, trials, variants
 from tests import runs
 
-pytestmark = pytest.mark.usefixtures("undrawn")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
 
 X = np.random.default_rng(0).normal(size=(96, 3)).astype(np.float32)
 DATA = {"x": X, "y": X.sum(1)}
@@ -108,7 +108,6 @@ FROZEN_BY_SEED = dict(
 )
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options",
     [dict(lift="mesh"), dict(vmapped=False), FROZEN_BY_SEED, dict(steps=None, epochs=1)],
@@ -118,7 +117,6 @@ def test_other_execution_paths_match_fit(options):
     assert_same(compare(**options).results["a"][1], fit(seed=1, **options))
 
 
-@pytest.mark.thorough
 def test_every_run_gets_all_batches_of_a_generator():
     def batches(count):
         return ({k: v[i : i + 16] for k, v in DATA.items()} for i in range(count))
@@ -131,7 +129,6 @@ def scheduled(rate):  # This schedule cannot take a traced rate.
     return optax.sgd(optax.warmup_cosine_decay_schedule(0, rate, 1, 50))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("optimizer", "best"),
     [
@@ -158,7 +155,6 @@ def test_a_rate_at_the_edge_and_tuning_on_the_test_set_warn():
     assert "'a', 0.01, is at the edge of the grid; add larger" in str(caught[1].message)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 def test_a_diverged_variant_does_not_lose_the_others(lift):
     with pytest.warns(UserWarning, match="variant 'wild' diverged: the .* is not finite"):
@@ -171,7 +167,6 @@ def test_a_diverged_variant_does_not_lose_the_others(lift):
     assert len(study.plot("seconds", link="1Gbit/s").axes[0].lines) == 2
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("vmapped", [True, pytest.param(False, marks=pytest.mark.thorough)])
 def test_runs_in_one_batch_stop_separately(vmapped):
     def stop(progress):
@@ -241,7 +236,6 @@ def test_each_point_lies_at_the_bytes_sent_until_then():
     assert line.get_xdata().tolist() == [0, 0, 0, 0, sent / 2, sent]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("passes", "step", "scores"),
     [("step_loop", "step_all", "scores"), (None, "train_steps", "evaluate_batch")],
@@ -257,7 +251,6 @@ def test_a_grid_compiles_its_step_and_evaluation_once(passes, step, scores, monk
     assert_same(study.results["a"][0], fit(test={"validation": DATA}))
 
 
-@pytest.mark.thorough
 def test_variants_share_the_devices_with_their_frozen_parameters(monkeypatch):
     used, step = set(), together.Lockstep.advance
 
@@ -276,7 +269,6 @@ def test_variants_share_the_devices_with_their_frozen_parameters(monkeypatch):
     assert_same(study.results["_ring $1 <b>"][0], fit(**options))
 
 
-@pytest.mark.thorough
 def test_local_steps_are_tuned_and_timed():
     study = compare(local_steps=3, optimizer=optax.sgd, learning_rates=[0, 0.1, 9], validation=DATA)
     assert_same(

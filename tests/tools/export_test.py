@@ -29,6 +29,7 @@ def run(tmp_path_factory):
         yield folder, train_and_evaluate(config, folder)
 
 
+@pytest.mark.thorough
 def test_the_mean_model_loads_without_jaxdecs_trainer(run, tmp_path, capsys):
     folder, summary = run
     assert export.main([str(folder), str(tmp_path / "out")]) == 0

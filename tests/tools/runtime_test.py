@@ -147,6 +147,7 @@ def test_planner_and_simulator_agree_on_bucketed_all_reduce(bandwidth):
     np.testing.assert_allclose(ours[:, 0, 0], theirs, rtol=1e-12)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("overlap", OVERLAPS)
 @pytest.mark.parametrize("bandwidth", [50.0, 160.0, 1000.0])
 def test_no_step_is_shorter_than_its_bound_and_equal_ones_meet_it(overlap, bandwidth):

@@ -28,7 +28,7 @@ from tests.peers.conftest import hub
 
 __all__ = ["hub", "start"]  # Fixtures.
 
-pytestmark = pytest.mark.usefixtures("undrawn")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
 
 TOKENS = np.arange(24).reshape(2, 12)
 
@@ -80,7 +80,6 @@ def assert_same_adapters(folder, other, tolerance):
         np.testing.assert_allclose(x, y, atol=tolerance, rtol=0)
 
 
-@pytest.mark.thorough
 def test_a_quantized_run_resumes_to_the_bit_and_is_exported(run, fields, tmp_path):
     copy = shutil.copytree(run, tmp_path / "copy")
     (copy / "summary.json").unlink()
@@ -133,7 +132,6 @@ def test_the_other_engines_check_their_memory_and_learn(engine, fields, tmp_path
     assert summary["eval/loss"] < 5.2  # It starts above log(260) = 5.6.
 
 
-@pytest.mark.thorough
 def test_a_run_that_is_too_large_names_settings_that_fit(fields, tmp_path, monkeypatch):
     fields = fields | {"model.quantize": None, "data.context": 512, "batch_size": 16}
 
@@ -195,7 +193,6 @@ def test_fewer_nodes_come_before_shorter_rows(available, advice, fields, tmp_pat
         device_memory.check(build(config, abstract=True), lambda x: build(x, abstract=True))
 
 
-@pytest.mark.thorough
 @pytest.mark.weekly_cases("simulate-True")
 @pytest.mark.parametrize(("lift", "is_changed"), [("mesh", False), ("simulate", True)])
 def test_a_device_holds_the_frozen_weights_once(lift, is_changed, tmp_path):
@@ -285,7 +282,6 @@ def test_the_dtype_auto_is_that_of_the_devices_to_compile_for(fields, monkeypatc
     assert [x.origin.dtype for x in built] == ["float32", "bfloat16"]
 
 
-@pytest.mark.thorough
 def test_exports_read_only_the_weights_that_they_need(run, fields, tmp_path):
     flags = "--format=huggingface", "--merge_onto=original"
     assert runs.call("export", str(run), str(tmp_path / "merged"), *flags).returncode == 0

@@ -27,7 +27,7 @@ from tests.peers.conftest import hub
 
 __all__ = ["hub", "start"]  # Fixtures.
 
-pytestmark = pytest.mark.usefixtures("undrawn")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
 
 SMALL = {"nodes": 2, "steps": 4, "local_steps": 2, "data.context": 64, "lift": "simulate"}
 TOKENS = np.arange(24).reshape(2, 12)
@@ -298,14 +298,12 @@ def test_a_token_that_the_model_lacks_matters_only_if_the_data_has_it(files, tmp
         )
 
 
-@pytest.mark.thorough
 def test_the_test_loss_is_printed_before_the_first_step(files, tmp_path, capsys):
     summary = train_and_evaluate(small(files, **{"algorithm.learning_rate": 1e-9}), tmp_path)
     assert f"before the first step: test loss {summary['eval/loss']:.4g}" in capsys.readouterr().out
     assert runs.records(tmp_path)[0]["step"] > 0
 
 
-@pytest.mark.thorough
 def test_epochs_on_the_command_line(files, tmp_path):
     fields = SMALL | {"model.pretrained": tiny_llama.folder(), "data.files": files}
     flags = [f"--config.{name}={value}" for name, value in fields.items() if name != "steps"]

@@ -39,6 +39,7 @@ def _models(result):
     return np.array([np.concatenate(leaves, axis=None) for leaves in models])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "fields",
     [

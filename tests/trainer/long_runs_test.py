@@ -80,6 +80,7 @@ def test_sentence_pairs_continue_after_a_resize():
         np.testing.assert_array_equal(found, expected[: len(found)])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("recipe", "nodes", "graph"),
     [

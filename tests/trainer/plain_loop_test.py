@@ -173,6 +173,7 @@ def assert_independent(rows, variance):
     np.testing.assert_allclose(np.cov(rows) / variance, np.eye(len(rows)), atol=0.12)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("tx", "wrap", "fields"),
     [

@@ -247,6 +247,7 @@ def test_the_mean_model_sees_each_test_batch_on_one_node():
     assert scores["eval/loss"] == pytest.approx(np.average(losses, weights=[5] * 8 + [3]))
 
 
+@pytest.mark.thorough
 def test_the_default_test_batch_shrinks_to_the_training_microbatch(monkeypatch):
     assert make_run(Linen()).eval_rows == 1000
     monkeypatch.setattr(eval_batches, "SMALL_BYTES", 1000)

@@ -203,6 +203,7 @@ def test_any_algorithm_topology_and_partition_runs(fields, tmp_path):
     assert np.isfinite(summary["eval/loss"])
 
 
+@pytest.mark.thorough
 def test_nothing_compiles_after_the_first_period(tmp_path):
     lowered = []
 

@@ -149,6 +149,7 @@ def config_of(**fields):
     return config
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("per_host", [4, 2])
 def test_a_host_sends_the_least_bytes(per_host):
     target = targets.find("cpu:8")

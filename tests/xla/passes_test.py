@@ -117,6 +117,7 @@ def test_steps_share_an_executable_unless_that_is_turned_off(disabled, executabl
     assert step._cache_size() == executables
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("vmapped", [True, False])
 @pytest.mark.parametrize("values", [(0, 1, 2, 3), (0, 0, 0, 3)])
 @pytest.mark.parametrize("kind", [list, np.stack, jnp.stack])
@@ -219,6 +220,7 @@ def test_jax_still_has_the_names_that_estimates_rely_on():
         assert jaxdec.algorithms.copies.find(tx, x, copy(x), x) == {0: 0}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "fields",
     [

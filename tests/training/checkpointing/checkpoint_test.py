@@ -102,6 +102,7 @@ def _at_step(step, monkeypatch, do):
     monkeypatch.setattr(RunLog, "advance", advance_or_do)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("at", [3, 26, 57])
 def test_a_run_killed_anywhere_ends_the_same(at, uninterrupted, tmp_path, monkeypatch):
     def die():
@@ -143,6 +144,7 @@ def test_a_full_disk_is_one_line_and_loses_nothing(uninterrupted, tmp_path):
     _assert_same_end(tmp_path, uninterrupted)
 
 
+@pytest.mark.thorough
 def test_sigterm_saves_and_the_same_call_continues(uninterrupted, tmp_path, monkeypatch):
     _at_step(33, monkeypatch, lambda: os.kill(os.getpid(), signal.SIGTERM))
     with pytest.raises(TrainingInterruptedError, match="run the same command to resume"):
@@ -153,6 +155,7 @@ def test_sigterm_saves_and_the_same_call_continues(uninterrupted, tmp_path, monk
     _assert_same_end(tmp_path, uninterrupted)
 
 
+@pytest.mark.thorough
 def test_a_half_written_checkpoint_is_never_picked_up(uninterrupted, unsummarized):
     newest = unsummarized / "checkpoints" / "60"
     newest.rename(newest.with_name("60.orbax-checkpoint-tmp-1"))

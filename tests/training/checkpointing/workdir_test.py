@@ -36,6 +36,7 @@ def _largest(folder):
     return max((x for x in folder.rglob("*") if x.is_file()), key=lambda x: x.stat().st_size)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("damage", ["cut short", "another bit"])
 def test_a_damaged_checkpoint_is_set_aside_and_the_one_before_taken(stopped, capsys, damage):
     before = read_records(stopped)[-1]
