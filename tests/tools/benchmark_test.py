@@ -40,7 +40,7 @@ def test_a_method_that_never_improves_ends_with_a_warning(monkeypatch):
     )
     monkeypatch.setattr(jaxdec.data, "load", lambda _: jaxdec.data.Dataset(images, images, (), 10))
     monkeypatch.setattr(benchmark, "MAX_RATES", 6)
-    idle = {"optimizer": "dsgd", "schedule": "constant", "steps": 2}
+    idle = {"optimizer": "dsgd", "schedule": {"name": "constant", "warmup_steps": 0}, "steps": 2}
     idle["loss"] = lambda model, batch: 0 * model(batch["inputs"]).sum()
     with pytest.warns(UserWarning, match="still at the edge of a grid of 6 rates"):
         jaxdec.benchmark("fashion_mnist", {"idle": idle})
