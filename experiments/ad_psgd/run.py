@@ -1,12 +1,11 @@
 """Compares AD-PSGD with all-reduce, D-PSGD and a parameter server in simulated time.
 
 Run: python -m experiments.ad_psgd.run
-     data: jaxdec data prepare fashion_mnist; and stdlib
+     data: jaxdec data prepare fashion_mnist
 
 Writes results.jsonl and time.png, and updates the README's tables. Finished runs are skipped.
 """
 
-import functools
 import json
 import pathlib
 import tempfile
@@ -19,13 +18,11 @@ from ml_collections import ConfigDict
 from rich.progress import track
 
 from configs import default
-from experiments.stdlib_gpt import run as stdlib_gpt
 from experiments.study import (
     Cell,
     Outcome,
     Results,
     Study,
-    bits,
     difference,
     markdown,
     mean_and_error,
@@ -67,8 +64,6 @@ SIZES = (1, 2, 4, 8, 16, 32, 64, 128)
 RATES = (0.01, 0.03, 0.1, 0.3)
 CONDITIONS = {"equal speed": {}, "one 10× slow": {"clock.preset": "slow_worker_10x"}}
 IMAGES, TARGET = 60_000, 0.86
-# The best of three learning rates for the GPT, both with all-reduce and with synchronous gossip.
-GPT_RATE = 1.6e-2
 
 
 def get_config() -> ConfigDict:
@@ -118,34 +113,6 @@ def speed_cases() -> dict[tuple[str, int], dict[str, Any]]:
     }
 
 
-def gpt_config() -> ConfigDict:
-    """Returns the config of experiments/stdlib_gpt with ResNet-50's simulated timing."""
-    config = stdlib_gpt.get_config().copy_and_resolve_references()
-    config.clock = get_config().clock
-    config.eval_every = config.steps // 20
-    return config
-
-
-gpt = Study(
-    HERE,
-    gpt_config,
-    {
-        method: Cell(METHODS[method] | adam | {"data.name": "stdlib"}, (GPT_RATE,))
-        for method, adam in {
-            "AD-PSGD": default.DECENTRALIZED_ADAM,
-            "all-reduce": default.ALLREDUCE_ADAM,
-        }.items()
-    },
-    score="eval/loss",
-)
-
-
-def gpt_timed(method: str, condition: str) -> dict[str, Any]:
-    """Returns overrides that simulate only the timing of a GPT run, without training."""
-    timing = {"algorithm.learning_rate": GPT_RATE, "clock.timing_only": True}
-    return gpt.cells[method].overrides | CONDITIONS[condition] | timing
-
-
 def _cell(method: str, condition: str) -> Cell:
     return Cell(METHODS[method] | CONDITIONS[condition], [r * _scale(method) for r in RATES])
 
@@ -166,12 +133,12 @@ training = Study(
 )
 
 
-def train(config: ConfigDict, score: str = "eval/accuracy") -> dict[str, Any]:
-    """Returns a run's summary, with [virtual seconds, test score] for each evaluation."""
+def train(config: ConfigDict) -> dict[str, Any]:
+    """Returns a run's summary, with [virtual seconds, test accuracy] for each evaluation."""
     with tempfile.TemporaryDirectory() as folder:
         summary = simulate(config, folder)
         lines = read_lines(pathlib.Path(folder), "metrics.jsonl")
-    curve = [[line["virtual_seconds"], line[score]] for line in lines if "eval/loss" in line]
+    curve = [[x["virtual_seconds"], x["eval/accuracy"]] for x in lines if "eval/loss" in x]
     return summary | {"curve": curve}
 
 
@@ -193,7 +160,7 @@ def do(
 
 def tables() -> dict[str, str]:
     """Returns the README's tables from results.jsonl."""
-    results, trained, gpts = Results(HERE), training.outcomes(), gpt.outcomes()
+    results, trained = Results(HERE), training.outcomes()
     return {
         "slow worker": _slow_table(results, "worker"),
         "slow link": _slow_table(results, "link"),
@@ -228,18 +195,7 @@ def tables() -> dict[str, str]:
                 for method in METHODS
             ],
         ),
-        "gpt": markdown(
-            ["method", "bits per byte", "− all-reduce", *(f"virtual s, {c}" for c in CONDITIONS)],
-            [[method, *_gpt(results, gpts, method)] for method in gpts],
-        ),
     }
-
-
-def _gpt(results: Results, outcomes: dict[str, Outcome], method: str) -> list[str]:
-    ours, theirs = bits(outcomes[method]), bits(outcomes["all-reduce"])
-    times = [results.line(gpt_timed(method, each))["virtual_seconds"] for each in CONDITIONS]
-    against = difference(ours, theirs, 3) if method != "all-reduce" else ""
-    return [mean_and_error(ours, 3), against, *(f"{seconds:.0f}" for seconds in times)]
 
 
 def _epoch(line: dict[str, Any]) -> float:
@@ -361,8 +317,6 @@ def main() -> None:
     keep_compiled()
     do([*slow_cases().values(), *speed_cases().values()], get_config, timed)
     training.run_by(lambda added: do(added, trained_config, train))
-    do([gpt_timed(method, each) for method in gpt.cells for each in CONDITIONS], gpt_config, timed)
-    gpt.run_by(lambda added: do(added, gpt_config, functools.partial(train, score=gpt.score)))
     report(HERE, tables())
     plot().savefig(HERE / "time.png", dpi=130)
 

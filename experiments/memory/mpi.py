@@ -33,7 +33,6 @@ MODEL_BYTES = 4 * stages.LAYERS * WIDTH**2
 RUNS: dict[str, dict[str, Any]] = {
     "host": {"engine": "host"},
     "host, optax.adamw": {"engine": "host", "optimizer": optax.adamw(1e-3)},
-    "async": {"engine": "async", "topology": "complete_bipartite", "eval_every": 2},
 }
 
 
@@ -128,7 +127,7 @@ def run_rank(root: pathlib.Path) -> None:
 
 
 def tables() -> dict[str, str]:
-    """Returns the README's tables for the MPI engines."""
+    """Returns the README's tables for the host engine."""
     lines = study.read_lines(FOLDER, RESULTS)
 
     def table(field: str, summarize: Callable[[list[float]], str]) -> str:
