@@ -70,6 +70,7 @@ JOBS = tests/distributed tests/engines tests/training/checkpointing tests/traini
 	tests/algorithms/algorithms_test.py::test_execution_modes_agree_in_float32 \
 	tests/trainer/train_test.py::test_a_mesh_of_any_shape_is_the_same_run \
 	tests/trainer/train_test.py::test_a_model_mixed_in_place_makes_the_same_run \
+	'tests/trainer/differential_test.py::test_a_mesh_matches_the_simulation[equinox-resnet-{}]' \
 	tests/documentation_test.py \
 	'tests/wheel_test.py::test_a_notebook_installs_an_uploaded_wheel_and_runs[momentum_bias]'
 

@@ -245,7 +245,7 @@ def _microbatch_gradient(
 
 def _if_finite(loss: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:
     """Returns `old` in place of new floating-point numbers if the loss is not finite."""
-    if not jnp.issubdtype(new.dtype, jnp.inexact):
+    if not jnp.issubdtype(jax.typeof(new).dtype, jnp.inexact):  # A constant may be a Python scalar.
         return new
     return jnp.where(jnp.isfinite(loss), new, old)
 
