@@ -93,7 +93,7 @@ def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
     others = {f"model.{field}": None for field in config.model if field not in ("name", "hidden")}
     title, cell = list(whole.cells.items())[-1]
     small = studies.Cell(
-        cell.overrides | others | {"data.context": None} | SMALL, tuple(cell.rates)[:2]
+        cell.overrides | others | {"data.context": None} | SMALL, (cell.rates[0], 2 * cell.rates[0])
     )
     reduced = dataclasses.replace(
         whole, folder=tmp_path, cells={title: small}, score="eval/accuracy", seeds=(0, 1)
