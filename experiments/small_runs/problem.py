@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import optax
 
-DIGITS = pathlib.Path(__file__).parents[2] / "jaxdec" / "data" / "digits.npz"
+DIGITS = pathlib.Path(__file__).parents[2] / "jaxdec" / "data" / "vision" / "digits.npz"
 TRAINING_EXAMPLES = 1437
 BATCH_SIZE = 128
 
