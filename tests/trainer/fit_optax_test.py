@@ -84,7 +84,7 @@ def test_labels_work_in_a_function_of_the_gossip_with_sharded_parameters():
     fields["topology"] = {"name": "hierarchical", "local": 2, "outer": "one_peer_exponential"}
     result = fit(PARAMS, squared, lambda gossip: decentralize(LABELLED, gossip), **fields)
     assert_matches_loop(result, LABELLED)
-    assert result.summary["bytes_sent_per_node_per_step"] == 6 * 4 / 2
+    assert result.summary["bytes_sent_per_node_per_step"] == 3 * 6 * 4  # Three neighbours.
 
 
 def test_asynchronous_workers_pass_the_value():
