@@ -15,7 +15,7 @@ from experiments.small_runs.problem import WORKLOADS
 
 FOLDER = pathlib.Path(__file__).parent
 SIDES = ("plain", "with_jaxdec")
-REPEATS = 11
+REPEATS = 3
 
 
 def measure(side: str, workload: str, home: str) -> dict[str, Any]:
