@@ -160,6 +160,7 @@ def exposed_share(found, chip):
     return schedule.predict(found, chip.leaving_at(found.host_bytes / seconds)).exposed_s / seconds
 
 
+@pytest.mark.weekly_cases("*data*")
 @pytest.mark.parametrize("mesh", [{"model": 4}, {"data": 2, "model": 2}], ids=str)
 def test_a_sharded_gpt_hides_one_model_per_host_and_moves_its_output_layer_once(mesh, tmp_path):
     config, target = llama.get_config(), targets.find("cuda:a100:4x4")

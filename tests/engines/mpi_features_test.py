@@ -65,8 +65,16 @@ def assert_local_steps_match_numpy(outcomes):
         np.testing.assert_allclose(found, expected[-1], rtol=0, atol=1e-5, err_msg=name)
 
 
-def test_consecutive_runs_of_one_job(tmp_path, start):
-    compared = [name for name in CASES if name not in ("FSDP", "data parallel")]
+@pytest.mark.weekly_cases("all")
+@pytest.mark.parametrize(
+    "compared",
+    [
+        ["callbacks", "local steps"],
+        [name for name in CASES if name not in ("FSDP", "data parallel")],
+    ],
+    ids=["some", "all"],
+)
+def test_consecutive_runs_of_one_job(compared, tmp_path, start):
     names = ["host diverges", "async diverges", *compared, "resumed", "async"]
     found = train_over_mpi(start, tmp_path, 2, names)
     assert all("is not finite" in found[name] for name in names[:2])

@@ -244,7 +244,7 @@ def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
     assert line.encode() not in written
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_sparse_peers_match_a_replay_and_keep_equal_anchors(internet):
     """One peer joins, is late for a while, and outlives a restart of the hub and the other peer."""
     outer = SPARSE | {"weights": "work"}
@@ -301,8 +301,7 @@ async def _record(documents):
     return (await documents.read(Record, "record"))[0]
 
 
-@pytest.mark.slow
-@pytest.mark.weekly_cases("None")
+@pytest.mark.weekly
 @pytest.mark.parametrize("warmup", [None, 4])
 def test_an_exact_average_matches_a_replay_through_a_join_and_a_kill(warmup, hub, tmp_path):
     outer = EXACT | {"join_warmup_steps": warmup, "checkpoint_minutes": 0.01}

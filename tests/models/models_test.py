@@ -398,6 +398,7 @@ def test_rotary_products_see_only_the_distance():
     assert rotate(jnp.ones((1, 2, 1, 8), jnp.bfloat16)).dtype == jnp.bfloat16
 
 
+@pytest.mark.weekly_cases("gpt2")
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_remat_gives_the_same_gradients_and_keeps_less(name):

@@ -89,6 +89,7 @@ def test_missing_or_damaged_files_are_one_error(tmp_path):
         from_pretrained(tmp_path)
 
 
+@pytest.mark.weekly_cases("gpt2")
 @pytest.mark.thorough
 @pytest.mark.parametrize("style", ["gpt2", "llama"])
 def test_a_packed_batch_has_the_loss_and_gradient_of_its_examples(style, monkeypatch):

@@ -24,7 +24,6 @@ from tests.peers.simulation.schedules import play, simulate
 from tests.peers.simulation.world import KINDS, World
 from tests.seeds import first_seed
 
-FIXED_SEEDS = range(15)
 SCHEDULES, GROUPS = 200, 10
 MODEL = 8 * WIDTH  # Bytes. A state has three times as many.
 ENDLESS = 10**6
@@ -33,8 +32,9 @@ kinds = pytest.mark.parametrize("kind", KINDS)
 
 @pytest.mark.thorough
 @kinds
-def test_fixed_schedules_of_faults_break_no_invariant(kind):
-    for seed in FIXED_SEEDS:
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 15), marks=pytest.mark.weekly)])
+def test_fixed_schedules_of_faults_break_no_invariant(kind, seeds):
+    for seed in seeds:
         simulate(kind, seed)
 
 

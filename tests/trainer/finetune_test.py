@@ -174,7 +174,7 @@ def test_the_host_engine_matches_simulation(run, files, tmp_path, start):
     assert_close(exported(tmp_path / "mpi", tmp_path / "a"), exported(run, tmp_path / "b"))
 
 
-@pytest.mark.slow
+@pytest.mark.weekly
 def test_a_peer_learns(files, tmp_path, hub, monkeypatch):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
     summary = train_and_evaluate(small(files, engine="peers", steps=10), tmp_path / "run")

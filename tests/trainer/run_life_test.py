@@ -618,7 +618,7 @@ def _forget_programs():
         jax.clear_caches()
 
 
-@pytest.mark.weekly_cases("sparseloco")
+@pytest.mark.weekly_cases("diloco", "sparseloco")
 @pytest.mark.parametrize(
     "life",
     [

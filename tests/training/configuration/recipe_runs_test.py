@@ -80,6 +80,11 @@ def test_the_variants_are_found():
 
 @pytest.mark.thorough
 @pytest.mark.weekly_cases(
+    "gpt2_small:fast",
+    "llama:1b",
+    "pretrain",
+    "slow_links:sparse",
+    "slow_links:streaming",
     "pretrain:1b",
     "pretrain:fast",
     "pretrain:scaled",
