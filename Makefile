@@ -34,7 +34,7 @@ test-fast test-thorough test-jobs test-promised test-internals test-interop test
 test-fast: $(BIN)/.dev
 	$(PYTEST) -m "not slow and not thorough"
 
-# Sweeps over many algorithms, models and recipes. Like the fast tests, they need no root.
+# Tests that take several seconds each. Like the fast tests, they need no root.
 test-thorough: $(BIN)/.dev
 	$(PYTEST) -m "thorough and not slow"
 

@@ -75,6 +75,12 @@ def pytest_pycollect_makeitem():
     return made
 
 
+def pytest_itemcollected(item):
+    """Marks the doctests of the packages whose examples build or train models as thorough."""
+    if item.nodeid.startswith(("jaxdec/models/", "jaxdec/tools/", "jaxdec/training/")):
+        item.add_marker("thorough")
+
+
 def pytest_terminal_summary(terminalreporter):
     """Prints the seed of the random examples."""
     terminalreporter.line(f"{seeds.VARIABLE}={seeds.first_seed()} repeats these random examples")

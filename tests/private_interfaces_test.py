@@ -232,6 +232,7 @@ def test_schedules_follow_the_run_whatever_their_states_are_called(monkeypatch, 
     assert update == (1 + 0.5) * 0.5 * 0.5
 
 
+@pytest.mark.thorough
 def test_a_run_resumes_from_a_checkpoint_in_another_layout(tmp_path, monkeypatch, undrawn):
     with_other_layout(monkeypatch)
     with pytest.warns(RuntimeWarning, match="is read into memory"):

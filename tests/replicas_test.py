@@ -202,6 +202,7 @@ def test_an_optimizer_on_the_gossip_of_nodes_follows_its_recursion(method):
     np.testing.assert_allclose(state[0], expected[-1], atol=1e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("in_shard_map", [False, True])
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_multi_steps_gossip_once_per_update(kind, in_shard_map):
@@ -250,6 +251,7 @@ def test_a_node_sends_one_model_in_its_wire_format(beside, wire_dtype, size, err
     np.testing.assert_allclose(found.mean(1), X.mean(1), atol=1e-6)
 
 
+@pytest.mark.thorough
 def test_each_round_is_compiled_once_and_rounds_with_a_new_key(caplog):
     nodes = make(wire_dtype="int8")
     step = nodes.jit(same, same)
@@ -265,6 +267,7 @@ def test_each_round_is_compiled_once_and_rounds_with_a_new_key(caplog):
     assert "Compiling" not in caplog.text
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize("key", [jax.random.key, jax.random.PRNGKey])
 def test_nodes_get_their_own_keys_and_share_other_arguments(kind, key):

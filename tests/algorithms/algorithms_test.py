@@ -191,6 +191,7 @@ def test_bfloat16_gradients_do_not_round_the_mixing(key):
     np.testing.assert_allclose(updates, expected, rtol=0, atol=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rate", [1e-30, 1e-41])
 @pytest.mark.parametrize("key", ["qg_dmsgd", "slowmo"])
 def test_an_underflowing_learning_rate_counts_as_zero(key, rate):
@@ -252,6 +253,7 @@ def test_allreduce_averages_over_hosts_and_their_replicas():
     np.testing.assert_allclose(updates, -3.5)
 
 
+@pytest.mark.thorough
 def test_traced_phase_equals_static_phase():
     tx, topology, x0, _ = _case("slowmo", "aer")
     data = (A.astype(np.float32), B.astype(np.float32))
@@ -270,6 +272,7 @@ def test_traced_phase_equals_static_phase():
     np.testing.assert_allclose(carry[0], static[-1], rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.thorough
 def test_accumulated_adam_of_window_one_is_optax_adamw():
     rng = np.random.default_rng(0)
     params = {"a": rng.standard_normal((3, 2)).astype(np.float32), "b": np.float32([1, -2])}

@@ -82,6 +82,7 @@ METHODS = {
 }
 
 
+@pytest.mark.thorough
 def test_identical_replicas_stay_identical_and_differing_ones_keep_their_mean():
     """Runs all variants for 300 steps with the same constant gradient on every node."""
     txs = {

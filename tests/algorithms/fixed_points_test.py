@@ -90,6 +90,7 @@ def _compressed_limit(rate, order):
 TENTH = dict(compressor="top_k", keep=0.1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("order", ["atc", "awc"])
 def test_choco_reaches_the_limit_of_what_it_compresses(order):
     models = _limit("choco", MESH, steps=1000, order=order, consensus_rate=0.3, **TENTH)
@@ -100,6 +101,7 @@ def test_choco_with_a_tenth_of_the_entries_diverges_at_a_rate_of_one():
     assert _error(_limit("choco", MESH, steps=500, consensus_rate=1.0, **TENTH)) > 1e3
 
 
+@pytest.mark.thorough
 def test_deep_squeeze_error_is_proportional_to_its_consensus_rate():
     """It compresses the models themselves, whose entries never vanish."""
     away = []

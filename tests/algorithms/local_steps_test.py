@@ -109,6 +109,7 @@ def test_sparseloco_matches_the_reference_with_bitwise_equal_anchors(mode, delay
     assert step._cache_size() <= 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", [*execution_modes.LIFTS, "apart"])
 def test_diloco_matches_torchft(mode):
     saved = json.loads((pathlib.Path(__file__).parent / "torchft_diloco.json").read_text())
@@ -159,6 +160,7 @@ def test_the_stability_check_predicts_the_reference(name, momentum):
             jaxdec.analysis.check_outer(name, topology, momentum=momentum)
 
 
+@pytest.mark.thorough
 def test_multi_steps_belongs_inside():
     averaging = outer.local_sgd(GOSSIP)
     plain = local_steps(optax.sgd(0.02), averaging, 2)

@@ -156,6 +156,7 @@ def test_the_heads_of_stacked_attention_form_one_matrix_per_layer(name):
         np.testing.assert_allclose(found[layer]["bias"], adam, rtol=1e-4)
 
 
+@pytest.mark.thorough
 def test_plain_matrices_get_the_state_and_the_updates_of_optax():
     x = _random(embedding=(6, 4), kernel=(4, 6), bias=(6,))
     ours = jaxdec.algorithms.muon(ALONE, 0.1, weight_decay=0.3)
@@ -165,6 +166,7 @@ def test_plain_matrices_get_the_state_and_the_updates_of_optax():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), found, expected)
 
 
+@pytest.mark.thorough
 def test_it_warns_where_it_cannot_tell_and_takes_the_users_axes():
     x = _random(heads=(2, 6, 4), table=(4, 4))
     with pytest.warns(UserWarning, match=r"Muon cannot tell .* heads \[2, 6, 4\] as sio; set"):
@@ -187,6 +189,7 @@ def test_bad_axes_are_refused(axes, message):
         jaxdec.fit(_random(w=(2, 2)), lambda x, _: x["w"].sum(), algorithm=algorithm, **fields)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("dtype", "error"), [(None, 1e-4), ("bfloat16", 0.04)])
 def test_wide_layers_match_numpy_in_either_dtype(dtype, error):
     x = _random(stack=(2, 96, 72))
@@ -196,6 +199,7 @@ def test_wide_layers_match_numpy_in_either_dtype(dtype, error):
     assert np.linalg.norm(found - expected) < error * np.linalg.norm(expected)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("dtype", "given"), [("bfloat16", None), ("float32", None), ("bfloat16", "float32")]
 )
@@ -211,6 +215,7 @@ def test_a_run_multiplies_in_its_models_dtype_one_layer_at_a_time(dtype, given):
     assert {(x.dtype.name, x.ndim) for x in products} == {(given or dtype, 2)}
 
 
+@pytest.mark.thorough
 def test_a_run_says_which_parameters_get_which_optimizer(capsys):
     model = _random(embed=(5, 2)) | {"layers": [_random(kernel=(2, 2), bias=(2,))] * 3}
     model["heads"] = _random(kernel=(2, 3, 4), bias=(3, 4))

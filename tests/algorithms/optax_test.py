@@ -195,6 +195,7 @@ def _schedule_free(W, targets, order, steps, rate=0.1, b1=0.9):
     return (y - (1 - b1) * z) / b1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("order", ["awc", "atc"])
 def test_a_second_copy_of_the_model_is_averaged_too(order, lift):
@@ -273,6 +274,7 @@ def test_a_node_whose_gradient_is_not_finite_still_gossips(lift):
     np.testing.assert_allclose(found, topology.matrix(0) @ x - [1, 1, 0, 1], rtol=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["adam", "decentlam"])
 def test_a_step_count_stored_per_node_selects_the_round_on_a_mesh(name):
     tx = COUNTED[name]()

@@ -12,6 +12,7 @@ from tests import ROOT
 SAVED = ROOT / "tests" / "workdirs" / "allreduce"
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("nodes", [4, 3])
 @pytest.mark.parametrize("name", ["copies", "once"])

@@ -25,6 +25,7 @@ def resumed(start, folder, **fields):
     return out
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("undrawn")
 def test_spmd(tmp_path, capsys):
     folder = shutil.copytree(INTERRUPTED / "spmd", tmp_path / "run")

@@ -86,6 +86,7 @@ def test_it_is_evaluated(mine):
     np.testing.assert_allclose(_scores(scores), _scores(expected), **ROUNDED)
 
 
+@pytest.mark.thorough
 def test_another_run_starts_from_it(mine, capsys):
     mine.update({"restore": "finished", "steps": 24, "nodes": 4, "eval_every": 24})
     assert train_and_evaluate(mine, "new")["steps"] == 24
@@ -148,6 +149,7 @@ def test_no_field_was_ever_removed():
     assert set(serialization._before()) >= serialization.FORMAT_1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("change", "message"),
     [

@@ -159,6 +159,7 @@ def test_imagenet_holds_8_gb_or_two_batches(cores, size, image_bytes, monkeypatc
     assert (layout.has_processes, layout.readers) == (True, cores)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_on_demand", [False, True])
 def test_reading_stays_within_its_budget(is_on_demand, monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 16)
@@ -202,6 +203,7 @@ def test_a_source_that_cannot_be_copied_is_refused():
         next(data.prefetched(batches_of(indexed.Indexed(source, "train")), 0, Budget(1)))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("abstract", [False, True])
 def test_imagenet_stays_uint8_until_the_loss(abstract):
     config = imagenet_decentlam.get_config()

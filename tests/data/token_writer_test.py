@@ -90,6 +90,7 @@ FILES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", FILES)
 def test_each_record_is_in_one_split_with_the_tokenizers_ids(name, tokenizer, tmp_path):
     (tmp_path / "corpus").mkdir()

@@ -372,6 +372,7 @@ def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, mess
         assert peer.wire.getpeername()[1] == coordinator.wire.getsockname()[1]
 
 
+@pytest.mark.thorough
 def test_a_duplicate_index_is_named_by_all():
     address = f"127.0.0.1:{_free_port()}"
     outcomes = _gather((address, 3, 0, 2), (address, 3, 1, 2), (address, 3, 1, 2))

@@ -120,6 +120,7 @@ def test_waiting_for_an_own_thread_is_no_wait(clock):
     assert done.wait(runs.HANGS)
 
 
+@pytest.mark.thorough
 def test_a_compilation_is_no_wait(clock):
     """Compilation can leave the main thread idle, as a collective does."""
     main = MainThread()

@@ -152,6 +152,7 @@ def _workers(replicas, group, hold=None, taken=None, deadline=30.0, cuts=None, w
     ]
 
 
+@pytest.mark.thorough
 @pytest.mark.weekly_cases("adam-strict", "sgd-delta")
 @pytest.mark.parametrize("mode", ["delta", "strict"])
 @pytest.mark.parametrize(

@@ -350,6 +350,7 @@ def test_parts_of_a_round_make_its_matrix(graph):
         np.testing.assert_allclose(matrix, graph.matrix(step), atol=1e-12)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

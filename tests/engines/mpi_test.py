@@ -140,6 +140,7 @@ def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
     assert steps == [*sorted(set(steps)), 800]  # and the evaluation
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("each", "flags", "message"),
     [

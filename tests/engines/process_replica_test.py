@@ -55,6 +55,7 @@ def test_an_exchange_leaves_one_model_on_the_device_and_frees_its_buffers_for_re
     assert live() - before <= ARRAYS
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])
 def test_nan_in_the_last_array_leaves_all_arrays_unchanged(wire_dtype):
     pairing = PairwiseAverage(wire_dtype)

@@ -80,6 +80,7 @@ def test_data_workers_read_the_same_batches():
     np.testing.assert_array_equal(taken(run, 1, 9, first=2), taken(make_run(), 1, 9, first=2))
 
 
+@pytest.mark.thorough
 def test_unequal_shares_of_private_data_are_reported(monkeypatch):
     tickets = Tickets(200)
     monkeypatch.setattr(trainer, "Tickets", lambda total, first: tickets)
@@ -99,6 +100,7 @@ def test_unequal_shares_of_private_data_are_reported(monkeypatch):
     assert 0 < np.mean([*result.history["averages_per_step"].values()]) <= averages + 1e-9
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("optimizer", "schedule", "steps", "moved"),
     [

@@ -135,6 +135,7 @@ def test_a_run_of_the_study_of_worth_is_the_recipe_with_its_flags(tmp_path, monk
     assert [x.loss for x in search.recorded()] == [pytest.approx(expected, rel=1e-3)]
 
 
+@pytest.mark.thorough
 def test_the_commands_of_the_study_of_worth_are_those_of_its_runs():
     study = MODULES["worth"]
     assert (study.HERE / "commands.sh").read_text() == study.commands()

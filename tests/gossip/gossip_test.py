@@ -61,6 +61,7 @@ def test_is_the_mixing_matrix(graph, lift):
             np.testing.assert_allclose(mixed[name], expected, rtol=0, atol=2e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_traced_phase_is_static_phase(lift):
     gossip = jaxdec.Gossip(GRAPHS["with_mean"])
@@ -159,6 +160,7 @@ def test_node_index_is_read_once_per_round(parts):
     assert lookups(9) == lookups(2) > 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("n", [5, 6, 7])
 def test_exact_mean_of_identical_replicas_stays_near_for_any_n(n, lift):
@@ -289,6 +291,7 @@ def test_by_permutes_there_is_no_other_collective():
     assert sent == {"collective-permute": (3 + 1 + 3) * shard}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("dtype", "wire", "width"),
     [("float32", None, 4), ("float32", "bfloat16", 2), ("bfloat16", None, 2)],
@@ -470,6 +473,7 @@ def test_step_holds_no_collective_but_gossip(key, graph):
         assert moved == ({"collective-permute": models * MODEL_BYTES} if models else {})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("key", ["decentlam", "accumulated_adamw"])
 def test_bfloat16_wire_moves_half_the_bytes(key):
     topology = GRAPHS["ring"]
@@ -477,6 +481,7 @@ def test_bfloat16_wire_moves_half_the_bytes(key):
     assert hlo.collectives(text) == {"collective-permute": 2 * MODEL_BYTES // 2}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("key", ["decentlam", "accumulated_adamw", "dmsgd"])
 def test_two_model_shards_halve_the_bytes_per_device(key):
     topology = jaxdec.topology.one_peer_exponential(4)

@@ -17,6 +17,7 @@ def stacked(n):
     return [rng.normal(size=(n, *shape)).astype(np.float32) for shape in SHAPES]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("topology", "sizes", "models"),
     [

@@ -39,6 +39,7 @@ def test_a_message_has_at_most_half_a_bit_per_parameter(shape):
     assert 8 * message.size <= 0.5 * like.size
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("bad", [np.nan, -np.inf])
 def test_divergence_is_not_hidden(bad):
     x = np.linspace(-1, 2, 100, dtype=np.float32)

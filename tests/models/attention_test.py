@@ -86,6 +86,7 @@ def test_the_compiled_gradient_needs_memory_that_is_linear_in_the_length(dropout
     assert long <= 2 * short
 
 
+@pytest.mark.thorough
 def test_hidden_blocks_are_skipped_also_for_simulated_nodes(monkeypatch):
     scores, visited = blocked_attention._scores, []
 

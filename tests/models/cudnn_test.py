@@ -77,6 +77,7 @@ def test_own_cudnn_attention_trains_like_xla(placement, frozen):
         np.testing.assert_allclose(ours, theirs, atol=0.03 * np.abs(theirs).max() + 1e-3)
 
 
+@pytest.mark.thorough
 def test_a_bias_works_with_sharded_heads_outside_shard_map():
     """The host engine compiles a node's step in this way."""
     mesh = jaxdec.nodes.make_mesh(1, model=2)
@@ -92,6 +93,7 @@ def test_a_bias_works_with_sharded_heads_outside_shard_map():
     np.testing.assert_allclose(np.float32(ours), np.float32(attend("xla", q, bias)), atol=0.05)
 
 
+@pytest.mark.thorough
 def test_lora_in_bfloat16_keeps_flash_attention():
     rngs = nnx.Rngs(0)
     gpt = jaxdec.models.Gpt((8,), 32, layers=1, heads=2, width=16, dtype="bfloat16", rngs=rngs)

@@ -68,6 +68,7 @@ def _numpy_llama(weights, tokens):
     return norm(x, weights["norm"]) @ weights["head"]["embedding"].T
 
 
+@pytest.mark.thorough
 def test_llama_matches_numpy():
     model = _model(**LLAMA)
     weights = jax.tree.map(lambda x: np.asarray(x, float), nnx.to_pure_dict(nnx.state(model)))
@@ -106,6 +107,7 @@ def test_scanned_layers_start_differently_and_only_their_kernels_decay():
     assert decayed == {"kernel"}
 
 
+@pytest.mark.thorough
 def test_a_scanned_program_does_not_grow_with_depth():
     def lines(layers):
         gradient = jax.jit(jax.grad(lambda model: model(BATCH["inputs"]).sum()))

@@ -248,6 +248,7 @@ def test_eval_outputs_do_not_depend_on_other_examples():
     np.testing.assert_allclose(call(model, batch)[:2], call(model, batch[:2]), atol=1e-5)
 
 
+@pytest.mark.thorough
 def test_batch_norm_follows_the_batch():
     model = build("resnet20")
     batch = inputs("resnet20", 16)
@@ -308,6 +309,7 @@ def test_parameters_may_be_cast_before_layers_do(name):
     np.testing.assert_array_equal(found, expected)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("kernel", "stride"), [(3, 1), (3, 2), (5, 2), (2, 2)])
 def test_patch_convolution_is_a_convolution(kernel, stride):
     fields = dict(dtype=jnp.float32)
@@ -343,6 +345,7 @@ def test_a_missing_channel_axis_is_added(name):
     np.testing.assert_array_equal(call(model, batch), call(model, batch[..., jnp.newaxis]))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("zero_scale", [False, True])
 def test_residuals_start_at_the_identity(zero_scale):
     @jax.jit
@@ -356,6 +359,7 @@ def test_residuals_start_at_the_identity(zero_scale):
         assert (last == (0 if zero_scale else 1)).all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_the_future_does_not_change_the_past(name):
     model, tokens = build(name), inputs(name, 2)
@@ -387,6 +391,7 @@ def test_positions_matter(name, monkeypatch):
     assert difference() < 1e-5
 
 
+@pytest.mark.thorough
 def test_rotary_products_see_only_the_distance():
     q, k = jnp.asarray(np.random.default_rng(0).standard_normal((2, 8)), jnp.float32)
     at = [rotate(jnp.broadcast_to(x, (1, 12, 1, 8)))[0, :, 0] for x in (q, k)]

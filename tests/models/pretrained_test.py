@@ -141,6 +141,7 @@ def _product_shapes(jaxpr):
             yield from _product_shapes(inner)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("remat", [False, True])
 @pytest.mark.parametrize("rank", [0, 2])
 def test_frozen_weights_get_no_gradient(rank, remat):

@@ -124,6 +124,7 @@ def loaded(folder, format="nf4"):
     return [np.asarray(x).tobytes() for x in jax.tree.leaves(nnx.state(model))]
 
 
+@pytest.mark.thorough
 def test_each_matrix_is_read_once_and_then_cached(reads, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("jaxdec.data.progress._LOG_SECONDS", 0)
     folder = tiny_llama.write(tmp_path / "model")

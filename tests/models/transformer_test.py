@@ -64,6 +64,7 @@ def cross_entropy(logits, labels):
     return jnp.sum(losses * (labels >= 0)) / jnp.sum(labels >= 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("fields", "parameters", "published"),
     [
@@ -162,6 +163,7 @@ def test_every_gradient_is_finite_and_not_zero_and_remat_keeps_less():
     assert kept[1] < 0.6 * kept[0]
 
 
+@pytest.mark.thorough
 def test_bfloat16_is_near_float32():
     inputs, _ = texts()
     exact, rounded = (call(build(dtype=dtype), inputs) for dtype in ("float32", "bfloat16"))
@@ -272,6 +274,7 @@ def every_text(table, number, limit, alpha):
     return scores
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("alpha", [0.0, 0.6, 2.0])
 def test_a_beam_wide_enough_finds_the_best_of_all_texts(alpha):
     """With 4³ beams nothing is pruned. Four inputs with different limits share a batch."""
@@ -305,6 +308,7 @@ def test_one_beam_is_greedy_regardless_of_other_rows():
     assert early > 5
 
 
+@pytest.mark.thorough
 def test_a_wider_beam_is_seldom_worse_and_longer_texts_win_by_alpha():
     scores, lengths = [], []
     for seed in range(20):

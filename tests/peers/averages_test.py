@@ -168,6 +168,7 @@ async def test_rounding_the_updates_and_their_mean_loses_nothing(wire, monkeypat
     assert np.abs(np.mean(held[6], 0)).max() < 1e-6  # Rounding errs by 1e-4 or more.
 
 
+@pytest.mark.thorough
 @simulated
 async def test_a_slow_uplink_owns_no_slice_and_delays_nobody():
     plan = dict(nodes=5, lengths=(8,), delay=6, steps=ENDLESS, checkpoint_every=ENDLESS)

@@ -219,6 +219,7 @@ async def test_a_damaged_checkpoint_is_named_and_the_older_one_is_used():
         assert said(second, f"checkpoint of step {newer.step} is unusable, because it is damaged")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("models", "kept"), [(8, 2), (4, 1), (2, 0)])
 @simulated
 async def test_a_small_hub_keeps_fewer_checkpoints_and_warns(models, kept):
@@ -230,6 +231,7 @@ async def test_a_small_hub_keeps_fewer_checkpoints_and_warns(models, kept):
         assert machine.outcome[0] == 140
 
 
+@pytest.mark.thorough
 @simulated
 async def test_old_updates_are_kept_by_bytes():
     async with World("sparse", limit=disk.RESERVE + 60 * MODEL, steps=400) as world:
@@ -241,6 +243,7 @@ async def test_old_updates_are_kept_by_bytes():
         assert not any(said(x, "warning") for x in machines)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["sparse", "exact"])
 @simulated
 async def test_a_group_that_outgrows_its_hub_gives_up_closed_rounds_and_ends(kind):
@@ -260,6 +263,7 @@ async def test_a_run_whose_final_model_cannot_fit_is_refused_before_it_trains():
         assert (machine.events, (await overview.read(Link(world.hub)))[0]) == ([], [])
 
 
+@pytest.mark.thorough
 @kinds
 @simulated
 async def test_a_full_disk_is_named_and_loses_nothing(kind):

@@ -140,6 +140,7 @@ def test_stale_updates_weigh_less_and_stay_within_their_share():
     assert weights(0.2, b=17) == (6,)
 
 
+@pytest.mark.thorough
 @simulated
 async def test_a_large_momentum_does_not_make_stale_updates_overshoot():
     """The fast peer's data says nothing about the weight that the slow one teaches."""
@@ -164,6 +165,7 @@ async def test_the_last_round_includes_an_update_that_was_late():
         assert [x.rounds.account.dropped for x in world.machines] == [0, 0]
 
 
+@pytest.mark.thorough
 @tallied_kinds
 @pytest.mark.parametrize("has_room", [True, False])
 @simulated
@@ -212,6 +214,7 @@ async def test_the_check_of_a_peers_updates_can_be_switched_off(kind):
         assert healthy[0].outcome[1][0].min() > 2e3
 
 
+@pytest.mark.thorough
 @tallied_kinds
 @simulated
 async def test_peers_count_by_their_examples_and_everyone_sees_the_shares(kind):

@@ -47,6 +47,7 @@ def test_the_mean_model_loads_without_jaxdecs_trainer(run, tmp_path, capsys):
     assert all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(nnx.state(model)))
 
 
+@pytest.mark.thorough
 def test_bad_folders_are_named(run, tmp_path, capsys):
     folder, _ = run
     assert export.main([str(tmp_path / "none"), str(tmp_path / "out")]) == 2

@@ -84,6 +84,7 @@ time.sleep(600)
     assert time.monotonic() - start > local.PATIENCE + 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_local_hands_signals_on_and_waits_for_all(number, tmp_path):
     module = """

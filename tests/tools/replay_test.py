@@ -69,12 +69,14 @@ def test_the_exit_code(there, here, error, deterministic, code, message, replaye
     assert found == code
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("tolerance", "code"), [("1e-12", 1), ("-1", 2), ("nan", 2), ("x", 2)])
 def test_the_tolerance_is_a_flag(tolerance, code, replayed):
     found, printed = replayed(GPU, GPU, 1e-6, f"--tolerance={tolerance}")
     assert (found, f"--tolerance={tolerance}" in printed) == (code, True)
 
 
+@pytest.mark.thorough
 def test_differing_checksums_fail_without_a_checkpoint(replayed, tmp_path):
     shutil.rmtree(tmp_path / "run" / "checkpoints")
     code, printed = replayed(GPU, GPU, 1e-6)

@@ -296,6 +296,7 @@ def planned(tmp_path, nodes, fields=(), **changes):
     return profile, options.options(profile, config, options.load_of(config, profile), nodes)
 
 
+@pytest.mark.thorough
 def test_gossip_wins_on_slow_links_and_all_reduce_where_nothing_is_to_gain(tmp_path):
     profile, slow = planned(tmp_path, 8)
     assert slow[0].name != options.ALL_REDUCE

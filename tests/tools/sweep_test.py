@@ -322,6 +322,7 @@ def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
     assert "needs the workdir of 'default'" in done.stderr
 
 
+@pytest.mark.thorough
 def test_a_sweep_of_version_0_3_keeps_its_run_and_trains_the_missing_one(steps):
     shutil.copytree(ROOT / "tests/workdirs/sweep_with_runs", ".", dirs_exist_ok=True)
     [before] = rows.read(pathlib.Path("sweep")).values()

@@ -67,6 +67,7 @@ def test_the_mean_model_of_a_synchronous_method_follows_gradient_descent(method)
     assert result.summary["steps_per_second"] == pytest.approx(10, rel=0.01)
 
 
+@pytest.mark.thorough
 def test_all_data_counts_beside_a_straggler():
     """Each use of example i adds 1 to entry i of the mean model."""
     fields = PLAIN | SLOW | dict(engine="async", optimizer=optax.sgd(4.0), test=None)
@@ -101,6 +102,7 @@ def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
     assert jaxdec.load(tmp_path / "run", MODEL).node(3) == whole.node(3)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

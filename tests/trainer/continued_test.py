@@ -35,6 +35,7 @@ def _fail(progress):
     raise ZeroDivisionError
 
 
+@pytest.mark.thorough
 def test_a_resume_without_the_check_uses_a_new_injected_rate(tmp_path):
     sgd, fields = optax.inject_hyperparams(optax.sgd), dict(workdir=tmp_path, eval_every=1)
     with pytest.raises(ZeroDivisionError):
@@ -50,6 +51,7 @@ def test_the_state_of_another_optimizer_is_refused_by_name(tmp_path):
     assert not (tmp_path / "b").exists()
 
 
+@pytest.mark.thorough
 def test_an_outer_all_reduce_joins_nodes_that_gossip_left_apart(tmp_path, capsys):
     train = jaxdec.each_node(lambda node: np.full(4, node, "f"))
     fields = dict(train=train, nodes=4, topology="ring", local_steps=2)

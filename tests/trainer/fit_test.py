@@ -226,6 +226,7 @@ def batches(rows=32):
         yield {"x": X[chosen], "y": 3 * X[chosen]}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "train",
     [
@@ -266,6 +267,7 @@ def test_batches_that_were_taken_are_left_out_on_resume(tmp_path, capsys):
     assert len(seen) >= 8
 
 
+@pytest.mark.thorough
 def test_batches_are_averaged_by_their_weight():
     """Microbatches and test batches, of which the last is shorter."""
 
@@ -288,6 +290,7 @@ def test_batches_are_averaged_by_their_weight():
     assert found[0].summary["eval/loss"] == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("optimizer", "name"),
     [

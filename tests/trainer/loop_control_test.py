@@ -62,6 +62,7 @@ def test_callbacks_see_the_mean_model_and_stop_early(lift, capsys):
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("step", [6, 12])
 def test_a_callback_that_raises_loses_no_training(step, tmp_path):
     with pytest.raises(ZeroDivisionError):

@@ -258,7 +258,8 @@ def decaying(gossip, learning_rate=None):
     return optax.chain(stateless(again), stateless(scale), stateless(mix))
 
 
-@pytest.mark.parametrize("is_registered", [True, pytest.param(False, marks=thorough)])
+@thorough
+@pytest.mark.parametrize("is_registered", [True, False])
 @pytest.mark.parametrize("local_steps", [None, 2])
 def test_a_chain_gets_the_step_and_the_loss(is_registered, local_steps):
     jaxdec.algorithms.register("decaying", decaying)

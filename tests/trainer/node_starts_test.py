@@ -43,6 +43,7 @@ def by_numpy(steps=3):
     return x, momentum
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("lift", "has_workdir"), [("simulate", True), ("mesh", False)])
 def test_weights_and_momenta_equal_numpy(lift, has_workdir, tmp_path):
     result = fit(lift=lift, workdir=tmp_path if has_workdir else None)
@@ -57,6 +58,7 @@ def test_weights_and_momenta_equal_numpy(lift, has_workdir, tmp_path):
         np.testing.assert_allclose(jax.tree.leaves(loaded.optimizer_state(1)), momentum[1:2], 1e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("local_steps", [None, 5])
 @pytest.mark.filterwarnings("ignore:the run ends at step")
 def test_a_state_has_the_structure_of_the_users_own_loop(local_steps):

@@ -102,6 +102,7 @@ def test_assignments_in_the_loss_match_the_plain_loop(fields):
     assert_same_parts(result.model, byol_loop(fields.get("accumulate", 1)))
 
 
+@pytest.mark.thorough
 def test_assigned_parameters_of_a_container_are_saved_and_loaded(tmp_path):
     fit(parts(Byol()), byol_loss, DECAYED, workdir=tmp_path)
     assert_same_parts(jaxdec.load(tmp_path, parts(Byol())).model, byol_loop())
@@ -189,6 +190,7 @@ def test_nodes_draw_independent_noise_and_node_0_that_of_the_plain_loop(tx, wrap
     close(rows[0], noise_loop(tx))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("optimizer", "fields"),
     [(NOISY, {"algorithm": "allreduce"}), (functools.partial(data_parallel, NOISY), {})],
@@ -212,6 +214,7 @@ def test_the_key_of_a_users_decentralized_algorithm_stays_shared():
     close(rows, [-noise_loop(tx)] * 3)
 
 
+@pytest.mark.thorough
 def test_noise_is_independent_after_a_restore_onto_more_nodes(tmp_path):
     [before] = noise(NOISY, nodes=1, steps=2, workdir=tmp_path)
     rows = noise(NOISY, restore=str(tmp_path), **ALONE)
@@ -219,6 +222,7 @@ def test_noise_is_independent_after_a_restore_onto_more_nodes(tmp_path):
     close(rows[0], noise_loop(NOISY))
 
 
+@pytest.mark.thorough
 def test_asynchronous_workers_draw_independent_noise():
     check_asynchronous_noise()
 
@@ -299,6 +303,7 @@ def test_asynchronous_workers_exchange_models_with_infinite_entries():
     jax.tree.map(functools.partial(close, atol=0.2), result.model, masked_loop(steps=18))
 
 
+@pytest.mark.thorough
 def test_a_fast_asynchronous_worker_says_why_it_needs_more_batches_than_steps():
     train = jaxdec.each_node(lambda _: iter([X] * 3))
     with pytest.raises(ConfigError, match=r"train\(.\) has run out .* steps × nodes = 8; use"):
@@ -328,6 +333,7 @@ def test_over_mpi(tmp_path, start):
     assert job.returncode == 0, out + err
 
 
+@pytest.mark.thorough
 def test_an_asynchronous_worker_assigns_as_the_plain_loop_does():
     """Assignments accumulate, so the models' sum counts the gradients of both workers."""
 

@@ -139,6 +139,7 @@ def test_a_sharded_run_resumes_loads_and_matches_the_simulation(make, fields, tm
             assert ours.addressable_data(0).size == ours.size // 4
 
 
+@pytest.mark.thorough
 def test_no_device_holds_a_whole_initial_mean_or_frozen_matrix():
     before = jax.live_arrays()
     run = make_run(Nnx, trainable=is_head)
@@ -155,6 +156,7 @@ def test_no_device_holds_a_whole_initial_mean_or_frozen_matrix():
         assert "24,200]" not in text
 
 
+@pytest.mark.thorough
 def test_one_process_can_shard_a_model_over_different_meshes():
     for shards in (2, 4):
         assert f'"model"={shards}' in make_run(Linen(), mesh={"model": shards}).lower(0).as_text()

@@ -137,6 +137,7 @@ def lifted(f):
     return placement.lift(f, donate_argnums=()), placement.put(X[:N])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["ring", "chain", "star", "exponential", "random_matching"])
 def test_a_row_is_sent_once_to_each_device_that_needs_it(name):
     graph = topology.by_name(name, N)

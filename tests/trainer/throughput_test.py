@@ -95,6 +95,7 @@ def fit(batches, **options):
     return jaxdec.fit({"w": np.ones((4, 5), "f")}, loss, train=batches, **fields | options)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("a100")
 @pytest.mark.parametrize(
     ("lift", "devices", "load_seconds"), [("mesh", 2, 3), ("simulate", 1, 0.1)]
@@ -129,6 +130,7 @@ def test_a_run_logs_its_speed_and_warns_once(
     assert "tok/s" in output
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("a100")
 @pytest.mark.parametrize(
     ("options", "devices"),

@@ -141,6 +141,7 @@ def test_simulation_and_mesh_agree(finished):
             assert meshed[key] == value
 
 
+@pytest.mark.thorough
 def test_a_run_is_a_function_of_its_config(finished, tmp_path):
     folder, first = finished["simulate"]
     again, other = (
@@ -420,6 +421,7 @@ def test_a_config_json_of_something_else_is_named(tmp_path):
         train_and_evaluate(_config(), tmp_path)
 
 
+@pytest.mark.thorough
 def test_divergence_names_the_step_and_the_nodes(tmp_path):
     config = _config(
         **{
@@ -586,6 +588,7 @@ def test_the_bytes_of_a_run_are_those_of_its_messages():
     assert build(_config(wire_dtype="int8")).bytes_sent(0) == 2 * (2410 + 4 * (8 + 1 + 2 + 1))
 
 
+@pytest.mark.thorough
 def test_gossip_draws_by_a_key_of_seed_and_step_that_all_nodes_share():
     def apply(params, statistics, inputs, key):
         return inputs * params, jax.random.key_data(key)
@@ -630,6 +633,7 @@ def test_the_mean_model_is_evaluated_and_each_node_is():
     assert found["consensus_distance"] == 2
 
 
+@pytest.mark.thorough
 def test_the_mean_model_may_be_evaluated_on_a_part_of_the_test_split():
     run = build(_config(lift="simulate", eval_examples=90, eval_batch=40))
     state = run.initial_state()
@@ -753,6 +757,7 @@ def test_a_small_b2_logs_a_hint(tmp_path, capsys):
     assert "all-reduce, set it to 0.9975" in said
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_is_evaluated_and_nothing_is_written(finished, capsys):
     folder, summary = finished["simulate"]
     before = {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
@@ -814,6 +819,7 @@ def test_records_go_to_wandb_when_asked(tmp_path, monkeypatch):
     assert not (tmp_path / "other").exists()
 
 
+@pytest.mark.thorough
 def test_a_run_that_diverges_keeps_its_finite_checkpoints(tmp_path):
     """The rate grows past what is stable, long after the first checkpoints."""
     fields = {
@@ -1009,6 +1015,7 @@ def test_a_command_that_cannot_run_exits_with_two_and_one_line(argument, message
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.thorough
 def test_a_diverging_command_exits_with_one(tmp_path):
     diverging = ("--config.algorithm.name=dsgd", "--config.algorithm.learning_rate=1e30")
     short = ("--config.steps=30", "--config.topology.name=ring", "--config.model.hidden=(32,)")

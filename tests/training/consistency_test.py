@@ -137,6 +137,7 @@ class Threaded(Processes):
         return f()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("other", "named"),
     [

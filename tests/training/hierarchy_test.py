@@ -55,6 +55,7 @@ def dense_reference():
     return x
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("per_host", "local"), [(8, 4), (2, 2), (1, 1)])
 def test_the_nodes_of_each_host_average_first(per_host, local, choices, monkeypatch):
     monkeypatch.setattr(hosts, "host_of", lambda device: device.id // per_host)

@@ -93,6 +93,7 @@ def test_one_program_evaluates_as_several_do(options):
         np.testing.assert_allclose(found[name], expected[name], 1e-5)
 
 
+@pytest.mark.thorough
 def test_a_collective_in_the_loss_does_not_count_the_mean_model():
     def counting(w, x):
         return ((x @ w) ** 2).mean(), {"count": jax.lax.psum(1.0, "node")}

@@ -72,6 +72,7 @@ print(len(compiled))
 """
 
 
+@pytest.mark.thorough
 def test_nothing_else_is_compiled():
     """Runs in a subprocess, because other tests have filled this process's caches."""
     done = subprocess.run([sys.executable, "-c", COUNTS], capture_output=True, text=True)

@@ -115,6 +115,7 @@ def test_muon_gathers_one_matrix_at_a_time():
     assert temporary_models(step) < 0.8
 
 
+@pytest.mark.thorough
 def test_a_weight_can_initialize_a_mutable_reference():
     def loss(weights, x):
         fast_weights = jax.new_ref(weights[0])
@@ -124,6 +125,7 @@ def test_a_weight_can_initialize_a_mutable_reference():
     train_one_step(LISTED[:3], loss)
 
 
+@pytest.mark.thorough
 def test_layers_that_need_no_gradient_are_not_differentiated():
     def loss(weights, x):
         target = chain(weights[1:], jnp.sqrt(0 * (x @ weights[0]) ** 2))  # Its derivative is NaN.

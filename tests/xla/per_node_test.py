@@ -93,6 +93,7 @@ def _plain(x):
     return jax.random.key_data(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else x
 
 
+@pytest.mark.thorough
 def test_step_is_split_between_gradient_and_optimizer():
     step, state, batch = _training(GOSSIP)
     arguments = jax.tree.map(lambda x: x[0], (state | {"step": state["step"][None]}, batch))
@@ -105,6 +106,7 @@ def test_step_is_split_between_gradient_and_optimizer():
     assert not any(map(work_of, halves.together.jaxpr.eqns))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["decentralized_adamw", "accumulated_adamw"])
 def test_joint_stage_does_not_copy_the_whole_model(name):
     n, leaves, width = 4, 8, 256
@@ -143,6 +145,7 @@ def test_products_after_a_collective_run_in_the_joint_stage():
     np.testing.assert_array_equal(scaled, 3 * np.arange(N))
 
 
+@pytest.mark.thorough
 def test_random_keys_pass_between_stages():
     def f(key, w):
         drawn, kept = jax.random.split(key)
@@ -187,6 +190,7 @@ def test_constants_of_a_round_are_its_own():
         np.testing.assert_array_equal(f(x, phase=phase), 3 * (1 + phase))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("reduce", ["gossip", "mean", "index"])
 def test_a_loop_with_a_collective_runs_in_the_joint_stage(reduce):
     """The loop is long enough that splitting would otherwise be chosen."""

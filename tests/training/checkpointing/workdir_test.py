@@ -52,6 +52,7 @@ def test_a_damaged_checkpoint_is_set_aside_and_the_one_before_taken(stopped, cap
     assert read_records(stopped)[-1]["eval/loss"] == pytest.approx(before["eval/loss"], rel=1e-6)
 
 
+@pytest.mark.thorough
 def test_the_only_checkpoint_is_not_given_up(stopped):
     for step in (3, 6):
         _largest(stopped / "checkpoints" / str(step)).write_bytes(b"")
@@ -60,6 +61,7 @@ def test_the_only_checkpoint_is_not_given_up(stopped):
     assert Checkpoints(stopped, read_only=True).latest_step() == 3
 
 
+@pytest.mark.thorough
 def test_checksums_go_with_their_checkpoints(stopped):
     names = sorted(path.name for path in (stopped / checksums.FOLDER).iterdir())
     assert names == ["3.0.json", "6.0.json"]
@@ -94,6 +96,7 @@ def test_a_file_that_a_config_names_may_not_change_meanwhile(tmp_path):
         train_and_evaluate(_config(**fields), tmp_path / "run")
 
 
+@pytest.mark.thorough
 def test_a_bad_line_of_metrics_takes_no_other_with_it(stopped):
     path = stopped / "metrics.jsonl"
     lines = path.read_text().splitlines()

@@ -83,6 +83,7 @@ def test_it_trains_is_swept_exported_and_loaded(mine, undrawn):
     assert float(jaxdec.load("run").model.bias[0]) == summary["eval/bias"]
 
 
+@pytest.mark.thorough
 def test_other_code_is_another_run_and_other_comments_are_not(mine):
     train_and_evaluate(_config(steps=1), "run")
     path = pathlib.Path("mine.py")
