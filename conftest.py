@@ -1,15 +1,17 @@
 """Eight CPU devices and strict array semantics, for the tests and the doctests alike."""
 
-import fnmatch
+import functools
 import gc
+import importlib.util
 import os
 import pathlib
+import pkgutil
 import signal
 import subprocess
 import sys
 from unittest import mock
 
-# `make test-slow` runs XLA and Python as users do. The other tests take shortcuts.
+# With TEST_WITH_DEFAULTS, XLA and Python run as they do for users.
 if TAKES_SHORTCUTS := not os.environ.get("TEST_WITH_DEFAULTS"):
     # Compilation dominates the tests, so skip LLVM's optimizations, also in subprocesses.
     os.environ.setdefault("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
@@ -24,7 +26,7 @@ os.environ["JAX_PLATFORMS"] = "cpu"
 import jax
 import pytest
 
-from tests import seeds
+from tests import ROOT, STARTUP, marks, runs, seeds
 
 # XLA's older emitters compile twice as fast. Newer versions abort on this flag, so try it first.
 EMITTERS, FLAGS = "--xla_cpu_use_fusion_emitters=false", os.environ.get("XLA_FLAGS", "")
@@ -41,44 +43,36 @@ jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 # The same small programs are compiled in many tests, and in many commands that tests run. Even a
 # single operation takes several times longer to compile than to read.
-CACHE = pathlib.Path(__file__).parent / ".pytest_cache" / "xla"
+CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "jaxdec-tests"
 jax.config.update("jax_compilation_cache_dir", str(CACHE / "tests"))
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
 os.environ["JAX_COMPILATION_CACHE_DIR"] = str(CACHE / "commands")
 os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"
-os.environ["HF_ASSETS_CACHE"] = str(CACHE.parent / "assets")  # For quantized weights.
+os.environ["HF_ASSETS_CACHE"] = str(ROOT / ".pytest_cache" / "assets")  # For quantized weights.
 # A command may read an entry that another is still writing, and some tests compare its stderr.
 os.environ["PYTHONWARNINGS"] = "ignore:Error reading persistent compilation cache entry"
 
 collect_ignore = [
-    "tests/cuda",  # They need XLA's CUDA compiler, and are run by `make test-cuda`.
-    "tests/interop",  # They need PyTorch, and are run by `make test-interop`.
+    "tests/startup",  # It is for the programs that tests start.
     "tests/workdirs",  # Their config files share one module name.
 ]
+if not all(map(importlib.util.find_spec, ["torch", "peft"])):
+    collect_ignore.append("tests/interop")
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
-    """Marks the cases that `weekly_cases` names as weekly, and every weekly case as slow."""
+    """Applies the mark `weekly` of each test function."""
     made = yield
     cases = [x for x in made if isinstance(x, pytest.Function)] if isinstance(made, list) else []
-    listed = cases[0].get_closest_marker("weekly_cases") if cases else None
-    for pattern in listed.args if listed else ():
-        matching = [x for x in cases if fnmatch.fnmatchcase(x.callspec.id, pattern)]
-        if not 0 < len(matching) < len(cases):
-            raise ValueError(f"{pattern!r} must match some, but not all, cases of {cases[0].name}")
-        for case in matching:
-            case.add_marker("weekly")
-    for case in cases:
-        if case.get_closest_marker("weekly"):
-            case.add_marker("slow")
+    marks.apply_weekly(cases)
     return made
 
 
 def pytest_itemcollected(item):
-    """Marks the doctests of the packages whose examples build or train models as thorough."""
+    """Marks the doctests of the packages whose examples build or train models as slow."""
     if item.nodeid.startswith(("jaxdec/models/", "jaxdec/tools/", "jaxdec/training/")):
-        item.add_marker("thorough")
+        item.add_marker("slow")
 
 
 def pytest_terminal_summary(terminalreporter):
@@ -86,13 +80,20 @@ def pytest_terminal_summary(terminalreporter):
     terminalreporter.line(f"{seeds.VARIABLE}={seeds.first_seed()} repeats these random examples")
 
 
-@pytest.fixture(autouse=True)
-def uncollected():
-    """`fit` skips its garbage collection, which is slow in a test process, until `.undo()`."""
+@pytest.fixture(autouse=True, scope="session")
+def release_memory():
+    """Makes `fit` skip its garbage collection, which is slow in a test process, and yields it."""
     with pytest.MonkeyPatch.context() as patch:
+        original = pkgutil.resolve_name(name := "jaxdec.trainer.release_memory")
         if TAKES_SHORTCUTS:
-            patch.setattr("jaxdec.trainer.release_memory", lambda: None)
-        yield patch
+            patch.setattr(name, lambda: None)
+        yield original
+
+
+@pytest.fixture
+def collected(release_memory, monkeypatch):
+    """Lets `fit` collect garbage as it does for users."""
+    monkeypatch.setattr("jaxdec.trainer.release_memory", release_memory)
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -119,15 +120,34 @@ def unregistered():
         yield
 
 
-@pytest.fixture
-def undrawn():
-    """Skips saving plots, which takes a third of a short run, until `undrawn.undo()`.
-
-    Runs in module-scoped fixtures start earlier, and do save their plots.
-    """
+@pytest.fixture(autouse=True, scope="session")
+def python_path():
+    """Lets the programs that tests start import the tests, and run tests/startup first."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("jaxdec.training.reporting.plots.save_run", lambda *_: None)
-        yield patch
+        for folder in (ROOT, STARTUP):
+            patch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def undrawn():
+    """Skips a run's plots, which take a third of a short run, except within `runs.drawing()`."""
+    save_run = pkgutil.resolve_name(name := "jaxdec.training.reporting.plots.save_run")
+
+    @functools.wraps(save_run)
+    def save_if_asked(*args, **kwargs):
+        if os.environ.get("TEST_DRAWS_PLOTS"):
+            save_run(*args, **kwargs)
+
+    with mock.patch(name, save_if_asked):
+        yield
+
+
+@pytest.fixture
+def plots():
+    """Lets the runs of a test save their plots."""
+    with runs.drawing():
+        yield
 
 
 @pytest.fixture

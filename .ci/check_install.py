@@ -1,6 +1,6 @@
 """Installs jaxdec as the README says, and checks that the README's examples reach their accuracy.
 
-Run: python3.13 .ci/check_install.py [SOURCE]
+Run: python3.13 .ci/check_install.py [--uv=PATH] [SOURCE]
 
 The Python that runs this file gets a new environment, without constraints. SOURCE is what pip
 installs: this clone by default, or a wheel, or a URL such as git+file:///path/to/clone.
@@ -38,10 +38,10 @@ def readme_examples() -> tuple[str, str]:
     return program, commands
 
 
-def check(source: str, folder: pathlib.Path) -> None:
+def check(source: str, folder: pathlib.Path, uv: str | None) -> None:
     """Installs `source` into `folder` and runs the examples there, where the clone is not found."""
     name = f"Python {platform.python_version()}, {source}"
-    venv.create(folder / "env", symlinks=True, with_pip=True)
+    venv.create(folder / "env", symlinks=True, with_pip=uv is None)
     variables = {k: v for k, v in os.environ.items() if k not in ("PYTHONPATH", "PIP_CONSTRAINT")}
     variables["PATH"] = f"{folder / 'env' / 'bin'}{os.pathsep}{variables['PATH']}"
 
@@ -53,8 +53,10 @@ def check(source: str, folder: pathlib.Path) -> None:
             sys.exit(f"{done.stdout}{done.stderr}error: {name}: {' '.join(words)} failed")
         return done.stdout
 
-    run("pip", "install", "--no-compile", source, cwd=ROOT)
-    installed = json.loads(run("pip", "list", "--format=json"))
+    variables["VIRTUAL_ENV"] = str(folder / "env")
+    pip = [uv, "pip"] if uv else ["pip"]
+    run(*pip, "install", "--no-compile", source, cwd=ROOT)
+    installed = json.loads(run(*pip, "list", "--format=json"))
     versions = {each["name"].lower().replace("_", "-"): each["version"] for each in installed}
     print(f"{name}:", ", ".join(f"{each} {versions[each]}" for each in SHOWN), flush=True)
 
@@ -74,8 +76,10 @@ def check(source: str, folder: pathlib.Path) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("source", nargs="?", help="a wheel, a folder or a URL; default: this clone")
-    given = parser.parse_args().source
+    parser.add_argument("--uv", type=os.path.abspath, help="installs with this uv instead of pip")
+    arguments = parser.parse_args()
+    given = arguments.source
     if given and "://" not in given:
         given = os.path.abspath(given)  # pip would look up a bare name in its index
     with tempfile.TemporaryDirectory() as temporary:
-        check(given or ".", pathlib.Path(temporary))
+        check(given or ".", pathlib.Path(temporary), arguments.uv)

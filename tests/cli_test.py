@@ -90,7 +90,7 @@ command.start(main, "", required=())
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_nothing_stands_beside_the_line_of_a_failed_checkpoint():
     """Orbax leaves unfinished writes behind, which must not add to the error message."""
     done = subprocess.run(
@@ -196,7 +196,7 @@ def test_help_has_every_recipe_and_field_and_fits_the_terminal(width):
         assert f"\n  {name}" in text
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_group_of_fields_can_be_given_its_name():
     """A new process is needed, because flags stay defined once they have been given."""
     words = ["launch", "--print=slurm", "--config=quickstart", "--config.topology=hierarchical"]

@@ -1,4 +1,4 @@
-"""Chooses which combinations of a cross product are in the fast tests."""
+"""Chooses which combinations of a cross product run every day, in CI, or weekly."""
 
 import itertools
 import math
@@ -9,8 +9,8 @@ import pytest
 def covering(cases, *factors, each=1):
     """Returns every combination of a case and the factors, for `pytest.mark.parametrize`.
 
-    Each case is fast with one setting of the factors, and thorough with `each` − 1 more. The
-    settings take turns, and the other combinations are slow. A tuple case gives several arguments.
+    Each case is fast with one setting of the factors, and slow with `each` − 1 more. The settings
+    take turns, and the other combinations are weekly. A tuple case gives several arguments.
     """
     settings = list(itertools.product(*factors))
     # Consecutive turns differ in every factor, and reach all settings.
@@ -19,8 +19,8 @@ def covering(cases, *factors, each=1):
     found = []
     for i, case in enumerate(cases):
         fast, *others = (x * stride % len(settings) for x in range(i * each, (i + 1) * each))
-        marks = dict.fromkeys(others, pytest.mark.thorough) | {fast: ()}
+        marks = dict.fromkeys(others, pytest.mark.slow) | {fast: ()}
         for j, setting in enumerate(settings):
             arguments = *(case if isinstance(case, tuple) else [case]), *setting
-            found.append(pytest.param(*arguments, marks=marks.get(j, pytest.mark.slow)))
+            found.append(pytest.param(*arguments, marks=marks.get(j, pytest.mark.weekly)))
     return found

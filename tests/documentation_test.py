@@ -24,9 +24,9 @@ DOCS = sorted((ROOT / "docs").glob("*.md"))
 PAGES = {path.stem: path.read_text() for path in (README, *DOCS)}
 OTHERS = [ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *(ROOT / "experiments").rglob("*.md")]
 NAMED = re.compile(r"# (\w+\.py)\n")  # A block that starts with this comment is saved as a file.
-LONG = ("README", "compare", "frameworks", "slow-links", "your-algorithm", "your-model")
 # Pages whose commands run, one after another; those of the others are parsed.
-RUN = ["README", "your-model", "configs"]
+RUN = ["your-model", "configs"]
+ELSEWHERE = "README", "fine-tuning"  # .ci/check_install.py and tests/interop run these pages.
 
 # Parses each program's command lines and validates their configs, without needing the datasets.
 PARSER = """
@@ -90,7 +90,7 @@ def _run(words, folder):
     return subprocess.run(
         [sys.executable, *words],
         cwd=folder,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "TFDS_DATA_DIR": str(folder / "data")},
+        env=os.environ | {"TFDS_DATA_DIR": str(folder / "data")},
         capture_output=True,
         text=True,
         check=False,
@@ -104,14 +104,9 @@ def _write_files(page, folder):
             (folder / found[1]).write_text(block)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
-        for page in PAGES
-        if _blocks(page, "python") and page != "fine-tuning"  # tests/interop runs it.
-    ],
+    "page", [page for page in PAGES if _blocks(page, "python") and page not in ELSEWHERE]
 )
 def test_python_runs(page, tmp_path, monkeypatch):
     """Runs the Python blocks of a page in order, as a reader would."""
@@ -121,7 +116,7 @@ def test_python_runs(page, tmp_path, monkeypatch):
         exec(compile(block, f"{page}.md", "exec"), names)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_commands_are_parsed(tmp_path):
     found = []
     for page in PAGES:
@@ -146,12 +141,13 @@ def test_the_documented_replay_command_works(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", RUN)
-def test_commands_run(page, tmp_path):
+def test_commands_run(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     _write_files(page, tmp_path)
     for block in _blocks(page, "bash"):
         for program, *words in _commands(block):
-            stops = ["--config.steps=60"] * (program == "train")
-            done = _run(["-m", "jaxdec.cli", program, *words, *stops], tmp_path)
+            stops = ["--config.steps=60"] * (program in ("train", "sweep"))
+            done = runs.call(program, *words, *stops)
             assert done.returncode == 0, (words, done.stderr)
 
 
@@ -169,13 +165,13 @@ def test_errors_are_what_is_printed(page, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly_cases("100")
 @pytest.mark.parametrize("rate", [10, 100])
-def test_the_plan_says_what_its_page_shows(rate, tmp_path):
+def test_the_plan_says_what_its_page_shows(rate, tmp_path, monkeypatch):
+    monkeypatch.chdir(ROOT)
     ((*words,),) = _commands(_blocks("pays", "bash")[0])
     path = tmp_path / "plan.json"
     words += [f"--set=bandwidth={rate}Gbit/s", f"--json={path}"]
-    done = _run(["-m", "jaxdec.cli", *words], ROOT)
+    done = runs.call(*words)
     assert done.returncode == 0, done.stderr
     (plan,) = json.loads(path.read_text())["plans"]
     seconds = {each["name"]: each["seconds"] for each in plan["options"]}

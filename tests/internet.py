@@ -9,7 +9,7 @@ import shutil
 import signal
 import sys
 
-from tests import ROOT, cluster
+from tests import ROOT, STARTUP, cluster
 from tests.cluster import HOME, Host, require, until
 
 HUB, PORT = "10.78.0.2", 4300  # A reachable home's router forwards that port.
@@ -90,8 +90,9 @@ class Internet:
         self._connect(self.hub, 0)
 
     def _host(self, name):
-        variables = {k: v for k, v in cluster.environment().items() if k != "PYTHONPATH"}
-        variables["PYTHONPATH"] = str(ROOT) if self.python == sys.executable else ""
+        variables = cluster.environment()
+        if self.python != sys.executable:
+            variables["PYTHONPATH"] = str(STARTUP)  # The clone would hide the installed package.
         self._hosts.append(Host(name, "127.0.0.1 localhost", self._shared, variables))
         return self._hosts[-1]
 

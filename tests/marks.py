@@ -1,6 +1,30 @@
-"""Marks for tests that do on purpose what jaxdec warns of."""
+"""Marks for tests that do on purpose what jaxdec warns of, and the rules of the mark `weekly`."""
+
+import fnmatch
 
 import pytest
 
 TRACED_ROUNDS = pytest.mark.filterwarnings("ignore:gossip on .* cannot overlap")
 UNSTABLE = pytest.mark.filterwarnings("ignore:.* is unstable on .* grow by a factor")
+
+
+def apply_weekly(cases):
+    """Leaves `weekly("id", ...)` on those cases of a function whose ids match a pattern.
+
+    Raises:
+      ValueError: A pattern matches no case, or no case would run in CI and no reason is given.
+    """
+    marks = [mark for case in cases for mark in case.iter_markers("weekly")]
+    if listed := next((mark for mark in marks if mark.args), None):
+        for pattern in listed.args:
+            if not fnmatch.filter([case.callspec.id for case in cases], pattern):
+                raise ValueError(f"weekly({pattern!r}) matches no case of {cases[0].originalname}")
+        for case in cases:
+            if not any(fnmatch.fnmatchcase(case.callspec.id, x) for x in listed.args):
+                case.own_markers.remove(listed)
+    is_left_out = cases and all(case.get_closest_marker("weekly") for case in cases)
+    if is_left_out and not any("reason" in mark.kwargs for mark in marks):
+        raise ValueError(
+            f"{cases[0].originalname} would never run in CI; keep one case there, or give "
+            "weekly(reason=...) the test that it repeats"
+        )

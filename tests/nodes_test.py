@@ -12,6 +12,8 @@ from jax.sharding import PartitionSpec as P
 import jaxdec
 from tests import execution_modes
 
+pytestmark = pytest.mark.oldest
+
 RING = jaxdec.Gossip(jaxdec.topology.ring(4))
 
 
@@ -83,7 +85,7 @@ def test_phase_is_static(lift):
     assert seen == [1, 2, 2]  # One trace finds out how `phase` is used.
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_randomness_is_the_same_in_both_execution_modes():
     def draw(key, step):
         key = jax.random.fold_in(jax.random.fold_in(key, step), jax.lax.axis_index("node"))
@@ -176,7 +178,7 @@ def test_a_varying_result_cannot_be_declared_shared():
         lifted(1.0, np.arange(4, dtype=np.float32))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_dropout_differs_by_node_but_not_by_execution_mode():
     graph, state = nnx.split(nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
 
@@ -309,7 +311,7 @@ def model_and_optimizer():
     return model, nnx.Optimizer(model, optax.sgd(0.1, 0.9), wrt=HEAD)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_nnx_objects_are_updated_in_place_as_under_nnx_jit(lift):
     state, expected = jaxdec.nodes.stack(model_and_optimizer(), 4), model_and_optimizer()

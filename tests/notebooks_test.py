@@ -97,7 +97,7 @@ def install(tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_install_cell_finds_a_wheel_a_url_or_the_clone(install, tmp_path, monkeypatch):
     wheel = tmp_path / "jaxdec-1.0-py3-none-any.whl"
     wheel.touch()
@@ -113,7 +113,7 @@ def test_the_install_cell_never_installs_by_name(source, install):
         install(source)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has", "extra"),
     [

@@ -21,7 +21,7 @@ def test_importing_the_package_alone_imports_no_jax():
     assert done.stdout == "False\n"
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_engine_is_imported_when_it_is_chosen():
     code = """
 import sys

@@ -31,6 +31,8 @@ from jaxdec.training.checkpointing import stored_arrays, streaming
 from jaxdec.xla import cudnn, internals, passes
 from tests.gossip.stack_inspection_test import renamed
 
+pytestmark = pytest.mark.oldest
+
 DATA = np.arange(8, dtype=np.float32)
 STEPS = 4
 
@@ -147,7 +149,7 @@ REMOVALS |= {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REMOVALS)
 def test_a_plain_fit_trains_without_a_warning(name, monkeypatch):
     REMOVALS[name](monkeypatch)
@@ -232,8 +234,8 @@ def test_schedules_follow_the_run_whatever_their_states_are_called(monkeypatch, 
     assert update == (1 + 0.5) * 0.5 * 0.5
 
 
-@pytest.mark.thorough
-def test_a_run_resumes_from_a_checkpoint_in_another_layout(tmp_path, monkeypatch, undrawn):
+@pytest.mark.slow
+def test_a_run_resumes_from_a_checkpoint_in_another_layout(tmp_path, monkeypatch):
     with_other_layout(monkeypatch)
     with pytest.warns(RuntimeWarning, match="is read into memory"):
         fit(workdir=tmp_path / "a", steps=STEPS // 2)

@@ -20,6 +20,8 @@ import jaxdec
 from jaxdec import algorithms, topology
 from tests import execution_modes, hlo, reference, seeds
 
+pytestmark = pytest.mark.oldest
+
 CHANGING, RING = topology.one_peer_exponential(4), topology.ring(4)
 BATCHES = np.random.default_rng(0).standard_normal((3, 16, 4), np.float32)
 ROWS = BATCHES[0, :4]
@@ -113,7 +115,7 @@ def former_pmap(nodes):
     return train_step, put(nodes, ROWS), same
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "trainer", [linen, nnx_objects, equinox, scanned_tensor_parallel, former_pmap]
 )
@@ -142,7 +144,7 @@ def test_a_trainer_takes_its_own_step_and_mixes(trainer):
         np.testing.assert_allclose(mean, np.mean(rows, 0), atol=1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @seed(seeds.first_seed())
 @settings(max_examples=12, deadline=None, database=None)
 @given(
@@ -184,7 +186,7 @@ def test_any_layout_mixes_as_numpy_does(graph, kind, layouts, phases, beside, se
 METHODS = {k: v for k, v in execution_modes.ALGORITHMS.items() if "allreduce" not in k}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_an_optimizer_on_the_gossip_of_nodes_follows_its_recursion(method):
     name, options = METHODS[method]
@@ -202,7 +204,7 @@ def test_an_optimizer_on_the_gossip_of_nodes_follows_its_recursion(method):
     np.testing.assert_allclose(state[0], expected[-1], atol=1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("in_shard_map", [False, True])
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_multi_steps_gossip_once_per_update(kind, in_shard_map):
@@ -251,7 +253,7 @@ def test_a_node_sends_one_model_in_its_wire_format(beside, wire_dtype, size, err
     np.testing.assert_allclose(found.mean(1), X.mean(1), atol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_each_round_is_compiled_once_and_rounds_with_a_new_key(caplog):
     nodes = make(wire_dtype="int8")
     step = nodes.jit(same, same)
@@ -267,7 +269,7 @@ def test_each_round_is_compiled_once_and_rounds_with_a_new_key(caplog):
     assert "Compiling" not in caplog.text
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize("key", [jax.random.key, jax.random.PRNGKey])
 def test_nodes_get_their_own_keys_and_share_other_arguments(kind, key):

@@ -5,6 +5,7 @@ import importlib
 import io
 import json
 import math
+import os
 import pathlib
 import sys
 from typing import Any, NamedTuple
@@ -47,6 +48,11 @@ def call(*words: str) -> Done:
         except SystemExit as ended:
             code = ended.code
     return Done(code or 0, out.getvalue(), err.getvalue())
+
+
+def drawing():
+    """Returns a context in which runs save their plots, also in the programs that it starts."""
+    return mock.patch.dict(os.environ, TEST_DRAWS_PLOTS="1")
 
 
 def untimed(record: dict[str, Any]) -> dict[str, Any]:

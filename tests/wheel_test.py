@@ -1,6 +1,5 @@
 """The wheel alone, in an environment of its own: a recipe trains there, and the notebooks run."""
 
-import json
 import os
 import pathlib
 import re
@@ -65,20 +64,6 @@ def options(python, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_installed_wheel_trains_a_recipe_in_an_empty_folder(wheel, python, options):
-    install(wheel, python)
-    assert _run(python, "-c", IMPORTED, **options).startswith(str(python.parent.parent))
-    command, empty = python.with_name("jaxdec"), options["cwd"]
-    assert "quickstart" in _run(command, "train", "--help", **options)
-    _run(command, "train", "--config=quickstart", "--workdir=q", **options)
-    summary = json.loads((empty / "q" / "summary.json").read_text())
-    assert summary["eval/accuracy"] >= 0.97
-    said = _run(command, "export", "q", "model", **options)
-    assert said == "the mean model of step 600 is in model\n"
-    assert (empty / "model").is_dir()
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("notebook", NOTEBOOKS, ids=lambda path: path.stem)
 def test_a_notebook_installs_an_uploaded_wheel_and_runs(notebook, wheel, python, options):
     shutil.copy(wheel, options["cwd"])
@@ -88,6 +73,7 @@ def test_a_notebook_installs_an_uploaded_wheel_and_runs(notebook, wheel, python,
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="repeats a case of notebooks_test with two real installations")
 def test_the_install_cell_replaces_an_older_jax_and_asks_for_a_restart(tmp_path, options):
     """As on Colab. The packages come from pip's index."""
     venv.create(tmp_path / "old", symlinks=True, with_pip=True)

@@ -19,14 +19,14 @@ jobs:
       image: python:3.13-bookworm
       options: --privileged --init --shm-size=2g
     env:
-      TEST_WITH_DEFAULTS: 1  # of XLA and Python, in all targets
+      TEST_WITH_DEFAULTS: 1  # of XLA and Python
       GLIBC_TUNABLES: ""
       PYTEST_ADDOPTS: --deselect=tests/install_test.py::test_an_upper_bound_is_the_newest_tested_version
     steps:
       - uses: actions/checkout@v4
-      - name: Remove the upper bounds and the constraints
-        run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/*.txt
+      - name: Remove the upper bounds, and the constraints of this Python
+        run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/py313.txt
       - run: .ci/install-packages
       - run: python .ci/check_install.py
-      - run: make --keep-going EXTRAS=dev,audit-tpu CUDA_MARKS= test test-cuda test-thorough test-slow
+      - run: make EXTRAS=dev,audit-tpu test-all
         if: ${{ !cancelled() }}

@@ -93,8 +93,8 @@ def test_equals_oracle(key, topology, lift):
         np.testing.assert_allclose(models[t], expected[t], rtol=0, atol=1e-10 * scale)
 
 
-@pytest.mark.weekly_cases("[!a]*")
-@pytest.mark.thorough
+@pytest.mark.weekly("[!a]*")
+@pytest.mark.slow
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
 def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):
     with jax.enable_x64(True):
@@ -125,7 +125,7 @@ DECAYS = [
 ]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "lift"), covering(DECAYS, execution_modes.LIFTS))
 def test_matrices_alone_decay_when_asked(key, lift):
     """The kernel matches the reference with weight decay, and the bias matches it without."""
@@ -170,7 +170,7 @@ def test_matrices_alone_decay_when_asked(key, lift):
 GOSSIPING = [key for key in execution_modes.ALGORITHMS if not key.startswith("allreduce")]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("key", GOSSIPING)
 def test_bfloat16_gradients_do_not_round_the_mixing(key):
     """At γ = 0 a step is gossip alone, in float32."""
@@ -191,7 +191,7 @@ def test_bfloat16_gradients_do_not_round_the_mixing(key):
     np.testing.assert_allclose(updates, expected, rtol=0, atol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [1e-30, 1e-41])
 @pytest.mark.parametrize("key", ["qg_dmsgd", "slowmo"])
 def test_an_underflowing_learning_rate_counts_as_zero(key, rate):
@@ -253,7 +253,7 @@ def test_allreduce_averages_over_hosts_and_their_replicas():
     np.testing.assert_allclose(updates, -3.5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_traced_phase_equals_static_phase():
     tx, topology, x0, _ = _case("slowmo", "aer")
     data = (A.astype(np.float32), B.astype(np.float32))
@@ -272,7 +272,7 @@ def test_traced_phase_equals_static_phase():
     np.testing.assert_allclose(carry[0], static[-1], rtol=1e-6, atol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_accumulated_adam_of_window_one_is_optax_adamw():
     rng = np.random.default_rng(0)
     params = {"a": rng.standard_normal((3, 2)).astype(np.float32), "b": np.float32([1, -2])}
@@ -317,7 +317,7 @@ def test_accumulated_adam_equals_two_windows_and_a_half_by_hand():
     np.testing.assert_allclose(models, expected, rtol=1e-12)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fields"),
     [

@@ -59,14 +59,14 @@ def train(name, graph, learning_rate, x, steps):
         return jax.device_get(jax.vmap(node, axis_name="node")(x, (A, B)))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["exact_diffusion", "momentum_tracking", "relay_sgd", "dmsgd"])
 def test_exact_methods_reach_the_optimum(name):
     x, _ = train(name, topology.binary_tree(N), 0.002, X0, 5000)
     assert (np.abs(x - reference.optimum(A, B)).max() < 1e-10) == (name != "dmsgd")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [2, 300])
 def test_push_sum_conserves_mass_and_finds_the_plain_mean(steps):
     start = A[:, 0]
@@ -100,7 +100,7 @@ def test_lossy_messages_are_rejected(name, graph):
         algorithms.by_name(name, jaxdec.Gossip(graph, wire_dtype="int8"), 0.1)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_check_algorithm_accepts_only_the_right_recursion():
     graph, check = topology.one_peer_exponential(4), jaxdec.testing.check_algorithm
     check(algorithms.dsgd, lambda X, G, W, rate, _: W @ (X - rate * G), graph)

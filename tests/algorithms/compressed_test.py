@@ -40,7 +40,7 @@ COMPRESSORS = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize(
     ("name", "order", "compressor", "graph"),
@@ -82,7 +82,7 @@ METHODS = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_identical_replicas_stay_identical_and_differing_ones_keep_their_mean():
     """Runs all variants for 300 steps with the same constant gradient on every node."""
     txs = {
@@ -117,7 +117,7 @@ def test_identical_replicas_stay_identical_and_differing_ones_keep_their_mean():
         np.testing.assert_allclose(mean, expected, rtol=0, atol=1e-6 * np.abs(differing).max())
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fields"),
     [

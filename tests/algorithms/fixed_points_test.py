@@ -46,8 +46,8 @@ def _fixed_point(rate, order):
     return reference.fixed_point(A, B, MESH.matrix(0), rate, order)
 
 
-@pytest.mark.weekly_cases("*0.5", "*0.8")
-@pytest.mark.thorough
+@pytest.mark.weekly("*0.5", "*0.8")
+@pytest.mark.slow
 @pytest.mark.parametrize("beta", [0.5, 0.8, 0.9])
 @pytest.mark.parametrize("name", ["decentlam", "qg_dmsgd"])
 def test_limit_is_that_of_atc_dsgd_whatever_the_momentum(name, beta):
@@ -56,15 +56,15 @@ def test_limit_is_that_of_atc_dsgd_whatever_the_momentum(name, beta):
     assert ours == pytest.approx(_error(_limit("dsgd", MESH, order="atc")), rel=1e-3)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("beta", "nesterov"), [(0.5, False), (0.9, False), (0.3, True)])
 def test_overlapping_decentlam_ends_where_cta_dsgd_does(beta, nesterov):
     models = _limit("decentlam", MESH, momentum=beta, order="awc", nesterov=nesterov)
     np.testing.assert_allclose(models, _fixed_point(RATE, "awc"), rtol=0, atol=1e-9)
 
 
-@pytest.mark.weekly_cases("*0.5", "*0.8")
-@pytest.mark.thorough
+@pytest.mark.weekly("*0.5", "*0.8")
+@pytest.mark.slow
 @pytest.mark.parametrize("beta", [0.5, 0.8, 0.9])
 @pytest.mark.parametrize(("name", "order"), [("dmsgd", "atc"), ("awc_dmsgd", "awc")])
 def test_momentum_amplifies_the_bias_to_that_of_a_larger_rate(name, order, beta):
@@ -75,7 +75,7 @@ def test_momentum_amplifies_the_bias_to_that_of_a_larger_rate(name, order, beta)
     assert _error(models) > 2 * _error(_fixed_point(RATE, order))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("beta", [0.5, 0.8, 0.9])
 def test_d2_reaches_the_optimum_itself(beta):
     models = _limit("d2_dmsgd", jaxdec.topology.lazy(MESH), momentum=beta)
@@ -90,7 +90,7 @@ def _compressed_limit(rate, order):
 TENTH = dict(compressor="top_k", keep=0.1)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["atc", "awc"])
 def test_choco_reaches_the_limit_of_what_it_compresses(order):
     models = _limit("choco", MESH, steps=1000, order=order, consensus_rate=0.3, **TENTH)
@@ -101,7 +101,7 @@ def test_choco_with_a_tenth_of_the_entries_diverges_at_a_rate_of_one():
     assert _error(_limit("choco", MESH, steps=500, consensus_rate=1.0, **TENTH)) > 1e3
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_deep_squeeze_error_is_proportional_to_its_consensus_rate():
     """It compresses the models themselves, whose entries never vanish."""
     away = []

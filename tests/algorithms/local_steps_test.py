@@ -76,7 +76,7 @@ def test_matches_the_reference(name, every, delay, fragments, phases, mode):
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "delay", "fragments"), [("simulate", 0, 1), ("mesh", 3, 2), ("apart", 1, 1)]
 )
@@ -109,7 +109,7 @@ def test_sparseloco_matches_the_reference_with_bitwise_equal_anchors(mode, delay
     assert step._cache_size() <= 3
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [*execution_modes.LIFTS, "apart"])
 def test_diloco_matches_torchft(mode):
     saved = json.loads((pathlib.Path(__file__).parent / "torchft_diloco.json").read_text())
@@ -121,7 +121,7 @@ def test_diloco_matches_torchft(mode):
     np.testing.assert_allclose(found, saved["params_after_step"], rtol=0, atol=1e-10)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [3, 50])
 def test_local_steps_share_one_executable_without_collectives(every):
     tx = local_steps(optax.adam(0.01), outer.nesterov(GOSSIP), every)
@@ -132,7 +132,7 @@ def test_local_steps_share_one_executable_without_collectives(every):
     assert exchange.count("collective_permute") == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "int8"])
 def test_wire_formats_perturb_the_nodes_but_not_their_mean(wire_dtype):
     def after_one_exchange(gossip):
@@ -160,7 +160,7 @@ def test_the_stability_check_predicts_the_reference(name, momentum):
             jaxdec.analysis.check_outer(name, topology, momentum=momentum)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_multi_steps_belongs_inside():
     averaging = outer.local_sgd(GOSSIP)
     plain = local_steps(optax.sgd(0.02), averaging, 2)

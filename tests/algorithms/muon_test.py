@@ -29,7 +29,7 @@ def _reference(x, gradients, is_muon, rate=0.1, decay=0.5, b2=0.7):
     return x
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("scales", [{}, {"adam_scale": 0.5, "embedding_scale": 6}], ids=str)
 def test_it_matches_numpy(scales):
     muon = {"kernel": (3, 5), "stack": (2, 6, 4), "multi_head_attention": (4, 4)}
@@ -65,7 +65,7 @@ def test_a_gpt_uses_muon_only_within_its_blocks(scan_layers):
     assert _with_muon(model, adam_for="embed|down") == kernels - {"down.kernel"}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
     model = nnx.Dict(stacked=Adapter((2, 6, 5), 3, np.random.default_rng(0)))
     assert _with_muon(model) == {"stacked.a", "stacked.b"}
@@ -80,8 +80,7 @@ def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
     assert loss(result.model, np.ones(1)) < 0.1
 
 
-@pytest.mark.weekly
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.weekly(reason="repeats the runs with Muon in run_life_test and fit_local_steps_test")
 def test_the_settings_of_pretrain_resume_exactly_and_restore_on_other_nodes(tmp_path):
     rng = np.random.default_rng(0)
     model = {"embedding": np.eye(8), "stack": rng.normal(size=(2, 8, 8)) / 3}
@@ -156,7 +155,7 @@ def test_the_heads_of_stacked_attention_form_one_matrix_per_layer(name):
         np.testing.assert_allclose(found[layer]["bias"], adam, rtol=1e-4)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_plain_matrices_get_the_state_and_the_updates_of_optax():
     x = _random(embedding=(6, 4), kernel=(4, 6), bias=(6,))
     ours = jaxdec.algorithms.muon(ALONE, 0.1, weight_decay=0.3)
@@ -166,7 +165,7 @@ def test_plain_matrices_get_the_state_and_the_updates_of_optax():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), found, expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_it_warns_where_it_cannot_tell_and_takes_the_users_axes():
     x = _random(heads=(2, 6, 4), table=(4, 4))
     with pytest.warns(UserWarning, match=r"Muon cannot tell .* heads \[2, 6, 4\] as sio; set"):
@@ -189,7 +188,7 @@ def test_bad_axes_are_refused(axes, message):
         jaxdec.fit(_random(w=(2, 2)), lambda x, _: x["w"].sum(), algorithm=algorithm, **fields)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "error"), [(None, 1e-4), ("bfloat16", 0.04)])
 def test_wide_layers_match_numpy_in_either_dtype(dtype, error):
     x = _random(stack=(2, 96, 72))
@@ -199,7 +198,7 @@ def test_wide_layers_match_numpy_in_either_dtype(dtype, error):
     assert np.linalg.norm(found - expected) < error * np.linalg.norm(expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "given"), [("bfloat16", None), ("float32", None), ("bfloat16", "float32")]
 )
@@ -215,7 +214,7 @@ def test_a_run_multiplies_in_its_models_dtype_one_layer_at_a_time(dtype, given):
     assert {(x.dtype.name, x.ndim) for x in products} == {(given or dtype, 2)}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_run_says_which_parameters_get_which_optimizer(capsys):
     model = _random(embed=(5, 2)) | {"layers": [_random(kernel=(2, 2), bias=(2,))] * 3}
     model["heads"] = _random(kernel=(2, 3, 4), bias=(3, 4))

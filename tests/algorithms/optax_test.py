@@ -38,7 +38,7 @@ COUNTED = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("name", COUNTED)
 def test_flax_train_state_advances_the_round(name, lift):
@@ -79,7 +79,7 @@ def test_missing_phase_without_a_step_counter_is_rejected():
         step(np.arange(N, dtype=np.float32))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("is_passed", [True, False])
 @pytest.mark.parametrize("name", ["decentlam", "constant"])
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
@@ -121,7 +121,7 @@ def _two_steps(make, x):
     return x
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", jaxdec.algorithms.NAMES)
 def test_injected_hyperparameters_are_those_of_the_algorithm(name):
     make, fields = jaxdec.algorithms.NAMES[name], HYPERPARAMETERS.get(name, {})
@@ -195,7 +195,7 @@ def _schedule_free(W, targets, order, steps, rate=0.1, b1=0.9):
     return (y - (1 - b1) * z) / b1
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("order", ["awc", "atc"])
 def test_a_second_copy_of_the_model_is_averaged_too(order, lift):
@@ -274,7 +274,7 @@ def test_a_node_whose_gradient_is_not_finite_still_gossips(lift):
     np.testing.assert_allclose(found, topology.matrix(0) @ x - [1, 1, 0, 1], rtol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["adam", "decentlam"])
 def test_a_step_count_stored_per_node_selects_the_round_on_a_mesh(name):
     tx = COUNTED[name]()

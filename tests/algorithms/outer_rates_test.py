@@ -83,7 +83,6 @@ def test_suggested_values_are_stable_if_half_of_the_updates_are_stale(nodes):
     assert _largest_error_with_stale_updates(1.0, 0.9, 0.5, staleness=1, stale_share=1) > 1e3
 
 
-@pytest.mark.usefixtures("undrawn")
 def test_fit_warns_about_a_rate_that_only_the_delay_makes_unstable():
     assert outer_rates.instability(1.3, 0.75, every=2) is None
     with pytest.warns(UserWarning, match=r"1.3 with momentum 0.75 is unstable .* below 1.15$"):

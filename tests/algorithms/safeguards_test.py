@@ -25,7 +25,7 @@ def optimizer(name):
     return algorithms.by_name(name, Gossip(GRAPHS.get(name, RING)), 0.1, **options)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [*sorted(algorithms.NAMES.keys() - {"allreduce"}), *outer.NAMES, "schedule_free"]
 )

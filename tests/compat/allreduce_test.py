@@ -12,8 +12,7 @@ from tests import ROOT
 SAVED = ROOT / "tests" / "workdirs" / "allreduce"
 
 
-@pytest.mark.thorough
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [4, 3])
 @pytest.mark.parametrize("name", ["copies", "once"])
 def test_the_run_finishes_its_epoch(name, nodes, tmp_path):

@@ -19,14 +19,13 @@ INTERRUPTED = ROOT / "tests/workdirs/interrupted_0_2"
 
 def resumed(start, folder, **fields):
     flags = [f"--workdir={folder}", *(f"--config.{k}={value}" for k, value in fields.items())]
-    job = start(2, "tests.programs.undrawn", "jaxdec", f"--config={OLD}/mine.py", *flags)
+    job = start(2, "jaxdec", f"--config={OLD}/mine.py", *flags)
     out, err = job.communicate(timeout=runs.HANGS)
     assert job.returncode == 0, out + err
     return out
 
 
-@pytest.mark.thorough
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
 def test_spmd(tmp_path, capsys):
     folder = shutil.copytree(INTERRUPTED / "spmd", tmp_path / "run")
     train_and_evaluate(runpy.run_path(OLD / "mine.py")["get_config"](), folder)

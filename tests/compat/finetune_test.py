@@ -14,7 +14,7 @@ from jaxdec.training.configuration import factories
 from tests import ROOT, runs, tiny_llama
 from tests.data.chat_template_test import template
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from jaxdec.training.build import build
 from jaxdec.training.identity import probes
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_loss_matches_a_probe_with_float_images():
     stored = json.loads(pathlib.Path(__file__).with_name("imagenet_terms.json").read_text())
     config = jaxdec.default_config()

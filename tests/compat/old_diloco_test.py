@@ -33,8 +33,7 @@ def _assert_resumed(folder, log):
         np.testing.assert_array_equal(first, second)
 
 
-@pytest.mark.thorough
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
 def test_spmd(folder, capsys):
     config = runpy.run_path(OLD / "mine.py")["get_config"]()
     config.mode = "evaluate"
@@ -49,7 +48,7 @@ def test_host(folder, start):
     config = folder / "config.json"
     config.write_text(config.read_text().replace('"engine": "spmd"', '"engine": "host"'))
     flags = f"--config={OLD}/mine.py", f"--workdir={folder}", "--config.engine=host"
-    job = start(2, "tests.programs.undrawn", "jaxdec", *flags)
+    job = start(2, "jaxdec", *flags)
     out, err = job.communicate(timeout=runs.HANGS)
     assert job.returncode == 0, out + err
     _assert_resumed(folder, out)

@@ -13,7 +13,7 @@ import jaxdec
 from jaxdec.training.checkpointing.migration import named_leaves
 from tests.workdirs.fit_0_1 import programs
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 OLD = pathlib.Path(programs.__file__).parent
 

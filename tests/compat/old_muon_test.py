@@ -9,8 +9,6 @@ from jaxdec.training.checkpointing import migration, stored
 from tests import ROOT
 from tests.workdirs.muon_0_3 import programs
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 
 def _moments(folder, parameter):
     """Returns node 0's saved moments of a parameter, by names such as "adam.nu"."""
@@ -23,7 +21,7 @@ def _moments(folder, parameter):
     return found
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", programs.RUNS)
 def test_parameters_keep_their_momentum_when_they_change_the_optimizer(name, tmp_path):
     folder = shutil.copytree(ROOT / "tests/workdirs/muon_0_3" / name, tmp_path / "run")
@@ -41,7 +39,7 @@ def test_parameters_keep_their_momentum_when_they_change_the_optimizer(name, tmp
         np.testing.assert_allclose(found[key], x, rtol=1e-5, err_msg=key)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_restoring_such_a_run_warns_too(tmp_path):
     name = next(iter(programs.RUNS))
     source = ROOT / "tests/workdirs/muon_0_3" / name

@@ -21,8 +21,6 @@ from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.tasks import task
 from tests import ROOT, runs
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 FORMATS = sorted((ROOT / "tests" / "workdirs").glob("format_*"))
 # Rounding differs between processors and XLA versions.
 ROUNDED = {"rtol": 1e-3, "atol": 1e-5}
@@ -86,7 +84,7 @@ def test_it_is_evaluated(mine):
     np.testing.assert_allclose(_scores(scores), _scores(expected), **ROUNDED)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_another_run_starts_from_it(mine, capsys):
     mine.update({"restore": "finished", "steps": 24, "nodes": 4, "eval_every": 24})
     assert train_and_evaluate(mine, "new")["steps"] == 24
@@ -149,7 +147,7 @@ def test_no_field_was_ever_removed():
     assert set(serialization._before()) >= serialization.FORMAT_1
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [

@@ -30,7 +30,6 @@ def test_a_stored_workdir_loads():
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("undrawn")
 def test_simulated_nodes_restore_it_to_another_size(tmp_path):
     config = runpy.run_path(OLD / "mine.py")["get_config"]()
     config.nodes, config.steps, config.restore, config.lift = 4, 21, str(PER_NODE), "simulate"

@@ -15,6 +15,8 @@ from jaxdec.tools.audit import AHEAD_OF_TIME, audit, audit_run, build_for, hlo, 
 from jaxdec.training import arguments
 from tests import methods
 
+pytestmark = pytest.mark.cuda
+
 SCHEDULER = "xla_gpu_enable_latency_hiding_scheduler"
 WIDTH, LAYERS = 2048, 6
 WEIGHTS = [np.zeros((WIDTH, WIDTH), np.float32)] * LAYERS
@@ -160,7 +162,7 @@ def exposed_share(found, chip):
     return schedule.predict(found, chip.leaving_at(found.host_bytes / seconds)).exposed_s / seconds
 
 
-@pytest.mark.weekly_cases("*data*")
+@pytest.mark.weekly("*data*")
 @pytest.mark.parametrize("mesh", [{"model": 4}, {"data": 2, "model": 2}], ids=str)
 def test_a_sharded_gpt_hides_one_model_per_host_and_moves_its_output_layer_once(mesh, tmp_path):
     config, target = llama.get_config(), targets.find("cuda:a100:4x4")

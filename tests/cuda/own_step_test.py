@@ -10,6 +10,8 @@ import jaxdec
 from jaxdec.tools.audit import analyze, targets
 from tests.cuda.overlap_test import as_in_training  # noqa: F401
 
+pytestmark = pytest.mark.cuda
+
 WIDTH, LAYERS = 2048, 3
 MODEL = 4 * LAYERS * WIDTH**2
 

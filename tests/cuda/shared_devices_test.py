@@ -8,11 +8,12 @@ from jaxdec.xla.footprint import buffers, peak
 from tests.cuda.overlap_test import as_in_training  # noqa: F401
 from tests.hlo import collectives
 
+pytestmark = pytest.mark.cuda
 
-@pytest.mark.weekly
-def test_eight_gpus_divide_the_memory_of_64_resnets_and_send_two_models_each():
+
+def test_eight_gpus_divide_the_memory_of_64_cnns_and_send_two_models_each():
     config = cifar10.get_config()
-    config.update(nodes=64, batch_size=2048, topology={"name": "ring"})
+    config.update(nodes=64, batch_size=2048, topology={"name": "ring"}, model={"name": "cnn"})
     runs = [build_for(config, targets.find(f"cuda:a100:1x{gpus}")) for gpus in (1, 8)]
     one, eight = (run.lower(0).compile(AHEAD_OF_TIME["cuda"]) for run in runs)
     assert collectives(eight.as_text()) == {"collective-permute": 2 * runs[1].model.bytes}

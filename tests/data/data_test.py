@@ -144,7 +144,7 @@ def test_batches_are_a_function_of_seed_and_step(digits):
     assert not np.array_equal(other[0]["labels"], whole[0]["labels"])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "nodes", "alpha", "message"),
     [

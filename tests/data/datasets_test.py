@@ -22,8 +22,6 @@ from jaxdec.data.text import stdlib, token_files, tokens
 from jaxdec.data.vision import fashion_mnist, fashion_mnist_files, imagenet
 from jaxdec.tools import data as command
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 PREPARED = sorted(set(data.NAMES) - {"conversations", "digits", "tokens"})
 
 

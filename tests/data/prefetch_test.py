@@ -30,7 +30,9 @@ from jaxdec.errors import ConfigError
 from jaxdec.training import reading
 from jaxdec.training.configuration import factories
 from jaxdec.training.tasks.builtin import make_task
-from tests import ROOT, cluster, runs
+from tests import cluster, runs
+
+pytestmark = pytest.mark.oldest
 
 
 def photographs(count=23):
@@ -59,7 +61,7 @@ def source_of(read, count=64):
     return type("Source", (), {"__len__": lambda _: count, "__getitem__": lambda _, i: read(i)})()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("cores", "room"), [(1, 10**9), (3, 10**9), (16, 10**9), (3, 60_000)])
 @pytest.mark.parametrize("rows", [1, 5, 70])
 def test_pieces_make_the_batches_that_are_read_whole(cores, room, rows, monkeypatch, caplog):
@@ -159,7 +161,7 @@ def test_imagenet_holds_8_gb_or_two_batches(cores, size, image_bytes, monkeypatc
     assert (layout.has_processes, layout.readers) == (True, cores)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("is_on_demand", [False, True])
 def test_reading_stays_within_its_budget(is_on_demand, monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 16)
@@ -203,7 +205,7 @@ def test_a_source_that_cannot_be_copied_is_refused():
         next(data.prefetched(batches_of(indexed.Indexed(source, "train")), 0, Budget(1)))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("abstract", [False, True])
 def test_imagenet_stays_uint8_until_the_loss(abstract):
     config = imagenet_decentlam.get_config()
@@ -285,8 +287,7 @@ for batch in drawn:
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGKILL])
 def test_workers_run_no_script_and_end_only_with_it(ending, tmp_path):
     (tmp_path / "script.py").write_text(UNGUARDED)
-    variables = os.environ | {"PYTHONPATH": str(ROOT)}
-    script = cluster.Process([sys.executable, "script.py"], cwd=tmp_path, env=variables)
+    script = cluster.Process([sys.executable, "script.py"], cwd=tmp_path)
     with script.log:
         try:
             cluster.until((tmp_path / "began").exists, script)
@@ -352,8 +353,7 @@ with open(f"{jax.process_index()}.json", "w") as file:
 def test_each_process_reads_its_share_of_the_test_set(tmp_path):
     (tmp_path / "script.py").write_text(SHARED)
     launch = [sys.executable, "-m", "jaxdec.cli", "launch", "--processes=2", "--devices=2"]
-    variables = os.environ | {"PYTHONPATH": str(ROOT)}
-    job = cluster.Process([*launch, "script.py"], cwd=tmp_path, env=variables)
+    job = cluster.Process([*launch, "script.py"], cwd=tmp_path)
     with job.log:
         job.finish()
     for process in range(2):

@@ -80,7 +80,7 @@ def model(tmp_path_factory):
     return tiny_llama.write(tmp_path_factory.mktemp("model"), template=TOOLS)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @hypothesis.settings(max_examples=20, deadline=None, derandomize=True, database=None)
 @hypothesis.given(st.none() | TEXTS, TURNS)
 def test_every_form_in_every_file_type_gives_the_same_tokens_and_mask(model, system, turns):

@@ -25,7 +25,7 @@ def config_of(name, **fields):
     return config
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", data.NAMES)
 def test_each_dataset_has_small_random_data_of_its_shapes(name, tmp_path):
     (tmp_path / "config.json").write_text('{"vocab_size": 300, "max_position_embeddings": 64}')
@@ -73,7 +73,7 @@ def test_it_can_be_partitioned_and_held_out(name, partition):
     assert not serialization.files(config.to_dict())
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_workdir_keeps_its_kind_of_data(tmp_path, capsys):
     config = config_of("digits")
     config.update(nodes=2, steps=1, lift="simulate")
@@ -87,7 +87,7 @@ def test_a_workdir_keeps_its_kind_of_data(tmp_path, capsys):
     assert serialization.read(saved)["data"]["synthetic"] is False
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_task_gets_it_in_place_of_a_built_in_dataset():
     config = small_batches.get_config()
     task.record_file(config, small_batches.__file__)

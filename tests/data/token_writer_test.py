@@ -90,7 +90,7 @@ FILES = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_each_record_is_in_one_split_with_the_tokenizers_ids(name, tokenizer, tmp_path):
     (tmp_path / "corpus").mkdir()
@@ -261,7 +261,7 @@ data.main("prepare tokens --source=a.jsonl --tokenizer=bpe.json --folder=out".sp
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_killed_command_leaves_nothing_that_loads(tmp_path):
     (tmp_path / "a.jsonl").write_text(LINES)
     with subprocess.Popen([sys.executable, "-c", STOPS], stdout=subprocess.PIPE) as child:
@@ -279,7 +279,7 @@ def test_a_killed_command_leaves_nothing_that_loads(tmp_path):
     assert names == {"train.bin", "test.bin", token_files.RECORD}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.txt", "a.jsonl", "a.parquet"])
 def test_a_large_file_is_not_in_memory(name, tmp_path):
     texts = [f"{i}{'x' * 4000}" for i in range(8000)]  # 32 MB, with nowhere to cut

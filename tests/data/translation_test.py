@@ -20,8 +20,6 @@ from jaxdec.data.vision import records
 from jaxdec.models import transformer
 from jaxdec.tools import data as command
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 NOUNS = ["Hund", "Vogel", "Baum", "Nachbar", "Lehrer", "Apfel", "Brief", "Garten", "Schlüssel"]
 VERBS = ["sieht", "hört", "findet", "sucht", "malt", "kennt"]
 
@@ -320,7 +318,7 @@ def test_wmt14_by_the_real_specification_of_tfds(tmp_path, monkeypatch):
     assert metadata["dropped"] == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "classes"), [("trans_de_en", 1000), ("wmt14_en_de", 37_000)])
 def test_an_outline_gives_batches_as_the_sets_do(name, classes, data):
     outlined, again = outline(name), outline(name)

@@ -17,8 +17,6 @@ from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
 from jaxdec.errors import ConfigError
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 X = np.random.default_rng(0).normal(size=(8, 3)).astype(np.float32)
 Y = X.sum(1)
 XY, NAMES = {"x": X, "y": Y}, list("abcdefgh")

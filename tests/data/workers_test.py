@@ -86,7 +86,7 @@ def test_noise_depends_on_the_seed_node_and_step_but_not_on_the_worker():
     np.testing.assert_array_equal(read(0, 1, 0, first=3), drawn[1, 3:])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_worker_opens_what_cannot_be_pickled_itself():
     class Rows:
         handle = None

@@ -9,7 +9,7 @@ import pytest
 from tests import runs
 from tests.cluster import ROOT, Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hosts
 FIELDS = "nodes=32", "topology.name=ring", "model.hidden=()", "steps=20"
 CONFIG = "--config=quickstart", *(f"--config.{x}" for x in FIELDS)
 
@@ -38,7 +38,6 @@ def assert_compiled_together(folder, *words):
     assert not list(folder.glob("cache/*"))
 
 
-@pytest.mark.usefixtures("undrawn")
 def test_hosts_compile_together_and_train_as_simulated(tmp_path):
     assert_compiled_together(tmp_path, "train", f"--workdir={tmp_path}/hosts")
     assert runs.call("train", *CONFIG, f"--workdir={tmp_path}/simulated").returncode == 0
@@ -49,7 +48,6 @@ def test_hosts_compile_together_and_train_as_simulated(tmp_path):
             np.testing.assert_allclose(ours[name], value, atol=1e-5, err_msg=name)
 
 
-@pytest.mark.weekly
 def test_hosts_compile_together_in_a_check(tmp_path):
     quick = "--sizes=1", "--repeats=1", "--steps=2", "--slow=1e-6"
     assert_compiled_together(tmp_path, "check", *quick)

@@ -77,15 +77,6 @@ def _free_port():
         return free.getsockname()[1]
 
 
-def _environment(devices=4):
-    return os.environ | {
-        "JAX_PLATFORMS": "cpu",
-        "JAX_NUM_CPU_DEVICES": str(devices),
-        "JAX_COMPILATION_CACHE_DIR": str(ROOT / ".pytest_cache" / "xla"),
-        "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0.1",
-    }
-
-
 class _Pair:
     """Runs training, or another command with a config, on two hosts with four devices each."""
 
@@ -171,12 +162,13 @@ def killed(tmp_path_factory):
 @pytest.fixture(scope="module")
 def together(killed):
     """Resumes the killed run to its end, and returns its workdir."""
-    pair = _Pair(killed[0].folder)
+    with runs.drawing():
+        pair = _Pair(killed[0].folder)
     assert pair.end() == [(0, ""), (0, "")]
     return pair.folder
 
 
-@pytest.mark.slow
+@pytest.mark.hosts
 def test_a_death_brings_the_others_down_and_is_named(killed):
     pair, code, error = killed
     victim = f"process 0 (pid {pair.processes[0].pid} on host0, step "
@@ -185,7 +177,7 @@ def test_a_death_brings_the_others_down_and_is_named(killed):
     assert error.count("\n") == code == 1
 
 
-@pytest.mark.weekly
+@pytest.mark.hosts
 def test_two_processes_are_the_same_run_as_one(alone, together):
     _assert_same_end(together, alone)
     ours, theirs = runs.summary(together), runs.summary(alone)
@@ -198,7 +190,7 @@ def test_two_processes_are_the_same_run_as_one(alone, together):
     assert not list(together.rglob("*.partial"))
 
 
-@pytest.mark.slow
+@pytest.mark.hosts
 def test_two_processes_fall_back_from_a_damaged_checkpoint(alone, together, tmp_path):
     folder = shutil.copytree(together, tmp_path / "run")
     (folder / "summary.json").unlink()
@@ -209,7 +201,7 @@ def test_two_processes_fall_back_from_a_damaged_checkpoint(alone, together, tmp_
     _assert_same_end(folder, alone)
 
 
-@pytest.mark.weekly
+@pytest.mark.hosts
 @pytest.mark.usefixtures("single_steps")
 def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatch):
     """Each segment ends with SIGTERM. If one of two processes receives it, both save and exit."""
@@ -241,7 +233,7 @@ def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatc
     _assert_same_end(tmp_path, alone)
 
 
-@pytest.mark.slow
+@pytest.mark.hosts
 def test_a_stopped_process_brings_the_others_down(tmp_path):
     pair = _Pair(tmp_path / "run", steps=100_000, watchdog_seconds=4.0)
     pair.wait_for_records()
@@ -256,7 +248,7 @@ def test_a_stopped_process_brings_the_others_down(tmp_path):
     assert "sent no heartbeat for 4 s: it hangs, or its host is unreachable" in error
 
 
-@pytest.mark.slow
+@pytest.mark.hosts
 def test_a_process_that_raises_gives_the_others_its_reason(tmp_path):
     (tmp_path / "metrics.partial").mkdir()  # process 0 cannot write its log; process 1 has none
     (first, own), (second, theirs) = _Pair(tmp_path).end()
@@ -288,7 +280,6 @@ def test_a_process_prefers_its_own_error(tmp_path):
     processes = [
         subprocess.Popen(
             [sys.executable, tmp_path / "fails.py", address, str(i)],
-            env=_environment(devices=1),
             stderr=subprocess.PIPE,
             text=True,
         )
@@ -299,29 +290,13 @@ def test_a_process_prefers_its_own_error(tmp_path):
     assert [process.returncode for process in processes] == [2, 2]
 
 
-@pytest.mark.weekly
+@pytest.mark.hosts
 def test_links_between_processes_are_calibrated(tmp_path):
     ends = _Pair(tmp_path / "profile.json", "jaxdec.runtime.calibrate", "out").end()
     assert [code for code, _ in ends] == [0, 0], ends
     profile = load(tmp_path / "profile.json")
     assert (profile.engine, profile.devices, profile.calibration.nodes) == ("serial", 4, (8, 8))
     assert min(profile.between.bandwidth, profile.inside.bandwidth) > 1e6
-
-
-@pytest.mark.weekly
-def test_two_processes_start_from_half_the_nodes(tmp_path):
-    four = {"nodes": 4, "steps": 20, "lift": "simulate"}
-    source = train_and_evaluate(_config(**four), tmp_path / "four")
-    pair = _Pair(
-        tmp_path / "eight",
-        steps=24,
-        restore=tmp_path / "four",
-        **{"algorithm.learning_rate": 0.0},
-    )
-    assert [code for code, _ in pair.end()] == [0, 0]
-    summary = runs.summary(tmp_path / "eight")
-    assert summary["nodes"] == 8
-    assert summary["eval/loss"] == pytest.approx(source["eval/loss"], rel=1e-6)
 
 
 def _gather(*calls):
@@ -372,7 +347,7 @@ def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, mess
         assert peer.wire.getpeername()[1] == coordinator.wire.getsockname()[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_duplicate_index_is_named_by_all():
     address = f"127.0.0.1:{_free_port()}"
     outcomes = _gather((address, 3, 0, 2), (address, 3, 1, 2), (address, 3, 1, 2))

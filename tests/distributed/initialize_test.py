@@ -147,6 +147,7 @@ def test_processes_share_out_the_gpus_of_their_host(hosts, visible, limit, share
     assert ("--gpus-per-task" in (gpus.isolation_warning(views) or "")) == warns
 
 
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("hosts", "visible", "variables", "fractions"),
     [

@@ -46,7 +46,7 @@ def hosts(draw):
     return "".join(written), ["".join(each) for each in itertools.product(*meant)]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=200, deadline=None, database=None)
 @given(st.lists(hosts(), min_size=1, max_size=3))
 def test_the_first_host_is_the_first_of_all_that_a_list_names(found):

@@ -41,7 +41,8 @@ def _take_rows(folder):
     return rows
 
 
-@pytest.mark.weekly
+@pytest.mark.weekly(reason="a long study of events that each have their own test")
+@pytest.mark.hosts
 def test_an_eventful_run_uses_each_row_once_and_reaches_the_same_loss(tmp_path):
     epoch = _write_tokens(tmp_path / "openwebtext/train.bin", (STEPS + SKIPPED) * BATCH, seed=0)
     _write_tokens(tmp_path / "openwebtext/test.bin", 768, seed=1)
@@ -99,8 +100,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.hosts
 def test_a_resized_job_behind_a_proxy_reads_each_saved_row_once(tmp_path):
     exec(RESTORES, program := {"__name__": "program"})
     saved = {
@@ -133,13 +133,13 @@ else:
 """
 
 
-@pytest.mark.weekly
+@pytest.mark.hosts
 def test_an_mpi_job_keeps_its_milestones_and_its_data_when_it_shrinks(tmp_path):
     (tmp_path / "program.py").write_text(WITH_MPI)
     with Cluster(0, [tmp_path]) as cluster:
         for count, job in ((4, "first"), (2, "second")):
             launch = "jaxdec", "launch", "--engine=host", f"--processes={count}", "program.py", job
-            cluster.head.run(*launch, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)})
+            cluster.head.run(*launch, cwd=tmp_path)
     assert sorted(stored.steps(tmp_path / "run")) == [3, 6, 10, 12]
     for path, expected in (
         ("run", 1),

@@ -31,14 +31,14 @@ def run(text):
     return names
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_plain_trainer_learns_and_needs_five_new_lines(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert run(program(dropped="+"))["loss"] < 0.6
     assert DIFF.count("\n+") == 5
 
 
-@pytest.mark.slow
+@pytest.mark.hosts
 def test_two_hosts_equal_one_process_across_a_resume(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = program(dropped="-") + REPORT
@@ -46,7 +46,6 @@ def test_two_hosts_equal_one_process_across_a_resume(tmp_path, monkeypatch):
     assert np.mean(alone["loss"]) < 0.6
     (folder := tmp_path / "hosts").mkdir()
     with Cluster(2, shared=[tmp_path]) as cluster:
-        cluster.environment["PYTHONPATH"] = str(ROOT)
         for steps in (7, 20):
             (folder / "train.py").write_text(text.replace("STEPS = 20", f"STEPS = {steps}"))
             pods = cluster.start_pods("python", "train.py", devices=4, cwd=folder)

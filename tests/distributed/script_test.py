@@ -14,13 +14,12 @@ from tests import runs, tiny_llama
 from tests.cluster import NETWORK, ROOT, Cluster, until
 from tests.programs import placements
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hosts
 
 TRAIN = """
 import json, sys, jaxdec
-from tests.programs import placements, undrawn
+from tests.programs import placements
 
-undrawn.skip_plots()
 fields = json.loads(sys.argv[1])
 jaxdec.initialize(engine=fields.pop("engine", None))
 result = jaxdec.fit(**placements.arguments(**fields))
@@ -32,7 +31,6 @@ ENDLESS = dict(steps=10**6, checkpoint_every=10**6)
 @pytest.fixture
 def cluster(tmp_path):
     with Cluster(3, shared=[tmp_path]) as cluster:
-        cluster.environment["PYTHONPATH"] = str(ROOT)
         yield cluster
 
 
@@ -81,6 +79,7 @@ def test_launch_starts_an_mpi_engine_and_saves_on_ctrl_c(cluster, tmp_path):
     assert "ETA" not in output
 
 
+@pytest.mark.oldest
 @pytest.mark.parametrize("engine", ["spmd", "host"])
 def test_sigterm_to_the_mpi_launch_script_saves(engine, cluster, tmp_path):
     (tmp_path / "hosts").write_text("host0\nhost1\n")
@@ -157,13 +156,10 @@ def test_a_script_that_ends_on_one_host_ends_the_job(statement, reason, cluster,
     second.finish(1)
 
 
-@pytest.mark.weekly
 def test_all_hosts_save_a_base_model_that_the_script_has_changed(cluster, tmp_path):
     text = """
 import json, sys, jaxdec
-from tests.programs import undrawn
 
-undrawn.skip_plots()
 jaxdec.initialize()
 given = json.loads(sys.argv[1])
 model = jaxdec.models.from_pretrained(given["base"], lora_rank=2)

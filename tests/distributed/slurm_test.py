@@ -13,13 +13,13 @@ import pytest
 from jaxdec.data import huggingface
 from jaxdec.errors import ConfigError
 from jaxdec.training.reporting.metrics import read_records
-from tests import runs, slurm
+from tests import STARTUP, runs, slurm
 from tests.cluster import ROOT, Cluster, require, until
 from tests.wheel_test import install, python, wheel
 
 __all__ = ["python", "wheel"]  # fixtures
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hosts
 
 README = (ROOT / "README.md").read_text()
 STEPS = 24
@@ -44,7 +44,7 @@ def cluster(wheel, python, tmp_path):
     with Cluster(size=4, shared=[tmp_path]) as cluster:
         slurm.start(cluster)
         install(wheel, python)
-        cluster.environment.pop("PYTHONPATH", None)
+        cluster.environment["PYTHONPATH"] = str(STARTUP)  # The clone would hide the wheel.
         cluster.environment["PATH"] = f"{python.parent}:{cluster.environment['PATH']}"
         cluster.environment["JAX_NUM_CPU_DEVICES"] = "4"
         cluster.environment["TFDS_DATA_DIR"] = str(tmp_path / "data")
@@ -88,7 +88,6 @@ def _losses(workdir):
     return {x["step"]: x["train/loss"] for x in runs.records(workdir) if "train/loss" in x}
 
 
-@pytest.mark.weekly
 def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(cluster, tmp_path):
     block = re.search(r"## Train on a cluster.*?```sh\n(.*?)```", README, re.DOTALL)[1]
     prepare, launch, check, train = (x for x in block.splitlines() if not x.startswith("#"))
@@ -102,8 +101,9 @@ def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(clus
     except ConfigError as error:
         require(False, str(error))
     # The emulated hosts have no route to the Hub, so this machine is the login node.
-    login = os.environ | {x: cluster.environment[x] for x in ("PATH", "TFDS_DATA_DIR")}
-    login.pop("PYTHONPATH", None)
+    login = os.environ | {
+        x: cluster.environment[x] for x in ("PATH", "PYTHONPATH", "TFDS_DATA_DIR")
+    }
     subprocess.run(["bash", "-ec", f"{prepare}\n{launch}"], cwd=tmp_path, env=login, check=True)
 
     # Every host compiles three programs for each round, so the check gets a graph with one.

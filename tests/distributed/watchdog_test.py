@@ -18,7 +18,7 @@ from jaxdec.distributed.control_sockets import Watch
 from jaxdec.distributed.heartbeat import Heartbeat
 from jaxdec.distributed.watchdog import MainThread
 from tests import ROOT, runs
-from tests.distributed.hosts_test import Clock, _environment, _free_port, _Pair, _until, _wires
+from tests.distributed.hosts_test import Clock, _free_port, _Pair, _until, _wires
 
 
 class Waiting:
@@ -54,7 +54,7 @@ def test_all_exit_if_all_are_blocked():
     assert reasons[0] == [expected]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mains",
     [
@@ -120,7 +120,7 @@ def test_waiting_for_an_own_thread_is_no_wait(clock):
     assert done.wait(runs.HANGS)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_compilation_is_no_wait(clock):
     """Compilation can leave the main thread idle, as a collective does."""
     main = MainThread()
@@ -214,7 +214,6 @@ def test_a_finished_process_waits_for_process_0(is_killed):
         subprocess.Popen(
             [sys.executable, "-c", WRITES, address, str(i)],
             cwd=ROOT,
-            env=_environment(1),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -234,8 +233,8 @@ def test_a_finished_process_waits_for_process_0(is_killed):
     assert error.count("\n") == is_killed
 
 
-@pytest.mark.slow
-@pytest.mark.weekly_cases("False")
+@pytest.mark.hosts
+@pytest.mark.weekly("False")
 @pytest.mark.parametrize("asked", [False, True])
 def test_a_run_that_hangs_ends(asked, tmp_path):
     """Both wait: one in a collective, the other one elsewhere."""

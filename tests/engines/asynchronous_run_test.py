@@ -33,8 +33,6 @@ from tests import runs
 from tests.distributed.hosts_test import _until
 from tests.engines.asynchronous_test import _replicas, _sums, _workers
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 WORKERS, STEPS = 4, 60
 
 
@@ -67,14 +65,13 @@ def _replay(folder, capsys):
     return code, capsys.readouterr()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "entry"),
-    [({}, 4), pytest.param(SGD | {"wire_dtype": "bfloat16"}, 2, marks=pytest.mark.slow)],
+    [({}, 4), (SGD | {"wire_dtype": "bfloat16"}, 2)],
     ids=["accumulated_adamw", "dmsgd-bfloat16"],
 )
-def test_a_run_writes_the_usual_outputs_and_replays(overrides, entry, tmp_path, capsys, undrawn):
-    undrawn.undo()
+def test_a_run_writes_the_usual_outputs_and_replays(overrides, entry, tmp_path, capsys, plots):
     config = _config(**overrides)
     summary = train_and_evaluate(config, tmp_path)
     assert {"metrics.jsonl", "summary.json", "plots", "checkpoints", "config.json"} <= {
@@ -103,7 +100,7 @@ def test_a_run_writes_the_usual_outputs_and_replays(overrides, entry, tmp_path, 
     assert f"bitwise equal: {WORKERS} workers, {WORKERS * STEPS} gradients" in printed.out
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_replay_names_the_first_difference(tmp_path, capsys):
     train_and_evaluate(_config(steps=20, log_every=5), tmp_path)
     path = tmp_path / "trace_00000000.npz"
@@ -206,7 +203,7 @@ def test_devices_that_share_a_worker_give_its_gradient_and_replay(tmp_path, caps
     assert _replay(tmp_path, capsys)[0] == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_worker_that_fails_resumes_from_a_neighbours_model(tmp_path, capsys, monkeypatch):
     """All workers fail repeatedly during snapshots. Two failures in a row end the run."""
     make, failed = node.make_gradient_fn, set()
@@ -245,7 +242,7 @@ def _once_terminated(evaluation):
     return terminated
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_cuts_keep_the_sum_while_workers_exchange():
     """Without gradients, the models of every global snapshot add up to the initial sum."""
     rng = np.random.default_rng(0)
@@ -361,7 +358,7 @@ def test_the_schedule_follows_the_global_or_local_step(schedule, step):
     jax.tree.map(lambda x: np.testing.assert_allclose(x, rate, rtol=1e-2), change)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_divergence_is_named_and_ends_all(tmp_path):
     config = _config(**SGD | {"algorithm.learning_rate": 1e20})
     with pytest.raises(TrainingDivergedError, match=r"of worker \d is not finite at its gradient"):

@@ -152,8 +152,8 @@ def _workers(replicas, group, hold=None, taken=None, deadline=30.0, cuts=None, w
     ]
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("adam-strict", "sgd-delta")
+@pytest.mark.slow
+@pytest.mark.weekly("adam-strict", "sgd-delta")
 @pytest.mark.parametrize("mode", ["delta", "strict"])
 @pytest.mark.parametrize(
     "tx", [optax.sgd(0.1, momentum=0.9), optax.adam(1e-2)], ids=["sgd", "adam"]
@@ -183,7 +183,7 @@ def _sums(replicas):
     return jax.tree.map(lambda *leaves: np.sum(np.asarray(leaves, np.float64), axis=0), *trees)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "wire_dtype", "apart"),
     [

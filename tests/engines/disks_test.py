@@ -10,17 +10,17 @@ import pytest
 import jaxdec
 from jaxdec.errors import CheckpointError
 from tests import runs
-from tests.cluster import HOME, ROOT, Cluster
+from tests.cluster import HOME, Cluster
 from tests.programs.mpi_features import LOCAL, MODEL, fit
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.hosts
 
 ULFM = "--with-ft", "ulfm"
 
 
 def train(cluster, *options, **fields):
     """Runs a job to its end, and returns its output and the results of the hosts that have one."""
-    cluster.environment |= {"PYTHONPATH": str(ROOT), "TTY_COMPATIBLE": "0"}
+    cluster.environment |= {"TTY_COMPATIBLE": "0"}
     fields |= dict(nodes=len(cluster.hosts), workdir="run")
     job = cluster.mpirun(*options, "python", "-m", "tests.programs.own_disk", json.dumps(fields))
     job.wait(runs.HANGS)
@@ -33,7 +33,7 @@ def assert_has_model(result, model):
         np.testing.assert_allclose(result["model"][name], x, atol=1e-5)
 
 
-@pytest.mark.parametrize("engine", ["host", "async"])
+@pytest.mark.parametrize("engine", ["host", pytest.param("async", marks=pytest.mark.oldest)])
 def test_a_run_resumes_after_a_kill_in_the_middle_of_a_save(engine, tmp_path):
     fields = dict(engine=engine, watchdog_seconds=2.0) | (
         dict(steps=10**6, stop_at=3, log_every=10**6) if engine == "async" else {}
@@ -70,7 +70,7 @@ def test_an_elastic_run_continues_without_process_0():
     assert results[0]["eval/loss"] == pytest.approx(undisturbed, rel=0.02)
 
 
-@pytest.mark.weekly_cases("iterator-0")
+@pytest.mark.weekly("iterator-0")
 @pytest.mark.parametrize(("data", "mean_owner"), [("each_node", 1), ("iterator", 0)])
 def test_survivors_keep_training_and_evaluating_on_iterators(data, mean_owner):
     with Cluster(3) as cluster:

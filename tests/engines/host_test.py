@@ -12,7 +12,7 @@ import numpy as np
 import optax
 import pytest
 
-from jaxdec import load, load_arrays, nodes, topology
+from jaxdec import nodes, topology
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.steps import GossipStepper
@@ -20,9 +20,9 @@ from jaxdec.errors import ConfigError
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training import build as run
 from jaxdec.training.checkpointing.stored import StoredState
-from tests import methods, runs
+from tests import runs
 from tests.engines.mpi_test import MPIRUN, OPTIONS, TOLERANT, process_of, wait_for_records
-from tests.programs import host_exchanges, host_methods, host_runs, host_weights
+from tests.programs import host_exchanges, host_runs
 
 pytest.importorskip("mpi4py")
 
@@ -54,21 +54,15 @@ def start():
 
 def trainer(folder, *flags):
     return (
-        *(
-            "tests.programs.undrawn",
-            "jaxdec",
-            "--config=configs/quickstart.py",
-            f"--workdir={folder}",
-        ),
+        *("jaxdec", "--config=configs/quickstart.py", f"--workdir={folder}"),
         *("--config.engine=host", "--config.model.hidden=(16,)", "--config.nodes=2", *flags),
     )
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("undrawn")
 def test_host_matches_spmd(tmp_path, start):
     """The models are so large that they are sent, evaluated and saved in several chunks."""
-    program = "tests.programs.small_messages", "tests.programs.undrawn", "tests.programs.host_runs"
+    program = "tests.programs.small_messages", "tests.programs.host_runs"
     running = start(host_runs.NODES, *program, str(tmp_path))
     out, err = running.communicate(timeout=runs.HANGS)
     assert running.returncode == 0, out + err
@@ -103,39 +97,6 @@ def assert_matches_spmd(name, together, alone):
     )
     share = 1 if name == "all-reduce" else pytest.approx(0.845, abs=0.005)  # compressed
     assert sent / other == share
-
-
-@pytest.mark.slow
-def test_all_reduce_and_its_metrics_are_weighted(tmp_path, start):
-    running = start(2, "tests.programs.host_weights", str(tmp_path))
-    out, err = running.communicate(timeout=runs.HANGS)
-    assert running.returncode == 0, out + err
-    found, (y, counts) = load_arrays(tmp_path), host_weights.DATA.values()
-    assert found.params["value"] == pytest.approx(np.average(y, weights=counts))
-    assert found.history["train/loss"][1] == pytest.approx(np.average(y**2, weights=counts))
-    rounded = load_arrays(tmp_path / "bfloat16")
-    # The weighted gradients are −2 and −294. Both they and their sum are exact in bfloat16.
-    assert rounded.params["value"] == pytest.approx(np.average(y, weights=counts))
-    assert rounded.summary["bytes_sent_per_node"] == 2
-    assert rounded.summary["eval/loss_nodes"] == [rounded.summary["eval/loss"]] * 2
-
-
-@pytest.mark.weekly
-def test_a_users_periodic_methods_match_numpy(tmp_path, start):
-    program = "tests.programs.undrawn", "tests.programs.host_methods"
-    running = start(methods.NODES, *program, str(tmp_path))
-    out, err = running.communicate(timeout=runs.HANGS)
-    assert running.returncode == 0, out + err
-    for name in ("static", "traced", "outer"):
-        mix = methods.Mixing(topology.by_name(host_methods.GRAPH, methods.NODES).matrix)
-        if name == "outer":
-            expected = methods.periodic_outer_models(mix, host_methods.STEPS, every=3, delay=1)
-        else:
-            expected = methods.des_loc_models(mix, host_methods.STEPS, **methods.PERIODS)
-        result = load(tmp_path / name, jnp.zeros(methods.SIZE))
-        np.testing.assert_allclose(methods.models(result), expected, atol=1e-5, err_msg=name)
-        in_vain = 4 * methods.SIZE * (name == "outer")  # A delayed exchange before the first one.
-        assert result.history["bytes_sent_per_node"][host_methods.STEPS] == mix.sent + in_vain
 
 
 @pytest.mark.slow
@@ -255,15 +216,9 @@ ALGORITHMS = {
 }
 
 
-LONG = ("Adam on a star, int8", "SGD in matchings of five, means, int8", "DecentLaM")
-
-
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("Adam on a star*", "SGD in matchings*")
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=pytest.mark.slow if name in LONG else ()) for name in ALGORITHMS],
-)
+@pytest.mark.slow
+@pytest.mark.weekly("Adam on a star*", "SGD in matchings*")
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_algorithm_matches_simulated_nodes(name, monkeypatch):
     monkeypatch.setattr(buckets, "members", lambda leaves, least: [(0,), (1, 2, 3), (4, 5)])
     config = host_runs.config_of("accumulated Adam", "host")
@@ -350,7 +305,7 @@ def test_parts_of_a_round_make_its_matrix(graph):
         np.testing.assert_allclose(matrix, graph.matrix(step), atol=1e-12)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

@@ -3,17 +3,20 @@
 import pickle
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
 import jaxdec
-from tests import local_steps_reference, reference, runs
+from jaxdec import topology
+from tests import local_steps_reference, methods, reference, runs
 from tests.engines.host_test import start
+from tests.programs import host_methods, host_weights
 from tests.programs.mpi_features import CASES, MODEL, REFERENCED, X, fit, outcome
 
 __all__ = ["start"]  # A fixture.
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 
 def train_over_mpi(start, folder, nodes, names):
@@ -34,10 +37,24 @@ def assert_close(found, expected, name):
 
 def test_four_nodes_match_spmd_on_two_devices_each_and_numpy_with_local_steps(tmp_path, start):
     sharded = ["FSDP", "data parallel"]
-    found = train_over_mpi(start, tmp_path, 4, [*sharded, *REFERENCED])
+    found = train_over_mpi(start, tmp_path, 4, [*sharded, *REFERENCED, "periodic methods"])
     for name in sharded:
-        assert_close(found.pop(name), outcome(fit(nodes=4, **CASES[name])), name)
-    assert_local_steps_match_numpy(found)
+        assert_close(found[name], outcome(fit(nodes=4, **CASES[name])), name)
+    assert_local_steps_match_numpy({name: found[name] for name in REFERENCED})
+    assert_a_users_periodic_methods_match_numpy(tmp_path / "periodic methods")
+
+
+def assert_a_users_periodic_methods_match_numpy(folder):
+    for name in ("static", "traced", "outer"):
+        mix = methods.Mixing(topology.by_name(host_methods.GRAPH, methods.NODES).matrix)
+        if name == "outer":
+            expected = methods.periodic_outer_models(mix, host_methods.STEPS, every=3, delay=1)
+        else:
+            expected = methods.des_loc_models(mix, host_methods.STEPS, **methods.PERIODS)
+        result = jaxdec.load(folder / name, jnp.zeros(methods.SIZE))
+        np.testing.assert_allclose(methods.models(result), expected, atol=1e-5, err_msg=name)
+        in_vain = 4 * methods.SIZE * (name == "outer")  # A delayed exchange before the first one.
+        assert result.history["bytes_sent_per_node"][host_methods.STEPS] == mix.sent + in_vain
 
 
 def assert_local_steps_match_numpy(outcomes):
@@ -65,7 +82,7 @@ def assert_local_steps_match_numpy(outcomes):
         np.testing.assert_allclose(found, expected[-1], rtol=0, atol=1e-5, err_msg=name)
 
 
-@pytest.mark.weekly_cases("all")
+@pytest.mark.weekly("all")
 @pytest.mark.parametrize(
     "compared",
     [
@@ -75,7 +92,7 @@ def assert_local_steps_match_numpy(outcomes):
     ids=["some", "all"],
 )
 def test_consecutive_runs_of_one_job(compared, tmp_path, start):
-    names = ["host diverges", "async diverges", *compared, "resumed", "async"]
+    names = ["host diverges", "async diverges", *compared, "resumed", "async", "weights"]
     found = train_over_mpi(start, tmp_path, 2, names)
     assert all("is not finite" in found[name] for name in names[:2])
     for name in compared:
@@ -87,6 +104,18 @@ def test_consecutive_runs_of_one_job(compared, tmp_path, start):
     _, steps, model, _, best = found["async"]
     assert 8 <= steps < 10**6
     assert_close([best, model], [jaxdec.load(tmp_path / "async", MODEL).model] * 2, "async")
+    assert_all_reduce_and_its_metrics_are_weighted(tmp_path / "weights")
+
+
+def assert_all_reduce_and_its_metrics_are_weighted(folder):
+    found, (y, counts) = jaxdec.load_arrays(folder), host_weights.DATA.values()
+    assert found.params["value"] == pytest.approx(np.average(y, weights=counts))
+    assert found.history["train/loss"][1] == pytest.approx(np.average(y**2, weights=counts))
+    rounded = jaxdec.load_arrays(folder / "bfloat16")
+    # The weighted gradients are −2 and −294. Both they and their sum are exact in bfloat16.
+    assert rounded.params["value"] == pytest.approx(np.average(y, weights=counts))
+    assert rounded.summary["bytes_sent_per_node"] == 2
+    assert rounded.summary["eval/loss_nodes"] == [rounded.summary["eval/loss"]] * 2
 
 
 def test_a_failed_callback_saves_asynchronous_threads_and_another_stops_them(tmp_path):

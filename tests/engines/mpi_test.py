@@ -45,7 +45,7 @@ def start():
 def _start(folder, processes, *flags, module="jaxdec", options=(), each=None, environment=None):
     """Starts mpirun. `each` is shell code that every rank runs before the command."""
     command = [
-        *(sys.executable, "-m", "tests.programs.undrawn", module),
+        *(sys.executable, "-m", module),
         *("--config=configs/quickstart.py", f"--workdir={folder}"),
         *("--config.engine=async", "--config.topology.name=complete_bipartite"),
         *("--config.topology.symmetric=None", "--config.model.hidden=(16,)"),
@@ -89,7 +89,7 @@ def wait_for_records(folder, count, seconds=runs.HANGS):
     raise TimeoutError
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_processes_of_two_devices_are_stopped_continue_and_replay(tmp_path, capsys, start):
     flags = ("--config.nodes=2", "--config.steps=1000", "--config.eval_every=200")
     flags += ("--config.mesh.data=2",)
@@ -140,22 +140,20 @@ def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
     assert steps == [*sorted(set(steps)), 800]  # and the evaluation
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("each", "flags", "message"),
     [
         (None, ("--config.nodes=4",), "config.nodes=4, but mpirun started 2 processes"),
-        pytest.param(
+        (
             'if [ "$OMPI_COMM_WORLD_RANK" = 1 ]; then set -- "$@" --config.seed=5; fi;',
             ("--config.nodes=2",),
             "process 0 and process 1 differ in config.seed: 0 vs. 5",
-            marks=pytest.mark.slow,
         ),
-        pytest.param(
+        (
             'export PYTHONPATH="$FAKE:$PYTHONPATH";',
             ("--config.nodes=2",),
             "under mpirun needs mpi4py: pip install 'jaxdec[async]'",
-            marks=pytest.mark.slow,
         ),
     ],
     ids=["number", "configs", "mpi4py"],

@@ -14,13 +14,13 @@ from jaxdec.training.reporting.metrics import read_records
 from tests.cluster import HOME, ROOT, Cluster, until
 from tests.programs.outages import MODEL
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hosts
 
 
 @pytest.fixture
 def cluster():
     with Cluster(3) as cluster:
-        cluster.environment |= {"PYTHONPATH": str(ROOT), "MODULE": "tests.programs.outages"}
+        cluster.environment |= {"MODULE": "tests.programs.outages"}
         yield cluster
 
 

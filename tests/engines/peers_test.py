@@ -177,14 +177,14 @@ def assert_evaluated_models(folders, expected, atol):
 
 
 @pytest.fixture
-def internet(wheel, python, tmp_path):
+def internet(wheel, python, tmp_path, plots):
     """Hosts behind NAT, with 100 ms round trips. They run jaxdec from its wheel."""
     install(wheel, python)
     with Internet(python=python, shared=[tmp_path]) as made:
         yield made
 
 
-@pytest.mark.slow
+@pytest.mark.hosts
 def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
     options = dict(steps=30_000, eval_every=6, checkpoint_every=18, log_every=6)
     homes = [internet.home(2, 20, is_reachable=i == 0) for i in range(3)]
@@ -244,7 +244,7 @@ def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
     assert line.encode() not in written
 
 
-@pytest.mark.weekly
+@pytest.mark.hosts
 def test_sparse_peers_match_a_replay_and_keep_equal_anchors(internet):
     """One peer joins, is late for a while, and outlives a restart of the hub and the other peer."""
     outer = SPARSE | {"weights": "work"}
@@ -301,7 +301,8 @@ async def _record(documents):
     return (await documents.read(Record, "record"))[0]
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
+@pytest.mark.weekly("None")
 @pytest.mark.parametrize("warmup", [None, 4])
 def test_an_exact_average_matches_a_replay_through_a_join_and_a_kill(warmup, hub, tmp_path):
     outer = EXACT | {"join_warmup_steps": warmup, "checkpoint_minutes": 0.01}
@@ -338,8 +339,8 @@ def test_an_exact_average_matches_a_replay_through_a_join_and_a_kill(warmup, hub
     assert scales[:4] == ([0.25, 0.5, 0.75, 1] if warmup else [1] * 4)
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("None*", "bfloat16*")
+@pytest.mark.slow
+@pytest.mark.weekly("None*", "bfloat16*")
 @pytest.mark.parametrize(
     ("wire", "error"), [(None, 1e-6), ("bfloat16", 0.01), ("int8", 0.02)], ids=str
 )
@@ -371,7 +372,7 @@ def test_the_outer_momentum_of_gossip_follows_the_timing_unless_it_is_given():
 
 
 @pytest.mark.slow
-def test_a_lone_peer_with_an_exact_average_matches_the_simulation(monkeypatch, undrawn):
+def test_a_lone_peer_with_an_exact_average_matches_the_simulation(monkeypatch):
     """It has two devices, an empty array and a mask."""
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
     model = program.MODEL | {"mask": np.float32([0, -np.inf]), "empty": np.zeros(0, "f")}
@@ -384,9 +385,9 @@ def test_a_lone_peer_with_an_exact_average_matches_the_simulation(monkeypatch, u
 
 
 @pytest.mark.slow
-@pytest.mark.weekly_cases("int8", "int4")
+@pytest.mark.weekly("int8", "int4")
 @pytest.mark.parametrize("wire", ["int8", "int4", "int2"])
-def test_an_exact_average_that_rounds_resumes_and_is_restored(wire, tmp_path, monkeypatch, undrawn):
+def test_an_exact_average_that_rounds_resumes_and_is_restored(wire, tmp_path, monkeypatch):
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
     model = program.MODEL | {"mask": np.float32([0, -np.inf]), "empty": np.zeros(0, "f")}
     options = dict(model=model, topology="complete", delay=2, steps=60, eval_every=8)
@@ -402,9 +403,7 @@ def test_an_exact_average_that_rounds_resumes_and_is_restored(wire, tmp_path, mo
 
 
 @pytest.mark.slow
-def test_automatic_local_steps_are_chosen_once_and_kept(
-    hub, tmp_path, monkeypatch, capsys, undrawn
-):
+def test_automatic_local_steps_are_chosen_once_and_kept(hub, tmp_path, monkeypatch, capsys):
     """The second peer takes them from the hub, and the first resumes without that hub."""
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
     options = dict(outer={"name": "diloco", "momentum": 0.25}, topology="complete", nodes=1)
@@ -436,9 +435,7 @@ def test_automatic_local_steps_are_chosen_once_and_kept(
 
 
 @pytest.mark.slow
-def test_measuring_the_steps_leaves_the_model_and_a_restored_state_alone(
-    tmp_path, monkeypatch, undrawn
-):
+def test_measuring_the_steps_leaves_the_model_and_a_restored_state_alone(tmp_path, monkeypatch):
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
     options = dict(outer="diloco", topology="complete", nodes=1, steps=40, wire_dtype="int8")
     program.fit(engine="spmd", workdir=tmp_path / "a", **options)
@@ -454,7 +451,7 @@ def test_measuring_the_steps_leaves_the_model_and_a_restored_state_alone(
 
 @pytest.mark.slow
 def test_a_lone_sparse_peer_matches_the_simulation_and_saves_an_update_in_flight(
-    tmp_path, monkeypatch, undrawn
+    tmp_path, monkeypatch
 ):
     """It has two devices, an empty array and a mask with ∞."""
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
@@ -476,7 +473,8 @@ def test_a_lone_sparse_peer_matches_the_simulation_and_saves_an_update_in_flight
     np.testing.assert_allclose(flat(unsent), -flat(alone.model), atol=1e-6)
 
 
-@pytest.mark.weekly
+@pytest.mark.weekly(reason="a long study on a real clock of faults that tests/peers simulates")
+@pytest.mark.hosts
 def test_a_run_survives_a_schedule_of_faults(internet):
     machines = [trial.Machine(0.1, uplink=4, is_reachable=i == 2) for i in range(5)]
     events = [(0, "join", 4), (2, "cut off", 0), (3, "kill", 1), (5, "freeze", 2), (9, "thaw", 2)]
@@ -490,9 +488,7 @@ def test_a_run_survives_a_schedule_of_faults(internet):
 
 
 @pytest.mark.slow
-def test_a_lone_peer_trains_as_one_simulated_node_and_refuses_others(
-    hub, tmp_path, monkeypatch, undrawn
-):
+def test_a_lone_peer_trains_as_one_simulated_node_and_refuses_others(hub, tmp_path, monkeypatch):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
 
     def fit(loss=program.loss, frozen=1.0, **options):
@@ -525,7 +521,7 @@ def test_a_lone_peer_trains_as_one_simulated_node_and_refuses_others(
 
 
 @pytest.mark.slow
-def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch, capsys, undrawn):
+def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch, capsys):
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
 
     class Model(nnx.Module):
@@ -560,7 +556,7 @@ def test_without_a_hub_a_run_resumes_from_its_workdir(hub, tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-def test_unfinished_runs_of_protocol_1_continue(hub, tmp_path, monkeypatch, capsys, undrawn):
+def test_unfinished_runs_of_protocol_1_continue(hub, tmp_path, monkeypatch, capsys):
     """Commit 1263c9c has stopped both runs at step 24. Only the first had a workdir."""
     line = hub.invitation_file().read_text()
     hub.adopt("store_1_unfinished")
@@ -580,7 +576,7 @@ def test_unfinished_runs_of_protocol_1_continue(hub, tmp_path, monkeypatch, caps
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [3, 4])
-def test_unfinished_exact_averages_continue(protocol, hub, tmp_path, monkeypatch, capsys, undrawn):
+def test_unfinished_exact_averages_continue(protocol, hub, tmp_path, monkeypatch, capsys):
     """Commit 640ccc7 or 6236e3f has stopped both runs at step 24. Only the first had a workdir."""
     line = hub.invitation_file().read_text()
     hub.adopt(f"store_{protocol}_unfinished")
@@ -603,9 +599,7 @@ def test_unfinished_exact_averages_continue(protocol, hub, tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-def test_an_unfinished_run_continues_with_the_corrected_muon(
-    hub, tmp_path, monkeypatch, capsys, undrawn
-):
+def test_an_unfinished_run_continues_with_the_corrected_muon(hub, tmp_path, monkeypatch, capsys):
     """Commit 640ccc7 has stopped it at step 4. Its Muon mistook attention's kernels and biases."""
     monkeypatch.setenv("JAXDEC_HUB", hub.invitation_file().read_text())
     options = dict(engine="peers", outer="diloco", topology="complete", eval_every=2, verbose=True)
@@ -632,7 +626,7 @@ def test_an_unfinished_run_continues_with_the_corrected_muon(
 
 
 @pytest.mark.slow
-def test_weights_by_examples_need_a_dataset_with_a_size(monkeypatch, undrawn):
+def test_weights_by_examples_need_a_dataset_with_a_size(monkeypatch):
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
     options = dict(outer={"name": "diloco", "weights": "examples"}, topology="complete", steps=12)
     assert [*program.fit(**options).summary["work_shares"].values()] == [1.0]
@@ -643,7 +637,7 @@ def test_weights_by_examples_need_a_dataset_with_a_size(monkeypatch, undrawn):
 
 
 @pytest.mark.slow
-def test_runs_are_told_apart(hub, tmp_path, monkeypatch, capsys, undrawn):
+def test_runs_are_told_apart(hub, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
 
     def fit(name, workdir, **options):
@@ -706,7 +700,7 @@ result.export(sys.argv[1] + "/model.safetensors")
 """
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_launched_peers_with_private_classes_learn_them_all(hub, tmp_path):
     (tmp_path / "script.py").write_text(CLASSES)
     words = ["launch", "--processes=2", "--devices=1", "--engine=peers", "script.py", "run"]

@@ -30,7 +30,7 @@ def exchange(replica, other, gradients):
     return replica.model.params
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("gradients", [0, 1])
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
 def test_an_exchange_is_bitwise_equal_to_that_of_a_replay(wire_dtype, gradients):
@@ -55,7 +55,7 @@ def test_an_exchange_leaves_one_model_on_the_device_and_frees_its_buffers_for_re
     assert live() - before <= ARRAYS
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])
 def test_nan_in_the_last_array_leaves_all_arrays_unchanged(wire_dtype):
     pairing = PairwiseAverage(wire_dtype)

@@ -95,7 +95,7 @@ def test_fragments_are_even_and_hold_every_entry_once(sizes, count):
     assert owners == SyncSchedule(count, 0, count).assign(params)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_outer_step_is_the_same_however_early_it_is_prepared(tmp_path, monkeypatch):
     """A second peer's update is minus half of this one's."""
     monkeypatch.setattr(dense_replica, "COPIED_ENTRIES", 10**5)
@@ -154,7 +154,7 @@ def test_catching_up_and_the_last_round_take_one_buffer(tmp_path, monkeypatch):
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_rounding_errors_and_returned_updates_are_sent_later(tmp_path):
     replica, path = replica_of(wire="int2"), tmp_path / "update"
     exact = replica_of()
@@ -202,7 +202,7 @@ def test_a_run_of_an_earlier_protocol_keeps_its_fragments_and_checksum():
     assert new.update_bytes(0) == pytest.approx(new.update_bytes(1), rel=0.02)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", ["diloco", "sparseloco", "nesterov"])
 def test_warming_up_changes_nothing_and_a_joiner_starts_from_the_anchor(outer):
     donor, joiner = replica_of(outer), replica_of(outer)
@@ -221,9 +221,9 @@ def test_warming_up_changes_nothing_and_a_joiner_starts_from_the_anchor(outer):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly_cases("sparseloco", "nesterov")
+@pytest.mark.weekly("sparseloco", "nesterov")
 @pytest.mark.parametrize("outer", ["diloco", "sparseloco", "nesterov"])
-def test_the_device_holds_one_model_throughout(outer, tmp_path, monkeypatch, undrawn):
+def test_the_device_holds_one_model_throughout(outer, tmp_path, monkeypatch):
     """The run has plain SGD. It starts, stops, resumes, ends, and is restored by another."""
     monkeypatch.delenv("JAXDEC_HUB", raising=False)
     monkeypatch.setattr(store, "LARGE_BYTES", 0)
@@ -265,7 +265,7 @@ def test_the_device_holds_one_model_throughout(outer, tmp_path, monkeypatch, und
     assert set(seen) == {1}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_peers_step_is_audited_and_checked_without_its_outer_state(monkeypatch):
     """Momentum SGD has two models, and the other engines four more."""
     config = jaxdec.default_config()
@@ -289,7 +289,7 @@ def test_a_peers_step_is_audited_and_checked_without_its_outer_state(monkeypatch
         build(config, processes=run.processes)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["spmd", "peers", "async"])
 def test_the_memory_of_a_users_own_model_is_checked(engine, monkeypatch):
     monkeypatch.delenv("JAXDEC_HUB", raising=False)

@@ -5,6 +5,8 @@ import pytest
 from tests import runs
 from tests.engines.host_test import start
 
+pytestmark = pytest.mark.oldest
+
 __all__ = ["start"]  # A fixture.
 
 

@@ -27,7 +27,6 @@ from tests.engines.host_test import start
 
 __all__ = ["start"]  # A fixture.
 
-pytestmark = pytest.mark.usefixtures("undrawn")
 
 X = np.arange(32, dtype=np.float32)
 MODEL = np.zeros((), np.float32)
@@ -74,13 +73,13 @@ def test_each_worker_draws_from_all_data_and_equal_workers_use_it_once_per_epoch
     np.testing.assert_array_equal(taken(run, 1, 5, first=7), drawn[1, 7:12])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_data_workers_read_the_same_batches():
     run = make_run(train=[np.array(x) for x in X], data={"workers": 4})
     np.testing.assert_array_equal(taken(run, 1, 9, first=2), taken(make_run(), 1, 9, first=2))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_unequal_shares_of_private_data_are_reported(monkeypatch):
     tickets = Tickets(200)
     monkeypatch.setattr(trainer, "Tickets", lambda total, first: tickets)
@@ -100,7 +99,7 @@ def test_unequal_shares_of_private_data_are_reported(monkeypatch):
     assert 0 < np.mean([*result.history["averages_per_step"].values()]) <= averages + 1e-9
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "schedule", "steps", "moved"),
     [

@@ -30,7 +30,7 @@ RUN = [name for name in WITH_TABLES if (FOLDER / name / "results.jsonl").exists(
 TUNED = [name for name, module in MODULES.items() if hasattr(module, "STUDIES")]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_TABLES)
 def test_tables_are_the_results(name):
     """A study without results must say so."""
@@ -54,7 +54,7 @@ def test_the_memory_of_an_mpi_process_is_as_reported():
         assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUN)
 def test_plots_are_drawn_from_the_results(name):
     if hasattr(MODULES[name], "plot"):
@@ -85,6 +85,7 @@ def test_a_study_recognizes_its_finished_runs(name):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("accumulated_adam", "fashion_mnist", "stdlib_gpt", "trans_de_en")
 @pytest.mark.parametrize("name", TUNED)
 def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
     """Runs the last cell on digits with a small model."""
@@ -115,6 +116,7 @@ def test_the_baselines_average_in_int8():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="a long study, whose commands another test checks")
 def test_a_run_of_the_study_of_worth_is_the_recipe_with_its_flags(tmp_path, monkeypatch):
     monkeypatch.setenv("TFDS_DATA_DIR", str(tmp_path))
     assert runs.call("data", "prepare", "stdlib").returncode == 0
@@ -135,7 +137,7 @@ def test_a_run_of_the_study_of_worth_is_the_recipe_with_its_flags(tmp_path, monk
     assert [x.loss for x in search.recorded()] == [pytest.approx(expected, rel=1e-3)]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_commands_of_the_study_of_worth_are_those_of_its_runs():
     study = MODULES["worth"]
     assert (study.HERE / "commands.sh").read_text() == study.commands()
@@ -195,7 +197,7 @@ def test_the_search_for_worth_changes_the_best_setting_and_repeats_no_run(tmp_pa
     assert trained == [(0.01, "7", "0", True), (0.02, "7", "0", True), (0.01, "7", "1", False)]
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_asynchronous_workers_shrink_the_gradient():
     study = MODULES["convergence"].ad_psgd
     first, last = (study.mean_squared_gradient(study.Setting(4), K, seed=0) for K in (500, 4000))
@@ -262,7 +264,7 @@ def test_small_models_train_together(tmp_path):
     assert first < untrained == pytest.approx(np.log(128), abs=0.1)
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_bias_is_as_theory_says_at_a_small_cell():
     bias = MODULES["decentlam_bias"]
     A, b = bias.problem(0)
@@ -274,7 +276,7 @@ def test_bias_is_as_theory_says_at_a_small_cell():
     np.testing.assert_allclose(models, expected, rtol=0, atol=1e-8)
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_predicted_and_seen_stability_agree_at_small_cells():
     stability = MODULES["stability"]
     for beta, diverges in ((0.5, False), (0.9, True)):
@@ -293,7 +295,7 @@ def test_consensus_of_small_graphs():
     assert 50 < len(slow) < 80
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_gradients_shrink_with_the_horizon():
     gossip = jaxdec.Gossip(jaxdec.topology.ring(4))
     data = logistic.examples(4, seed=0)

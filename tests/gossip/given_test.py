@@ -35,7 +35,7 @@ def _run(f, x):
     return jax.jit(jax.vmap(f, axis_name="node"))(x)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [topology.grid(12), topology.star(12)], ids=["few", "many"])
 def test_given_edges_and_masses_mix_like_the_matrix(graph):
     rng = np.random.default_rng(0)
@@ -58,7 +58,7 @@ def test_given_edges_and_masses_mix_like_the_matrix(graph):
     np.testing.assert_allclose(mass @ expected, 0, atol=1e-14)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
 def test_a_given_graph_rounds_like_a_compiled_one(wire_dtype):
     graph = topology.drop_links(topology.ring(8), 0.3)

@@ -61,7 +61,7 @@ def test_is_the_mixing_matrix(graph, lift):
             np.testing.assert_allclose(mixed[name], expected, rtol=0, atol=2e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_traced_phase_is_static_phase(lift):
     gossip = jaxdec.Gossip(GRAPHS["with_mean"])
@@ -96,8 +96,8 @@ FORMATS = {
 }
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("base_k-mesh", "one_peer_exponential-mesh")
+@pytest.mark.slow
+@pytest.mark.weekly("base_k-mesh", "one_peer_exponential-mesh")
 @pytest.mark.parametrize(
     ("graph", "lift"),
     [(graph, "simulate") for graph in (*GRAPHS, *LARGE)] + [(graph, "mesh") for graph in MESHED],
@@ -160,7 +160,7 @@ def test_node_index_is_read_once_per_round(parts):
     assert lookups(9) == lookups(2) > 0
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize("n", [5, 6, 7])
 def test_exact_mean_of_identical_replicas_stays_near_for_any_n(n, lift):
@@ -174,7 +174,7 @@ def test_exact_mean_of_identical_replicas_stays_near_for_any_n(n, lift):
     np.testing.assert_allclose(after[0], x, rtol=2e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_each_round_contracts_disagreement(graph):
     topology = GRAPHS[graph]
@@ -231,7 +231,7 @@ def _hosts(f, lift, hosts, local):
     return jax.jit(lifted)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize(
     ("graph", "local", "by_permutes"),
@@ -253,7 +253,7 @@ def test_local_axis_equals_the_flat_topology(graph, local, by_permutes, lift):
             np.testing.assert_allclose(delta[name], expected, rtol=0, atol=2e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize(
     ("graph", "wire", "pieces"),
@@ -291,7 +291,7 @@ def test_by_permutes_there_is_no_other_collective():
     assert sent == {"collective-permute": (3 + 1 + 3) * shard}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "wire", "width"),
     [("float32", None, 4), ("float32", "bfloat16", 2), ("bfloat16", None, 2)],
@@ -363,7 +363,7 @@ def test_hierarchical_gossip_does_not_gather_model_shards():
         np.testing.assert_allclose(step(x, phase=0)[name], expected, rtol=0, atol=2e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64"])
 @pytest.mark.parametrize("wire", [None, "bfloat16"])
 def test_strict_promotion_holds_in_every_dtype(dtype, wire):
@@ -456,7 +456,7 @@ def _params(n=N):
 MODEL_BYTES = (16 * 8 + 8) * 4
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "graph"),
     covering([k for k in execution_modes.ALGORITHMS if not k.startswith("allreduce")], STEP_GRAPHS),
@@ -473,7 +473,7 @@ def test_step_holds_no_collective_but_gossip(key, graph):
         assert moved == ({"collective-permute": models * MODEL_BYTES} if models else {})
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["decentlam", "accumulated_adamw"])
 def test_bfloat16_wire_moves_half_the_bytes(key):
     topology = GRAPHS["ring"]
@@ -481,7 +481,7 @@ def test_bfloat16_wire_moves_half_the_bytes(key):
     assert hlo.collectives(text) == {"collective-permute": 2 * MODEL_BYTES // 2}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["decentlam", "accumulated_adamw", "dmsgd"])
 def test_two_model_shards_halve_the_bytes_per_device(key):
     topology = jaxdec.topology.one_peer_exponential(4)

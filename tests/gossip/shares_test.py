@@ -17,7 +17,7 @@ def stacked(n):
     return [rng.normal(size=(n, *shape)).astype(np.float32) for shape in SHAPES]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "sizes", "models"),
     [
@@ -38,7 +38,7 @@ def test_a_node_sends_its_model_once_and_mixes_like_numpy(topology, sizes, model
     assert per_node == pytest.approx(models * sum(x[0].nbytes for x in tree), rel=0.02)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes", [None, dict(node=8), dict(node=4, data=2), dict(node=4, model=2)], ids=str
 )

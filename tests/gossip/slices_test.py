@@ -12,6 +12,8 @@ import jaxdec
 from jaxdec.algorithms import outer
 from tests import execution_modes, local_steps_reference
 
+pytestmark = pytest.mark.oldest
+
 N, SHAPE = 4, (7, 43)  # The slices need padding.
 KEY = jax.random.key(0)
 NOISE = np.float32(np.random.default_rng(0).normal(size=(N, *SHAPE)))
@@ -27,7 +29,7 @@ def _run(f, mode, *args):
     return jax.device_get(execution_modes.lift(f, mode, N)(*execution_modes.placed(args, mode, N)))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", ERRORS)
 def test_models_are_averaged_and_keep_their_mean(wire_dtype):
     gossip, x = _gossip(wire_dtype), {"apart": 1 + 0.1 * NOISE, "equal": NOISE[[0] * N]}
@@ -39,7 +41,7 @@ def test_models_are_averaged_and_keep_their_mean(wire_dtype):
     assert not simulated["equal"].any()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", ERRORS)
 def test_the_rounded_mean_lacks_only_the_errors(wire_dtype):
     mean, error = _run(lambda x: _gossip(wire_dtype).rounded_mean(x, KEY), "mesh", NOISE)
@@ -48,7 +50,7 @@ def test_the_rounded_mean_lacks_only_the_errors(wire_dtype):
     np.testing.assert_allclose(mean[0] + error.mean(0), NOISE.mean(0), atol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wire_dtype", "message"),
     [("bfloat16", "u16 76"), ("int8", "u8 80"), ("int4", "u8 42"), ("int2", "u8 23")],
@@ -63,7 +65,7 @@ def test_the_compiled_program_sends_the_counted_bytes(wire_dtype, message):
     assert _gossip(wire_dtype, always_sums=True).bytes_sent(NOISE[0], 0) == 1.5 * NOISE[0].nbytes
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "int4", "int2"])
 def test_diloco_s_rounding_errors_do_not_add_up(wire_dtype):
     """Without their return, each of the 100 rounds would add the same error."""
@@ -79,9 +81,8 @@ def test_diloco_s_rounding_errors_do_not_add_up(wire_dtype):
     np.testing.assert_allclose(found[0], -100 * NOISE.mean(0), atol=4 * ERRORS[wire_dtype])
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("data parallel", "int4")
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
+@pytest.mark.weekly("data parallel", "int4")
 @pytest.mark.parametrize(
     ("fields", "bytes_"),
     [

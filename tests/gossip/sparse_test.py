@@ -8,10 +8,12 @@ import pytest
 from jaxdec.gossip.sparse import Codec
 from tests.local_steps_reference import sparsified
 
+pytestmark = pytest.mark.oldest
+
 CODEC = Codec(1 / 32)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_messages_decode_to_the_reference():
     """The long array has chunks with few or no nonzeros, and takes two passes."""
     rng = np.random.default_rng(0)
@@ -39,7 +41,7 @@ def test_a_message_has_at_most_half_a_bit_per_parameter(shape):
     assert 8 * message.size <= 0.5 * like.size
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [np.nan, -np.inf])
 def test_divergence_is_not_hidden(bad):
     x = np.linspace(-1, 2, 100, dtype=np.float32)

@@ -13,7 +13,7 @@ import jaxdec
 from jaxdec.gossip import stack_inspection
 from tests import marks
 
-pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
+pytestmark = [pytest.mark.oldest, marks.TRACED_ROUNDS, marks.UNSTABLE]
 
 TOPOLOGY = jaxdec.topology.one_peer_exponential(4)
 GOSSIP = jaxdec.Gossip(TOPOLOGY)

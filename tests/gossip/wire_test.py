@@ -45,7 +45,7 @@ def _blocks(x):
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "largest"), [(wire.Int8(), 127), (wire.Int4(), 7)], ids=str)
 def test_integers_are_unbiased_and_off_by_less_than_a_step(form, largest):
     draws = 2000
@@ -124,7 +124,7 @@ def test_int8_does_not_hide_what_is_not_finite():
         np.testing.assert_array_equal(q[256:], 1)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "sent", "bytes_of_entry"),
     [(wire.TopK(0.1), 6, 8), (wire.RandomK(0.1), 6, 4), (wire.TopK(1e-9), 1, 8)],
@@ -143,7 +143,7 @@ def test_a_share_of_the_entries_is_kept(form, sent, bytes_of_entry):
         assert (other != q).any()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_16_bit_leaves_decode_to_float32():
     forms = (wire.Int8(), wire.TopK(0.1), wire.RandomK(0.1), wire.Floating())
     x = jnp.asarray(_values(4, 5), jnp.bfloat16)
@@ -162,7 +162,7 @@ GRAPHS = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 def test_int8_dsgd_equals_oracle(lift):
     """X⁺ = Y + (W − I) q(Y), Y = X − γ G."""
@@ -182,7 +182,7 @@ def test_int8_dsgd_equals_oracle(lift):
         np.testing.assert_allclose(models[t + 1], X, rtol=0, atol=1e-10 * np.abs(X).max())
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_each_exchange_of_a_step_and_each_leaf_has_a_key_of_its_own():
     """da_dmsgd gossips twice: M ← W (β M + G) by the first key, X⁺ = W (X − γ M) by the second."""
     topology, rate = GRAPHS["ring"], 0.1
@@ -203,7 +203,7 @@ def test_each_exchange_of_a_step_and_each_leaf_has_a_key_of_its_own():
         np.testing.assert_allclose(ours, expected, rtol=0, atol=1e-10)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_thousand_rounds_of_int8():
     """Identical replicas stay bitwise identical, and others keep their mean."""
 

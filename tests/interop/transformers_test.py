@@ -1,4 +1,4 @@
-"""Compares models, tokens and exports with transformers and PEFT. Run `make test-interop`."""
+"""Compares models, tokens and exports with transformers and PEFT."""
 
 import json
 import re
@@ -23,7 +23,7 @@ from jaxdec.models.gpt import Gpt, RopeScaling
 from tests import ROOT, pretraining, runs, tiny_llama
 from tests.data import chat_template_test
 
-pytestmark = pytest.mark.usefixtures("undrawn")
+pytestmark = pytest.mark.torch
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TOKENS = np.random.default_rng(0).integers(258, size=(2, 40))

@@ -18,7 +18,6 @@ from jaxdec.models import Stateful, take_apart
 from jaxdec.training.tasks.objective import objective
 
 X = np.float32([[4, 4], [6, 6]])
-slow = pytest.mark.slow
 
 
 def fit(model, loss, **fields):
@@ -53,7 +52,7 @@ def test_which_batch_norms_stay_in_evaluation_mode(given, trainable, expected):
     assert len(jax.tree.leaves(pure.statistics)) == 4  # a filter by path does not train them
 
 
-@slow
+@pytest.mark.slow
 def test_a_frozen_batch_norm_keeps_its_statistics():
     model = nnx.Sequential(norm(use_running_average=True), nnx.LoRA(2, 1, 1, rngs=nnx.Rngs(0)))
     decaying = optax.adamw(0.1, weight_decay=0.5)
@@ -61,7 +60,7 @@ def test_a_frozen_batch_norm_keeps_its_statistics():
     np.testing.assert_array_equal([frozen.mean[...], frozen.scale[...]], [[0, 0], [1, 1]])
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 def test_a_container_keeps_state_modes_and_shared_layers(lift):
     shared, dropout = norm(), nnx.Dropout(0.5, rngs=nnx.Rngs(0))
@@ -93,7 +92,7 @@ class NnxSowing(nnx.Module):
         return self.scale * x
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using 'Module.sow")
 @pytest.mark.parametrize("called_before", [0, 1])
 def test_nnx_sown_values_last_one_step(called_before):
@@ -114,7 +113,7 @@ class LinenSowing(nn.Module):
         return nn.Dense(1)(x)
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("collection", ["losses", "intermediates"])
 def test_linen_sown_values_last_one_step(collection):
     def loss(model, x):
@@ -144,14 +143,14 @@ def test_an_unknown_axis_is_an_error_that_names_the_right_one():
         objective(nn.BatchNorm(False, axis_name="batch"), mean_output, X)
 
 
-@slow
+@pytest.mark.slow
 def test_the_node_axis_needs_all_nodes_in_one_program():
     model = nn.BatchNorm(False, axis_name="node")
     with pytest.raises(ConfigError, match="engine='async'; use axis_name=None"):
         fit(model, mean_output, engine="async", topology="complete")
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"engine": "async", "topology": "complete"}], ids=str)
 def test_explicit_state_goes_through_the_loss(fields):
     def loss(pair, x):
@@ -209,7 +208,7 @@ def test_a_float_among_parameters_stays_constant_with_a_warning(number):
     assert pure.bind(*pure[:3])["bias"] == 0.5
 
 
-@slow
+@pytest.mark.slow
 def test_a_frozen_key_reaches_a_mesh():
     model = {"w": jnp.ones(()), "key": jax.random.key(3)}
     result = fit(
@@ -218,7 +217,7 @@ def test_a_frozen_key_reaches_a_mesh():
     assert result.history["train/loss"][2] == jax.random.uniform(model["key"])
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 def test_updates_below_the_precision_of_a_parameter_add_up(dtype):
     def loss(model, x):
@@ -235,7 +234,7 @@ class Scale(nn.Module):
         return x * self.param("scale", nn.initializers.ones, (), jnp.bfloat16)
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "call"),
     [

@@ -28,7 +28,7 @@ def value_and_gradients(attend, q, k, v):
     return value, *backward(q)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "window", "dtype", "tolerance"),
     [
@@ -55,7 +55,7 @@ def test_values_and_gradients_are_those_of_jax(rows, window, dtype, tolerance):
         np.testing.assert_allclose(x.astype("float32"), y, atol=tolerance)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_dropout_equals_plain_attention_with_the_same_mask():
     rate, length, (q, k, v) = 0.25, 300, inputs(300)
     layer, seen = attention.CausalAttention(rate, flash=False), np.tri(length, dtype=bool)
@@ -74,8 +74,8 @@ def test_dropout_equals_plain_attention_with_the_same_mask():
         np.testing.assert_allclose(x, y, atol=2e-5)
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("0.0")
+@pytest.mark.slow
+@pytest.mark.weekly("0.0")
 @pytest.mark.parametrize("dropout", [0.0, 0.1])
 def test_the_compiled_gradient_needs_memory_that_is_linear_in_the_length(dropout):
     layer = functools.partial(attention.CausalAttention(dropout, False), key=jax.random.key(0))
@@ -86,7 +86,7 @@ def test_the_compiled_gradient_needs_memory_that_is_linear_in_the_length(dropout
     assert long <= 2 * short
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_hidden_blocks_are_skipped_also_for_simulated_nodes(monkeypatch):
     scores, visited = blocked_attention._scores, []
 
@@ -103,7 +103,7 @@ def test_hidden_blocks_are_skipped_also_for_simulated_nodes(monkeypatch):
     np.testing.assert_allclose(found[0], jax.jit(attend)(nodes[0]), atol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("dropout", [0.0, 0.1])
 def test_what_the_backward_pass_keeps_grows_with_the_length_and_only_linearly(dropout):
     model = nnx.eval_shape(

@@ -13,6 +13,8 @@ import jaxdec
 from tests import cudnn
 from tests.combinations import covering
 
+pytestmark = pytest.mark.oldest
+
 DATA = {"x": np.random.default_rng(0).normal(size=(20, 4, 16)).astype(np.float32)}
 PLACEMENTS = {
     "simulated": dict(lift="simulate"),
@@ -67,7 +69,7 @@ def trained(implementation, placement, frozen):
     return changes, result.summary["eval/loss"]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("placement", "frozen"), covering(PLACEMENTS, [True, False]))
 def test_own_cudnn_attention_trains_like_xla(placement, frozen):
     changes, test_loss = trained("cudnn", placement, frozen)
@@ -77,7 +79,7 @@ def test_own_cudnn_attention_trains_like_xla(placement, frozen):
         np.testing.assert_allclose(ours, theirs, atol=0.03 * np.abs(theirs).max() + 1e-3)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_bias_works_with_sharded_heads_outside_shard_map():
     """The host engine compiles a node's step in this way."""
     mesh = jaxdec.nodes.make_mesh(1, model=2)
@@ -93,7 +95,7 @@ def test_a_bias_works_with_sharded_heads_outside_shard_map():
     np.testing.assert_allclose(np.float32(ours), np.float32(attend("xla", q, bias)), atol=0.05)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_lora_in_bfloat16_keeps_flash_attention():
     rngs = nnx.Rngs(0)
     gpt = jaxdec.models.Gpt((8,), 32, layers=1, heads=2, width=16, dtype="bfloat16", rngs=rngs)

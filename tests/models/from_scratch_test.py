@@ -22,8 +22,7 @@ def llama(**options):
     return nnx.eval_shape(lambda: Gpt((4,), 10, **options, rngs=nnx.Rngs(0)))
 
 
-@pytest.mark.thorough
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
 def test_the_export_has_the_tokenizer_even_if_its_source_is_gone(tmp_path):
     source = shutil.copytree(tiny_llama.folder(), tmp_path / "tokenizer")
     run = pretraining.train(tmp_path, [f"text {i}" for i in range(400)], source)

@@ -68,7 +68,7 @@ def _numpy_llama(weights, tokens):
     return norm(x, weights["norm"]) @ weights["head"]["embedding"].T
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_llama_matches_numpy():
     model = _model(**LLAMA)
     weights = jax.tree.map(lambda x: np.asarray(x, float), nnx.to_pure_dict(nnx.state(model)))
@@ -97,7 +97,7 @@ def test_scanned_layers_match_unrolled_layers(fields):
     _assert_close((loss, _unstacked(grads, like)), _loss_and_gradient(_unstacked(scanned, like)))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_scanned_layers_start_differently_and_only_their_kernels_decay():
     layers = compiled(lambda: _initialized(scan_layers=True))().blocks.layers
     first, second = layers.up.kernel[...]
@@ -107,7 +107,7 @@ def test_scanned_layers_start_differently_and_only_their_kernels_decay():
     assert decayed == {"kernel"}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_scanned_program_does_not_grow_with_depth():
     def lines(layers):
         gradient = jax.jit(jax.grad(lambda model: model(BATCH["inputs"]).sum()))
@@ -141,6 +141,7 @@ def test_gpt2_stores_neither_logits_nor_attention_scores():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("None-*", "fsdp-False-*")
 @pytest.mark.parametrize(
     ("style", "scan", "per_device"),
     [
@@ -181,7 +182,7 @@ def test_fit_with_every_memory_option_matches_a_plain_step(
     assert "attention: cuDNN" in capsys.readouterr().out
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("capability", "fields", "described"),
     [
@@ -214,7 +215,7 @@ def test_invalid_sizes_are_named(fields, message):
         _initialized(**fields)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("trained", [(0, 1), (0,), (1,)])
 def test_chunks_give_the_gradient_of_whatever_is_trained(trained):
     rng = np.random.default_rng(0)

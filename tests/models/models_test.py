@@ -56,8 +56,6 @@ SMALL: dict[str, tuple[Any, tuple[int, ...], dict[str, Any]]] = {
     "llama": (Gpt, (6,), dict(layers=2, heads=2, width=16, style="llama")),
 }
 # The deepest take long to compile.
-DEEP = ("resnet50", "mobilenet", "efficientnet")
-NAMES = [pytest.param(name, marks=pytest.mark.slow if name in DEEP else ()) for name in SMALL]
 WITH_STATISTICS = [name for name in SMALL if "net" in name or "vgg" in name]
 CLASSES = 11
 
@@ -145,7 +143,7 @@ def flat(tree):
     return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("factory", "shape", "classes", "fields", "parameters", "millions"),
     PUBLISHED,
@@ -192,7 +190,7 @@ def multiplications(product):
     return out.aval.size * right.aval.size // outputs
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", "resnet20", "gpt2", "llama"])
 def test_bfloat16_is_near_float32(name):
     batch = inputs(name, 4)
@@ -201,9 +199,9 @@ def test_bfloat16_is_near_float32(name):
     assert 1e-5 < error < 0.05
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("vgg16")
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.slow
+@pytest.mark.weekly("vgg16")
+@pytest.mark.parametrize("name", SMALL)
 def test_a_step_reaches_every_parameter_and_statistic(name):
     model = build(name)
     before = flat(nnx.state(model, nnx.BatchStat))
@@ -220,7 +218,7 @@ def test_a_step_reaches_every_parameter_and_statistic(name):
     assert bool(before) == (name in WITH_STATISTICS)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_STATISTICS)
 def test_statistics_pass_through_in_eval_mode(name):
     model = nnx.eval_shape(functools.partial(construct, name))
@@ -240,7 +238,7 @@ def test_statistics_pass_through_in_eval_mode(name):
     assert set(jaxpr.outvars) <= set(jaxpr.invars)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_eval_outputs_do_not_depend_on_other_examples():
     model, batch = build("resnet20"), inputs("resnet20", 4)
     assert np.abs(call(model, batch)[:2] - call(model, batch[:2])).max() > 1e-2
@@ -248,7 +246,7 @@ def test_eval_outputs_do_not_depend_on_other_examples():
     np.testing.assert_allclose(call(model, batch)[:2], call(model, batch[:2]), atol=1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_batch_norm_follows_the_batch():
     model = build("resnet20")
     batch = inputs("resnet20", 16)
@@ -263,6 +261,7 @@ def test_batch_norm_follows_the_batch():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("llama-*")
 @pytest.mark.parametrize(
     ("name", "fields", "tolerance"),
     [
@@ -298,9 +297,9 @@ def test_both_execution_modes_give_the_same_step(name, fields, tolerance):
         )
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("vgg16")
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.slow
+@pytest.mark.weekly("vgg16", "mobilenet", "efficientnet")
+@pytest.mark.parametrize("name", SMALL)
 def test_parameters_may_be_cast_before_layers_do(name):
     apply, params, statistics, dtypes = models.functional(build(name, dtype="bfloat16"))
     cast = jax.tree.map(lambda x, dtype: x.astype(dtype), params, dtypes)
@@ -309,7 +308,7 @@ def test_parameters_may_be_cast_before_layers_do(name):
     np.testing.assert_array_equal(found, expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("kernel", "stride"), [(3, 1), (3, 2), (5, 2), (2, 2)])
 def test_patch_convolution_is_a_convolution(kernel, stride):
     fields = dict(dtype=jnp.float32)
@@ -338,14 +337,14 @@ def test_cnn_under_vmap_has_no_convolution():
     assert "convolution" not in text
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", "resnet50"])
 def test_a_missing_channel_axis_is_added(name):
     model, batch = build(name), inputs(name, 2)
     np.testing.assert_array_equal(call(model, batch), call(model, batch[..., jnp.newaxis]))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("zero_scale", [False, True])
 def test_residuals_start_at_the_identity(zero_scale):
     @jax.jit
@@ -359,7 +358,7 @@ def test_residuals_start_at_the_identity(zero_scale):
         assert (last == (0 if zero_scale else 1)).all()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_the_future_does_not_change_the_past(name):
     model, tokens = build(name), inputs(name, 2)
@@ -372,7 +371,7 @@ def test_the_future_does_not_change_the_past(name):
         assert (difference[t:] > 1e-6).all()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_positions_matter(name, monkeypatch):
     """With one block, only positions tell the order of the tokens before the last."""
@@ -391,7 +390,7 @@ def test_positions_matter(name, monkeypatch):
     assert difference() < 1e-5
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_rotary_products_see_only_the_distance():
     q, k = jnp.asarray(np.random.default_rng(0).standard_normal((2, 8)), jnp.float32)
     at = [rotate(jnp.broadcast_to(x, (1, 12, 1, 8)))[0, :, 0] for x in (q, k)]
@@ -403,8 +402,8 @@ def test_rotary_products_see_only_the_distance():
     assert rotate(jnp.ones((1, 2, 1, 8), jnp.bfloat16)).dtype == jnp.bfloat16
 
 
-@pytest.mark.weekly_cases("gpt2")
-@pytest.mark.thorough
+@pytest.mark.weekly("gpt2")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_remat_gives_the_same_gradients_and_keeps_less(name):
     batch, target = inputs(name, 2), labels(name, 2)
@@ -452,7 +451,7 @@ def test_remat_takes_less_memory_once_compiled():
     assert taken(True) < 0.5 * taken(False)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_gpt_starts_as_gpt2():
     rngs = nnx.Rngs(jax.random.key(0, impl="unsafe_rbg"))  # quicker to compile
     model = Gpt((64,), 500, layers=2, heads=4, width=128, rngs=rngs)
@@ -467,7 +466,7 @@ def test_gpt_starts_as_gpt2():
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_dropout_follows_its_key_and_leaves_no_key_in_the_state():
     model, tokens = build("gpt2", dropout=0.5), inputs("gpt2", 2)
     kinds = {type(leaf) for leaf in jax.tree.leaves(nnx.state(model), is_leaf=_is_variable)}

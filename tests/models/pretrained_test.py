@@ -89,8 +89,8 @@ def test_missing_or_damaged_files_are_one_error(tmp_path):
         from_pretrained(tmp_path)
 
 
-@pytest.mark.weekly_cases("gpt2")
-@pytest.mark.thorough
+@pytest.mark.weekly("gpt2")
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["gpt2", "llama"])
 def test_a_packed_batch_has_the_loss_and_gradient_of_its_examples(style, monkeypatch):
     if style == "llama":  # The other path of attention.
@@ -119,7 +119,7 @@ def test_a_packed_batch_has_the_loss_and_gradient_of_its_examples(style, monkeyp
         np.testing.assert_allclose(x, y, atol=1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_adapters_gradients_are_those_of_plain_products(monkeypatch):
     model = from_pretrained(tiny_llama.folder(), lora_rank=2)
     model = jax.tree.map(lambda x: np.asarray(x) + np.float32(0.1), model)  # B starts at zero.
@@ -141,7 +141,7 @@ def _product_shapes(jaxpr):
             yield from _product_shapes(inner)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("remat", [False, True])
 @pytest.mark.parametrize("rank", [0, 2])
 def test_frozen_weights_get_no_gradient(rank, remat):

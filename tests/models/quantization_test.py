@@ -44,7 +44,7 @@ def test_entries_move_to_the_nearest_level(format, bits):
     np.testing.assert_allclose(found, expected, rtol=2**-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("format", "scans"), [("int8", False), ("nf4", True)])
 def test_a_model_computes_with_the_restored_matrices(format, scans, tmp_path):
     options = dict(lora_rank=2, scan_layers=scans)
@@ -124,7 +124,7 @@ def loaded(folder, format="nf4"):
     return [np.asarray(x).tobytes() for x in jax.tree.leaves(nnx.state(model))]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_each_matrix_is_read_once_and_then_cached(reads, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("jaxdec.data.progress._LOG_SECONDS", 0)
     folder = tiny_llama.write(tmp_path / "model")

@@ -31,7 +31,7 @@ def test_all_of_a_gpts_matrices_are_split_but_its_positions(style):
     assert {name for name in found if name.endswith("bias")} - whole == biases
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_fsdp_splits_the_longest_axis_that_divides():
     model = Mlp((3,), 10, hidden=(9, 12), rngs=nnx.Rngs(0))
     found = _specs(model, 2, "fsdp")

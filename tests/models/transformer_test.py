@@ -64,7 +64,7 @@ def cross_entropy(logits, labels):
     return jnp.sum(losses * (labels >= 0)) / jnp.sum(labels >= 0)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "parameters", "published"),
     [
@@ -93,7 +93,7 @@ def test_sinusoids_are_the_papers():
         np.testing.assert_allclose(found[t, 2 * i + 1], np.cos(angle), atol=1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_it_starts_at_a_uniform_guess_with_normalized_layers():
     model = jax.jit(functools.partial(construct, width=64, heads=4))()
     assert np.std(model.embed.embedding[...]) == pytest.approx(1 / 8, rel=0.1)
@@ -106,7 +106,7 @@ def test_it_starts_at_a_uniform_guess_with_normalized_layers():
     np.testing.assert_allclose(memory.std(-1), 1.0, atol=1e-3)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_no_target_token_changes_the_logits_before_it():
     model, (inputs, _) = build(), texts()
     apply = compiled(lambda inputs: model(inputs))
@@ -118,7 +118,7 @@ def test_no_target_token_changes_the_logits_before_it():
         assert (difference[t:] > 1e-6).all()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_padding_changes_neither_logits_nor_gradients():
     model, (inputs, labels) = build(), texts()
     inputs["source"] = inputs["source"].at[-1, 0].set(4)  # avoids an all-padding source
@@ -141,7 +141,7 @@ def test_padding_changes_neither_logits_nor_gradients():
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_every_gradient_is_finite_and_not_zero_and_remat_keeps_less():
     inputs, labels = texts()
 
@@ -163,7 +163,7 @@ def test_every_gradient_is_finite_and_not_zero_and_remat_keeps_less():
     assert kept[1] < 0.6 * kept[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_bfloat16_is_near_float32():
     inputs, _ = texts()
     exact, rounded = (call(build(dtype=dtype), inputs) for dtype in ("float32", "bfloat16"))
@@ -171,7 +171,7 @@ def test_bfloat16_is_near_float32():
     assert 1e-5 < np.abs(exact - rounded).max() / np.abs(exact).max() < 0.05
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_dropout_follows_its_key_in_train_mode_alone():
     model, (inputs, _) = build(dropout=0.5), texts()
     apply = compiled(lambda key: model(inputs, rngs=key))
@@ -206,7 +206,7 @@ def test_every_dropout_draws_by_its_own_key(monkeypatch):
     assert len(np.unique(found, axis=0)) == len(found) == 2 + 2 * 2 + 2 * 3
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_both_execution_modes_give_the_same_logits():
     """The nodes have different parameters and different inputs."""
     n = 2
@@ -225,7 +225,7 @@ def test_both_execution_modes_give_the_same_logits():
     np.testing.assert_allclose(simulated, on_mesh, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_decoding_step_by_step_is_decoding_at_once():
     model, (inputs, _) = jax.jit(functools.partial(construct, layers=2))(), texts()
 
@@ -274,7 +274,7 @@ def every_text(table, number, limit, alpha):
     return scores
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.0, 0.6, 2.0])
 def test_a_beam_wide_enough_finds_the_best_of_all_texts(alpha):
     """With 4³ beams nothing is pruned. Four inputs with different limits share a batch."""
@@ -308,7 +308,7 @@ def test_one_beam_is_greedy_regardless_of_other_rows():
     assert early > 5
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_wider_beam_is_seldom_worse_and_longer_texts_win_by_alpha():
     scores, lengths = [], []
     for seed in range(20):
@@ -323,7 +323,7 @@ def test_a_wider_beam_is_seldom_worse_and_longer_texts_win_by_alpha():
     assert lengths[:, 2].mean() > lengths[:, 1].mean()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_one_beam_of_a_model_is_its_greedy_text():
     model, (inputs, _) = build(), texts(rows=4)
     # Makes END likely.

@@ -124,7 +124,7 @@ async def test_a_replay_gives_the_anchor_through_a_join_a_kill_and_a_missing_sli
         assert len({weight for x in applied(machines[0]) for weight in x["weights"]}) > 1
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("counts_work", [True, False])
 @simulated
 async def test_a_slow_peer_counts_by_its_work_or_equally(counts_work):
@@ -168,7 +168,7 @@ async def test_rounding_the_updates_and_their_mean_loses_nothing(wire, monkeypat
     assert np.abs(np.mean(held[6], 0)).max() < 1e-6  # Rounding errs by 1e-4 or more.
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @simulated
 async def test_a_slow_uplink_owns_no_slice_and_delays_nobody():
     plan = dict(nodes=5, lengths=(8,), delay=6, steps=ENDLESS, checkpoint_every=ENDLESS)
@@ -196,7 +196,7 @@ async def test_the_last_round_averages_all_fragments_in_slices():
     assert len(applied(opener)[-1]["owners"]) == 4
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", [None, "kill", "slow", "other bits", "kill the opener"])
 @simulated
 async def test_members_share_the_upload_of_the_final_model(trouble, monkeypatch):
@@ -236,7 +236,7 @@ async def test_one_fast_link_does_not_shut_out_the_others():
         assert min(len(x["peers"]) for x in applied(fast)) >= 2
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [4, 16])
 @simulated
 async def test_traffic_does_not_grow_with_the_group(count):

@@ -30,7 +30,7 @@ ENDLESS = 10**6
 kinds = pytest.mark.parametrize("kind", KINDS)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @kinds
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 15), marks=pytest.mark.weekly)])
 def test_fixed_schedules_of_faults_break_no_invariant(kind, seeds):
@@ -39,19 +39,20 @@ def test_fixed_schedules_of_faults_break_no_invariant(kind, seeds):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="repeats the test above with 200 more seeds")
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_schedules_of_faults_break_no_invariant(group):
     for seed in range(first_seed() + group, first_seed() + SCHEDULES, GROUPS):
         simulate([*KINDS][seed // GROUPS % len(KINDS)], seed)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_a_schedule_that_has_broken_the_protocol_passes(name):
     play(REGRESSIONS[name])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_seed_repeats_its_schedule():
     first, second = [], []
     simulate("gossip", 3, first)
@@ -100,7 +101,7 @@ async def _rollback(kind, stop):
         await world.until(lambda: min(step_of(stuck), step_of(worker)) >= 140, 100)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @kinds
 @pytest.mark.parametrize("stop", [World.leave, World.kill, World.crash])
 def test_a_stuck_peer_does_not_roll_the_run_back(kind, stop):
@@ -154,7 +155,7 @@ async def test_a_lone_peer_is_stuck_after_a_minute_or_ten_steps(step_seconds, li
         assert said(alone, "warning: the other peers have only reached step")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @kinds
 @pytest.mark.parametrize("keeps_running", [False, True])
 @simulated
@@ -219,7 +220,7 @@ async def test_a_damaged_checkpoint_is_named_and_the_older_one_is_used():
         assert said(second, f"checkpoint of step {newer.step} is unusable, because it is damaged")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("models", "kept"), [(8, 2), (4, 1), (2, 0)])
 @simulated
 async def test_a_small_hub_keeps_fewer_checkpoints_and_warns(models, kept):
@@ -231,7 +232,7 @@ async def test_a_small_hub_keeps_fewer_checkpoints_and_warns(models, kept):
         assert machine.outcome[0] == 140
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @simulated
 async def test_old_updates_are_kept_by_bytes():
     async with World("sparse", limit=disk.RESERVE + 60 * MODEL, steps=400) as world:
@@ -243,7 +244,7 @@ async def test_old_updates_are_kept_by_bytes():
         assert not any(said(x, "warning") for x in machines)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sparse", "exact"])
 @simulated
 async def test_a_group_that_outgrows_its_hub_gives_up_closed_rounds_and_ends(kind):
@@ -263,7 +264,7 @@ async def test_a_run_whose_final_model_cannot_fit_is_refused_before_it_trains():
         assert (machine.events, (await overview.read(Link(world.hub)))[0]) == ([], [])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @kinds
 @simulated
 async def test_a_full_disk_is_named_and_loses_nothing(kind):
@@ -350,10 +351,8 @@ async def test_older_peers_must_stop_before_their_run_continues(protocol):
         assert (await documents.read(int, "protocol"))[0] == 4
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases(
-    "*-always-2-*", "*-midway-3-*", "*-at the end-2-*", "opens rounds-always-3-*"
-)
+@pytest.mark.slow
+@pytest.mark.weekly("*-always-2-*", "*-midway-3-*", "*-at the end-2-*", "opens rounds-always-3-*")
 @kinds
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("step", [0, 60, 137], ids=["always", "midway", "at the end"])
@@ -371,8 +370,8 @@ async def test_updates_that_are_far_too_large_are_left_out(kind, count, step, st
         assert any(said(x, "the updates of wrong") for x in healthy) or said(wrong, "of this peer")
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("4-*")
+@pytest.mark.slow
+@pytest.mark.weekly("4-*")
 @kinds
 @pytest.mark.parametrize("count", [2, 4])
 @simulated
@@ -385,7 +384,7 @@ async def test_a_newcomer_with_other_data_moves_a_model_that_has_converged(kind,
         assert abs(world.machines[0].outcome[1][0].mean() - (1 - 5 / count)) < 0.3
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @kinds
 @simulated
 async def test_a_fast_peer_among_slow_ones_is_no_outlier(kind):
@@ -416,7 +415,7 @@ async def test_a_run_is_registered_although_the_hub_loses_its_store_meanwhile(se
     assert (await documents.read(RunId, "id"))[0] == RunId("a")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sparse", "exact"])
 @simulated
 async def test_nobody_waits_for_members_that_skip_a_round(kind):

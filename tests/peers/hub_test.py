@@ -95,6 +95,7 @@ def outlast_a_full_disk(folder):
         assert second.of("revived") == [{"checkpoint": toy.of("saved")[-1]["step"]}]
 
 
+@pytest.mark.hosts
 def test_a_full_disk_is_named_and_the_run_goes_on_when_it_has_space(hub, tmp_path):
     require(has_namespaces(), "this needs root on Linux")
     (folder := tmp_path / "disk").mkdir()

@@ -12,7 +12,7 @@ from tests.peers.faults_test import ENDLESS, MODEL, kinds, said, simulated, star
 from tests.peers.simulation.world import World
 from tests.peers.work_test import LONG, tallied_kinds
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.slow
 
 BALLAST = 72  # Of these updates' worth of the state, 60 are common, as is the anchor.
 COMMON, WHOLE = 61 * MODEL, 75 * MODEL
@@ -80,7 +80,7 @@ async def test_a_copy_waits_for_no_helper(trouble, sent, monkeypatch):
         assert sum(sent) < 1.3 * WHOLE
 
 
-@pytest.mark.weekly_cases("8")
+@pytest.mark.weekly("8")
 @pytest.mark.parametrize("ballast", [0, 8])
 @simulated
 async def test_a_joiner_gets_in_over_an_uplink_of_130_bytes_per_second(ballast):

@@ -31,7 +31,7 @@ async def waiting(kind, link, local_steps, delay):
         return waited / seconds
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @kinds
 @simulated
 async def test_peers_keep_computing_with_their_choice_but_not_with_half_of_it(kind):
@@ -60,7 +60,7 @@ async def test_a_peer_that_hangs_does_not_hold_up_the_choice():
         assert stuck.pace is None
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @simulated
 async def test_the_delay_covers_the_work_beside_the_steps():
     """Encoding a fragment and preparing its outer step take three steps each."""
@@ -97,7 +97,7 @@ def test_the_limit_on_traffic_holds_and_a_short_run_has_twenty_rounds():
     assert pacing.choose(WORK, SPEED, delay=30, fragments=2)[:3] == (30, 30, 2)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_other_engines_take_a_fixed_number_and_a_workdir_keeps_it(tmp_path):
     def fit(**options):
         options = dict(batch_size=16, steps=60, local_steps="auto", verbose=False) | options
@@ -118,7 +118,7 @@ def test_other_engines_take_a_fixed_number_and_a_workdir_keeps_it(tmp_path):
         fit(local_steps=5, outer={"hub_gb_per_hour": 1.0})
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_flag_takes_auto(tmp_path):
     flags = (
         "--config=quickstart",

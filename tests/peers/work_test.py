@@ -26,7 +26,7 @@ def waiting(machine):
     return waited / seconds
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @tallied_kinds
 @pytest.mark.parametrize(
     ("lengths", "slow"), [((4,), dict(rate=MODEL / 8)), ((2, 2), dict(step_seconds=25))], ids=str
@@ -46,7 +46,7 @@ async def test_a_slow_peers_work_counts_and_delays_nobody(kind, lengths, slow):
         assert not any(said(x, "warning") for x in world.machines)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lengths", [(4,), (2, 2)], ids=str)
 @simulated
 async def test_a_gossiping_peer_that_misses_rounds_counts_and_pulls_nobody_back(lengths):
@@ -72,7 +72,7 @@ async def test_a_gossiping_peer_that_misses_rounds_counts_and_pulls_nobody_back(
         assert not any(said(x, "warning") for x in world.machines)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @simulated
 async def test_a_slow_partner_does_not_keep_a_peer_from_catching_up():
     """Sending the model takes that partner a minute."""
@@ -89,7 +89,7 @@ async def test_a_slow_partner_does_not_keep_a_peer_from_catching_up():
             await asyncio.sleep(70)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @simulated
 async def test_a_peer_trains_although_its_partners_model_takes_longer_than_a_round():
     """The partner gets this peer's model at once, and so it opens one round after another."""
@@ -116,7 +116,7 @@ async def test_the_invariants_notice_work_that_vanishes(monkeypatch):
             await world.ends()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @simulated
 async def test_a_replay_gives_the_anchor_with_late_updates_in_slices():
     async with World("exact", nodes=5, delay=2, **LONG) as world:
@@ -140,7 +140,7 @@ def test_stale_updates_weigh_less_and_stay_within_their_share():
     assert weights(0.2, b=17) == (6,)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @simulated
 async def test_a_large_momentum_does_not_make_stale_updates_overshoot():
     """The fast peer's data says nothing about the weight that the slow one teaches."""
@@ -165,7 +165,7 @@ async def test_the_last_round_includes_an_update_that_was_late():
         assert [x.rounds.account.dropped for x in world.machines] == [0, 0]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @tallied_kinds
 @pytest.mark.parametrize("has_room", [True, False])
 @simulated
@@ -186,7 +186,7 @@ async def test_a_joiner_gets_in_after_a_long_copy_or_is_told_why_not(kind, has_r
             assert world.hub.streams["jaxdec_updates_default"].size < 2 * 9 * 1.1 * MODEL
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gossip", "exact"])
 @simulated
 async def test_dropped_work_is_reported_and_does_not_use_up_the_steps(kind):
@@ -214,7 +214,7 @@ async def test_the_check_of_a_peers_updates_can_be_switched_off(kind):
         assert healthy[0].outcome[1][0].min() > 2e3
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @tallied_kinds
 @simulated
 async def test_peers_count_by_their_examples_and_everyone_sees_the_shares(kind):
@@ -230,7 +230,7 @@ async def test_peers_count_by_their_examples_and_everyone_sees_the_shares(kind):
             assert shares == pytest.approx({"small": 0.25, "large": 0.75}, abs=0.01)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @kinds
 @simulated
 async def test_the_local_steps_follow_a_slow_link_that_comes_and_goes(kind):

@@ -10,7 +10,6 @@ import optax
 
 import jaxdec
 from experiments.async_engine.busy import bind_to_core, loss, turns_for
-from tests.programs import undrawn
 
 
 def fit(turns, **fields):
@@ -35,6 +34,5 @@ def fit(turns, **fields):
 if __name__ == "__main__":
     bind_to_core(int(os.environ["OMPI_COMM_WORLD_RANK"]))
     jaxdec.initialize(engine="async")
-    undrawn.skip_plots()
     fit(turns_for(5.0), workdir=sys.argv[1])
     print("lost by a hang:", fit(2**31 - 1, watchdog_seconds=0.1)["workers_lost"])

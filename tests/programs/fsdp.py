@@ -56,7 +56,6 @@ def main(folder, engine):
 
     with (
         mock.patch.object(compiler, "compile_or_get_cached", measured),
-        mock.patch("jaxdec.training.reporting.plots.save_run"),
     ):
         result = fit(loss)
     assert "jit_recalibrated" in dict(sizes)

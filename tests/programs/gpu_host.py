@@ -7,11 +7,9 @@ import pytest
 
 from jaxdec import cli
 from tests.card import Card
-from tests.programs import undrawn
 
 if __name__ == "__main__":
     card = Card(pytest.MonkeyPatch())
     card.memory = int(sys.argv.pop(1))
-    undrawn.skip_plots()
     atexit.register(lambda: print(*card.spanning))
     sys.exit(cli.main())

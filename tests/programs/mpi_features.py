@@ -13,7 +13,7 @@ import optax
 
 import jaxdec
 from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
-from tests.programs import undrawn
+from tests.programs import host_methods, host_weights
 
 _RNG = np.random.default_rng(0)
 MODEL = {name: _RNG.normal(size=(8, 8)).astype(np.float32) / 3 for name in "ab"}
@@ -73,6 +73,8 @@ def sgd_with_local_steps(**fields):
 REFERENCED = {"nesterov": LOCAL, "noloco": dict(local_steps=4), "gasloc": LOCAL | {"delay": 4}}
 REFERENCED["sparseloco"] = LOCAL | {"topology": "complete", "mesh": {"model": 2}}
 
+SAVED = {"periodic methods": host_methods.train, "weights": host_weights.train}  # To workdirs.
+
 
 def fit(loss=loss, **fields):
     defaults = dict(train=X, test={"": X[:40], "other": X[40:]}, eval_batch=8, verbose=False)
@@ -105,6 +107,8 @@ def _interrupted(**fields):
 
 
 def _train(name, **fields):
+    if name in SAVED:
+        return SAVED[name](fields["workdir"])
     if name in REFERENCED:
         return sgd_with_local_steps(**fields, **REFERENCED[name], outer=name)
     if name == "resumed":
@@ -121,7 +125,6 @@ def _train(name, **fields):
 
 if __name__ == "__main__":
     jaxdec.initialize(engine="host")
-    undrawn.skip_plots()
     folder, nodes = pathlib.Path(sys.argv[1]), int(os.environ["OMPI_COMM_WORLD_SIZE"])
     outcomes = {name: _train(name, nodes=nodes, workdir=folder / name) for name in sys.argv[2:]}
     (folder / f"{os.environ['OMPI_COMM_WORLD_RANK']}.pickle").write_bytes(pickle.dumps(outcomes))

@@ -14,7 +14,6 @@ import numpy as np
 import optax
 
 import jaxdec
-from tests.programs import undrawn
 
 MODEL = {"w": np.zeros((), np.float32)}
 
@@ -29,7 +28,6 @@ def batches_of(node):
 if __name__ == "__main__":
     fields = json.loads(sys.argv[1])
     os.chdir(os.environ["HOME"])
-    undrawn.skip_plots()
     jaxdec.initialize(engine=fields["engine"])
     jaxdec.fit(
         MODEL,

@@ -15,7 +15,6 @@ from jaxdec.distributed import transport
 from jaxdec.errors import CheckpointError
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.loop.store import Store
-from tests.programs import undrawn
 from tests.programs.mpi_features import MODEL, X, fit, loss
 
 
@@ -52,7 +51,6 @@ if __name__ == "__main__":
         save(self, step, *args)
 
     Checkpoints.save = disturbed_save
-    undrawn.skip_plots()
     Store.result = checked_result
     jaxdec.initialize(engine=fields["engine"])
     if "train" in fields:

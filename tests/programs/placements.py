@@ -13,7 +13,6 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from tests.programs import undrawn
 
 _X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
 DATA = {"x": _X, "y": np.tanh(_X[:, ::-1])}
@@ -98,7 +97,6 @@ if __name__ == "__main__":
     folder, placement = sys.argv[1:]
     jaxdec.initialize(engine=PLACEMENTS[placement].get("engine"))
     os.chdir(folder)
-    undrawn.skip_plots()
     outcomes = train_all(placement)
     if placement == "two hosts":
         outcomes["one node"] = outcome(nodes=1, topology="complete", mesh={"model": 4})

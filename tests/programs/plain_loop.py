@@ -4,11 +4,9 @@ import pathlib
 import sys
 
 import jaxdec
-from tests.programs import undrawn
 
 if __name__ == "__main__":
     jaxdec.initialize(engine="host")
-    undrawn.skip_plots()
     from tests.trainer import plain_loop_test
 
     plain_loop_test.check_over_mpi(pathlib.Path(sys.argv[1]))

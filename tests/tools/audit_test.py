@@ -327,7 +327,7 @@ ENTRY %main (x: f32[9,2]) -> f32[1,2] {
     assert read(module, nodes.make_mesh(1), [0]).operations == [Operation(0, 16)]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_audit_of_a_cpu_mesh_matches_expected_counts():
     config = quickstart.get_config()
     config.model.hidden = (32,)
@@ -351,7 +351,7 @@ def test_audit_of_a_cpu_mesh_matches_expected_counts():
     assert f"{speedup:.2f} times as fast as those of an all-reduce" in report.verdict(found)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_hierarchical_gossip_sends_one_model_per_host():
     config = quickstart.get_config()
     config.topology.name = "alternating_exponential_ring"
@@ -496,7 +496,7 @@ def test_models_are_sent_in_chunks_to_save_memory(fields, parts, is_beside):
 CHOCO = {"name": "choco", "compressor": "top_k", "keep": 0.1, "consensus_rate": 0.4}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{"wire_dtype": "int8"}, {"algorithm": CHOCO}], ids=str)
 def test_compression_reduces_the_bytes_per_host(fields):
     """Stochastic rounding adds loops, which XLA on CPU wraps in calls."""
@@ -509,7 +509,7 @@ def test_compression_reduces_the_bytes_per_host(fields):
     assert entry["host_bytes"] < 0.3 * 2 * 4 * (64 * 10 + 10)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_data_parallel_collectives_do_not_count_as_gossip():
     config = quickstart.get_config()
     config.nodes = 4
@@ -530,7 +530,7 @@ def test_each_device_gossips_its_own_shard(style):
     config.update_from_flattened_dict({f"model.{name}": value for name, value in fields.items()})
     config.update({"nodes": 2, "batch_size": 16, "mesh": {"model": 4}, "model_parallel": style})
     config.data.context = 16
-    entry = report.to_json(audit(config, targets.find("cpu:8")))["phases"][0]
+    entry = report.to_json(audit(config, targets.find("cpu:8"), compares=False))["phases"][0]
     model = 4 * (256 * 32 + 12 * 32**2)
     rest = 4 * (16 * 32 + (3 + 1 + 4 + 1 + 2 * 3) * 32)
     assert entry["counts"]["gossip"].keys() == {"collective-permute"}

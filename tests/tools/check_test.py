@@ -17,7 +17,7 @@ CHECK = ("check", "--config=quickstart", "--config.model.hidden=()")
 QUICK = ("--sizes=1", "--repeats=1", "--steps=2", "--slow=1e-6", "--config.topology.name=complete")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_report_has_what_a_bug_report_needs():
     done = runs.call(*CHECK, *QUICK, "--config.nodes=2")
     assert done.returncode == 0, done
@@ -29,7 +29,7 @@ def test_the_report_has_what_a_bug_report_needs():
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_machine_with_fewer_devices_than_nodes_is_checked_too():
     done = runs.call(*CHECK, *QUICK, "--config.nodes=16")
     assert done.returncode == 0, done
@@ -37,7 +37,7 @@ def test_a_machine_with_fewer_devices_than_nodes_is_checked_too():
     assert "optimization passes differ by" in done.stdout
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_pass_that_changes_results_is_found(monkeypatch):
     insert = late_gather.insert
     monkeypatch.setattr(
@@ -48,7 +48,7 @@ def test_a_pass_that_changes_results_is_found(monkeypatch):
     assert "not healthy: the optimization passes change the results" in done.stdout
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_step_that_hangs_on_two_streams_names_the_switch(monkeypatch):
     codes, call = queue.SimpleQueue(), TrainStep.__call__
 

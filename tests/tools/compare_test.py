@@ -17,7 +17,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools.compare import together, trials, variants
 from tests import runs
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 X = np.random.default_rng(0).normal(size=(96, 3)).astype(np.float32)
 DATA = {"x": X, "y": X.sum(1)}
@@ -133,7 +133,7 @@ def scheduled(rate):  # This schedule cannot take a traced rate.
     ("optimizer", "best"),
     [
         (optax.sgd, dict(optimizer=optax.sgd(0.2))),
-        pytest.param(scheduled, dict(optimizer=scheduled(0.2)), marks=pytest.mark.slow),
+        (scheduled, dict(optimizer=scheduled(0.2))),
         ("dsgd", dict(optimizer="dsgd", algorithm={"learning_rate": 0.2})),
         (jaxdec.algorithms.dsgd, dict(optimizer="dsgd", algorithm={"learning_rate": 0.2})),
     ],
@@ -167,7 +167,7 @@ def test_a_diverged_variant_does_not_lose_the_others(lift):
     assert len(study.plot("seconds", link="1Gbit/s").axes[0].lines) == 2
 
 
-@pytest.mark.parametrize("vmapped", [True, pytest.param(False, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("vmapped", [True, False])
 def test_runs_in_one_batch_stop_separately(vmapped):
     def stop(progress):
         return progress.metrics["eval/loss"] < 0.1
@@ -180,7 +180,6 @@ def test_runs_in_one_batch_stop_separately(vmapped):
         np.testing.assert_array_equal(result.best.model["w"], result.model["w"])
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("interruptible", "single_steps")
 def test_it_resumes_and_the_command_reads_it(study, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -29,7 +29,7 @@ def run(tmp_path_factory):
         yield folder, train_and_evaluate(config, folder)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_mean_model_loads_without_jaxdecs_trainer(run, tmp_path, capsys):
     folder, summary = run
     assert export.main([str(folder), str(tmp_path / "out")]) == 0
@@ -47,7 +47,7 @@ def test_the_mean_model_loads_without_jaxdecs_trainer(run, tmp_path, capsys):
     assert all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(nnx.state(model)))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_bad_folders_are_named(run, tmp_path, capsys):
     folder, _ = run
     assert export.main([str(tmp_path / "none"), str(tmp_path / "out")]) == 2
@@ -68,7 +68,6 @@ FITTED = {
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("name", FITTED)
 def test_a_run_of_fit_is_exported_with_and_without_its_model(name, tmp_path):
     x = np.random.default_rng(0).normal(size=(128, 4)).astype("f")

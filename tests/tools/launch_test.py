@@ -63,7 +63,7 @@ def test_local_numbers_the_processes_and_their_output(tmp_path):
         assert line.endswith(f"--processes=2 --process={i} 3")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_local_ends_all_with_the_code_of_the_first_that_fails(tmp_path):
     module = """
 ready = __file__ + ".ready"
@@ -84,7 +84,7 @@ time.sleep(600)
     assert time.monotonic() - start > local.PATIENCE + 1
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_local_hands_signals_on_and_waits_for_all(number, tmp_path):
     module = """
@@ -119,7 +119,6 @@ def test_a_pod_is_checked():
             *sizes,
         ],
         cwd=ROOT,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu"},
         capture_output=True,
         text=True,
         check=False,
@@ -143,14 +142,14 @@ def test_a_pod_is_checked():
     assert lines[-1] == "[0] healthy"
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_exchanges_are_timed_in_groups_too(monkeypatch, capsys):
     monkeypatch.setattr(compiler, "IF_IN_GROUPS", {"cpu": compiler.IF_IN_GROUPS["gpu"]})
     assert pod_check.check(_config(), sizes=[1024], repeats=1, steps=1, slow=1e-6) == 0
     assert capsys.readouterr().out.count("in groups │") == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_sick_pod_is_named(monkeypatch, capsys):
     """A link that drops its numbers, and a model that diverges."""
     exchange = pod_check.exchange

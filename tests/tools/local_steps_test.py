@@ -91,7 +91,7 @@ def test_the_plan_sends_sparse_updates_to_every_other_node(tmp_path):
     assert (own.seconds, own.nic_bytes) == pytest.approx((0.001 + sent / 1e6, sent))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "seconds", "engine", "best", "steps"),
     [
@@ -127,7 +127,7 @@ def _home_plan(tmp_path, *changes):
     return done.stdout, json.loads((tmp_path / "plan.json").read_text())["plans"][0]["options"]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "local_steps", "gigabytes"),
     [
@@ -193,7 +193,7 @@ def test_the_audit_finds_only_packed_bytes_between_sharded_nodes():
     assert (transfer.kind, transfer.bytes) == ("all-gather", -(-message // 2))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_audit_and_the_plan_accept_automatic_local_steps(tmp_path):
     config = quickstart.get_config()
     config.nodes, config.topology.name, config.model.hidden = 4, "ring", ()

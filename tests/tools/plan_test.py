@@ -37,7 +37,7 @@ def planned(config, profile):
     return options.options(profile, config, load, config.nodes, steps=10, draws=1)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "devices"),
     [
@@ -76,7 +76,7 @@ def test_a_plan_says_why_each_node_sends_its_own_model(fields, engine, note):
     assert re.search(note, report.hierarchy_note(config, options.load_of(config, profile), 4))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_plan_and_audit_follow_the_periods_of_a_registered_method():
     methods.des_loc()
     config = jaxdec.default_config()

@@ -12,8 +12,6 @@ from jaxdec.tools import replay
 from jaxdec.trainer import train_and_evaluate
 from tests.engines.asynchronous_run_test import SGD, _config
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 CPU, GPU = trace.Machine("cpu", "Xeon", "0.10.2"), trace.Machine("gpu", "H100", "0.10.2")
 
 
@@ -51,7 +49,7 @@ def replayed(recorded, tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("there", "here", "error", "deterministic", "code", "message"),
     [
@@ -69,14 +67,14 @@ def test_the_exit_code(there, here, error, deterministic, code, message, replaye
     assert found == code
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("tolerance", "code"), [("1e-12", 1), ("-1", 2), ("nan", 2), ("x", 2)])
 def test_the_tolerance_is_a_flag(tolerance, code, replayed):
     found, printed = replayed(GPU, GPU, 1e-6, f"--tolerance={tolerance}")
     assert (found, f"--tolerance={tolerance}" in printed) == (code, True)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_differing_checksums_fail_without_a_checkpoint(replayed, tmp_path):
     shutil.rmtree(tmp_path / "run" / "checkpoints")
     code, printed = replayed(GPU, GPU, 1e-6)

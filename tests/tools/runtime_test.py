@@ -147,7 +147,7 @@ def test_planner_and_simulator_agree_on_bucketed_all_reduce(bandwidth):
     np.testing.assert_allclose(ours[:, 0, 0], theirs, rtol=1e-12)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", OVERLAPS)
 @pytest.mark.parametrize("bandwidth", [50.0, 160.0, 1000.0])
 def test_no_step_is_shorter_than_its_bound_and_equal_ones_meet_it(overlap, bandwidth):
@@ -232,7 +232,7 @@ def test_partial_overlap_exposes_the_remainder(hidden, seconds):
     np.testing.assert_allclose(found, seconds)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_256_nodes_for_1000_steps_a_hundred_times():
     work = Work(Compute(1.0, 0.1), 100.0, 0.01, buckets=4)
     began = time.process_time()
@@ -296,7 +296,7 @@ def planned(tmp_path, nodes, fields=(), **changes):
     return profile, options.options(profile, config, options.load_of(config, profile), nodes)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_gossip_wins_on_slow_links_and_all_reduce_where_nothing_is_to_gain(tmp_path):
     profile, slow = planned(tmp_path, 8)
     assert slow[0].name != options.ALL_REDUCE
@@ -375,7 +375,7 @@ def test_the_picture_is_drawn(tmp_path):
     assert report.picture(profile, topologies.ring(4), "previous").axes
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_machine_is_calibrated_and_planned_for(tmp_path, monkeypatch):
     """With one process, links within the host are measured and the NIC's bandwidth is given."""
     config = quickstart.get_config()
@@ -395,6 +395,7 @@ def test_a_machine_is_calibrated_and_planned_for(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("extra0")
 @pytest.mark.parametrize(
     "extra",
     [[], ["--config.algorithm.name=dmsgd", "--config.local_steps=5", "--config.outer.delay=2"]],

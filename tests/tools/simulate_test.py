@@ -24,8 +24,6 @@ from jaxdec.trainer import train_and_evaluate
 from tests import reference, runs
 from tests.engines.asynchronous_run_test import SGD, _config
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 RATE = 0.05
 ALLREDUCE = SGD | {"algorithm.name": "allreduce", "clock.method": "allreduce"}
 DPSGD = SGD | {"algorithm.name": "awc_dmsgd", "clock.method": "dpsgd"}
@@ -176,8 +174,8 @@ def test_staleness_counts_the_updates_of_all_and_the_averages_of_oneself():
     assert course.meetings.tolist() == [[0, 36], [36, 0]]
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("2.0")
+@pytest.mark.slow
+@pytest.mark.weekly("2.0")
 @pytest.mark.parametrize("factor", [2.0, 100.0])
 def test_a_slow_worker_does_not_slow_the_others(factor):
     n, steps, asks = 16, 2000, _pairs(jaxdec.topology.complete_bipartite(16))
@@ -306,12 +304,11 @@ def test_the_mean_mixing_matrix_and_its_gap():
     assert gap(W) == pytest.approx(0.25, abs=0.01)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path, undrawn):
+def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path, plots):
     config = _config(**METHODS[method], **SMALL)
     again = simulate(config, tmp_path / "two")
-    undrawn.undo()
     summary = simulate(config, tmp_path / "one")
     assert summary["eval/accuracy"] > 0.8
     assert summary["method"] == method
@@ -331,7 +328,7 @@ def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path, undrawn)
     assert times == {name: summary[name] for name in times}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_synchronous_models_are_those_of_the_trainer(tmp_path):
     # A loop over steps is compiled with other options, and rounds differently.
     fields = {"steps": 20, "engine": "spmd", "disable_passes": "step_loop"}

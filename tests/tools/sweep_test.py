@@ -23,7 +23,7 @@ from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.loop import idle_devices
 from tests import ROOT, runs
 
-pytestmark = pytest.mark.usefixtures("undrawn", "in_folder")
+pytestmark = pytest.mark.usefixtures("in_folder")
 
 CONFIG = """
 from configs import quickstart
@@ -157,7 +157,7 @@ FIELDS = {
 BATCHED = {"seed": [0, 1, 2, 3], RATE: [0.05, 0.2]}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @hypothesis.seed(0)
 @hypothesis.settings(
     max_examples=3,
@@ -181,14 +181,14 @@ def test_each_row_of_any_sweep_is_that_of_train(tmp_path_factory, rng):
     assert_rows_are_those_of_train(added, tmp_path_factory.mktemp("drawn"))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_absent_nodes_send_what_they_send_on_the_mesh_of_train(tmp_path):
     assert_rows_are_those_of_train(
         [{"participation": 0.5}, {"topology.drop_probability": 0.3}], tmp_path
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("leak", "together"), [(0.0, 2), (1.0, 1)])
 def test_runs_have_their_own_data_and_are_batched_if_their_loss_is_the_same(
     leak, together, steps, tmp_path
@@ -198,7 +198,7 @@ def test_runs_have_their_own_data_and_are_batched_if_their_loss_is_the_same(
     assert {count for _, count in steps} == {together}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_algorithm_may_read_its_learning_rate_in_python(tmp_path):
     source = TASK.replace('= "dsgd"', '= "eager"') + (
         "def eager(gossip, learning_rate):\n"
@@ -210,7 +210,7 @@ def test_an_algorithm_may_read_its_learning_rate_in_python(tmp_path):
     assert_rows_are_those_of_train([{}, {RATE: 0.2}], tmp_path, source)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_runs_restore_and_use_their_engine(tmp_path):
     train_and_evaluate(read([{}])[0][1], "trained")
     added = [{"restore": "trained", "steps": 8, RATE: rate} for rate in (0.01, 0.02)]
@@ -221,7 +221,7 @@ def test_runs_restore_and_use_their_engine(tmp_path):
         sweeps.sweep(read([{"engine": "host"}]), "sweep")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.usefixtures("interruptible")
 def test_four_devices_resume_and_give_the_rows_of_one(steps, monkeypatch):
     added = [{"seed": seed} for seed in range(5)]
@@ -265,7 +265,7 @@ def test_a_simulated_run_names_the_nodes_that_would_use_all_devices(fields, reme
     assert (note and note.partition("to use them all, set ")[2]) == remedy
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_only_what_is_missing_is_trained(steps):
     added = [{"seed": 0}, {"seed": 1}]
     first = sweeps.sweep(read(added), "w")
@@ -277,7 +277,7 @@ def test_only_what_is_missing_is_trained(steps):
     assert [count for _, count in steps] == [1] * 6
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_changed_code_and_data_are_noticed(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
@@ -322,7 +322,7 @@ def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
     assert "needs the workdir of 'default'" in done.stderr
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_sweep_of_version_0_3_keeps_its_run_and_trains_the_missing_one(steps):
     shutil.copytree(ROOT / "tests/workdirs/sweep_with_runs", ".", dirs_exist_ok=True)
     [before] = rows.read(pathlib.Path("sweep")).values()
@@ -334,7 +334,7 @@ def test_a_sweep_of_version_0_3_keeps_its_run_and_trains_the_missing_one(steps):
     assert added["eval/loss"] == pytest.approx(4 * kept["eval/loss"])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_former_class_trains_the_same_runs():
     [(_, config)] = added = read([{"log_every": 1}])
     (line,) = sweeps.sweep(added, "w")
@@ -359,14 +359,14 @@ def _die(*_):
     os.abort()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_job_that_dies_is_named(path, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(sweep_runs, "_job", _die)
     assert sweeps.main([f"--config={path}", f"--workdir={tmp_path}", "--jobs=2"]) == 1
     assert "error: one of --jobs=2 died" in capsys.readouterr().err
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the load_module")  # by ml_collections
 def test_the_commands_print_tables_with_a_run_that_diverged():
     read([{"seed": 0}, {"seed": 1}, {RATE: 1e30, "steps": 9}])

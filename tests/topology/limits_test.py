@@ -73,7 +73,7 @@ def test_a_huge_graph_is_not_drawn():
     assert [text.get_text() for text in axes.texts] == ["20,000 nodes are too many to draw"]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_local_steps_run_up_to_their_limit():
     with pytest.warns(UserWarning, match="before the nodes have exchanged"):
         assert fit(local_steps=10**6).model == 0.75

@@ -77,7 +77,7 @@ MANY = [
 ]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", MANY, ids=lambda graph: graph.name)
 @pytest.mark.parametrize(
     ("algorithm", "beta"),
@@ -104,7 +104,7 @@ def test_what_decays_too_slowly_to_prove_is_left_to_eigenvalues(monkeypatch):
         analysis.check("dsgd", swaps)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_thousands_of_nodes_are_checked_without_eigenvalues(monkeypatch):
     monkeypatch.setattr(spectrum, "LARGEST", 100)
     analysis.check("dsgd", topologies.random_matching(4500))

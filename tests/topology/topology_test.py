@@ -94,7 +94,7 @@ def test_aer_hosts_take_turns():
         np.testing.assert_array_equal(idle_even, ~idle_odd)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 def test_base_k_is_exact_for_any_n(k):
     for n in range(max(2, k + 1), 65):

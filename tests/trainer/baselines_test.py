@@ -12,7 +12,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools.audit import audit, targets
 from tests import ROOT, runs
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 GRAPHS = {"sgp": "random_directed", "relay_sgd": "binary_tree"}
 GRAPHS |= dict.fromkeys(("exact_diffusion", "momentum_tracking", "dsgd_ac"), "ring")
@@ -25,6 +25,7 @@ def fit(**fields):
     return jaxdec.fit(np.zeros((2, 2), "f"), lambda w, x: w.sum() * x.mean(), train=train, **fields)
 
 
+@pytest.mark.weekly("exact_diffusion", "momentum_tracking")
 @pytest.mark.parametrize("name", GRAPHS)
 def test_a_sharded_run_resumes_bitwise_and_its_step_is_audited(name, tmp_path):
     fields = {

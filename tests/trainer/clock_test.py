@@ -13,8 +13,6 @@ from jaxdec.tools.compare import workdirs
 from jaxdec.tools.compare.comparison import Comparison
 from jaxdec.tools.simulator.run import simulate
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 X = np.random.default_rng(0).normal(size=256).astype(np.float32)
 MODEL = np.array(3, np.float32)
 PLAIN = dict(train=X, test=X, optimizer=optax.sgd(0.1), topology="ring", nodes=4, verbose=False)
@@ -31,7 +29,7 @@ def fit(**fields):
     return jaxdec.fit(MODEL, loss, **PLAIN | fields)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_study_of_a_straggler_is_one_call_and_repeats(tmp_path):
     variants = {"AD-PSGD": dict(engine="async"), "D-PSGD": {}, "all": dict(algorithm="allreduce")}
     fields = PLAIN | SLOW | dict(nodes=64, seeds=1, variants=variants)
@@ -49,7 +47,7 @@ def test_a_study_of_a_straggler_is_one_call_and_repeats(tmp_path):
         study.plot("seconds", link="1Gbit/s")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_workdirs_of_simulate_are_plotted_against_their_time(tmp_path):
     config = jaxdec.default_config()
     config.update(nodes=2, steps=4, clock={"method": "dpsgd", "preset": "slow_worker_10x"})
@@ -67,7 +65,7 @@ def test_the_mean_model_of_a_synchronous_method_follows_gradient_descent(method)
     assert result.summary["steps_per_second"] == pytest.approx(10, rel=0.01)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_all_data_counts_beside_a_straggler():
     """Each use of example i adds 1 to entry i of the mean model."""
     fields = PLAIN | SLOW | dict(engine="async", optimizer=optax.sgd(4.0), test=None)
@@ -83,8 +81,8 @@ def test_all_data_counts_beside_a_straggler():
         fit(**SLOW, engine="async", train=jaxdec.each_node(lambda node: X))
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("allreduce", "parameter_server")
+@pytest.mark.slow
+@pytest.mark.weekly("allreduce", "parameter_server")
 @pytest.mark.parametrize("method", METHODS)
 def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
     def terminate(progress):
@@ -102,7 +100,7 @@ def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
     assert jaxdec.load(tmp_path / "run", MODEL).node(3) == whole.node(3)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

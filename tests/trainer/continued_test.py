@@ -18,8 +18,6 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools.export import export
 from jaxdec.training.checkpointing import best
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 
 def _loss(model, batch):
     return sum(((x - batch.mean()) ** 2).sum() for x in jax.tree.leaves(model)) / 2
@@ -35,7 +33,7 @@ def _fail(progress):
     raise ZeroDivisionError
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_resume_without_the_check_uses_a_new_injected_rate(tmp_path):
     sgd, fields = optax.inject_hyperparams(optax.sgd), dict(workdir=tmp_path, eval_every=1)
     with pytest.raises(ZeroDivisionError):
@@ -51,7 +49,7 @@ def test_the_state_of_another_optimizer_is_refused_by_name(tmp_path):
     assert not (tmp_path / "b").exists()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_outer_all_reduce_joins_nodes_that_gossip_left_apart(tmp_path, capsys):
     train = jaxdec.each_node(lambda node: np.full(4, node, "f"))
     fields = dict(train=train, nodes=4, topology="ring", local_steps=2)
@@ -63,7 +61,7 @@ def test_an_outer_all_reduce_joins_nodes_that_gossip_left_apart(tmp_path, capsys
     assert "the outer optimizer allreduce starts anew" in capsys.readouterr().out
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_registered_algorithm_declares_the_state_to_reset(tmp_path, capsys):
     def heavy_ball(gossip, learning_rate):
         return jaxdec.algorithms.decentralize(optax.sgd(learning_rate, 0.5), gossip)
@@ -76,7 +74,7 @@ def test_a_registered_algorithm_declares_the_state_to_reset(tmp_path, capsys):
     assert "trace reset" in capsys.readouterr().out
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_inherited_best_model_is_judged_on_the_new_test_data(tmp_path):
     fields = dict(eval_every=1, callbacks=[jaxdec.KeepBest()])
     first = _fit(workdir=tmp_path, test=np.zeros(4, "f"), **fields)
@@ -100,7 +98,7 @@ def test_only_the_best_models_that_a_resume_can_need_are_kept(tmp_path):
     assert best.rewind(tmp_path, 8) is best.read(tmp_path) is None
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_tree_of_labels_selects_the_outer_optimizer_with_fragments():
     model = {"a": {"kernel": jnp.zeros(3)}, "b": [jnp.zeros(2), jnp.zeros(1)]}
     labels = {"a": {"kernel": "half"}, "b": ["whole", "half"]}
@@ -111,7 +109,7 @@ def test_a_tree_of_labels_selects_the_outer_optimizer_with_fragments():
     np.testing.assert_allclose([x[0] for x in jax.tree.leaves(result.model)], expected, 1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
@@ -137,8 +135,8 @@ def _mixed():
     return plain | {"layer": nnx.Dict(value=nnx.Param(jnp.ones(4)))}
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("array")
+@pytest.mark.slow
+@pytest.mark.weekly("array")
 @pytest.mark.parametrize(
     ("model", "loss", "sizes"),
     [
@@ -164,7 +162,7 @@ def test_every_export_has_the_users_names(model, loss, sizes, tmp_path):
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_earlier_checkpoint_exports_a_value_that_has_siblings(tmp_path):
     _fit({"attn": {"key": jnp.ones(1), "value": jnp.ones(1)}}, workdir=tmp_path)
     log = tmp_path / "checkpoints" / "2" / "log" / "metadata"
@@ -175,7 +173,7 @@ def test_an_earlier_checkpoint_exports_a_value_that_has_siblings(tmp_path):
     assert sorted(load_file(tmp_path / "model.safetensors")) == ["attn.key", "attn.value"]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_empty_arrays_may_be_frozen_and_are_named_in_an_orbax_export(tmp_path):
     model = {"w": jnp.zeros(()), "frozen": jnp.zeros((0, 3))}
     _fit(model, trainable=lambda path, _: path == ("w",), workdir=tmp_path)
@@ -187,7 +185,7 @@ def test_empty_arrays_may_be_frozen_and_are_named_in_an_orbax_export(tmp_path):
     assert restored == {"w": pytest.approx(0.19), "frozen": None}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_workdir_from_before_assignments_took_effect_resumes(tmp_path):
     def fit(assigns, **fields):
         def loss(model, batch):

@@ -75,6 +75,7 @@ def simulated(family):
     return fit(make(), loss, nodes=2, lift="simulate")
 
 
+@pytest.mark.weekly("nnx-[ls]*-{}", "linen-[ve]*", "equinox-vae-*", "pytree-ctc-{}")
 @pytest.mark.parametrize(
     ("family", "mesh"),
     [

@@ -17,8 +17,6 @@ from jaxdec.errors import CheckpointError, PeerLostError, TrainingInterruptedErr
 from jaxdec.training.loop import run_context
 from tests.trainer.loop_control_test import fit
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 ONES = np.ones(8, np.float32)
 
 
@@ -54,7 +52,7 @@ def stalling(at):
     time.sleep(60)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "stops"), [(4, False), (2, True)])
 def test_sigterm_after_the_last_step_stops_the_script(step, stops, tmp_path):
     with pytest.raises(TrainingInterruptedError, match=f"step {step}; the state is saved"):
@@ -69,7 +67,7 @@ def test_without_a_workdir_no_checkpoint_is_claimed(at, step):
         fit(steps=4, callbacks=[terminate_at(at)])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_sigterm_ends_a_wait_for_data_and_the_skipping_of_used_batches(tmp_path):
     for at in (5, 3):
         with pytest.raises(TrainingInterruptedError, match="step 5; the state is saved"):
@@ -101,7 +99,7 @@ def test_sigterm_outlasts_the_recovery_from_a_lost_worker():
             assert terminated.is_set() == expected
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs Linux")
 @pytest.mark.parametrize("name", ["metrics.jsonl", "events.out"])
 def test_a_full_disk_is_reported_at_its_step_and_the_run_resumes(name, tmp_path):

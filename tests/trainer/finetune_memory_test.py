@@ -28,7 +28,7 @@ from tests.peers.conftest import hub
 
 __all__ = ["hub", "start"]  # Fixtures.
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 TOKENS = np.arange(24).reshape(2, 12)
 
@@ -68,9 +68,7 @@ def logits(model):
 @pytest.fixture(scope="module")
 def run(fields, tmp_path_factory):
     folder = tmp_path_factory.mktemp("quantized") / "run"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("jaxdec.training.reporting.plots.save_run", lambda *_: None)
-        train_and_evaluate(configured(fields), folder)
+    train_and_evaluate(configured(fields), folder)
     return folder
 
 
@@ -95,7 +93,7 @@ def test_a_quantized_run_resumes_to_the_bit_and_is_exported(run, fields, tmp_pat
         np.testing.assert_allclose(logits(exported), trained, atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly("tensor")
 @pytest.mark.parametrize("style", ["fsdp", "tensor"])
 def test_a_sharded_quantized_run_matches_simulation(style, run, fields, tmp_path):
     sharded = {"lift": "mesh", "mesh.model": 2, "model_parallel": style}
@@ -103,22 +101,17 @@ def test_a_sharded_quantized_run_matches_simulation(style, run, fields, tmp_path
     assert_same_adapters(tmp_path, run, 2e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly(reason="repeats the test of that name in finetune_test with quantized weights")
 def test_the_host_engine_matches_simulation(run, fields, tmp_path, start):
     flags = [f"--config.{name}={value}" for name, value in (fields | {"engine": "host"}).items()]
-    command = (
-        "tests.programs.undrawn",
-        "jaxdec",
-        "--config=finetune:fast",
-        f"--workdir={tmp_path}/a",
-    )
+    command = "jaxdec", "--config=finetune:fast", f"--workdir={tmp_path}/a"
     job = start(2, *command, *flags)
     out, err = job.communicate(timeout=runs.HANGS)
     assert job.returncode == 0, out + err
     assert_same_adapters(tmp_path / "a", run, 2e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.weekly(reason="repeats two tests of finetune_test with quantized weights")
 @pytest.mark.parametrize(
     "engine",
     [{"engine": "peers"}, {"engine": "async", "local_steps": None, "topology.name": "complete"}],
@@ -193,7 +186,7 @@ def test_fewer_nodes_come_before_shorter_rows(available, advice, fields, tmp_pat
         device_memory.check(build(config, abstract=True), lambda x: build(x, abstract=True))
 
 
-@pytest.mark.weekly_cases("simulate-True")
+@pytest.mark.weekly("simulate-True")
 @pytest.mark.parametrize(("lift", "is_changed"), [("mesh", False), ("simulate", True)])
 def test_a_device_holds_the_frozen_weights_once(lift, is_changed, tmp_path):
     """The loss counts the embeddings whenever it is traced, and the callback after a step."""
@@ -267,7 +260,6 @@ def test_a_copy_that_does_not_fit_goes_to_the_cpu(used, device, monkeypatch):
         assert jax.config.jax_default_device == device
 
 
-@pytest.mark.slow
 def test_peers_that_compute_in_different_dtypes_agree(fields):
     def probe(dtype):
         run = build(configured(fields | {"model.dtype": dtype, "data.context": 32}), abstract=True)

@@ -18,7 +18,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.models import from_pretrained, publish
 from jaxdec.models.tensors import StoredWeight
 from jaxdec.trainer import train_and_evaluate
-from jaxdec.training import build
+from jaxdec.training import build, device_memory
 from jaxdec.training.loop import tuning_checks
 from jaxdec.training.results import model_files
 from tests import ROOT, runs, tiny_llama
@@ -27,7 +27,7 @@ from tests.peers.conftest import hub
 
 __all__ = ["hub", "start"]  # Fixtures.
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 SMALL = {"nodes": 2, "steps": 4, "local_steps": 2, "data.context": 64, "lift": "simulate"}
 TOKENS = np.arange(24).reshape(2, 12)
@@ -61,9 +61,7 @@ def files(tmp_path_factory):
 @pytest.fixture(scope="module")
 def run(files, tmp_path_factory):
     folder = tmp_path_factory.mktemp("finetune") / "run"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("jaxdec.training.reporting.plots.save_run", lambda *_: None)
-        train_and_evaluate(small(files, checkpoint_every=2), folder)
+    train_and_evaluate(small(files, checkpoint_every=2), folder)
     return folder
 
 
@@ -94,7 +92,6 @@ def test_the_export_needs_no_data_and_is_the_trained_model(run, files, tmp_path,
     assert loss == pytest.approx(runs.summary(run)["eval/loss"], abs=1e-5)
 
 
-@pytest.mark.weekly
 def test_a_run_resumes_to_the_bit_and_is_evaluated_and_restored(run, files, tmp_path, capsys):
     copy = shutil.copytree(run, tmp_path / "copy")
     (copy / "summary.json").unlink()
@@ -138,8 +135,7 @@ def test_mistakes_are_one_error_before_anything_is_written(fields, message, file
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.weekly_cases("0")
+@pytest.mark.weekly("0")
 @pytest.mark.parametrize("rank", [8, 0])
 def test_fsdp_reads_weights_into_shards_and_matches_simulation(rank, files, tmp_path, monkeypatch):
     fields = {"model.lora_rank": rank, "algorithm.eps": 1e-3}
@@ -161,12 +157,11 @@ def test_fsdp_reads_weights_into_shards_and_matches_simulation(rank, files, tmp_
     assert (tmp_path / "peft").exists() == bool(rank)
 
 
-@pytest.mark.weekly
 def test_the_host_engine_matches_simulation(run, files, tmp_path, start):
     fields = SMALL | {"engine": "host", "algorithm.learning_rate": 0.02, "data.files": files}
     fields |= {"model.pretrained": tiny_llama.folder()}
     flags = [f"--config.{name}={value}" for name, value in fields.items()]
-    command = "tests.programs.undrawn", "jaxdec", "--config=finetune", f"--workdir={tmp_path}/mpi"
+    command = "jaxdec", "--config=finetune", f"--workdir={tmp_path}/mpi"
     job = start(2, *command, *flags)
     out, err = job.communicate(timeout=runs.HANGS)
     assert job.returncode == 0, out + err
@@ -174,17 +169,17 @@ def test_the_host_engine_matches_simulation(run, files, tmp_path, start):
     assert_close(exported(tmp_path / "mpi", tmp_path / "a"), exported(run, tmp_path / "b"))
 
 
-@pytest.mark.weekly
 def test_a_peer_learns(files, tmp_path, hub, monkeypatch):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+    monkeypatch.setattr(device_memory, "limit", lambda: 10**9)  # So that it checks its memory.
     summary = train_and_evaluate(small(files, engine="peers", steps=10), tmp_path / "run")
     assert summary["eval/loss"] < 5.2
     assert not (tmp_path / "run" / "frozen").exists()
     assert exported(tmp_path / "run", tmp_path / "out").keys() == tiny_llama.weights().keys()
 
 
-@pytest.mark.weekly
-def test_asynchronous_workers_learn_in_bfloat16(files, tmp_path):
+def test_asynchronous_workers_learn_in_bfloat16(files, tmp_path, monkeypatch):
+    monkeypatch.setattr(device_memory, "limit", lambda: 10**9)  # So that they check their memory.
     fields = {
         "engine": "async",
         "topology.name": "complete",
@@ -198,8 +193,7 @@ def test_asynchronous_workers_learn_in_bfloat16(files, tmp_path):
     }
 
 
-@pytest.mark.slow
-@pytest.mark.weekly_cases("False")
+@pytest.mark.weekly("False")
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_fit_copies_the_base_model_only_if_it_was_changed(is_changed, files, tmp_path):
     model = from_pretrained(tiny_llama.folder(), lora_rank=2, lazy=not is_changed)

@@ -12,8 +12,6 @@ from jaxdec.errors import ConfigError
 from jaxdec.training import arguments
 from tests import local_steps_reference, reference
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 TARGETS = np.random.default_rng(0).normal(size=(4, 8)).astype(np.float32)
 MODEL = {"a": jnp.zeros((2, 2)), "b": jnp.zeros((2, 2))}
 FIELDS = dict(
@@ -39,7 +37,7 @@ def _models(result):
     return np.array([np.concatenate(leaves, axis=None) for leaves in models])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [
@@ -67,7 +65,8 @@ def test_fit_matches_the_reference(fields):
     assert result.summary["bytes_sent_per_node_per_step"] == 8 * 4 / 4
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
+@pytest.mark.oldest
 def test_sparse_updates_of_a_sharded_model_match_the_reference():
     fields = SPARSE | dict(delay=3, fragments=2, lift="mesh", mesh={"model": 2})
     result = jaxdec.fit(MODEL, _loss, **FIELDS | fields)

@@ -14,7 +14,6 @@ import jaxdec
 from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.reporting.metrics import means_by_worker, summary_table
 
-slow = pytest.mark.slow
 ASYNC = {"engine": "async", "topology": "complete"}
 
 
@@ -32,7 +31,7 @@ def fit(loss=token_mean, **fields):
     return jaxdec.fit({"w": jnp.zeros(())}, loss, **usual | {"train": batch(1, 1, 1, 1)} | fields)
 
 
-@slow
+@pytest.mark.slow
 def test_reported_means_are_weighted_over_nodes_steps_and_test_batches():
     train = iter([batch(1, 1, 9, 9), batch(5, 0, 0, 0)])
     result = fit(train=train, test=batch(1, 3, 0, 0), eval_batch=2, steps=2, optimizer=optax.sgd(0))
@@ -49,14 +48,14 @@ def test_means_of_asynchronous_workers_are_weighted():
     assert means_by_worker([0, 0, 1], metrics, 2) == {"train/loss": 5, "train/loss_nodes": [2, 8]}
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_a_batch_of_weight_zero_has_no_gradient(accumulate):
     result = fit(train=iter([batch(0, 0, 0, 7)]), accumulate=accumulate)
     assert [result.node(i)["w"] for i in range(2)] == [0, 4]
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [
@@ -74,7 +73,7 @@ def test_all_reduce_takes_the_gradient_of_the_pooled_batch(fields):
     assert result.model["w"] == pytest.approx(np.average([1, 3, 4], weights=[1, 9, 30]))
 
 
-@slow
+@pytest.mark.slow
 def test_a_nan_metric_is_recorded(tmp_path):
     def loss(model, batch, train):
         return token_mean(model, batch)[0] * (1 if train else jnp.nan), {"precision": jnp.nan}
@@ -88,8 +87,7 @@ def test_a_nan_metric_is_recorded(tmp_path):
     assert "NaN" not in (tmp_path / "metrics.jsonl").read_text()
 
 
-@slow
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{"steps": 2}, {"steps": 4}, {"steps": 2, **ASYNC}], ids=str)
 def test_a_failed_evaluation_loses_nothing(fields, tmp_path, monkeypatch):
     fields = fields | {"workdir": tmp_path, "eval_every": 2, "checkpoint_every": 2}
@@ -101,7 +99,7 @@ def test_a_failed_evaluation_loses_nothing(fields, tmp_path, monkeypatch):
     assert set(fit(**fields).history["consensus_distance"]) == {2, fields["steps"]}
 
 
-@slow
+@pytest.mark.slow
 def test_arguments_may_be_numpy_scalars():
     result = fit(
         optimizer=np.str_("dsgd"),
@@ -115,10 +113,9 @@ def test_arguments_may_be_numpy_scalars():
     assert type(result.summary["seed"]) is int
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{"lift": "simulate"}, {"lift": "mesh"}, ASYNC], ids=str)
-def test_fit_releases_its_arrays_and_data(fields, uncollected):
-    uncollected.undo()
+def test_fit_releases_its_arrays_and_data(fields, collected):
     x = np.ones(4, np.float32)
     data = weakref.ref(x)
     gc.disable()

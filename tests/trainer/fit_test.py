@@ -17,8 +17,6 @@ from jaxdec import data
 from jaxdec.algorithms import decentlam, decentralize
 from jaxdec.errors import ConfigError
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 DIGITS = data.load("digits")
 
 
@@ -90,6 +88,7 @@ def line(**fields):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("nnx", "linen")
 @pytest.mark.parametrize("kind", KINDS)
 def test_any_model_trains_alike_under_both_lifts(kind):
     make, loss = KINDS[kind]
@@ -111,7 +110,7 @@ def _in_float64(x):
     return x.astype(float) if eqx.is_inexact_array(x) else x
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_gossip_makes_the_mean_model_better():
     make, loss = KINDS["equinox"]
     fields = {"train": TRAIN, "test": TEST, "optimizer": optax.adam(1e-2), "steps": 60}
@@ -130,7 +129,7 @@ class Noisy(nnx.Module):
         self.drop = nnx.Dropout(0.5, rngs=rngs)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 def test_every_node_drops_other_units_at_every_step(lift):
     def kept(model, batch):
@@ -146,7 +145,7 @@ def test_every_node_drops_other_units_at_every_step(lift):
     assert result.history["eval/mask"][3] == 2**24 - 1  # nothing is dropped in evaluation
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_part_of_a_model_trains_alone_and_the_rest_is_held_once(tmp_path):
     class Adapted(nnx.Module):
         def __init__(self, rngs):
@@ -177,6 +176,7 @@ def test_a_part_of_a_model_trains_alone_and_the_rest_is_held_once(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("nnx")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_same_call_resumes_after_a_stop_and_load_gives_its_result(tmp_path, kind):
     make, loss = KINDS[kind]
@@ -226,7 +226,7 @@ def batches(rows=32):
         yield {"x": X[chosen], "y": 3 * X[chosen]}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "train",
     [
@@ -267,7 +267,7 @@ def test_batches_that_were_taken_are_left_out_on_resume(tmp_path, capsys):
     assert len(seen) >= 8
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_batches_are_averaged_by_their_weight():
     """Microbatches and test batches, of which the last is shorter."""
 
@@ -290,7 +290,7 @@ def test_batches_are_averaged_by_their_weight():
     assert found[0].summary["eval/loss"] == pytest.approx(expected, rel=1e-4)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "name"),
     [

@@ -22,8 +22,6 @@ from jaxdec.training.configuration import elastic, validate
 from jaxdec.training.processes import JAX_PROCESSES
 from tests import runs
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 ROWS, BATCH = 144, 12
 MODEL = {"uses": np.zeros(ROWS, "f")}
 
@@ -55,7 +53,7 @@ def uses_in(steps):
     return np.bincount(np.reshape(orders, (4, -1, 3))[:, list(steps)].ravel(), minlength=ROWS)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_two_epochs_use_each_row_twice_across_resizes(tmp_path, capsys):
     fields = dict(workdir=tmp_path / "a", elastic=True, steps=24, topology="hypercube")
     count_uses(4, **fields)
@@ -80,7 +78,7 @@ def test_sentence_pairs_continue_after_a_resize():
         np.testing.assert_array_equal(found, expected[: len(found)])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("recipe", "nodes", "graph"),
     [
@@ -117,7 +115,7 @@ def test_a_changed_batch_size_warns(monkeypatch):
         elastic.fit_to_job(config, JAX_PROCESSES)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_operator_goes_back_to_a_milestone(tmp_path):
     run, again = tmp_path / "run", tmp_path / "again"
     count_uses(8, workdir=run, checkpoint_every=2, keep_every=3)
@@ -176,7 +174,7 @@ def fit_with_nans(bad_steps, optimizer, **fields):
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_skipped_steps_do_not_end_a_run(capsys):
     result = fit_with_nans(range(6, 31, 2), optax.apply_if_finite(optax.sgd(0.05), 5), eval_every=7)
     assert result.history["skipped_steps"] == {10: 3, 20: 5, 30: 5}
@@ -185,7 +183,7 @@ def test_skipped_steps_do_not_end_a_run(capsys):
     assert capsys.readouterr().err.count("of node 1 is not finite") == 13
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", [None, {}], ids=["threads", "virtual clock"])
 def test_asynchronous_workers_skip_steps_too(clock):
     rows = np.ones((32, 2), "f")
@@ -202,7 +200,7 @@ def test_asynchronous_workers_skip_steps_too(clock):
     assert result.history["train/loss"][40] < 1
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "message", "saved"),
     [
@@ -218,7 +216,7 @@ def test_other_failures_end_it_before_they_are_saved(optimizer, message, saved, 
     assert max(stored.steps(tmp_path)) == saved
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_all_reduce_saves_one_state(tmp_path):
     def size(nodes, **fields):
         rows = np.random.default_rng(0).normal(size=(256, 256)).astype("f")
@@ -234,7 +232,7 @@ def test_all_reduce_saves_one_state(tmp_path):
     np.testing.assert_allclose(*models, atol=1e-3)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_all_reduce_keeps_each_nodes_statistics(tmp_path):
     kept, saved = (fit_with_nans([], "allreduce", workdir=x) for x in (None, tmp_path))
     means = [[result.node(i).norm.mean[...] for i in range(2)] for result in (kept, saved)]

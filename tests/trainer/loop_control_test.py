@@ -18,8 +18,6 @@ from jaxdec.training.callbacks import Progress
 from tests import runs
 from tests.cluster import Cluster
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 TARGETS = np.array([0.0, 1.0, 2.0, 5.0], np.float32)
 ZERO = np.zeros((), np.float32)
 
@@ -62,7 +60,7 @@ def test_callbacks_see_the_mean_model_and_stop_early(lift, capsys):
     assert capsys.readouterr() == ("", "")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [6, 12])
 def test_a_callback_that_raises_loses_no_training(step, tmp_path):
     with pytest.raises(ZeroDivisionError):
@@ -133,7 +131,7 @@ study.results["short"][0].export("exported")
 """
 
 
-@pytest.mark.weekly
+@pytest.mark.hosts
 def test_two_hosts_stop_early_across_a_failed_callback_and_a_kill(tmp_path):
     with Cluster(2, shared=[tmp_path]) as cluster:
         start = functools.partial(
@@ -198,7 +196,7 @@ def test_the_workdir_keeps_the_graph(tmp_path):
         fit(topology=(PATH + np.eye(4)) / 2, steps=2, workdir=tmp_path)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 @pytest.mark.parametrize(
     "tx",
@@ -206,7 +204,7 @@ def test_the_workdir_keeps_the_graph(tmp_path):
         optax.chain(optax.clip_by_global_norm(1.8), optax.adam(0.1)),
         optax.polyak_sgd(),
         optax.MultiSteps(optax.lion(0.1), 2),
-        pytest.param(optax.lbfgs(), marks=pytest.mark.slow),
+        optax.lbfgs(),
     ],
     ids=["adam", "polyak", "multisteps", "lbfgs"],
 )

@@ -28,7 +28,7 @@ TARGET = np.random.default_rng(1).normal(size=(N, 3))
 
 @pytest.fixture(autouse=True)
 def _float64():
-    with jax.enable_x64(True), mock.patch("jaxdec.training.reporting.plots.save_run"):
+    with jax.enable_x64(True):
         yield
 
 
@@ -96,7 +96,7 @@ def assert_sent(result, messages):
     assert result.summary["bytes_sent_per_node"] == pytest.approx(messages * 3 * 8 / N)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_500_graphs_compile_one_step_and_resume_bitwise(tmp_path):
     matrices = list(map(random_graph, range(500)))
     assert len({W.tobytes() for W in matrices}) == 500
@@ -129,7 +129,7 @@ def test_a_function_may_return_any_kind_of_graph_and_run_on_a_mesh():
     assert_close(models(result), momentum_sgd([x.matrix(0) for x in (star, ring, ring)] * 4))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "optimizer"),
     [
@@ -160,7 +160,7 @@ def test_only_a_mesh_limits_the_number_of_graphs():
             run_of(topology=given, steps=200, lift="mesh")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "fields"),
     [
@@ -209,7 +209,7 @@ def test_fedavg_matches_a_server_and_its_clients():
     assert_sent(result, 4 * 3 * 2)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [
@@ -226,7 +226,7 @@ def test_weighting_by_examples_reaches_the_optimum_of_the_pooled_data(fields):
     np.testing.assert_allclose(fit(weight_nodes="examples", **fields).model, optimum, atol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_compared_runs_get_their_own_absent_nodes():
     fields = _fields(participation=0.5, topology="ring", test=load(0))
     comparison = jaxdec.compare(np.zeros(3), loss, variants={"half": {}}, seeds=2, **fields)

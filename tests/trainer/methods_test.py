@@ -17,9 +17,6 @@ from jaxdec.training.build import build
 from tests import hlo, methods
 from tests.methods import NODES, PERIODS, RATE, SIZE, TARGETS, Mixing, fit, models, stateless
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-thorough = pytest.mark.thorough
-
 RING, ONE_PEER = topology.ring(NODES), topology.one_peer_exponential(NODES)
 STEPS = 14
 TRACED = "needs more than max_executables"
@@ -52,10 +49,10 @@ def test_des_loc_fits_on_half_a_page():
     ("graph", "fields"),
     [
         (ONE_PEER, {"lift": "simulate"}),
-        pytest.param(ONE_PEER, {"lift": "mesh"}, marks=thorough),
-        pytest.param(topology.complete(NODES), {"lift": "mesh"}, marks=thorough),
-        pytest.param(ONE_PEER, {"lift": "simulate", "participation": 0.75}, marks=thorough),
-        pytest.param(shuffled_chain, {"lift": "simulate"}, marks=thorough),
+        pytest.param(ONE_PEER, {"lift": "mesh"}, marks=pytest.mark.slow),
+        pytest.param(topology.complete(NODES), {"lift": "mesh"}, marks=pytest.mark.slow),
+        pytest.param(ONE_PEER, {"lift": "simulate", "participation": 0.75}, marks=pytest.mark.slow),
+        pytest.param(shuffled_chain, {"lift": "simulate"}, marks=pytest.mark.slow),
     ],
     ids=["simulated", "mesh", "complete", "absent", "function"],
 )
@@ -66,7 +63,7 @@ def test_des_loc_matches_numpy(graph, fields):
     check(result, methods.des_loc_models(mix, STEPS, **PERIODS), mix)
 
 
-@thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "lift"),
     [(ONE_PEER, "simulate"), (ONE_PEER, "mesh"), (topology.with_mean(ONE_PEER, 3), "simulate")],
@@ -80,7 +77,7 @@ def test_too_many_programs_become_one_with_a_switch(graph, lift):
     check(result, methods.des_loc_models(mix, STEPS, **PERIODS), mix)
 
 
-@thorough
+@pytest.mark.slow
 def test_hierarchical_gossip_takes_periods_and_the_step():
     methods.des_loc()
     graph = topology.hierarchical(topology.complete(2), 2)
@@ -101,7 +98,7 @@ def test_long_periods_need_no_more_programs_and_other_steps_have_no_collective()
     assert sent == [{}, {"collective-permute": 3 * one}]
 
 
-@thorough
+@pytest.mark.slow
 def test_a_run_resumes_between_exchanges_and_notices_another_period(tmp_path):
     def stop(progress):
         if progress.step == 5:
@@ -119,7 +116,7 @@ def test_a_run_resumes_between_exchanges_and_notices_another_period(tmp_path):
     check(fit(method(**PERIODS), **fields), methods.des_loc_models(mix, STEPS, **PERIODS), mix)
 
 
-@thorough
+@pytest.mark.slow
 def test_runs_that_are_compared_keep_their_periods():
     methods.des_loc()
     given = methods.problem() | {"test": np.float32(TARGETS), "topology": "ring", "steps": STEPS}
@@ -134,7 +131,7 @@ def test_runs_that_are_compared_keep_their_periods():
         check(study.results[name][1], methods.des_loc_models(mix, STEPS, **each), mix)
 
 
-@thorough
+@pytest.mark.slow
 def test_a_built_in_task_notices_that_a_registered_method_has_changed(tmp_path):
     def train(scale):
         def method(gossip, learning_rate):
@@ -192,7 +189,7 @@ def test_a_python_condition_on_the_phase_matches_numpy():
     check(fit(sometimes(lambda t: t % 3 == 0), topology=ONE_PEER, steps=STEPS), expected, mix)
 
 
-@thorough
+@pytest.mark.slow
 def test_steps_with_one_mixing_matrix_keep_their_own_programs():
     """The first two steps run the same code, but the third does not."""
     sends, graph = [False, False, True, True], topology.with_mean(RING, 4)
@@ -258,7 +255,7 @@ def decaying(gossip, learning_rate=None):
     return optax.chain(stateless(again), stateless(scale), stateless(mix))
 
 
-@thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("is_registered", [True, False])
 @pytest.mark.parametrize("local_steps", [None, 2])
 def test_a_chain_gets_the_step_and_the_loss(is_registered, local_steps):
@@ -271,7 +268,7 @@ def test_a_chain_gets_the_step_and_the_loss(is_registered, local_steps):
     check(fit(optimizer, topology=ONE_PEER, steps=STEPS, **fields), expected, mix)
 
 
-@thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields", [{"engine": "async"}, {"engine": "peers", "local_steps": 2, "outer": "local_sgd"}]
 )
@@ -296,7 +293,7 @@ def test_a_default_step_is_kept():
     check(fit(lambda gossip: optimizer, steps=3), methods.sgd_models(3))
 
 
-@thorough
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the run ends at step")
 @pytest.mark.parametrize(("delay", "is_registered"), [(0, True), (1, False)])
 def test_an_outer_method_gets_the_step_and_counts_exchanges(delay, is_registered):
@@ -379,7 +376,7 @@ def test_an_own_loop_takes_a_method_inside_local_steps():
     np.testing.assert_allclose(x, methods.sgd_models(4, after), atol=1e-5)
 
 
-@thorough
+@pytest.mark.slow
 def test_check_algorithm_runs_long_enough_to_notice_a_wrong_period():
     def method(gossip, learning_rate, period):
         def update(grads, params, *, phase, step, key, value_fn, **_):

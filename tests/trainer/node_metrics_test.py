@@ -19,7 +19,7 @@ def fit(loss=loss, **options):
     return jaxdec.fit(np.zeros(3, np.float32), loss, verbose=False, **usual | options)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "passes", "has_nodes"),
     [
@@ -46,7 +46,7 @@ def test_the_passes_over_the_test_set(options, passes, has_nodes):
     assert list(result.summary.get("eval/loss_nodes", ())) == [expected] * 4 * has_nodes
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_all_reduce_in_bfloat16_resumes_and_sends_half_the_bytes(tmp_path):
     def crash(progress):
         return 1 / (progress.step - 3)

@@ -12,8 +12,6 @@ import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.training.results import optimizer_states
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 STARTS = np.random.default_rng(0).normal(size=(4, 2)).astype(np.float32)
 SGD = optax.sgd(0.1, momentum=0.5)
 
@@ -43,7 +41,7 @@ def by_numpy(steps=3):
     return x, momentum
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("lift", "has_workdir"), [("simulate", True), ("mesh", False)])
 def test_weights_and_momenta_equal_numpy(lift, has_workdir, tmp_path):
     result = fit(lift=lift, workdir=tmp_path if has_workdir else None)
@@ -58,7 +56,7 @@ def test_weights_and_momenta_equal_numpy(lift, has_workdir, tmp_path):
         np.testing.assert_allclose(jax.tree.leaves(loaded.optimizer_state(1)), momentum[1:2], 1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [None, 5])
 @pytest.mark.filterwarnings("ignore:the run ends at step")
 def test_a_state_has_the_structure_of_the_users_own_loop(local_steps):
@@ -79,7 +77,7 @@ def test_a_state_has_the_structure_of_the_users_own_loop(local_steps):
     np.testing.assert_allclose(jax.tree.leaves(state[0].trace["point"]), STARTS[2:3] - 1, 1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_asynchronous_workers_and_comparisons_start_from_them_too():
     fields = dict(engine="async", topology="complete_bipartite", optimizer=optax.sgd(0.0))
     np.testing.assert_allclose(fit(**fields).model.value[...], STARTS.mean(0), 1e-5)

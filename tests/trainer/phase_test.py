@@ -15,7 +15,7 @@ from tests import methods
 from tests.methods import NODES, RATE, Mixing, fit, stateless
 from tests.trainer.methods_test import ONE_PEER, STEPS, built, check, shuffled_chain
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
+pytestmark = [pytest.mark.oldest, pytest.mark.slow]
 
 SCALES = [1.0, 0.25]  # One for each round of ONE_PEER.
 # Its rounds are symmetric, and differ in their numbers of links.
@@ -123,7 +123,7 @@ def every_third(t):
     return [t // 3] if t % 3 == 2 else []
 
 
-@pytest.mark.weekly_cases("constant", "many", "traced mesh", "in turn", "mean")
+@pytest.mark.weekly("constant", "many", "traced mesh", "in turn", "mean")
 @pytest.mark.parametrize(
     ("rounds", "keyword", "graph", "fields"),
     [

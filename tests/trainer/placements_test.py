@@ -2,7 +2,6 @@
 
 import contextlib
 import pickle
-from unittest import mock
 
 import jax
 import numpy as np
@@ -16,7 +15,7 @@ from jaxdec.training.optimizer.algorithm import own_algorithm
 from tests.cluster import ROOT, Cluster
 from tests.programs import placements
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hosts
 UNSUPPORTED = {("FSDP", "async"), ("iterator", "async")}
 
 
@@ -32,7 +31,7 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def simulated(folder):
-    with contextlib.chdir(folder), mock.patch("jaxdec.training.reporting.plots.save_run"):
+    with contextlib.chdir(folder):
         return placements.train_all("simulated")
 
 
@@ -71,8 +70,7 @@ def _assert_replays(found, feature, folder):
     np.testing.assert_equal(found["models"][1], placements.weights(saved.node(0)))
 
 
-@pytest.mark.weekly_cases("two hosts")
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.weekly("two hosts")
 @pytest.mark.parametrize("placement", ["mesh", "two hosts", "host", "async"])
 def test_features_combine_with_placements(placement, folder, simulated, monkeypatch):
     monkeypatch.chdir(folder)

@@ -19,8 +19,6 @@ from jaxdec.training.tasks.objective import objective
 from tests import runs
 from tests.engines.host_test import start
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 __all__ = ["start"]  # A fixture.
 
 X = np.random.default_rng(0).normal(size=(4, 2)).astype(np.float32)
@@ -87,7 +85,7 @@ def assert_same_parts(ours, theirs):
     jax.tree.map(close, jax.tree.leaves(parts(ours)), jax.tree.leaves(parts(theirs)))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [
@@ -102,7 +100,7 @@ def test_assignments_in_the_loss_match_the_plain_loop(fields):
     assert_same_parts(result.model, byol_loop(fields.get("accumulate", 1)))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_assigned_parameters_of_a_container_are_saved_and_loaded(tmp_path):
     fit(parts(Byol()), byol_loss, DECAYED, workdir=tmp_path)
     assert_same_parts(jaxdec.load(tmp_path, parts(Byol())).model, byol_loop())
@@ -174,7 +172,7 @@ def assert_independent(rows, variance):
     np.testing.assert_allclose(np.cov(rows) / variance, np.eye(len(rows)), atol=0.12)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tx", "wrap", "fields"),
     [
@@ -190,7 +188,7 @@ def test_nodes_draw_independent_noise_and_node_0_that_of_the_plain_loop(tx, wrap
     close(rows[0], noise_loop(tx))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "fields"),
     [(NOISY, {"algorithm": "allreduce"}), (functools.partial(data_parallel, NOISY), {})],
@@ -214,7 +212,7 @@ def test_the_key_of_a_users_decentralized_algorithm_stays_shared():
     close(rows, [-noise_loop(tx)] * 3)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_noise_is_independent_after_a_restore_onto_more_nodes(tmp_path):
     [before] = noise(NOISY, nodes=1, steps=2, workdir=tmp_path)
     rows = noise(NOISY, restore=str(tmp_path), **ALONE)
@@ -222,7 +220,7 @@ def test_noise_is_independent_after_a_restore_onto_more_nodes(tmp_path):
     close(rows[0], noise_loop(NOISY))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_asynchronous_workers_draw_independent_noise():
     check_asynchronous_noise()
 
@@ -278,7 +276,7 @@ def masked_loop(steps=4):
     return model
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "fields", "atol"),
     [
@@ -294,7 +292,7 @@ def test_infinite_entries_stay_constant(make, fields, atol):
     assert 0 <= result.summary["consensus_distance"] < 0.5
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_asynchronous_workers_exchange_models_with_infinite_entries():
     result = fit(
         masked(), masked_loss, optax.sgd(0.02), steps=90, engine="async", wire_dtype="int8"
@@ -303,7 +301,7 @@ def test_asynchronous_workers_exchange_models_with_infinite_entries():
     jax.tree.map(functools.partial(close, atol=0.2), result.model, masked_loop(steps=18))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_fast_asynchronous_worker_says_why_it_needs_more_batches_than_steps():
     train = jaxdec.each_node(lambda _: iter([X] * 3))
     with pytest.raises(ConfigError, match=r"train\(.\) has run out .* steps × nodes = 8; use"):
@@ -326,14 +324,14 @@ def check_over_mpi(folder):
         assert 0 <= result.summary["consensus_distance"] < 0.5
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_over_mpi(tmp_path, start):
     job = start(2, "tests.programs.plain_loop", str(tmp_path / "run"))
     out, err = job.communicate(timeout=runs.HANGS)
     assert job.returncode == 0, out + err
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_asynchronous_worker_assigns_as_the_plain_loop_does():
     """Assignments accumulate, so the models' sum counts the gradients of both workers."""
 

@@ -1,6 +1,6 @@
 """Random runs are interrupted, resumed, resized, restored, exported and loaded, and match NumPy.
 
-`make test-draws` draws new runs. A test's name ends with its seed, and JAXDEC_SEED=seed repeats it.
+`make test-all` draws new runs. A test's name ends with its seed, and JAXDEC_SEED=seed repeats it.
 The draws do not come from Hypothesis, whose examples also depend on the imported modules.
 For a longer search: JAXDEC_SEQUENCES=100 pytest tests/trainer/run_life_test.py
 """
@@ -42,7 +42,6 @@ from tests.seeds import first_seed
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.usefixtures("undrawn"),
     pytest.mark.filterwarnings("ignore:the run ends at step"),
 ]
 
@@ -618,7 +617,7 @@ def _forget_programs():
         jax.clear_caches()
 
 
-@pytest.mark.weekly_cases("diloco", "sparseloco")
+@pytest.mark.weekly("diloco", "sparseloco")
 @pytest.mark.parametrize(
     "life",
     [
@@ -671,7 +670,7 @@ def test_muon_and_adam_keep_their_rates_and_moments(tmp_path, monkeypatch):
     check_life(life, _predict(life), tmp_path)
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_nodes_that_share_devices_keep_their_meaning(tmp_path, monkeypatch):
     """Is killed and resumes with two nodes per device, and is restored with three."""
     monkeypatch.setattr("jax.device_count", lambda: 2)
@@ -690,7 +689,7 @@ def test_a_run_keeps_its_meaning(seed, tmp_path):
     check_life(*_first_decided(lambda: _draw_life(rng, Model.draw(rng)), _predict), tmp_path)
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 @seeds(1)
 def test_a_fine_tuning_keeps_its_meaning(seed, tmp_path):
     rng = random.Random(seed)
@@ -748,7 +747,7 @@ def _predict_peer(life):
         yield state
 
 
-@pytest.mark.weekly_cases("sparseloco-*", "local_sgd-*")
+@pytest.mark.weekly("sparseloco-*", "local_sgd-*")
 @seeds(1)
 @pytest.mark.parametrize("outer", ["local_sgd", "sparseloco", "diloco"])
 def test_a_lone_peer_keeps_its_meaning(outer, seed, tmp_path, monkeypatch):

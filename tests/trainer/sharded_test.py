@@ -2,7 +2,6 @@
 
 import functools
 import math
-import os
 import re
 import shutil
 import subprocess
@@ -26,9 +25,7 @@ from jaxdec.training import arguments
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing.migration import named_leaves
 from jaxdec.training.evaluation import eval_batches
-from tests import ROOT, runs
-
-pytestmark = pytest.mark.usefixtures("undrawn")
+from tests import runs
 
 X = np.random.default_rng(0).normal(size=(43, 24)).astype("f")
 INIT = nn.initializers.lecun_normal()
@@ -82,7 +79,7 @@ def on_own_mesh():
         return Nnx(nnx.Rngs(0))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", [lambda names: functools.partial(Nnx, names=names), Linen])
 @pytest.mark.parametrize(
     ("names", "style", "spec"),
@@ -109,6 +106,7 @@ def test_invalid_builders_and_missing_annotations_are_errors():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("container", "linen")
 @pytest.mark.parametrize(
     ("make", "fields"),
     [
@@ -139,7 +137,7 @@ def test_a_sharded_run_resumes_loads_and_matches_the_simulation(make, fields, tm
             assert ours.addressable_data(0).size == ours.size // 4
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_no_device_holds_a_whole_initial_mean_or_frozen_matrix():
     before = jax.live_arrays()
     run = make_run(Nnx, trainable=is_head)
@@ -156,7 +154,7 @@ def test_no_device_holds_a_whole_initial_mean_or_frozen_matrix():
         assert "24,200]" not in text
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_one_process_can_shard_a_model_over_different_meshes():
     for shards in (2, 4):
         assert f'"model"={shards}' in make_run(Linen(), mesh={"model": shards}).lower(0).as_text()
@@ -219,6 +217,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("lbfgs", "adafactor")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_any_optimizer_state_is_sharded(name):
     states = []
@@ -249,7 +248,7 @@ def test_the_mean_model_sees_each_test_batch_on_one_node():
     assert scores["eval/loss"] == pytest.approx(np.average(losses, weights=[5] * 8 + [3]))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_default_test_batch_shrinks_to_the_training_microbatch(monkeypatch):
     assert make_run(Linen()).eval_rows == 1000
     monkeypatch.setattr(eval_batches, "SMALL_BYTES", 1000)
@@ -284,9 +283,6 @@ result.export("model")
 def test_a_process_holds_its_own_node_and_reads_the_others_alone(tmp_path):
     (tmp_path / "job.py").write_text(JOB)
     launch = [sys.executable, "-m", "jaxdec.cli", "launch", "--processes=2", "--devices=2"]
-    environment = os.environ | {"PYTHONPATH": str(ROOT)}
-    subprocess.run(
-        [*launch, "job.py"], cwd=tmp_path, env=environment, check=True, timeout=runs.HANGS
-    )
+    subprocess.run([*launch, "job.py"], cwd=tmp_path, check=True, timeout=runs.HANGS)
     exported = ocp.StandardCheckpointer().restore(tmp_path / "model")
     np.testing.assert_equal(exported, {"w": np.full((2, 2), -1.5), "scale": np.ones((2, 2))})

@@ -65,7 +65,7 @@ def weekly_except(names, *kept):
     return [pytest.param(x, marks=() if x in kept else pytest.mark.weekly) for x in names]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", weekly_except(TABLE, "allreduce", "relay_sgd"))
 def test_algorithms(name):
     row = TABLE[name]
@@ -75,7 +75,7 @@ def test_algorithms(name):
     assert_as_simulated(optimizer=name, algorithm=options, topology=graph, allow_unstable=True)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", weekly_except(outer.NAMES, "diloco"))
 def test_outer_optimizers(name):
     graph = "complete" if name in ("diloco", "sparseloco", "fedavg") else "ring"
@@ -97,13 +97,13 @@ FEATURES = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", weekly_except(FEATURES, "turns"))
 def test_features(name):
     assert_as_simulated(**FEATURES[name])
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*placements.FEATURES][:4])
 def test_flax_models(name):
     def outcome(lift):
@@ -116,8 +116,7 @@ def test_flax_models(name):
         np.testing.assert_allclose(ours, theirs, atol=1e-5)
 
 
-@pytest.mark.thorough
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
 def test_a_workdir_resumes_on_any_divisor_of_its_nodes(use_devices, tmp_path):
     def interrupt(progress, at):
         if progress.step == at:
@@ -137,7 +136,7 @@ def lifted(f):
     return placement.lift(f, donate_argnums=()), placement.put(X[:N])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ring", "chain", "star", "exponential", "random_matching"])
 def test_a_row_is_sent_once_to_each_device_that_needs_it(name):
     graph = topology.by_name(name, N)
@@ -150,6 +149,7 @@ def test_a_row_is_sent_once_to_each_device_that_needs_it(name):
     assert sum(int(rows) * (pairs.count("{") - 1) for rows, pairs in sends) == len(needed)
 
 
+@pytest.mark.oldest
 def test_an_exchange_can_be_vmapped_and_differentiated():
     receive = functools.partial(jaxdec.exchange, source=(0, *range(N - 1)), axis_name="node")
     f = jax.grad(lambda x: (x * jax.vmap(receive)(x) ** 2).sum())
@@ -186,7 +186,7 @@ def test_auto_shares_accelerators_unless_the_model_is_tiny(monkeypatch):
     assert nodes_per_device() == N
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 def test_an_audit_finds_two_models_per_device():
     config = jaxdec.default_config()
     config.update(nodes=N, topology={"name": "ring"})

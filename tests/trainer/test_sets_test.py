@@ -8,8 +8,6 @@ import pytest
 import jaxdec
 from jaxdec.errors import ConfigError
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 
 def fit(train, test, **fields):
     def loss(w, batch):
@@ -48,7 +46,7 @@ def _scored(w, batch):
     return w * (x**2).mean(), {"accuracy": (x > 3).mean(), "size": x.mean()}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("lift", "users"), [("simulate", 12), ("mesh", 4)])
 def test_each_node_is_tested_on_its_own_rows(lift, users):
     rng = np.random.default_rng(0)

@@ -95,7 +95,7 @@ def fit(batches, **options):
     return jaxdec.fit({"w": np.ones((4, 5), "f")}, loss, train=batches, **fields | options)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.usefixtures("a100")
 @pytest.mark.parametrize(
     ("lift", "devices", "load_seconds"), [("mesh", 2, 3), ("simulate", 1, 0.1)]
@@ -130,13 +130,13 @@ def test_a_run_logs_its_speed_and_warns_once(
     assert "tok/s" in output
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.usefixtures("a100")
 @pytest.mark.parametrize(
     ("options", "devices"),
     [
         (dict(engine="async", topology="complete_bipartite"), 2),
-        pytest.param(dict(engine="peers", local_steps=2), 1, marks=pytest.mark.slow),
+        (dict(engine="peers", local_steps=2), 1),
     ],
     ids=["async", "peers"],
 )

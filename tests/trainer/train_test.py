@@ -42,8 +42,6 @@ from jaxdec.training.tasks.classification import token_scores
 from jaxdec.xla import compiler
 from tests import hlo, runs
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 SUMMARY_KEYS = {
     "algorithm",
     "topology",
@@ -76,10 +74,11 @@ LINEAR = {"model.hidden": ()}  # Half as many arrays compile almost twice as fas
 def finished(tmp_path_factory):
     """The folder and the summary of a finished run under each lift, plots included."""
     folders = {lift: tmp_path_factory.mktemp(lift) for lift in ("simulate", "mesh")}
-    return {
-        lift: (folder, train_and_evaluate(_config(lift=lift), folder))
-        for lift, folder in folders.items()
-    }
+    with runs.drawing():
+        return {
+            lift: (folder, train_and_evaluate(_config(lift=lift), folder))
+            for lift, folder in folders.items()
+        }
 
 
 DROPOUT_GPT = {
@@ -141,7 +140,7 @@ def test_simulation_and_mesh_agree(finished):
             assert meshed[key] == value
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_run_is_a_function_of_its_config(finished, tmp_path):
     folder, first = finished["simulate"]
     again, other = (
@@ -153,7 +152,7 @@ def test_a_run_is_a_function_of_its_config(finished, tmp_path):
     assert runs.records(folder) == runs.records(tmp_path / "0")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_gossip_teaches_more_than_isolation(tmp_path):
     fields = {"lift": "simulate", "steps": 150, "eval_every": 150}
     together = train_and_evaluate(_config(**fields), tmp_path / "together")
@@ -167,7 +166,7 @@ def test_gossip_teaches_more_than_isolation(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly_cases("alternating_exponential_ring-2", "base_k-5-50")
+@pytest.mark.weekly("alternating_exponential_ring-2", "base_k-5-50")
 @pytest.mark.parametrize(
     "fields",
     [
@@ -204,7 +203,7 @@ def test_any_algorithm_topology_and_partition_runs(fields, tmp_path):
     assert np.isfinite(summary["eval/loss"])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_nothing_compiles_after_the_first_period(tmp_path):
     lowered = []
 
@@ -225,7 +224,7 @@ def test_nothing_compiles_after_the_first_period(tmp_path):
     assert counts[1] <= counts[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_trainers_step_holds_no_collective_but_gossip(corpus):
     """The step includes the loss, metrics, accumulation and dropout."""
     fields = DROPOUT_GPT | PAIRS | {"data.data_dir": corpus}
@@ -259,7 +258,7 @@ class Dropping(nnx.Module):
         return self.linear(self.dropout(batch.reshape(len(batch), -1), rngs=rngs))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "mesh"),
     [
@@ -274,11 +273,7 @@ class Dropping(nnx.Module):
             {"node": 4, "local": 2},
         ),
         ({"nodes": 4, "accumulate": 2}, {"data": 2}),
-        pytest.param(
-            {"nodes": 4, "model_parallel": "tensor", **DROPOUT_GPT},
-            {"model": 2},
-            marks=pytest.mark.slow,
-        ),
+        ({"nodes": 4, "model_parallel": "tensor", **DROPOUT_GPT}, {"model": 2}),
         (
             {
                 "nodes": 4,
@@ -348,8 +343,8 @@ MIXED = {
 }
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases(
+@pytest.mark.slow
+@pytest.mark.weekly(
     "hosts-5",
     "devices that share parameters-5",
     "ring-5",
@@ -359,11 +354,7 @@ MIXED = {
 )
 @pytest.mark.parametrize(
     ("name", "accumulate"),
-    [
-        pytest.param(name, parts, marks=() if len(counts) > 1 else pytest.mark.slow)
-        for name, (*_, counts) in MIXED.items()
-        for parts in counts
-    ],
+    [(name, parts) for name, (*_, counts) in MIXED.items() for parts in counts],
 )
 def test_a_model_mixed_in_place_makes_the_same_run(name, accumulate, monkeypatch):
     """With five microbatches, most leaves do not split into equal chunks."""
@@ -421,7 +412,7 @@ def test_a_config_json_of_something_else_is_named(tmp_path):
         train_and_evaluate(_config(), tmp_path)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_divergence_names_the_step_and_the_nodes(tmp_path):
     config = _config(
         **{
@@ -569,7 +560,7 @@ def test_the_config_reaches_the_algorithm():
     assert update(**{"algorithm.weight_decay": 0.0, "algorithm.clip_norm": 1.0}) == pytest.approx(1)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_bfloat16_wire_halves_the_bytes(tmp_path):
     full, half = (
         train_and_evaluate(_config(steps=6, wire_dtype=wire, **LINEAR), tmp_path / str(wire))
@@ -588,7 +579,7 @@ def test_the_bytes_of_a_run_are_those_of_its_messages():
     assert build(_config(wire_dtype="int8")).bytes_sent(0) == 2 * (2410 + 4 * (8 + 1 + 2 + 1))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_gossip_draws_by_a_key_of_seed_and_step_that_all_nodes_share():
     def apply(params, statistics, inputs, key):
         return inputs * params, jax.random.key_data(key)
@@ -633,7 +624,7 @@ def test_the_mean_model_is_evaluated_and_each_node_is():
     assert found["consensus_distance"] == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_mean_model_may_be_evaluated_on_a_part_of_the_test_split():
     run = build(_config(lift="simulate", eval_examples=90, eval_batch=40))
     state = run.initial_state()
@@ -664,7 +655,7 @@ def test_a_loss_has_the_dtype_of_its_logits():
         assert token_scores(jnp.zeros((1, 3), jnp.float32), jnp.array([1]))[0].dtype == jnp.float32
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_accumulation_is_the_same_step():
     """The microbatches of a padded text batch have different numbers of labels."""
     built = [build(_config(accumulate=parts, lift="simulate")) for parts in (1, 4)]
@@ -689,7 +680,7 @@ def test_accumulation_is_the_same_step():
 SMALL_NORM = {"model.name": "small_norm", "model.hidden": None, "batch_size": 64}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 @pytest.mark.parametrize("batches", [0, 3])
 def test_batch_statistics_are_node_local_and_averaged_or_recalibrated_for_the_mean_model(
@@ -721,7 +712,7 @@ def test_batch_statistics_are_node_local_and_averaged_or_recalibrated_for_the_me
             np.testing.assert_allclose(left, right, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_dropout_differs_by_step_and_node_and_is_off_in_evaluation(corpus):
     fields = {"algorithm.learning_rate": 0.0, "data.data_dir": corpus}
     run = build(_config(lift="simulate", **fields, **DROPOUT_GPT))
@@ -746,7 +737,7 @@ def test_a_recipe_can_be_tuned_without_its_test_split():
     assert max(map(max, tuning.parts)) < 1150
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_small_b2_logs_a_hint(tmp_path, capsys):
     """With two labels per node, β₂ = 0.98 averages over 100 labels, and 0.9975 over 800."""
     adam = {"algorithm.name": "decentralized_adamw", "batch_size": 16, "steps": 1} | LINEAR
@@ -757,7 +748,7 @@ def test_a_small_b2_logs_a_hint(tmp_path, capsys):
     assert "all-reduce, set it to 0.9975" in said
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_checkpoint_is_evaluated_and_nothing_is_written(finished, capsys):
     folder, summary = finished["simulate"]
     before = {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
@@ -776,14 +767,14 @@ def test_a_checkpoint_is_evaluated_and_nothing_is_written(finished, capsys):
             train_and_evaluate(_config(mode="evaluate", **fields), folder)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_steps_are_traced_when_asked(tmp_path):
     train_and_evaluate(_config(steps=8, profile_steps=2, lift="simulate"), tmp_path)
     assert list((tmp_path / "profile").rglob("*.xplane.pb"))
     assert sum(step_seconds(tmp_path) > 0) == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_records_go_to_wandb_when_asked(tmp_path, monkeypatch):
     logged, ids, finished = [], [], []
 
@@ -819,7 +810,7 @@ def test_records_go_to_wandb_when_asked(tmp_path, monkeypatch):
     assert not (tmp_path / "other").exists()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_run_that_diverges_keeps_its_finite_checkpoints(tmp_path):
     """The rate grows past what is stable, long after the first checkpoints."""
     fields = {
@@ -877,7 +868,7 @@ def test_throughput_excludes_compilation_and_evaluation(monkeypatch):
     assert clock.lap() == pytest.approx(4 / 2)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_each_step_has_the_phase_of_its_round(tmp_path, monkeypatch):
     phases, call = [], TrainStep.__call__
 
@@ -912,7 +903,7 @@ def test_the_loss_plot_shows_nodes_their_mean_and_the_test():
 CONFIG = "--config=configs/quickstart.py"
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_command_trains(tmp_path):
     # A sweep over graphs must be able to reset a field to None.
     unset = ("--config.schedule.warmup_steps=2", "--config.model.hidden=None")
@@ -942,7 +933,7 @@ assert not sys.modules.keys() & {"grain", "networkx", "orbax", "scipy.sparse", "
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_small_fit_imports_little_and_keeps_its_programs_in_the_home_folder(tmp_path):
     env = {k: x for k, x in os.environ.items() if "CACHE" not in k} | {"HOME": str(tmp_path)}
     subprocess.run([sys.executable, "-c", CACHING], env=env, check=True)
@@ -1015,7 +1006,7 @@ def test_a_command_that_cannot_run_exits_with_two_and_one_line(argument, message
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_diverging_command_exits_with_one(tmp_path):
     diverging = ("--config.algorithm.name=dsgd", "--config.algorithm.learning_rate=1e30")
     short = ("--config.steps=30", "--config.topology.name=ring", "--config.model.hidden=(32,)")

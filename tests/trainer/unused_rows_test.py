@@ -8,7 +8,7 @@ import jaxdec
 from configs import pretrain
 from tests.peers.conftest import hub  # noqa: F401
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 ROWS = 16
 USED = np.array([1, 2, 7, 12])

@@ -1,6 +1,7 @@
 """Processes of one run have the same config, packages, model and data, or all say what differs."""
 
 import importlib.metadata
+import os
 import subprocess
 import sys
 import threading
@@ -19,7 +20,7 @@ from jaxdec.training.identity import consistency
 from jaxdec.training.optimizer.algorithm import own_algorithm
 from jaxdec.training.processes import Processes
 from tests import ROOT, runs
-from tests.distributed.hosts_test import _environment, _free_port
+from tests.distributed.hosts_test import _free_port
 
 
 class Recorded(Processes):
@@ -137,7 +138,7 @@ class Threaded(Processes):
         return f()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "named"),
     [
@@ -199,7 +200,7 @@ def test_both_processes_end_with_two_and_the_same_line(flag, rows, message, tmp_
         subprocess.Popen(
             [sys.executable, "-m", "jaxdec", *run, address, f"--process={i}", *own],
             cwd=ROOT,
-            env=_environment(devices=1) | {"ROWS": str(count)},
+            env=os.environ | {"ROWS": str(count)},
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,

@@ -55,7 +55,7 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_check_measures_the_executable_that_runs(name, on_cpu, card, monkeypatch):
     sizes = []
@@ -69,8 +69,8 @@ def test_the_check_measures_the_executable_that_runs(name, on_cpu, card, monkeyp
     assert ("xla_gpu_collective_permute_connected_components" in options) == (name == "mesh")
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("mesh")
+@pytest.mark.slow
+@pytest.mark.weekly("mesh")
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 def test_nodes_that_only_fit_in_turn_are_told_so(lift, card, tmp_path):
     fit(lift=lift, nodes=64, vmapped=False)
@@ -80,8 +80,8 @@ def test_nodes_that_only_fit_in_turn_are_told_so(lift, card, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("1.5-True")
+@pytest.mark.slow
+@pytest.mark.weekly("1.5-True")
 @pytest.mark.parametrize(("room", "is_tiny"), [(1.5, False), (1.5, True), (8, True)])
 def test_runs_are_stacked_if_they_fit(room, is_tiny, on_cpu, card, monkeypatch):
     """The number of tiny runs is not estimated, so only their stacked step is measured."""
@@ -95,7 +95,7 @@ def test_runs_are_stacked_if_they_fit(room, is_tiny, on_cpu, card, monkeypatch):
     assert card.compiled["jit_step_all"] == is_tiny
 
 
-@pytest.mark.weekly
+@pytest.mark.slow
 @pytest.mark.parametrize(("seeds", "lift"), [(2, "mesh"), (8, "simulate")])
 def test_a_comparison_uses_all_devices(seeds, lift, card, monkeypatch):
     monkeypatch.setattr(sharing, "SMALL_BYTES", 0)

@@ -55,7 +55,7 @@ def dense_reference():
     return x
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("per_host", "local"), [(8, 4), (2, 2), (1, 1)])
 def test_the_nodes_of_each_host_average_first(per_host, local, choices, monkeypatch):
     monkeypatch.setattr(hosts, "host_of", lambda device: device.id // per_host)
@@ -69,8 +69,8 @@ def test_processes_with_one_hostname_share_a_host(monkeypatch):
     assert list(map(hosts.host_of, devices)) == ["a", "a", "b"]
 
 
-@pytest.mark.thorough
-def test_a_workdir_resumes_with_the_other_choice(choices, tmp_path, undrawn):
+@pytest.mark.slow
+def test_a_workdir_resumes_with_the_other_choice(choices, tmp_path):
     def interrupt(progress):
         if progress.step == 2:
             raise KeyboardInterrupt
@@ -107,7 +107,7 @@ def synchronized_loss(x, batch):
     return loss(x, jax.lax.pmean(batch, "node"))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "local"),
     [
@@ -131,7 +131,7 @@ def test_only_runs_that_it_cannot_change_choose_it(options, local, choices):
     np.testing.assert_allclose(on_mesh, train(**options, lift="simulate"), atol=1e-5)
 
 
-@pytest.mark.weekly_cases("[!ac]*")
+@pytest.mark.weekly("[!ac]*")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(algorithms.table.BUILTIN - {"relay_sgd"}))
 def test_every_algorithm_gives_its_simulated_result(name, choices):
@@ -150,7 +150,7 @@ def config_of(**fields):
     return config
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("per_host", [4, 2])
 def test_a_host_sends_the_least_bytes(per_host):
     target = targets.find("cpu:8")

@@ -50,7 +50,7 @@ def counts(monkeypatch):
     return found
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "options"),
     [
@@ -70,8 +70,8 @@ def test_a_loop_computes_what_single_steps_do(source, options, counts):
         np.testing.assert_allclose([*found.history[name].values()], [*curve.values()], 1e-4)
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("*dmsgd", "*adamw", "dsgd*", "m*", "deep_squeeze")
+@pytest.mark.slow
+@pytest.mark.weekly("*dmsgd", "*adamw", "dsgd*", "m*", "deep_squeeze")
 @pytest.mark.parametrize("name", GOSSIPING)
 def test_each_algorithm_follows_the_topology_in_a_loop(name, counts):
     options = dict(optimizer=name, algorithm={"learning_rate": 0.01} | NEEDED.get(name, {}))
@@ -81,7 +81,7 @@ def test_each_algorithm_follows_the_topology_in_a_loop(name, counts):
     assert counts
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"vmapped": False}, {"weight_nodes": "examples"}])
 def test_one_program_evaluates_as_several_do(options):
     options = options | dict(train=SOURCES["own"], test={"": X, "few": X[:3]}, eval_batch=16)
@@ -93,7 +93,7 @@ def test_one_program_evaluates_as_several_do(options):
         np.testing.assert_allclose(found[name], expected[name], 1e-5)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_collective_in_the_loss_does_not_count_the_mean_model():
     def counting(w, x):
         return ((x @ w) ** 2).mean(), {"count": jax.lax.psum(1.0, "node")}
@@ -103,8 +103,7 @@ def test_a_collective_in_the_loss_does_not_count_the_mean_model():
     assert (summary["eval/count"], summary["eval/count_nodes"]) == (1, [4] * 4)
 
 
-@pytest.mark.thorough
-@pytest.mark.usefixtures("undrawn")
+@pytest.mark.slow
 def test_the_bits_do_not_depend_on_where_calls_begin(tmp_path):
     def fail(progress):
         raise ZeroDivisionError
@@ -115,7 +114,7 @@ def test_the_bits_do_not_depend_on_where_calls_begin(tmp_path):
     np.testing.assert_array_equal(resumed.node(1), fit(log_every=50, eval_every=50).node(1))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{"train": itertools.repeat(X[:8])}, {"participation": 0.5}, {"vmapped": False}],

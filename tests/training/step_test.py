@@ -20,7 +20,7 @@ from jaxdec.training.tasks.objective import objective
 
 
 @pytest.mark.slow
-@pytest.mark.weekly_cases("1", "4")
+@pytest.mark.weekly("1", "4")
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
 def test_overlapped_gossip_does_not_change_the_gradient(accumulate):
     """The layers compute in bfloat16, with parameters and sums in float32."""
@@ -68,7 +68,7 @@ def _unmixed(params, i, pieces):
     return params
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_step_overlapped_by_hand_as_in_version_0_1():
     """The overlapped step of `jaxdec.run` matches the step that gossips after the gradient."""
     gpt = Gpt((6,), 11, layers=1, heads=2, width=16, rngs=nnx.Rngs(0))

@@ -11,6 +11,8 @@ from jax import lax
 import jaxdec
 from jaxdec.xla import cpu_rewrites
 
+pytestmark = pytest.mark.oldest
+
 PRODUCT, KERNEL, PAIRED = RULES = "_row_major_product", "_kernel_gradient", "_paired_convolution"
 
 
@@ -48,7 +50,7 @@ CASES = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_separate_nodes_compute_the_values_of_plain_jax(name, monkeypatch):
     monkeypatch.setattr(cpu_rewrites, "MIN_FLOPS", 1)

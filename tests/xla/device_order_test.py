@@ -10,6 +10,8 @@ import pytest
 from jaxdec import nodes
 from tests import runs
 
+pytestmark = pytest.mark.oldest
+
 
 @dataclasses.dataclass(frozen=True)
 class Gpu:

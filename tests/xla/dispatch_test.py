@@ -11,6 +11,8 @@ import pytest
 import jaxdec
 from tests import execution_modes
 
+pytestmark = pytest.mark.oldest
+
 N = 4
 CHANGING = jaxdec.topology.with_mean(jaxdec.topology.one_peer_exponential(N), every=6)
 
@@ -41,7 +43,7 @@ def test_periodic_averages_compile_once_per_round():
     assert _steps(step, "simulate")[1] == 3
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "taken",
     [
@@ -72,7 +74,7 @@ print(len(compiled))
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_nothing_else_is_compiled():
     """Runs in a subprocess, because other tests have filled this process's caches."""
     done = subprocess.run([sys.executable, "-c", COUNTS], capture_output=True, text=True)

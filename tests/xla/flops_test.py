@@ -7,6 +7,8 @@ import pytest
 from jaxdec.xla import flops
 from tests import cudnn
 
+pytestmark = pytest.mark.oldest
+
 X = jnp.ones((5, 3))
 W = jnp.ones((3, 3))
 PRODUCT = 2 * 5 * 3 * 3

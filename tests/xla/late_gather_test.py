@@ -12,6 +12,8 @@ from jaxdec.training import arguments
 from jaxdec.training.build import build
 from tests.cluster import ROOT, Cluster
 
+pytestmark = pytest.mark.oldest
+
 LAYERS, WIDTH = 24, 128
 STACKED = np.random.default_rng(0).normal(size=(LAYERS, WIDTH, WIDTH)).astype("f") / WIDTH
 LISTED = list(STACKED)
@@ -89,7 +91,7 @@ def temporary_models(compiled):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly_cases(
+@pytest.mark.weekly(
     "jitted layers",
     "convolutions",
     "recurrent layers",
@@ -115,7 +117,7 @@ def test_muon_gathers_one_matrix_at_a_time():
     assert temporary_models(step) < 0.8
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_weight_can_initialize_a_mutable_reference():
     def loss(weights, x):
         fast_weights = jax.new_ref(weights[0])
@@ -125,7 +127,7 @@ def test_a_weight_can_initialize_a_mutable_reference():
     train_one_step(LISTED[:3], loss)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_layers_that_need_no_gradient_are_not_differentiated():
     def loss(weights, x):
         target = chain(weights[1:], jnp.sqrt(0 * (x @ weights[0]) ** 2))  # Its derivative is NaN.
@@ -137,8 +139,8 @@ def test_layers_that_need_no_gradient_are_not_differentiated():
     train_one_step(LISTED[:4], loss)
 
 
-@pytest.mark.slow
-@pytest.mark.weekly_cases("host")
+@pytest.mark.hosts
+@pytest.mark.weekly("host")
 @pytest.mark.parametrize("engine", ["spmd", "host"])
 def test_no_program_of_a_run_on_two_hosts_holds_a_whole_model(engine, tmp_path):
     with Cluster(shared=[tmp_path]) as cluster:

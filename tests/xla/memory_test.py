@@ -7,6 +7,8 @@ import pytest
 
 from tests import ROOT
 
+pytestmark = pytest.mark.oldest
+
 PROGRAM = """
 from jaxdec.xla import memory
 memory.keep_freed()

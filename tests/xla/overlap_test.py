@@ -15,6 +15,8 @@ from jaxdec.training.build import build
 from jaxdec.xla import compiler, overlap
 from jaxdec.xla.jaxprs import work_of
 
+pytestmark = pytest.mark.oldest
+
 HOSTS, LOCAL, WIDTH, LAYERS = 2, 4, 16, 20
 BY_HOST = {"topology.local": 2, "mesh.local": 2}
 TOPOLOGY = jaxdec.topology.alternating_exponential_ring(HOSTS * LOCAL, local=LOCAL)
@@ -91,7 +93,7 @@ def _shares_before(equations):
     return {name: sorted(found / len(total) for found in each) for name, each in shares.items()}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", range(TOPOLOGY.period))
 @pytest.mark.parametrize(("order", "edge"), [("awc", None), ("awc", 0.03), ("atc", None)])
 def test_values_are_bitwise_equal(phase, order, edge):
@@ -185,7 +187,7 @@ def test_barrier_takes_per_example_losses_instead_of_logits():
     assert held <= {(nodes, examples), (nodes, examples, 1)}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [

@@ -18,6 +18,8 @@ from jaxdec.training import arguments
 from jaxdec.xla import compiler, cpu_rewrites, jaxprs, late_gather, overlap, passes, sequential
 from tests import ROOT
 
+pytestmark = pytest.mark.oldest
+
 RNG = np.random.default_rng(0)
 WEIGHTS = list(RNG.normal(size=(4, 128, 128)).astype("f") / 12)
 X = RNG.normal(size=(512, 128)).astype("f")
@@ -64,7 +66,7 @@ def count_calls(monkeypatch, path):
     return calls
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_a_pass_changes_results_only_by_rounding(name, monkeypatch):
     fields, applies = RUNS[name]
@@ -79,7 +81,7 @@ def test_a_pass_changes_results_only_by_rounding(name, monkeypatch):
     assert calls
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_fsdp_sees_into_the_new_implementation_of_checkpoint(monkeypatch):
     def scanned(weights, x):
         x, _ = lax.scan(lambda h, w: (jnp.tanh(h @ w), None), x, jnp.stack(weights))
@@ -117,7 +119,7 @@ def test_steps_share_an_executable_unless_that_is_turned_off(disabled, executabl
     assert step._cache_size() == executables
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("vmapped", [True, False])
 @pytest.mark.parametrize("values", [(0, 1, 2, 3), (0, 0, 0, 3)])
 @pytest.mark.parametrize("kind", [list, np.stack, jnp.stack])
@@ -220,7 +222,7 @@ def test_jax_still_has_the_names_that_estimates_rely_on():
         assert jaxdec.algorithms.copies.find(tx, x, copy(x), x) == {0: 0}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [

@@ -14,6 +14,8 @@ from jaxdec.training.tasks.objective import objective
 from jaxdec.xla.jaxpr_split import split
 from jaxdec.xla.jaxprs import has_convolution, work_of
 
+pytestmark = pytest.mark.oldest
+
 N = 5  # Not divisible by the number of threads.
 GOSSIP = jaxdec.Gossip(jaxdec.topology.random_matching(6, period=2))
 ROUND = [(i, (i + 1) % N) for i in range(N)]
@@ -73,7 +75,7 @@ def _training(gossip, width=4, examples=4):
     return step, state | {"step": jnp.zeros((), jnp.int32)}, batch
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_separate_nodes_match_vmap():
     found = []
     for vmapped in (True, False):
@@ -93,7 +95,7 @@ def _plain(x):
     return jax.random.key_data(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else x
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_step_is_split_between_gradient_and_optimizer():
     step, state, batch = _training(GOSSIP)
     arguments = jax.tree.map(lambda x: x[0], (state | {"step": state["step"][None]}, batch))
@@ -106,7 +108,7 @@ def test_step_is_split_between_gradient_and_optimizer():
     assert not any(map(work_of, halves.together.jaxpr.eqns))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["decentralized_adamw", "accumulated_adamw"])
 def test_joint_stage_does_not_copy_the_whole_model(name):
     n, leaves, width = 4, 8, 256
@@ -145,7 +147,7 @@ def test_products_after_a_collective_run_in_the_joint_stage():
     np.testing.assert_array_equal(scaled, 3 * np.arange(N))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_random_keys_pass_between_stages():
     def f(key, w):
         drawn, kept = jax.random.split(key)
@@ -160,7 +162,7 @@ def test_random_keys_pass_between_stages():
     np.testing.assert_array_equal(*(jax.random.key_data(x[1]) for x in found))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "examples", "vmapped"), [(4, 4, True), (64, 200, False)])
 def test_the_quicker_way_is_chosen(width, examples, vmapped):
     step, state, batch = _training(GOSSIP, width, examples)
@@ -190,7 +192,7 @@ def test_constants_of_a_round_are_its_own():
         np.testing.assert_array_equal(f(x, phase=phase), 3 * (1 + phase))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("reduce", ["gossip", "mean", "index"])
 def test_a_loop_with_a_collective_runs_in_the_joint_stage(reduce):
     """The loop is long enough that splitting would otherwise be chosen."""

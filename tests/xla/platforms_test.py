@@ -10,6 +10,8 @@ import pytest
 from jaxdec.engines.asynchronous.shardings import worker_shardings
 from jaxdec.xla.platforms import choice
 
+pytestmark = pytest.mark.oldest
+
 
 @pytest.mark.parametrize(
     ("environment", "files", "installed", "expected"),

@@ -10,6 +10,8 @@ from jaxdec.xla import small_programs
 from jaxdec.xla.per_node import cores
 from jaxdec.xla.small_programs import SmallProgram
 
+pytestmark = pytest.mark.oldest
+
 X = np.arange(3.0) / 7
 
 

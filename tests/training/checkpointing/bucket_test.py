@@ -13,7 +13,7 @@ import jaxdec
 from jaxdec import storage
 from jaxdec.errors import ConfigError
 from tests import runs
-from tests.cluster import HOME, ROOT, Cluster, until
+from tests.cluster import HOME, Cluster, until
 from tests.programs import placements
 
 # Without any one of these, some client looks for Google's servers or for a metadata server.
@@ -93,7 +93,7 @@ assert "bitwise equal" in call("replay", "gs://bucket/b/trace_00000000.npz")
 @pytest.fixture
 def cluster():
     with Cluster() as cluster:
-        cluster.environment.update(EMULATOR, PYTHONPATH=str(ROOT))
+        cluster.environment.update(EMULATOR)
         assert "default" not in cluster.hosts[0].run("ip", "route")
         emulator = cluster.head.start(
             "python", "-m", "tests.programs.storage_emulator", "head", "9023"
@@ -105,7 +105,7 @@ def cluster():
         assert not any(list(host.path(HOME).glob("gs*")) for host in cluster.hosts)
 
 
-@pytest.mark.weekly
+@pytest.mark.hosts
 def test_hosts_without_a_shared_disk_are_killed_resume_bitwise_and_export(cluster):
     def start(name):
         flags = ("--config=/tmp/lora.py", f"--workdir=gs://bucket/{name}")
@@ -126,7 +126,7 @@ def test_hosts_without_a_shared_disk_are_killed_resume_bitwise_and_export(cluste
     np.testing.assert_equal(found["model"], found["mean"].params | found["mean"].frozen)
 
 
-@pytest.mark.slow
+@pytest.mark.hosts
 def test_fit_restore_load_and_replay_use_a_bucket(cluster):
     cluster.hosts[0].run("python", "-c", OTHER_COMMANDS)
 

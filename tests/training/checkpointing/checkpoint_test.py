@@ -29,7 +29,7 @@ from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.state import TrainState
 from tests import ROOT, runs
 
-pytestmark = pytest.mark.usefixtures("undrawn", "quick_retries")
+pytestmark = pytest.mark.usefixtures("quick_retries")
 
 ARGUMENTS = {
     "steps": 60,
@@ -102,7 +102,7 @@ def _at_step(step, monkeypatch, do):
     monkeypatch.setattr(RunLog, "advance", advance_or_do)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [3, 26, 57])
 def test_a_run_killed_anywhere_ends_the_same(at, uninterrupted, tmp_path, monkeypatch):
     def die():
@@ -144,7 +144,7 @@ def test_a_full_disk_is_one_line_and_loses_nothing(uninterrupted, tmp_path):
     _assert_same_end(tmp_path, uninterrupted)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_sigterm_saves_and_the_same_call_continues(uninterrupted, tmp_path, monkeypatch):
     _at_step(33, monkeypatch, lambda: os.kill(os.getpid(), signal.SIGTERM))
     with pytest.raises(TrainingInterruptedError, match="run the same command to resume"):
@@ -155,7 +155,7 @@ def test_sigterm_saves_and_the_same_call_continues(uninterrupted, tmp_path, monk
     _assert_same_end(tmp_path, uninterrupted)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_half_written_checkpoint_is_never_picked_up(uninterrupted, unsummarized):
     newest = unsummarized / "checkpoints" / "60"
     newest.rename(newest.with_name("60.orbax-checkpoint-tmp-1"))
@@ -170,7 +170,7 @@ def test_the_newest_two_are_kept(uninterrupted):
     assert steps == [50, 60]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_same_run_resumes_under_the_other_lift(uninterrupted, tmp_path):
     """Checkpoints hold stacked arrays, independent of their sharding."""
     meshed = _config(lift="mesh", restore=str(uninterrupted), steps=66)
@@ -188,7 +188,7 @@ def four(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly_cases("4")
+@pytest.mark.weekly("4")
 @pytest.mark.parametrize("nodes", [4, 2])
 def test_parameters_are_sharded_after_a_restore(nodes, four, tmp_path):
     """Restores from both unsharded and sharded parameters."""
@@ -210,8 +210,8 @@ def test_parameters_are_sharded_after_a_restore(nodes, four, tmp_path):
     assert train_and_evaluate(back, tmp_path / "back")["steps"] == 66
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("4")
+@pytest.mark.slow
+@pytest.mark.weekly("4")
 @pytest.mark.parametrize("nodes", [4, 16])
 def test_elastic_restore_keeps_the_mean_model(nodes, uninterrupted, tmp_path, capsys):
     config = _config(
@@ -226,8 +226,8 @@ def test_elastic_restore_keeps_the_mean_model(nodes, uninterrupted, tmp_path, ca
     assert summary["consensus_distance"] < 1e-6
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("16")
+@pytest.mark.slow
+@pytest.mark.weekly("16")
 @pytest.mark.parametrize("nodes", [4, 16])
 def test_the_nearest_rule_copies_nodes(nodes, uninterrupted, tmp_path, capsys):
     config = _config(
@@ -249,7 +249,7 @@ def test_the_nearest_rule_copies_nodes(nodes, uninterrupted, tmp_path, capsys):
         np.testing.assert_array_equal(left, np.asarray(right)[chosen])
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_training_resumes_after_an_elastic_restore(uninterrupted, tmp_path):
     config = _config(nodes=4, restore=str(uninterrupted), steps=160)
     summary = train_and_evaluate(config, tmp_path)
@@ -276,7 +276,7 @@ def test_an_incompatible_restore_is_rejected(fields, message, uninterrupted, tmp
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_run_resumes_without_what_it_started_from(uninterrupted, tmp_path, monkeypatch):
     source = shutil.copytree(uninterrupted, tmp_path / "source")
     config = _config(restore=str(source), steps=90)

@@ -46,7 +46,7 @@ def resumed(folder, size, saved, given):
     return config
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_same_command_finishes_the_old_run(tmp_path):
     recipe = tmp_path / "recipe.py"
     folder = tmp_path / "run"

@@ -21,7 +21,7 @@ from jaxdec.training.loop.store import Store
 from tests import ROOT
 from tests.cluster import Cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("undrawn")]
+pytestmark = pytest.mark.slow
 
 X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
 DATA = {"x": X, "y": X.sum(1), "id": np.arange(64)}
@@ -216,9 +216,7 @@ def test_a_fingerprint_of_version_0_2_still_matches(tmp_path):
 
 ON_HOSTS = """
 import os, sys, jaxdec, numpy as np
-from jaxdec.training import plots
 
-plots.save_run = lambda *_: None
 jaxdec.initialize(engine=sys.argv[2])
 for scale in (1.0, 1.0, 2.0):
     try:
@@ -253,7 +251,8 @@ if sys.argv[2] == "host":
 """
 
 
-@pytest.mark.weekly_cases("host")
+@pytest.mark.hosts
+@pytest.mark.weekly("host")
 @pytest.mark.parametrize("engine", ["spmd", "host"])
 def test_all_processes_learn_that_the_data_of_one_changed(engine, tmp_path):
     (tmp_path / "script.py").write_text(ON_HOSTS)

@@ -21,7 +21,7 @@ from tests import runs
 from tests.programs import placements
 from tests.training.checkpointing.bucket_test import CONFIG
 
-pytestmark = pytest.mark.usefixtures("undrawn", "quick_retries")
+pytestmark = pytest.mark.usefixtures("quick_retries")
 
 
 def _state(step):

@@ -16,7 +16,7 @@ from jaxdec.training.checkpointing.stored_arrays import StoredArray
 from jaxdec.training.placement import Placement
 from jaxdec.training.state import TrainState
 
-pytestmark = pytest.mark.usefixtures("quick_retries", "undrawn")
+pytestmark = pytest.mark.usefixtures("quick_retries")
 
 W = np.random.default_rng(0).normal(size=(3, 300, 400)).astype("f")
 
@@ -32,7 +32,7 @@ def save(folder, w):
     return state
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("per_node", [False, True])
 def test_nodes_and_their_mean_are_restored_to_any_sharding(per_node, tmp_path):
     folders = [tmp_path / str(i) for i in range(3 if per_node else 1)]
@@ -65,7 +65,7 @@ def test_a_flipped_bit_in_the_parameters_is_detected(tmp_path):
         stored.latest(tmp_path).verify(models_only=True)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_loading_reads_one_node_at_a_time_and_no_optimizer_state(tmp_path, monkeypatch):
     model, fields = {"w": W[0]}, {"nodes": 4, "steps": 2, "lift": "simulate", "workdir": tmp_path}
     trained = jaxdec.fit(model, lambda m, x: (m["w"] @ x.T).var(), train=W[1], **fields)

@@ -13,7 +13,7 @@ from jaxdec.training.checkpointing import checksums, workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.reporting.metrics import read_records
 
-pytestmark = pytest.mark.usefixtures("undrawn", "quick_retries")
+pytestmark = pytest.mark.usefixtures("quick_retries")
 
 
 def _config(**fields):
@@ -36,7 +36,7 @@ def _largest(folder):
     return max((x for x in folder.rglob("*") if x.is_file()), key=lambda x: x.stat().st_size)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["cut short", "another bit"])
 def test_a_damaged_checkpoint_is_set_aside_and_the_one_before_taken(stopped, capsys, damage):
     before = read_records(stopped)[-1]
@@ -52,7 +52,7 @@ def test_a_damaged_checkpoint_is_set_aside_and_the_one_before_taken(stopped, cap
     assert read_records(stopped)[-1]["eval/loss"] == pytest.approx(before["eval/loss"], rel=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_only_checkpoint_is_not_given_up(stopped):
     for step in (3, 6):
         _largest(stopped / "checkpoints" / str(step)).write_bytes(b"")
@@ -61,14 +61,14 @@ def test_the_only_checkpoint_is_not_given_up(stopped):
     assert Checkpoints(stopped, read_only=True).latest_step() == 3
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_checksums_go_with_their_checkpoints(stopped):
     names = sorted(path.name for path in (stopped / checksums.FOLDER).iterdir())
     assert names == ["3.0.json", "6.0.json"]
     assert checksums.damaged(stopped, 6) is None
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_folder_takes_one_run_at_a_time_and_a_kill_leaves_it_free(tmp_path):
     code = (
         "import pathlib, sys, time; from jaxdec import workdir\n"
@@ -85,7 +85,7 @@ def test_a_folder_takes_one_run_at_a_time_and_a_kill_leaves_it_free(tmp_path):
         pass
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_file_that_a_config_names_may_not_change_meanwhile(tmp_path):
     path = tmp_path / "w.npy"
     fields = {"topology.name": "from_matrices", "topology.matrices": str(path)}
@@ -96,7 +96,7 @@ def test_a_file_that_a_config_names_may_not_change_meanwhile(tmp_path):
         train_and_evaluate(_config(**fields), tmp_path / "run")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_bad_line_of_metrics_takes_no_other_with_it(stopped):
     path = stopped / "metrics.jsonl"
     lines = path.read_text().splitlines()
@@ -105,7 +105,7 @@ def test_a_bad_line_of_metrics_takes_no_other_with_it(stopped):
     assert [record["step"] for record in read_records(stopped)] == [6, 6]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_names_are_shown_as_they_are_typed(tmp_path, capsys):
     for name in ("run[red]a", "run[/b]", ":smile:"):
         train_and_evaluate(_config(steps=1), tmp_path / name)

@@ -78,18 +78,13 @@ def test_the_variants_are_found():
     assert {"default", "finetune", "finetune:fast", "imagenet_decentlam:32k"} <= set(RECIPES)
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases(
-    "gpt2_small:fast",
-    "llama:1b",
-    "pretrain",
+@pytest.mark.slow
+@pytest.mark.weekly(
+    "llama:7b",
+    "pretrain*",  # from_scratch_test trains it.
+    "finetune*",  # finetune_test and finetune_memory_test train them.
     "slow_links:sparse",
     "slow_links:streaming",
-    "pretrain:1b",
-    "pretrain:fast",
-    "pretrain:scaled",
-    "pretrain:int2",
-    "finetune:fast",
     "slow_links:short",
     "transformer_wmt14:*",
     "imagenet_decentlam:8k",
@@ -100,7 +95,6 @@ def test_the_variants_are_found():
     "gpt2_small",
     "cifar10:vgg16",
 )
-@pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_recipe_trains_on_synthetic_data(recipe, tmp_path, monkeypatch):
     # No field makes these models shallow, and the time to compile grows with their depth.

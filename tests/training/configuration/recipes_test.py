@@ -159,7 +159,7 @@ def test_only_a_run_that_reads_no_tokens_assumes_a_vocabulary(tmp_path):
         factories.make_dataset(config, abstract=True)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("case", CASES, ids=":".join)
 def test_a_config_builds_without_its_data_and_model(case):
@@ -172,6 +172,7 @@ def test_a_config_builds_without_its_data_and_model(case):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("gpt2_small", "imagenet_accumulated_adam", "transformer_wmt14:*")
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("case", LARGE, ids=":".join)
 def test_its_step_lowers_without_its_data_and_model(case):
@@ -182,7 +183,7 @@ def test_its_step_lowers_without_its_data_and_model(case):
     assert metrics["train/loss_nodes"].shape == (config.nodes,)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [{}, {"model.name": "resnet20", "model.width": 4, "model.count": 1}]
 )
@@ -203,7 +204,7 @@ def test_what_is_lowered_is_the_step_of_the_run(lift, model):
     assert abstract.lower(2).as_text() == lowered.as_text()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_each_shape_of_sentence_pairs_is_lowered_as_the_run_has_it(monkeypatch):
     lengths = np.random.default_rng(0).integers(2, 30, (2, 400))
     texts = [Texts.of([[5] * (length - 1) + [END] for length in side]) for side in lengths]
@@ -224,8 +225,8 @@ def test_each_shape_of_sentence_pairs_is_lowered_as_the_run_has_it(monkeypatch):
     assert run.lower(1, shape).as_text() == lowered.as_text()
 
 
-@pytest.mark.thorough
-@pytest.mark.weekly_cases("transformer_wmt14")
+@pytest.mark.slow
+@pytest.mark.weekly("transformer_wmt14")
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("name", SWEPT)
 def test_a_sweep_holds_distinct_runs_that_are_valid(name):

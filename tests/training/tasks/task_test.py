@@ -14,8 +14,6 @@ from jaxdec.tools.runtime import calibrate, options
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.tasks import task as tasks
 
-pytestmark = pytest.mark.usefixtures("undrawn")
-
 MINE = """
 import jax.numpy as jnp
 import numpy as np
@@ -66,9 +64,8 @@ def _config(**fields):
     return config
 
 
-@pytest.mark.thorough
-def test_it_trains_is_swept_exported_and_loaded(mine, undrawn):
-    undrawn.undo()
+@pytest.mark.slow
+def test_it_trains_is_swept_exported_and_loaded(mine, plots):
     summary = train_and_evaluate(_config(), "run")
     assert summary["eval/loss"] < 2
     assert {"eval/absolute", "eval/absolute_nodes", "eval/bias"} <= summary.keys()
@@ -83,7 +80,7 @@ def test_it_trains_is_swept_exported_and_loaded(mine, undrawn):
     assert float(jaxdec.load("run").model.bias[0]) == summary["eval/bias"]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_other_code_is_another_run_and_other_comments_are_not(mine):
     train_and_evaluate(_config(steps=1), "run")
     path = pathlib.Path("mine.py")
@@ -94,7 +91,7 @@ def test_other_code_is_another_run_and_other_comments_are_not(mine):
         train_and_evaluate(_config(steps=1), "run")
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_it_trains_asynchronously_and_on_a_virtual_clock(mine, capsys):
     fields = {"algorithm.order": None, "engine": "async"}
     summary = train_and_evaluate(_config(**fields), "run")
