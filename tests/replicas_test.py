@@ -183,6 +183,28 @@ def test_any_layout_mixes_as_numpy_does(graph, kind, layouts, phases, beside, se
     np.testing.assert_allclose(distance, np.sqrt(sum(x.var(0).sum() for x in X)), rtol=1e-5)
 
 
+@pytest.mark.parametrize("beside", [True, False])
+def test_devices_that_hold_the_same_array_put_its_parts_together_in_order(beside):
+    """Along two axes of a node, each device sends a quarter of the replicated array."""
+    mesh = Mesh(np.reshape(jax.devices(), (2, 2, 2)), ("node", "data", "model"))
+    nodes = jaxdec.Nodes(mesh, topology.complete(2))
+    X = np.random.default_rng(0).standard_normal((3, 2, 6), np.float32)
+    specs = (), ("data",), ("model",)
+    state = [put(nodes, x, "node", *spec) for x, spec in zip(X, specs, strict=True)]
+    mix = jax.jit(lambda s: optax.apply_updates(s, nodes.gossip(s)))
+    step = nodes.jit(same, same) if beside else nodes.jit(mix)
+    found = np.array(step(state, phase=0))
+    np.testing.assert_allclose(found, topology.complete(2).matrix(0) @ X, atol=1e-6)
+
+
+def test_a_step_donates_its_state_but_not_its_batch():
+    nodes = make()
+    state, batch = nodes.stack(np.ones(4, np.float32)), put(nodes, ROWS.ravel(), "node")
+    nodes.jit(jnp.add, same)(state, batch, phase=0)
+    assert state.is_deleted()
+    assert not batch.is_deleted()
+
+
 METHODS = {k: v for k, v in execution_modes.ALGORITHMS.items() if "allreduce" not in k}
 
 

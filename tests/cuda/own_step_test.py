@@ -2,6 +2,7 @@
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 from jax import P
@@ -63,6 +64,26 @@ def test_a_host_sends_one_model_while_it_computes(layout):
     assert found["predicted"]["transfer_s"] > 0.3 * alone["predicted"]["step_s"]
     assert found["predicted"]["step_s"] <= 1.1 * alone["predicted"]["step_s"]
     assert found["peak_memory_bytes"] - alone["peak_memory_bytes"] <= 3.01 * MODEL / shards
+
+
+@pytest.mark.parametrize("disable_passes", [(), "second_stream"], ids=["default", "disabled"])
+@pytest.mark.parametrize("topology", ["one_peer_exponential", "ring"])
+def test_gossip_has_its_own_stream_unless_that_is_disabled(topology, disable_passes):
+    """Newer versions of XLA need an option for one neighbour, and annotations for several."""
+    target = targets.find("cuda:a100:4x2")
+    mesh = jax.sharding.Mesh(np.reshape(target.devices, (4, 2)), ("node", "data"))
+    nodes = jaxdec.Nodes(mesh, jaxdec.topology.NAMES[topology](4))
+    step = nodes.jit(
+        lambda w, x: w - jax.grad(loss)([w], x)[0], lambda w: w, disable_passes=disable_passes
+    )
+    weights = nodes.stack(abstract(mesh, (WIDTH, WIDTH), "data"))
+    batch = abstract(mesh, (2**16, WIDTH), ("node", "data"))
+    transfers = analyze(step.lower(weights, batch, phase=0), mesh, target).schedule.transfers
+    between = {x.stream for x in transfers if x.is_gossip}
+    within = {x.stream for x in transfers if x.stream and not x.is_gossip}
+    assert between
+    assert within
+    assert between.isdisjoint(within) == (not disable_passes)
 
 
 def test_hierarchical_gossip_overlaps_under_on_mesh():

@@ -64,6 +64,33 @@ def test_two_epochs_use_each_row_twice_across_resizes(tmp_path, capsys):
     assert set(count_uses(restore=tmp_path / "a", train=list(np.arange(ROWS)), **larger)) == {2}
 
 
+def test_a_resize_continues_the_order_of_the_runs_own_seed(tmp_path):
+    fields = dict(workdir=tmp_path, elastic=True, seed=7)
+    count_uses(4, **fields)
+    assert set(count_uses(nodes=3, **fields)) == {1}
+
+
+def test_after_a_resize_each_node_has_its_own_classes(tmp_path):
+    """Without gossip, a node's model counts only the labels that this node has seen."""
+    labels = np.arange(ROWS) % 4
+
+    def counts(**fields):
+        result = jaxdec.fit(
+            np.zeros(4, "f"),
+            lambda counts, batch: -counts[batch["labels"]].sum(),
+            train={"labels": labels},
+            data={"partition": "by_class"},
+            optimizer=optax.sgd(1.0),
+            **dict(topology="isolated", batch_size=BATCH, lift="simulate", verbose=False) | fields,
+        )
+        return np.array([result.node(i) for i in range(fields["nodes"])])
+
+    before = counts(nodes=4, steps=2, workdir=tmp_path).mean(0)
+    seen = counts(nodes=2, steps=8, restore=tmp_path) - before > 0.5
+    assert seen.sum(0).tolist() == [1, 1, 1, 1]
+    assert seen.sum(1).tolist() == [2, 2]
+
+
 def test_sentence_pairs_continue_after_a_resize():
     texts = Texts.of([[5 + i] * (2 + 2 * (i % 2)) for i in range(480)])
     pairs = SentencePairs(texts, texts, shape=(4, 4))
