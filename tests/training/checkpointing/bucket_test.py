@@ -126,6 +126,7 @@ def test_hosts_without_a_shared_disk_are_killed_resume_bitwise_and_export(cluste
     np.testing.assert_equal(found["model"], found["mean"].params | found["mean"].frozen)
 
 
+@pytest.mark.usefixtures("plots")
 @pytest.mark.hosts
 def test_fit_restore_load_and_replay_use_a_bucket(cluster):
     cluster.hosts[0].run("python", "-c", OTHER_COMMANDS)
