@@ -18,6 +18,7 @@ from jax.typing import DTypeLike
 
 from jaxdec import stacking
 from jaxdec._typing import PyTree
+from jaxdec.errors import warn
 from jaxdec.gossip import stacked, wire
 from jaxdec.nodes import mean, xla_options
 from jaxdec.topology import Topology
@@ -32,11 +33,13 @@ class Nodes:
     Args:
       mesh: The trainer's mesh, with a further axis "node". Axes may be automatic or explicit.
       topology: The communication graph, with one node per index of that axis.
-      wire_dtype: The format of messages, as in `Gossip`.
+      wire_dtype: The format of messages, as in `Gossip`. "int2" and "int4" keep references in the
+        optimizer's state, so they need `algorithms.decentralize(tx, nodes.gossip)`. With "int4",
+        `algorithms.mean_gradients(nodes.gossip)` is an all-reduce instead.
 
     Attributes:
       gossip: The operator for `jaxdec.algorithms`, if the optimizer is to gossip. It supports
-        only plain calls, and takes its round and its PRNG key from the step.
+        only those two transforms and plain calls, and takes its round and key from the step.
 
     Raises:
       ValueError: If the mesh does not match the topology, or the topology needs push-sum.
@@ -110,6 +113,12 @@ class Nodes:
           A function `step(state, *args, phase)`, which donates the stacked state and stacks all
           outputs. `phase` is the number of earlier updates, or None for a step that sends nothing.
         """
+        if params is not None and self.gossip.few_bits:
+            warn(
+                f"params= rounds whole models to wire_dtype={self.gossip.wire_dtype!r}, which is "
+                "too coarse; leave it out, and wrap the optimizer: "
+                "tx = jaxdec.algorithms.decentralize(tx, nodes.gossip)"
+            )
         return Step(self, train_step, params, batch_axes, passes.parse(disable_passes))
 
     def mean(self, tree: PyTree) -> PyTree:
@@ -146,6 +155,7 @@ class Step:
       nodes: The nodes that it runs on.
       options: Its XLA options.
       sent: One node's arrays in the first exchange of the step that was traced last.
+      kind: The kind of that exchange.
     """
 
     def __init__(
@@ -159,6 +169,7 @@ class Step:
         self.nodes = nodes
         self.options = xla_options(nodes.mesh, waits_for_gradient=params is None)
         self.sent: list[jax.ShapeDtypeStruct] = []
+        self.kind: stacked.Kind = "plain"
         self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
         self._params = params
         self._batch_axes = batch_axes
@@ -224,7 +235,7 @@ class Step:
             for i, delta in zip(places, deltas, strict=True):
                 new[i] += delta
             round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in sent]
-        self.sent = round_.sent
+        self.sent, self.kind = round_.sent, round_.kind
         return jax.tree.unflatten(structure, new), outputs
 
     def _one_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:

@@ -18,7 +18,7 @@ from jax.sharding import AxisType, Mesh
 
 import jaxdec
 from jaxdec import algorithms, topology
-from tests import execution_modes, hlo, reference, seeds
+from tests import execution_modes, few_bits_reference, hlo, reference, seeds
 
 pytestmark = pytest.mark.oldest
 
@@ -358,3 +358,54 @@ def test_a_lost_change_to_an_nnx_argument_warns():
     step = nodes.jit(lambda x, rngs: x + rngs.normal(), same)
     with pytest.warns(UserWarning, match="the change is lost"):
         step.lower(nodes.stack(1.0), nnx.Rngs(0), phase=0)
+
+
+PAIRS = topology.one_peer_exponential(4, symmetric=True)
+
+
+def in_few_bits(nodes):
+    if nodes.gossip.wire_dtype == "int2":
+        return algorithms.decentralize(optax.sgd(0.25), nodes.gossip)
+    return optax.chain(algorithms.mean_gradients(nodes.gossip), optax.sgd(0.25))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "spec", "in_shard_map"),
+    [(AxisType.Auto, (), False), (AxisType.Explicit, ("data",), False), (AxisType.Auto, (), True)],
+    ids=["replicated", "explicit", "shard_map"],
+)
+@pytest.mark.parametrize("wire_dtype", ["int2", "int4"])
+def test_gossip_and_all_reduce_in_few_bits_follow_numpy(wire_dtype, kind, spec, in_shard_map):
+    nodes = make(PAIRS, kind, wire_dtype=wire_dtype)
+    tx, targets = in_few_bits(nodes), np.random.default_rng(0).standard_normal((4, 2048), "f")
+    train_step = descent(tx)
+    if in_shard_map:
+        train_step = jax.shard_map(
+            train_step, mesh=nodes.mesh, in_specs=P(), out_specs=P(), check_vma=False
+        )
+    x = put(nodes, np.ones(2048, np.float32), *spec)
+    state, step = nodes.stack((x, tx.init(x))), nodes.jit(train_step)
+    batch = put(nodes, targets.ravel(), ("node", *spec))
+    for t in range(3):
+        state = step(state, batch, phase=t)
+    matrix = PAIRS.matrix if wire_dtype == "int2" else None
+    shards = (np.split(x, 2 if spec else 1, axis=1) for x in (np.asarray(state[0]), targets))
+    for found, own in zip(*shards, strict=True):
+        expected = few_bits_reference.descent(np.ones(own.shape), own, 3, wire_dtype, matrix)
+        few_bits_reference.assert_close(found, expected)
+    sent = hlo.collectives(step.lower(state, batch, phase=0).compile().as_text())
+    rows = 8 if in_shard_map else 4  # Otherwise, each of the two devices sends half.
+    assert sent.get("collective-permute", 0) == rows * 68 * (wire_dtype == "int2")
+    assert sent.get("all-to-all", 0) == 2 * rows * 130 * (wire_dtype == "int4")
+    assert "channel_id" not in step.lower(state, batch, phase=None).as_text()
+
+
+@pytest.mark.parametrize("wire_dtype", ["int2", "int4"])
+def test_few_bits_need_their_state_on_every_node(wire_dtype):
+    nodes = make(PAIRS, wire_dtype=wire_dtype)
+    with pytest.warns(UserWarning, match=r"decentralize\(tx, nodes.gossip\)"):
+        nodes.jit(same, same)
+    tx = optax.apply_if_finite(in_few_bits(nodes), 5)
+    with pytest.raises(ValueError, match="apply_if_finite around gossip"):
+        nodes.jit(descent(tx)).lower(start(nodes, tx), ROWS.ravel(), phase=0)

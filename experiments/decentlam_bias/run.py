@@ -164,6 +164,20 @@ def limits() -> Iterable[dict[str, Any]]:
             }
 
 
+def rounded_error(method: str, graph: str, beta: float, steps: int = 20_000) -> float:
+    """Returns the error with gossip in int4 at γ = 1e-3, averaged over the last half of a run."""
+    gossip = jaxdec.Gossip(mixing(graph, method), wire_dtype="int4", safeguards=False)
+    tx = jaxdec.algorithms.by_name(method, gossip, learning_rate=1e-3, momentum=beta)
+    return float(simulate(tx, *problem(0), records=2, every=steps // 2)["error"][:, -1].mean())
+
+
+def rounded() -> Iterable[dict[str, Any]]:
+    """Yields the errors with gossip in int4."""
+    for method, graph, beta in itertools.product(("dmsgd", "decentlam"), TOPOLOGIES, (0.9, 0.95)):
+        line = {"study": "rounded", "topology": graph, "method": method, "beta": beta}
+        yield line | {"measured": rounded_error(method, graph, beta)}
+
+
 def noisy() -> Iterable[dict[str, Any]]:
     """Yields the stationary error and its bias component under gradient noise N(0, σ²/B)."""
     for method, batch, seed in itertools.product(("dmsgd", "decentlam"), BATCHES, SEEDS):
@@ -238,7 +252,13 @@ def nonconvex() -> Iterable[dict[str, Any]]:
         }
 
 
-PARTS = {"limits": limits, "noisy": noisy, "linear": linear, "nonconvex": nonconvex}
+PARTS = {
+    "limits": limits,
+    "noisy": noisy,
+    "linear": linear,
+    "nonconvex": nonconvex,
+    "rounded": rounded,
+}
 
 
 def _of(part: str) -> list[dict[str, Any]]:
@@ -250,6 +270,7 @@ def tables() -> dict[str, str]:
     return {
         "limits": _limits_table(),
         "law": _law_table(),
+        "rounded": _rounded_table(),
         "noisy": _noisy_table(),
         "linear": _linear_table(),
         "nonconvex": _nonconvex_table(),
@@ -296,6 +317,18 @@ def _law_table() -> str:
         ]
         rows.append([graph, f"{rate:g}", *cells])
     return markdown(["graph", "γ", *(f"β = {beta}" for beta in MOMENTA)], rows)
+
+
+def _rounded_table() -> str:
+    """Returns the table of errors at γ = 1e-3, with exact messages and in int4."""
+    exact = {(x["method"], x["topology"], x["beta"]): x for x in _of("limits") if x["rate"] == 1e-3}
+    rows: dict[tuple[str, float], list[str]] = {}
+    for x in _of("rounded"):
+        both = exact[x["method"], x["topology"], x["beta"]], x
+        cell = " / ".join(f"{each['measured']:.1e}" for each in both)
+        rows.setdefault((x["topology"], x["beta"]), []).append(cell)
+    header = ["graph", "β", "DmSGD, exact / int4", "DecentLaM, exact / int4"]
+    return markdown(header, [[graph, f"{beta:g}", *cells] for (graph, beta), cells in rows.items()])
 
 
 def _noisy_table() -> str:

@@ -32,7 +32,8 @@ PAPER = "the paper's 16 nodes, accumulated Adam"
 PLAIN_PAPER = "the paper's 16 nodes, Adam"
 FOUR = "4 hosts, one peer, bfloat16"
 SIXTEEN = "16 hosts, one peer, bfloat16"
-EXACT = "4 hosts, exact average of updates, int8"
+FOUR_INT2, SIXTEEN_INT2 = "4 hosts, one peer, int2", "16 hosts, one peer, int2"
+FOUR_INT4, SIXTEEN_INT4 = "4 hosts, all-reduce in int4", "16 hosts, all-reduce in int4"
 _PAPER = {"nodes": 16, "topology.name": "alternating_exponential_ring", "topology.local": 4}
 LAYOUTS: dict[str, dict[str, Any]] = {
     # One node with the whole batch computes the same gradient as an all-reduce of many.
@@ -41,9 +42,13 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     PLAIN_PAPER: _PAPER,
     FOUR: {"nodes": 4, "wire_dtype": "bfloat16"},
     SIXTEEN: {"nodes": 16, "wire_dtype": "bfloat16"},
-    EXACT: {"nodes": 4, "wire_dtype": "int8", "topology.name": "complete", "local_steps": 1}
-    | {"outer.name": "diloco", "outer.delay": 1, "outer.learning_rate": 1.0, "outer.momentum": 0.0},
+    FOUR_INT2: {"nodes": 4, "wire_dtype": "int2"},
+    SIXTEEN_INT2: {"nodes": 16, "wire_dtype": "int2"},
+    FOUR_INT4: ALLREDUCE_ADAM | {"nodes": 4, "wire_dtype": "int4"},
+    SIXTEEN_INT4: ALLREDUCE_ADAM | {"nodes": 16, "wire_dtype": "int4"},
 }
+# The layouts in few bits are not tuned. Each has the setting of its version with more bits.
+TUNED_AS = {FOUR_INT2: FOUR, SIXTEEN_INT2: SIXTEEN, FOUR_INT4: ALL_REDUCE, SIXTEEN_INT4: ALL_REDUCE}
 
 
 class Scale(NamedTuple):
@@ -59,7 +64,11 @@ class Scale(NamedTuple):
 BASE = "61,440 parameters, 20 tokens each"
 SCALES = {
     BASE: Scale(
-        64, 1200, dict.fromkeys(LAYOUTS, (0.016, 0.8)) | {ALL_REDUCE: (0.01, 0.8)}, (0.7, 0.5, 0.35)
+        64,
+        1200,
+        {ALL_REDUCE: (0.01, 0.8)}
+        | dict.fromkeys((PAPER, PLAIN_PAPER, FOUR, SIXTEEN), (0.016, 0.8)),
+        (0.7, 0.5, 0.35),
     ),
     "61,440 parameters, 80 tokens each": Scale(
         64, 4800, {ALL_REDUCE: (0.0063, 0.8), FOUR: (0.01, 0.9)}
@@ -91,8 +100,9 @@ class Cell(NamedTuple):
 
     def best(self, results: Results) -> Setting:
         """Returns the best setting so far. Shorter runs have that of the full length."""
-        tried = self._replace(length=1.0).tried(results)
-        return min(tried, key=tried.__getitem__, default=SCALES[self.scale].starts[self.layout])
+        layout = TUNED_AS.get(self.layout, self.layout)
+        tried = Cell(self.scale, layout).tried(results)
+        return min(tried, key=tried.__getitem__, default=SCALES[self.scale].starts[layout])
 
     def to_try(self, results: Results) -> list[dict[str, Any]]:
         """Returns the next runs of a search that ends when no neighbour in the grid is better."""
@@ -118,7 +128,9 @@ def _near(grid: tuple[float, ...], value: float) -> tuple[float, ...]:
 def cells(scale: str) -> list[Cell]:
     shorter = [Cell(scale, ALL_REDUCE, length) for length in SCALES[scale].shorter]
     first, *others = (Cell(scale, layout) for layout in SCALES[scale].starts)
-    return [first, *shorter, *others]
+    has_sixteen = SIXTEEN in SCALES[scale].starts
+    rounded = [Cell(scale, x) for x in TUNED_AS if has_sixteen or LAYOUTS[x]["nodes"] == 4]
+    return [first, *shorter, *others, *rounded]
 
 
 def train(runs: list[dict[str, Any]]) -> None:
@@ -195,7 +207,7 @@ def plot() -> Figure:
 
 def main() -> None:
     for scale in SCALES:
-        tuned = [cell for cell in cells(scale) if cell.length == 1]
+        tuned = [cell for cell in cells(scale) if cell.length == 1 and cell.layout not in TUNED_AS]
         while runs := [run for cell in tuned for run in cell.to_try(Results(HERE))]:
             train(runs)
         train([run for cell in cells(scale) for run in cell.reported(Results(HERE))])

@@ -15,6 +15,7 @@ W is the mixing matrix of the step, γ the learning rate and β the momentum coe
 
 from jaxdec.algorithms import outer
 from jaxdec.algorithms.accumulated import scale_by_accumulated_adam
+from jaxdec.algorithms.allreduce import mean_gradients
 from jaxdec.algorithms.decentralize import decentralize
 from jaxdec.algorithms.local_updates import local_steps
 from jaxdec.algorithms.table import *  # noqa: F403  # every algorithm, by its name
@@ -43,6 +44,7 @@ __all__ = [
     "default_of",
     "having",
     "local_steps",
+    "mean_gradients",
     "outer",
     "register",
     "scale_by_accumulated_adam",

@@ -1,6 +1,6 @@
 """The data-parallel baseline, which applies an optimizer to the gradient averaged over nodes."""
 
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -9,26 +9,85 @@ from jax import lax
 
 from jaxdec.algorithms import blocks
 from jaxdec.algorithms.blocks import Decay
-from jaxdec.gossip import Gossip, all_reduce_bytes, axis_size, permute, stack_inspection
+from jaxdec.gossip import (
+    Gossip,
+    all_reduce_bytes,
+    axis_size,
+    feedback,
+    permute,
+    stack_inspection,
+    stacked,
+)
+
+
+class FeedbackState(NamedTuple):
+    """The state of `mean_gradients` in "int4"."""
+
+    gradient_errors: optax.Updates  # Like the parameters; bfloat16. They differ between nodes.
 
 
 def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
-    """Returns a transform that averages gradients over all nodes with one `psum`.
+    """Returns a transform that averages gradients over all nodes.
 
     If `update` is given the keyword `weight`, such as this node's number of tokens, the result is
     the weighted mean of the nodes' gradients, which is the gradient of their combined batch. The
     result is zero if all weights are zero.
 
     If `gossip.wire_dtype` is "bfloat16", arrays are sent and summed in that dtype, which halves
-    the traffic. Scalars keep their dtype. No other format applies to an all-reduce.
+    the traffic. Scalars keep their dtype. With "int4", they are sent in 4 bits, and each node adds
+    its rounding error to its next gradient (error feedback). No other format applies to an
+    all-reduce. In every format, all nodes get the same bits, and one node's overflow reaches all.
+
+    Args:
+      gossip: The gossip operator, which supplies the axis names. Its topology is not used. That of
+        `jaxdec.Nodes` needs `wire_dtype="int4"`.
+
+    Returns:
+      An optax transform, to put before the optimizer in `optax.chain`. Its state is empty, except
+      for the errors of "int4".
 
     Examples:
       >>> import jax, jax.numpy as jnp, jaxdec
-      >>> from jaxdec.algorithms.allreduce import mean_gradients
+      >>> from jaxdec.algorithms import mean_gradients
       >>> tx = mean_gradients(jaxdec.Gossip(jaxdec.topology.complete(2)))
       >>> jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="node")(jnp.array([1.0, 3.0]))
       Array([2., 2.], dtype=float32)
     """
+    return _with_feedback(gossip) if gossip.few_bits == 4 else summed(gossip)
+
+
+def _with_feedback(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+    def init_fn(params: optax.Params) -> FeedbackState:
+        return FeedbackState(optax.tree.zeros_like(params, jnp.bfloat16))
+
+    def update_fn(
+        updates: optax.Updates,
+        state: FeedbackState,
+        params: Any = None,
+        *,
+        weight: jax.Array | None = None,
+        **extra: Any,
+    ) -> tuple[optax.Updates, FeedbackState]:
+        del params, extra
+        if isinstance(gossip, stacked.Stacked):
+            gossip.begin_all_reduce()
+        else:
+            _check_all_take_part(gossip)
+        mean, errors = feedback.mean(gossip, updates, state.gradient_errors, weight)
+        return mean, FeedbackState(errors)
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _check_all_take_part(gossip: Gossip) -> None:
+    if not gossip.explicit_phase:
+        stack_inspection.check_none_skips(gossip.axes)
+    for axis in gossip.axes:
+        axis_size(axis)
+
+
+def summed(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+    """Returns `mean_gradients` as one `psum`, which is exact unless the format is "bfloat16"."""
 
     def total(x: jax.Array) -> jax.Array:
         if not is_rounded(gossip, x):
@@ -47,10 +106,7 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
         **extra: Any,
     ) -> Any:
         del params, extra
-        if not gossip.explicit_phase:
-            stack_inspection.check_none_skips(gossip.axes)
-        for axis in gossip.axes:
-            axis_size(axis)
+        _check_all_take_part(gossip)
         if weight is None:
             return jax.tree.map(lambda g: total(g) / lax.axis_size(gossip.axes), updates), state
         sums = jax.tree.map(total, blocks.scale(weight, updates))
@@ -74,6 +130,8 @@ def is_rounded(gossip: Gossip, x: Any) -> bool:
 
 def bytes_reduced(gossip: Gossip, params: optax.Params, n: int) -> float:
     """Returns the bytes that each of `n` members of a ring sends for `mean_gradients`."""
+    if gossip.few_bits == 4:
+        return feedback.bytes_sent(params, n)
     return sum(
         all_reduce_bytes(jax.ShapeDtypeStruct(x.shape, jnp.float32), n) / 2
         if is_rounded(gossip, x)
@@ -105,7 +163,7 @@ def allreduce(
 
     Args:
       gossip: The gossip operator, which supplies the axis names. Its topology is not used. With
-        `wire_dtype="bfloat16"`, gradients are sent and summed in that dtype.
+        `wire_dtype="bfloat16"` or `"int4"`, gradients are rounded as in `mean_gradients`.
       learning_rate: The learning rate γ, a number or an optax schedule.
       optimizer: "momentum" (SGD with momentum), "lars", "lamb" or "adamw".
       momentum: The momentum coefficient for "momentum" and "lars". The default is 0.9.

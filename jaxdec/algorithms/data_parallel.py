@@ -1,13 +1,20 @@
 """The all-reduce baseline for any optax optimizer."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.algorithms.allreduce import mean_gradients
+from jaxdec.algorithms.allreduce import FeedbackState, mean_gradients, summed
 from jaxdec.gossip import Gossip
+
+
+class DataParallelState(NamedTuple):
+    """The state of `data_parallel` in "int4"."""
+
+    wrapped_state: optax.OptState  # That of the optimizer.
+    feedback: FeedbackState
 
 
 def data_parallel(
@@ -24,13 +31,18 @@ def data_parallel(
       gossip: A `Gossip`, which supplies the axis names to average over. Its topology is not used.
 
     Returns:
-      A transform with the state of `inner`.
+      A transform with the state of `inner`, which in "int4" is part of a `DataParallelState`.
     """
-    tx, average = optax.with_extra_args_support(inner), mean_gradients(gossip)
+    tx, average = optax.with_extra_args_support(inner), summed(gossip)
+    rounded = mean_gradients(gossip) if gossip.few_bits == 4 else None
+
+    def init_fn(params: optax.Params) -> optax.OptState:
+        state = tx.init(params)
+        return state if rounded is None else DataParallelState(state, rounded.init(params))
 
     def update_fn(
         updates: optax.Updates,
-        state: optax.OptState,
+        state: Any,
         params: optax.Params | None = None,
         *,
         weight: jax.Array | None = None,
@@ -49,13 +61,18 @@ def data_parallel(
             value, grad = mean(jax.value_and_grad(extra["value_fn"])(*primals))
             return value, optax.tree.vdot(grad, *tangents)
 
+        if rounded is None:
+            updates, value = mean((updates, extra.get("value")))
+        else:
+            updates, feedback = rounded.update(updates, state.feedback, weight=weight)
+            state, value = state.wrapped_state, mean(extra.get("value"))
         if "value_fn" in extra:
             # A line search communicates inside a loop. The maximum changes no value, but proves
             # that all nodes take the same number of iterations.
             state, params = jax.lax.pmax((state, params), gossip.axes)
-        updates, value = mean((updates, extra.get("value")))
         pooled = {"value": value, "grad": updates, "value_fn": value_fn}
         keywords = {k: pooled.get(k, x) for k, x in extra.items() if k not in ("phase", "key")}
-        return tx.update(updates, state, params, **keywords)
+        updates, state = tx.update(updates, state, params, **keywords)
+        return updates, state if rounded is None else DataParallelState(state, feedback)
 
-    return optax.GradientTransformationExtraArgs(tx.init, update_fn)
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)

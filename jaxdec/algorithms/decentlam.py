@@ -4,12 +4,14 @@ Decentralized SGD converges to a biased solution when the nodes have different d
 momentum amplifies this bias, which matters most with large batches.
 """
 
+import functools
 from typing import NamedTuple
 
 import jax
 import optax
 
-from jaxdec.algorithms import blocks, linear, stability
+from jaxdec.algorithms import blocks, few_bits, linear, stability
+from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
 
 
@@ -44,6 +46,9 @@ def decentlam(
     "awc" needs a smaller γ than "atc". For a loss with curvature h and each eigenvalue t of W,
     stability depends on t − γ h with "awc", but on t (1 − γ h) with "atc".
 
+    Momentum also amplifies the rounding of messages. "int2" is therefore refused, and "int4" needs
+    a stable graph and β ≤ 0.95, or β ≤ 0.9 with `nesterov`.
+
     See Yuan et al., arXiv 2104.11981, algorithm 2. The paper has only "atc", and its momentum
     buffer is v/γ. jaxdec stores v itself, so a warm-up can start at γ = 0, and lowering γ does not
     rescale the accumulated momentum.
@@ -63,7 +68,7 @@ def decentlam(
       wrapped by `nodes.simulate` or `nodes.on_mesh`.
 
     Raises:
-      ValueError: If a hyperparameter is out of range.
+      ValueError: If a hyperparameter is out of range, or can diverge with the wire format.
 
     Examples:
       >>> import jax.numpy as jnp, jaxdec
@@ -78,12 +83,17 @@ def decentlam(
     blocks.check_momentum(momentum=momentum)
     blocks.check_order(order)
     transition = linear.decentlam_nesterov if nesterov else linear.decentlam
-    stability.warn_if_unstable("decentlam", gossip, transition, momentum)
+    _check_rounding(gossip, momentum, nesterov)
+    if problem := stability.instability("decentlam", gossip, transition, momentum):
+        if gossip.few_bits:
+            raise ValueError(problem)
+        warn(problem)
 
     def init_fn(params: optax.Params) -> DecentlamState:
         return DecentlamState(blocks.zeros_like(params))
 
     def step_fn(
+        exchange: few_bits.Exchange,
         updates: optax.Updates,
         state: DecentlamState,
         params: optax.Params,
@@ -95,7 +105,7 @@ def decentlam(
             updates = blocks.gradient_barrier(updates)
         step = blocks.scale(-rate, updates)
         sent = optax.apply_updates(params, step) if order == "atc" else params
-        step = blocks.add(step, gossip(sent, phase, key))
+        step = blocks.add(step, exchange(sent, phase, key))
         # `step` is now the DSGD update. Apply heavy-ball momentum to it.
         velocity = blocks.subtract(blocks.scale(momentum, state.velocity), step)
         moved = blocks.scale(-1.0, velocity)
@@ -103,9 +113,28 @@ def decentlam(
             moved = blocks.subtract(step, blocks.scale(momentum, velocity))
         return moved, DecentlamState(velocity)
 
-    core = blocks.stepped("decentlam", init_fn, step_fn, learning_rate, gossip=gossip)
+    def transform(exchange: few_bits.Exchange) -> optax.GradientTransformationExtraArgs:
+        step = functools.partial(step_fn, exchange)
+        return blocks.stepped("decentlam", init_fn, step, learning_rate, gossip=gossip)
+
+    core = few_bits.with_references(gossip, transform)
     if lars:
         core = optax.with_extra_args_support(
             optax.chain(optax.scale_by_trust_ratio(trust_coefficient=0.001), core)
         )
     return blocks.prepared(core, weight_decay, clip_norm)
+
+
+def _check_rounding(gossip: Gossip, momentum: float, nesterov: bool) -> None:
+    """Refuses the settings in which rounding drives nodes apart that would otherwise agree."""
+    if gossip.few_bits == 2:
+        raise ValueError(
+            "decentlam can diverge with wire_dtype='int2', because its momentum amplifies the "
+            "rounding; use 'int4'"
+        )
+    most = 0.9 if nesterov else 0.95
+    if gossip.few_bits == 4 and not blocks.is_traced(momentum) and momentum > most:
+        raise ValueError(
+            f"decentlam with momentum={momentum} and {nesterov=} can diverge with "
+            f"wire_dtype='int4'; use a momentum up to {most}, or 'bfloat16'"
+        )

@@ -1,11 +1,12 @@
 """Combines any optax optimizer with gossip, and defines the SGD variants built that way."""
 
+import functools
 from typing import Any
 
 import jax
 import optax
 
-from jaxdec.algorithms import blocks, copies
+from jaxdec.algorithms import blocks, copies, few_bits
 from jaxdec.algorithms.rounds import round_of
 from jaxdec.gossip import Gossip
 
@@ -25,21 +26,28 @@ def decentralize(
     time-varying graph. It defaults to the step counter of `inner`. `key` is a PRNG key for gossip
     with `wire_dtype="int8"`.
 
+    With `wire_dtype="int2"` or `"int4"`, a node sends only how its model differs from a reference
+    that both ends of the link hold. The state then has one copy of the parameters in bfloat16 for
+    each distinct neighbour, and the graph must be undirected. No node may discard that state, so
+    put a wrapper that skips updates, such as `optax.apply_if_finite`, into `inner`.
+
     `update` raises ValueError if the graph is time-varying and there is neither a `phase` nor a
     step counter. It also rejects an optimizer that computes new parameters from a saved copy of the
     initial ones, because that would undo the averaging.
 
     Args:
       inner: An optax optimizer. Its state stays local to each node, except that evolving copies of
-        the parameters, as in `optax.contrib.schedule_free`, are averaged too.
+        the parameters, as in `optax.contrib.schedule_free`, are averaged too, which "int2" and
+        "int4" refuse.
       gossip: The gossip operator.
       order: "awc" or "atc".
 
     Returns:
-      An optax transform with the same state as `inner`.
+      An optax transform with the same state as `inner`. In "int2" and "int4", that state is the
+      field `wrapped_state`, beside `link_references`.
 
     Raises:
-      ValueError: If `order` is unknown.
+      ValueError: If `order` is unknown, or "int2" or "int4" is used on a directed graph.
 
     Examples:
       >>> import jax, jax.numpy as jnp, optax, jaxdec
@@ -52,6 +60,16 @@ def decentralize(
       >>> jax.vmap(step, axis_name="node")(jnp.array([1.0, 3.0]))
       Array([ 1., -1.], dtype=float32)
     """
+    return few_bits.with_references(gossip, functools.partial(combined, inner, gossip, order))
+
+
+def combined(
+    inner: optax.GradientTransformation,
+    gossip: Gossip,
+    order: blocks.Order,
+    exchange: few_bits.Exchange,
+) -> optax.GradientTransformationExtraArgs:
+    """Implements `decentralize`. `exchange` gossips the parameters, and may be `gossip` itself."""
     blocks.check_order(order)
     inner_ = optax.with_extra_args_support(inner)
 
@@ -67,8 +85,14 @@ def decentralize(
         blocks.need_params("decentralize", params)
         phase = round_of(gossip, phase, state)
         param_copies = copies.find(inner_, updates, state, params, **extra)
+        if param_copies and exchange is not gossip:
+            raise ValueError(
+                f"wire_dtype={gossip.wire_dtype!r} sends one model per step, but the optimizer has "
+                "a second copy of the parameters, as schedule_free does; use another optimizer, "
+                "or wire_dtype='bfloat16'"
+            )
         if order == "awc":
-            delta = gossip(params, phase, key)
+            delta = exchange(params, phase, key)
             state = copies.mix(gossip, state, param_copies, phase, key)
             mixed = optax.apply_updates(params, delta)
             updates = blocks.gradient_barrier(updates)
@@ -79,7 +103,7 @@ def decentralize(
             if gossip.safeguards:  # An overflow stays in `updates`, which the caller may discard.
                 sent = blocks.finite_or(sent, params)
                 new_state = copies.finite_or(new_state, state, param_copies)
-            delta = gossip(sent, phase, key)
+            delta = exchange(sent, phase, key)
             state = copies.mix(gossip, new_state, param_copies, phase, key)
         # Add in the dtypes of the parameters, so that bfloat16 updates do not round the average.
         return blocks.add(delta, updates), state

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec.algorithms import blocks, linear, stability
-from jaxdec.algorithms.decentralize import decentralize
+from jaxdec.algorithms.decentralize import combined
 from jaxdec.algorithms.table import Row
 from jaxdec.gossip import Gossip, sparse, wire
 
@@ -51,7 +51,7 @@ def nesterov(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     blocks.check_momentum(momentum=momentum)
-    return decentralize(optax.sgd(learning_rate, momentum, nesterov=True), gossip, "atc")
+    return combined(optax.sgd(learning_rate, momentum, nesterov=True), gossip, "atc", gossip)
 
 
 class RoundingState(NamedTuple):
@@ -230,7 +230,7 @@ def local_sgd(
       >>> outer = jaxdec.algorithms.outer.local_sgd(gossip)
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
-    return decentralize(optax.sgd(learning_rate), gossip, "atc")
+    return combined(optax.sgd(learning_rate), gossip, "atc", gossip)
 
 
 def fedavg(

@@ -19,24 +19,33 @@ _GROWS = 1 + 1e-6
 def warn_if_unstable(
     name: str, gossip: Gossip, step: Step, momentum: float, mu: float = 0.0
 ) -> None:
-    """Warns if the algorithm `name`, whose transition matrix is `step`, drives the nodes apart.
+    """Warns if the algorithm `name`, whose transition matrix is `step`, drives the nodes apart."""
+    if problem := instability(name, gossip, step, momentum, mu):
+        warn(problem)
+
+
+def instability(
+    name: str, gossip: Gossip, step: Step, momentum: float, mu: float = 0.0
+) -> str | None:
+    """Returns the message of `warn_if_unstable`, or None.
 
     Traced coefficients cannot be checked. Graphs whose analysis would be slow, because they are
     large and irregular, are left to `analysis.check`.
     """
     topology = gossip.topology
     if not gossip.safeguards or is_traced(momentum) or is_traced(mu):
-        return
+        return None
     if topology.n == 1 or blocks.width(topology.outer or topology) > iteration.MANY:
-        return
+        return None
     radius = radii(step, topology, float(mu))
     if (growth := radius(float(momentum))) > _GROWS:
         largest = int(100 * largest_stable(radius)) / 100
         lower = f"a momentum up to {largest:g}, or " if 0 < largest < momentum else ""
-        warn(
+        return (
             f"{name} with momentum={momentum:g} is unstable on {topology.name}: differences "
             f"between nodes grow by a factor of {growth:.4f} per step; use {lower}a lazy ring"
         )
+    return None
 
 
 def bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:

@@ -25,7 +25,7 @@ from jaxdec.algorithms.qg_dmsgd import qg_dmsgd
 from jaxdec.algorithms.relay_sgd import relay_sgd
 from jaxdec.algorithms.sgp import sgp
 from jaxdec.algorithms.slowmo import slowmo
-from jaxdec.gossip import Gossip, wire
+from jaxdec.gossip import Gossip, references, wire
 
 
 class Row(NamedTuple):
@@ -56,6 +56,7 @@ class Row(NamedTuple):
         another number of nodes, because their sum over the nodes must keep its value.
       graph_state: The fields that are reset when the graph or the number of nodes changes.
       averaged_state: The fields that are replaced by their mean over the nodes in that case.
+      has_references: Whether it gossips in "int2" or "int4" against references, as `decentralize`.
     """
 
     factory: Callable[..., optax.GradientTransformationExtraArgs]
@@ -74,14 +75,20 @@ class Row(NamedTuple):
     member_state: tuple[str, ...] = ()
     graph_state: tuple[str, ...] = ()
     averaged_state: tuple[str, ...] = ()
+    has_references: bool = False
 
 
 TABLE: dict[str, Row] = {
     "accumulated_adamw": Row(
-        accumulated_adamw, linear.gossip_only, overlaps=True, is_local=True, uses_only_mixed=True
+        accumulated_adamw,
+        linear.gossip_only,
+        overlaps=True,
+        is_local=True,
+        uses_only_mixed=True,
+        has_references=True,
     ),
     "allreduce": Row(allreduce, None, models_sent=0),
-    "awc_dmsgd": Row(awc_dmsgd, linear.awc_momentum, overlaps=True),
+    "awc_dmsgd": Row(awc_dmsgd, linear.awc_momentum, overlaps=True, has_references=True),
     "choco": Row(
         choco,
         linear.gossip_only,
@@ -100,14 +107,23 @@ TABLE: dict[str, Row] = {
     ),
     "da_dmsgd": Row(da_dmsgd, linear.averaged_momentum, models_sent=2),
     "decentlam": Row(
-        decentlam, linear.decentlam, overlaps=True, nesterov=linear.decentlam_nesterov
+        decentlam,
+        linear.decentlam,
+        overlaps=True,
+        nesterov=linear.decentlam_nesterov,
+        has_references=True,
     ),
     "decentralized_adamw": Row(
-        decentralized_adamw, linear.gossip_only, overlaps=True, is_local=True, uses_only_mixed=True
+        decentralized_adamw,
+        linear.gossip_only,
+        overlaps=True,
+        is_local=True,
+        uses_only_mixed=True,
+        has_references=True,
     ),
     "deep_squeeze": Row(deep_squeeze, linear.gossip_only, compresses=True),
-    "dmsgd": Row(dmsgd, linear.local_momentum, is_local=True),
-    "dsgd": Row(dsgd, linear.gossip_only, overlaps=True, is_local=True),
+    "dmsgd": Row(dmsgd, linear.local_momentum, is_local=True, has_references=True),
+    "dsgd": Row(dsgd, linear.gossip_only, overlaps=True, is_local=True, has_references=True),
     "dsgd_ac": Row(dsgd_ac, linear.awc_momentum, overlaps=True),
     "exact_diffusion": Row(
         exact_diffusion,
@@ -130,8 +146,8 @@ TABLE: dict[str, Row] = {
         depends_on_members=True,
         member_state=("correction",),
     ),
-    "muon": Row(muon, linear.gossip_only, is_local=True),
-    "muon_adamw": Row(muon_adamw, linear.gossip_only, is_local=True),
+    "muon": Row(muon, linear.gossip_only, is_local=True, has_references=True),
+    "muon_adamw": Row(muon_adamw, linear.gossip_only, is_local=True, has_references=True),
     "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global),
     "relay_sgd": Row(
         relay_sgd, None, needs_tree=True, depends_on_members=True, graph_state=("received",)
@@ -314,6 +330,8 @@ def bytes_sent(
         return bytes_reduced(gossip, params, gossip.topology.n)
     if row.compresses:
         return gossip.bytes_sent(params, phase, wire.compressor(compressor, keep))
+    if row.has_references and gossip.few_bits:
+        return references.bytes_sent(gossip, params, phase)
     if row.push_sum and gossip.topology.column_stochastic:
         params = params, jax.ShapeDtypeStruct((), jax.numpy.result_type(float))  # The weight.
     return row.models_sent * gossip.bytes_sent(params, phase)

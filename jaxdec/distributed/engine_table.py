@@ -28,6 +28,7 @@ class Feature(enum.Enum):
     OWN_TEST_SETS = "a test set for each node"
     OWN_STARTS = "initial weights for each node"
     SKIPPED_BATCHES = "`skip_batches`"
+    FEW_BITS = "gossip in `int2` or `int4` at every step"
 
 
 def _lazy(path: str) -> Callable[..., Any]:

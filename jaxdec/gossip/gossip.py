@@ -25,6 +25,7 @@ from jaxdec.gossip.packing import (
     on_own_rows,
     pack,
     partition_leaves,
+    spare_axes,
     update_chunk,
 )
 from jaxdec.gossip.permute import Link, Links, axis_size, links_of, mixed_messages
@@ -33,6 +34,9 @@ from jaxdec.xla import dispatch, streams
 
 # Begins the name of the `jax.named_scope` of gossip with a period.
 _SCOPE = "gossip_every_"
+FEW_BITS = {"int2": 2, "int4": 4}
+# A function that returns lists of arrays. See `Gossip.map_shards`.
+OnShards = Callable[..., Sequence[list[jax.Array]]]
 
 
 @jax.tree_util.register_static
@@ -61,9 +65,10 @@ class Gossip:
       axis_name: The name of the node axis, or of the host axis if `local_axis` is set.
       wire_dtype: The dtype in which values are sent, one of `jaxdec.wire.DTYPES`. None sends each
         leaf in its own dtype. "int8" uses stochastic rounding (`jaxdec.wire.Int8`) and needs a PRNG
-        key, from which leaf l derives `fold_in(key, l)`. "int4" works in the same way with 4 bits.
-        It and "int2" (`jaxdec.wire.Int2`), which needs no key, are too coarse for models, and meant
-        for the updates in `rounded_mean`.
+        key, from which leaf l derives `fold_in(key, l)`. "int4" and "int2" are too coarse for a
+        plain call on a model (see `jaxdec.wire.Int4` and `Int2`). They are for `rounded_mean`, for
+        `algorithms.decentralize`, which then sends differences from references, and "int4" also
+        for `algorithms.mean_gradients`.
       local_axis: The name of the axis of replicas within a host, for a hierarchical topology. The
         replicas average by reduce-scatter, exchange their shards with other hosts, and all-gather
         the result. Each link between hosts then carries one model in total.
@@ -489,6 +494,11 @@ class Gossip:
         return self.wire_dtype is not None and jnp.dtype(self.wire_dtype) == jnp.int8
 
     @property
+    def few_bits(self) -> int | None:
+        """The bits per entry if `wire_dtype` is "int2" or "int4", and otherwise None."""
+        return None if self.wire_dtype is None else FEW_BITS.get(jnp.dtype(self.wire_dtype).name)
+
+    @property
     def is_quantized(self) -> bool:
         """Whether values are sent as integers, in blocks that have their own scales."""
         return self.wire_dtype is not None and jnp.issubdtype(self.wire_dtype, jnp.integer)
@@ -540,6 +550,36 @@ class Gossip:
         averages over all nodes with an all-reduce.
         """
         return None if self.between.is_mean(phase) else self._exchanges(phase)
+
+    def map_shards(
+        self,
+        f: OnShards,
+        alone: OnShards,
+        specs: list[jax.P],
+        scalar: jax.Array | None,
+        lists: list[list[jax.Array]],
+    ) -> Sequence[list[jax.Array]]:
+        """Runs an exchange on each device's shards of some arrays, and returns lists like `lists`.
+
+        Args:
+          f: The exchange, `f(spare, scalar, *lists)`. For each array of a list, `spare` has the
+            mesh axes along which the node's devices hold the same shard.
+          alone: Computes the result from `*lists` in a step of `jaxdec.Nodes` that sends nothing.
+          specs: The sharding of each array of a list.
+          scalar: A number of this node, or None.
+          lists: Lists of arrays, which all have the same shapes.
+        """
+        del alone
+        mesh = jax.sharding.get_abstract_mesh()
+        if self.axis_name not in mesh.manual_axes or not mesh.auto_axes:
+            return f([()] * len(specs), scalar, *lists)
+        return jax.shard_map(
+            functools.partial(f, [spare_axes(spec, mesh.auto_axes) for spec in specs]),
+            in_specs=(jax.P(), *[specs] * len(lists)),
+            out_specs=(specs,) * len(lists),
+            axis_names=set(mesh.auto_axes),
+            check_vma=False,
+        )(scalar, *lists)
 
     def _exchanges(self, phase: int) -> list[Link]:
         """Like `links`, but also a global average has one `Link` per peer."""
@@ -743,12 +783,7 @@ class Gossip:
         The axis sizes must match the topology. Unless `explicit_phase` is set, this also looks for
         optimizer wrappers that could make a node skip the round.
         """
-        for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
-            if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
-                raise TypeError(
-                    f"gossip averages floating-point leaves; {jax.tree_util.keystr(path)} has "
-                    f"dtype {jnp.result_type(leaf)}: leave it out of the tree"
-                )
+        check_floating(tree)
         if not any(self.topology.rounds):  # Without edges, no axis needs to be bound.
             return
         if not self.explicit_phase:
@@ -770,6 +805,16 @@ def period_in(name_stack: str) -> int | None:
     """Returns `every` if an operation with this name stack belongs to gossip with a period."""
     found = re.search(rf"{_SCOPE}(\d+)", name_stack)
     return None if found is None else int(found[1])
+
+
+def check_floating(tree: PyTree) -> None:
+    """Raises TypeError if a leaf is not floating-point."""
+    for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
+        if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
+            raise TypeError(
+                f"gossip averages floating-point leaves; {jax.tree_util.keystr(path)} has "
+                f"dtype {jnp.result_type(leaf)}: leave it out of the tree"
+            )
 
 
 def _missing_key_message(what: str) -> str:

@@ -120,6 +120,11 @@ def by_shard(f: Callable[..., PyTree], specs: PyTree, out_specs: PyTree) -> Call
     return jax.shard_map(f, in_specs=in_specs, out_specs=out_specs, axis_names=axes)
 
 
+def spare_axes(spec: jax.sharding.PartitionSpec, axes: Sequence[str]) -> tuple[str, ...]:
+    """Returns those of the mesh `axes` along which an array with `spec` is replicated."""
+    return tuple(axis for axis in axes if axis not in _axes_of(spec))
+
+
 def on_own_rows(f: Callable[..., PyTree], *arrays: jax.Array) -> PyTree:
     """Computes `f(*arrays)`, and divides the rows among the devices of a node if it has several.
 

@@ -34,13 +34,13 @@ def delta(x: jax.Array, form: wire.Format, key: jax.Array | None, axis_name: str
     answers, which preserves the mean over nodes.
     """
     n, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
-    messages, decode = _encode(_sliced(x, n), form, key, 0)
+    messages, decode = encoded(sliced(x, n), form, key, 0)
     received = decode(_all_to_all(messages, axis_name))
     received = received - received[me, jnp.newaxis]  # Equal replicas then get exact zeros.
-    answers, decode = _encode(received.mean(0, keepdims=True) - received, form, key, 1)
+    answers, decode = encoded(received.mean(0, keepdims=True) - received, form, key, 1)
     is_own = (jnp.arange(n) == me)[:, jnp.newaxis]
     own = -jnp.where(is_own, 0, decode(answers)).sum(0, keepdims=True)
-    return _joined(jnp.where(is_own, own, decode(_all_to_all(answers, axis_name))), x)
+    return joined(jnp.where(is_own, own, decode(_all_to_all(answers, axis_name))), x)
 
 
 def mean(
@@ -52,26 +52,28 @@ def mean(
     """
     n, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
     key = None if key is None else jax.random.fold_in(key, me)
-    rows = _sliced(x, n)
-    messages, decode = _encode(rows, form, key, 0)
+    rows = sliced(x, n)
+    messages, decode = encoded(rows, form, key, 0)
     exact = decode(_all_to_all(messages, axis_name)).mean(0, keepdims=True)
-    answer, _ = _encode(exact, form, key, 1)
+    answer, _ = encoded(exact, form, key, 1)
     means = decode(_all_to_all(jnp.repeat(answer, n, axis=0), axis_name))
     error = (rows - decode(messages)).at[me].add(n * (exact[0] - means[me]))
-    return _joined(means, x), _joined(error, x)
+    return joined(means, x), joined(error, x)
 
 
-def _sliced(x: jax.Array, n: int) -> jax.Array:
+def sliced(x: jax.Array, n: int) -> jax.Array:
+    """Returns `x` in float32 or wider, as `n` rows that are padded with zeros."""
     flat = x.astype(wire.sum_dtype(x.dtype)).reshape(-1)
     return jnp.pad(flat, (0, -x.size % n)).reshape(n, -1)
 
 
-def _joined(rows: jax.Array, like: jax.Array) -> jax.Array:
+def joined(rows: jax.Array, like: jax.Array) -> jax.Array:
+    """Undoes `sliced(like, n)`."""
     return rows.reshape(-1)[: like.size].reshape(like.shape)
 
 
-def _encode(
-    rows: jax.Array, form: wire.Format, key: jax.Array | None, hop: int
+def encoded(
+    rows: jax.Array, form: wire.Format, key: jax.Array | None = None, hop: int = 0
 ) -> tuple[jax.Array, wire.Decode]:
     """Encodes each row as a message, and returns a function that decodes rows of messages."""
     keys = None if key is None else jax.random.split(jax.random.fold_in(key, hop), len(rows))

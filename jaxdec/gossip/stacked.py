@@ -8,8 +8,8 @@ import collections
 import dataclasses
 import functools
 import itertools
-from collections.abc import Sequence
-from typing import Any, NoReturn
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -17,10 +17,13 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip.gossip import Gossip
+from jaxdec.gossip import stack_inspection
+from jaxdec.gossip.gossip import Gossip, OnShards, check_floating
+from jaxdec.gossip.packing import spare_axes
 from jaxdec.xla import overlap
 
 Arrays = list[jax.Array]
+Kind = Literal["plain", "references", "all-reduce"]
 
 
 @dataclasses.dataclass(eq=False)
@@ -31,6 +34,11 @@ class Round:
     key: jax.Array | None  # For a randomized wire format.
     layout: list[tuple[tuple[int, ...], PartitionSpec]]  # Of each array of the stacked state.
     sent: list[jax.ShapeDtypeStruct] = dataclasses.field(default_factory=list)  # In the first call.
+    kind: Kind = "plain"  # Of that call.
+
+    def note(self, arrays: Arrays) -> None:
+        """Records one node's arrays in a call of gossip."""
+        self.sent = self.sent or [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in arrays]
 
     def specs(self, arrays: Arrays) -> list[PartitionSpec]:
         """Takes the k-th of `arrays` with some shape to be sharded like the k-th in the state.
@@ -72,7 +80,7 @@ class Stacked(Gossip):
 
     @property
     def axes(self) -> tuple[str, ...]:
-        refuse("allreduce or another collective over gossip.axes")
+        refuse("allreduce without wire_dtype='int4', or another collective over gossip.axes")
 
     @property
     def phase(self) -> int:
@@ -94,11 +102,10 @@ class Stacked(Gossip):
         if every != 1:
             refuse(f"gossip(..., {every=})")
         round_ = _round()
-        round_.sent = round_.sent or [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
+        round_.note(leaves)
         if round_.phase is None:
             return jax.tree.map(jnp.zeros_like, tree)
-        if isinstance(phase, int) and self.topology.phase(phase) != round_.phase:
-            refuse(f"gossip(..., {phase=}) in the round of phase={round_.phase}")
+        self._check_phase(phase)
 
         @jax.custom_batching.custom_vmap
         def exchange(leaves: Arrays, key: jax.Array | None) -> Arrays:
@@ -119,17 +126,97 @@ class Stacked(Gossip):
         self, round_: Round, rows: int, sent: Arrays, key: jax.Array | None
     ) -> Arrays:
         assert round_.phase is not None
+        if (specs := self._specs(round_, rows, sent)) is None:
+            return _within_shard_map(functools.partial(self.round, round_.phase))(sent, key)
+        return self.deltas(round_.phase, sent, specs, key)
+
+    def _specs(self, round_: Round, rows: int, arrays: Arrays) -> list[PartitionSpec] | None:
+        """Returns the shardings of stacked arrays, or None if the step is a `shard_map`."""
         manual = jax.sharding.get_abstract_mesh().manual_axes
         if rows != (1 if "node" in manual else self.topology.n):
             refuse("gossip inside the step's own jax.vmap")
-        if manual:  # The step is a `shard_map`, which leaves an explicit node axis explicit.
-            exchange: Any = functools.partial(self.round, round_.phase)
-            if "node" not in manual:
-                exchange = jax.shard_map(exchange, out_specs=jax.P("node"), axis_names={"node"})
-            return exchange(sent, key)
-        is_explicit = self.mesh.abstract_mesh.are_all_axes_explicit
-        specs = [jax.typeof(x).sharding.spec for x in sent] if is_explicit else round_.specs(sent)
-        return self.deltas(round_.phase, sent, specs, key)
+        if manual:
+            return None
+        if self.mesh.abstract_mesh.are_all_axes_explicit:
+            return [jax.typeof(x).sharding.spec for x in arrays]
+        return round_.specs(arrays)
+
+    def _spare(self, specs: Sequence[PartitionSpec]) -> list[tuple[str, ...]]:
+        inner = [name for name, size in self.mesh.shape.items() if name != "node" and size > 1]
+        return [spare_axes(spec, inner) for spec in specs]
+
+    def begin_all_reduce(self) -> None:
+        """Records that the step averages gradients, and checks that no node can skip that."""
+        stack_inspection.check_none_skips(())
+        _round().kind = "all-reduce"
+
+    def _check_phase(self, phase: int | jax.Array | None) -> None:
+        ours = _round().phase
+        if isinstance(phase, int) and ours not in (None, self.topology.phase(phase)):
+            refuse(f"gossip(..., {phase=}) in the round of phase={ours}")
+
+    def _check_tree(self, tree: PyTree) -> None:
+        check_floating(tree)
+        stack_inspection.check_none_skips(())  # A node would lose its references.
+
+    def _select_round(
+        self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
+    ) -> PyTree:
+        self._check_phase(phase)
+        _round().kind = "references"  # Plain calls do not come here.
+        return round_(self.phase, *operands)
+
+    def map_shards(
+        self,
+        f: OnShards,
+        alone: OnShards,
+        specs: list[PartitionSpec],
+        scalar: jax.Array | None,
+        lists: list[Arrays],
+    ) -> Sequence[Arrays]:
+        del specs
+        round_ = _round()
+        round_.note(lists[0])
+        if round_.phase is None:
+            return alone(*lists)
+
+        @jax.custom_batching.custom_vmap
+        def exchange(scalar: jax.Array | None, *lists: Arrays) -> Sequence[Arrays]:
+            return alone(*lists)  # Unbatched arrays are equal on all nodes.
+
+        @exchange.def_vmap
+        def _(size: int, batched: Any, *operands: Any) -> tuple[Sequence[Arrays], Any]:
+            def stack(x: jax.Array, differs: bool) -> jax.Array:
+                return x if differs else jnp.broadcast_to(x, (size, *x.shape))
+
+            scalar, *lists = jax.tree.map(stack, list(operands), batched)
+            found = self._on_devices(f, self._specs(round_, size, lists[-1]), scalar, lists)
+            return found, jax.tree.map(lambda _: True, found)
+
+        return exchange(scalar, *lists)
+
+    def _on_devices(
+        self,
+        f: OnShards,
+        specs: list[PartitionSpec] | None,
+        scalar: jax.Array | None,
+        lists: list[Arrays],
+    ) -> Sequence[Arrays]:
+        """Implements `map_shards` for stacked arrays, of which each shard has one row."""
+
+        def on_device(spare: Any, scalar: jax.Array | None, *lists: Arrays) -> Sequence[Arrays]:
+            return f(spare, None if scalar is None else scalar[0], *lists)
+
+        if specs is None:
+            spare = [()] * len(lists[0])
+            return _within_shard_map(functools.partial(on_device, spare))(scalar, *lists)
+        return jax.shard_map(
+            functools.partial(on_device, self._spare(specs)),
+            mesh=self.mesh,
+            in_specs=(jax.P("node"), *[specs] * len(lists)),
+            out_specs=(specs,) * len(lists),
+            check_vma=False,
+        )(scalar, *lists)
 
     def deltas(
         self,
@@ -144,8 +231,7 @@ class Stacked(Gossip):
         Devices of a node that hold the same shard each send a part of it. `after` has arrays like
         `arrays`, and the transfer overlaps with their computation.
         """
-        inner = [name for name, size in self.mesh.shape.items() if name != "node" and size > 1]
-        spare = [tuple(x for x in inner if x not in jax.tree.leaves(tuple(spec))) for spec in specs]
+        spare = self._spare(specs)
 
         def on_device(arrays: Arrays, key: jax.Array | None, after: Arrays | None) -> Arrays:
             if after is None:
@@ -164,6 +250,13 @@ class Stacked(Gossip):
         return jax.shard_map(
             on_device, mesh=self.mesh, in_specs=in_specs, out_specs=specs, check_vma=False
         )(arrays, key, after)
+
+
+def _within_shard_map(f: Callable[..., Any]) -> Callable[..., Any]:
+    """Adapts `f` to a step that is a `shard_map`, which leaves an explicit node axis explicit."""
+    if "node" in jax.sharding.get_abstract_mesh().manual_axes:
+        return f
+    return jax.shard_map(f, out_specs=jax.P("node"), axis_names={"node"})
 
 
 def _round() -> Round:

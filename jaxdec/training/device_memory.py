@@ -15,6 +15,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.data.chats import conversations
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
+from jaxdec.gossip import references
 from jaxdec.training.configuration import factories
 from jaxdec.training.console import screen
 from jaxdec.training.run import Run
@@ -115,6 +116,10 @@ def check(
             *["fewer nodes"] * _shares_device(run),
             *["vmapped=False"] * (_shares_device(run) and run.settings.vmapped is not False),
         ]
+        if run.settings.has_references and (count := references.plan(run.topology).slots) > 1:
+            remedies.append(
+                f"a graph with fewer than {count} neighbours, which need a reference each"
+            )
         if run.settings.model_name in ("gpt", "transformer"):
             remedies += ["config.model.remat=True"] * (not run.config.model.remat)
         if engine_table.Feature.SHARDED_MODEL in run.settings.traits.features:

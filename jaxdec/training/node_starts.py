@@ -24,6 +24,11 @@ def check_supported(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> Non
     """Raises a `ConfigError` if the run's engine or method needs all nodes to start alike."""
     settings = algorithm.settings
     engine_table.require(settings.engine, engine_table.Feature.OWN_STARTS, _MODEL, "pass one model")
+    if settings.has_references and settings.is_one_node:
+        raise ConfigError(
+            f"{_MODEL} with wire_dtype={settings.wire_dtype!r} needs the mean of all nodes' models "
+            f"at the start, which engine={settings.engine!r} lacks; use 'spmd', or pass one model"
+        )
     if settings.sync is None:
         name = f"algorithm={settings.algorithm.name!r}"
         shares_updates = averages_gradients(algorithm, gossip, params)

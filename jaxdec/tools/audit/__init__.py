@@ -22,7 +22,7 @@ from jaxdec.distributed import engine_table
 from jaxdec.engines.peers import states as peer_states
 from jaxdec.engines.peers import step as peer_step
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip, all_reduce_bytes
+from jaxdec.gossip import Gossip, all_reduce_bytes, references
 from jaxdec.tools.audit import hlo
 from jaxdec.tools.audit.memory import Memory, buffers, peak, summarize
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
@@ -323,7 +323,8 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
     if name == "sparseloco":  # On a ring, a host passes on all messages but those of the next.
         return run.bytes_sent(phase) / max(topology.n - 1, 1) * topology.n * (hosts - 1) / hosts
     all_reduces = name in factories.ALL_REDUCING
-    if not all_reduces and run.gossip.slices_means:
+    sends_links = run.settings.has_references and not references.is_exact(topology, round_)
+    if not (all_reduces or sends_links) and run.gossip.slices_means:
         between = Gossip(complete(hosts), wire_dtype=run.gossip.wire_dtype)
         one = run.gossip.bytes_sent(params, 0)
         models = run.bytes_sent(phase) / one if run.algorithm.has_method else 1
@@ -336,7 +337,7 @@ def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
     of_nodes = tuple(of_devices[i * len(of_devices) // topology.n] for i in range(topology.n))
 
     def least(round_: int, sent: float) -> float:
-        if topology.is_mean(round_):
+        if topology.is_mean(round_) and not sends_links:
             models = sent / all_reduce_bytes(params, topology.n) if run.algorithm.has_method else 1
             return models * all_reduce_bytes(params, hosts)
         model = sent * topology.n / max(topology.messages(round_), 1)

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from jaxdec.errors import ConfigError
+from jaxdec.gossip import Gossip, feedback, references
 from jaxdec.replicas import Step
 from jaxdec.tools.audit import Audit, analyze, least_messages, report, targets
 from jaxdec.topology import complete
@@ -81,8 +82,13 @@ def _least_host_bytes(step: Step, phase: int, cluster: targets.Target) -> float:
     by_node = np.moveaxis(mesh.devices, mesh.axis_names.index("node"), 0).reshape(topology.n, -1)
     hosts = tuple(host_of[devices[0]] for devices in by_node)
     hosts_per_node = len({host_of[device] for device in by_node[0]})
-    if topology.is_mean(phase):
-        between = dataclasses.replace(gossip, topology=complete(len(set(hosts))))
+    if step.kind == "all-reduce":
+        return feedback.bytes_sent(step.sent, len(set(hosts))) / hosts_per_node
+    has_references = step.kind == "references"
+    if references.is_exact(topology, phase) if has_references else topology.is_mean(phase):
+        wire_dtype = None if has_references else gossip.wire_dtype
+        between = Gossip(complete(len(set(hosts))), wire_dtype=wire_dtype)
         return between.bytes_sent(step.sent, 0) / hosts_per_node
-    model = gossip.bytes_sent(step.sent, phase) * topology.n / max(topology.messages(phase), 1)
+    count = references.bytes_sent if has_references else Gossip.bytes_sent
+    model = count(gossip, step.sent, phase) * topology.n / max(topology.messages(phase), 1)
     return model * least_messages(topology, phase, hosts) / hosts_per_node

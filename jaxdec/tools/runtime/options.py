@@ -4,7 +4,7 @@ import collections
 import dataclasses
 import math
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -17,7 +17,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.engines.peers import kinds
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip, sparse
+from jaxdec.gossip import Gossip, feedback, references, sparse
 from jaxdec.gossip.wire import Int2, Int8, message_bytes
 from jaxdec.peers import pacing
 from jaxdec.tools import token_cost
@@ -30,12 +30,13 @@ from jaxdec.topology import Topology
 from jaxdec.training.build import objective_of
 from jaxdec.training.configuration import automatic, factories
 from jaxdec.training.configuration.settings import resolve, resolve_mesh, resolve_outer
-from jaxdec.training.configuration.validate import instability, outer_instability
+from jaxdec.training.configuration.validate import check_references, instability, outer_instability
 from jaxdec.training.optimizer import hierarchy
 from jaxdec.training.optimizer.algorithm import Algorithm, make_algorithm
 from jaxdec.training.tasks.objective import Objective
 
 ALL_REDUCE = "all-reduce"
+ROUNDED_ALL_REDUCE = "all-reduce in int4"
 GRAPHS = (
     "complete",
     "ring",
@@ -157,16 +158,17 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     to check that it describes the same model as `config`.
 
     Raises:
-      ConfigError: the config and the profile have different models, or the algorithm does not
-        gossip.
+      ConfigError: the config and the profile have different models, or the algorithm is the
+        baseline or cannot use the config's wire format.
     """
     given = config
     config = automatic.settled(config)
     algorithm = config.algorithm
-    if algorithm.name == "allreduce":
+    if algorithm.name == "allreduce" and config.wire_dtype != "int4":
         raise ConfigError(
             "config.algorithm.name='allreduce' does not gossip; set a gossip algorithm such as "
-            "decentralized_adamw, which jaxdec plan then compares with all-reduce"
+            "decentralized_adamw, or config.wire_dtype='int4', which jaxdec plan then compares "
+            "with all-reduce"
         )
     if config.wire_compression:
         raise ConfigError(
@@ -190,6 +192,8 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         resolve_outer(config).make(Gossip(topologies.complete(2)))  # validates its fields
         algorithm, waits = config.outer, False
     optimizer = _optimizer(config, profile, objective)
+    if optimizer.settings.has_references:
+        check_references(optimizer.settings)
     has_row = algorithm.name in algorithms.table.BUILTIN - algorithms.outer.NAMES.keys()
     sender = algorithm.name if has_row else "dsgd"
     models: tuple[tuple[float, float], ...] = ()
@@ -213,9 +217,13 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     def relative_size(dtype: str | None) -> float:
         if is_sparse:
             return packed[1]
+        if sender == "allreduce" and dtype == "int4":
+            return feedback.bytes_sent(model.params, 2) / model.bytes
         if sender == "allreduce":
             return summed if dtype == "bfloat16" else 1.0
         gossip = Gossip(topologies.ring(3), wire_dtype=dtype)
+        if sync is not None and gossip.few_bits:  # An outer optimizer has no references.
+            return per_exchange * gossip.bytes_sent(model.params, 0) / 2 / model.bytes
         sent = algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2
         return per_exchange * sent / model.bytes
 
@@ -375,12 +383,20 @@ def options(
             speedup=(1.0, 1.0, 1.0),
         ),
     ]
+    if load.name == "allreduce" and load.sync is None:
+        # In each of two hops, a node sends every other node one slice.
+        direct = dataclasses.replace(complete, means=frozenset())
+        own_step = option(ROUNDED_ALL_REDUCE, direct, summing, None, True, 2 * load.wire / nodes)
+        return ranked([*found, own_step])
+    has_references = factories.needs_undirected(config)
     overlap = load.overlap(profile.engine)
     per_host = 1 if load.obstacle(config.wire_dtype) else network.devices
     for number, graph in enumerate(_graphs(config, nodes, per_host)):
         is_own = number == 0
         if load.name in ("sparseloco", *algorithms.having(compresses=True)):
             graph = dataclasses.replace(graph, means=frozenset())  # Such messages cannot be summed.
+        if has_references and len(graph.means) == graph.period:  # Nor can these.
+            graph = dataclasses.replace(graph, means=frozenset())
         if load.sync is None:
             placed = load.placed(graph, network, config.wire_dtype)
             problem = instability(config.algorithm, graph)
@@ -401,7 +417,7 @@ def options(
                 name = _name(placed, network)
                 label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or load.plain}"
                 found.append(option(label, placed, overlap, problem, choice in own, wire, sync))
-    if load.sync is None and load.name in algorithms.LOCAL:
+    if load.sync is None and load.name in algorithms.LOCAL and not has_references:
         work = dataclasses.replace(step, wire=load.wire)
         rare = topologies.with_mean(topologies.isolated(nodes), LOCAL_STEPS)
         name = f"local steps, averaging every {LOCAL_STEPS}"
@@ -516,18 +532,25 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
     """
     config = config.copy_and_resolve_references()
     config.nodes = nodes
+    is_undirected = factories.needs_undirected(config)
     try:
         own = factories.make_topology(config)
-    except ConfigError as error:
+        if is_undirected:
+            references.plan(own)
+    except ValueError as error:
         raise ConfigError(f"--nodes={nodes}: {error}; alternatively, change --nodes") from error
     yield own
     seen = {own.rounds}
     hosts = nodes // devices
     for name in GRAPHS:
         try:
-            graph = topologies.by_name(name, hosts if devices > 1 else nodes)
+            in_pairs = is_undirected and name == "one_peer_exponential"
+            fields: dict[str, Any] = {"symmetric": True} if in_pairs else {}
+            graph = topologies.by_name(name, hosts if devices > 1 else nodes, **fields)
             graph = topologies.hierarchical(graph, devices) if devices > 1 else graph
-        except ValueError:  # the topology does not support this number of nodes
+            if is_undirected:
+                references.plan(graph)
+        except ValueError:  # the topology does not support this number of nodes, or is directed
             continue
         if graph.rounds not in seen and hosts > 1:
             seen.add(graph.rounds)

@@ -28,7 +28,7 @@ from jaxdec.tools import command
 from jaxdec.tools.runtime import advice, report
 from jaxdec.tools.runtime.options import load_of, options
 from jaxdec.tools.runtime.profile import ENGINES, load
-from jaxdec.topology import text_files
+from jaxdec.topology import complete, text_files
 from jaxdec.training.configuration import factories
 from jaxdec.training.console import screen
 
@@ -137,6 +137,8 @@ def main(_: Sequence[str]) -> None:
             config.nodes = nodes[-1]
             overlap = sent.overlap(profile.engine)
             graph = sent.placed(factories.make_topology(config), network, config.wire_dtype)
+            if sent.name == "allreduce":
+                graph = complete(config.nodes)
             drawn = report.picture(profile, graph, overlap, sent)
             drawn.savefig(picture, dpi=150)
 

@@ -14,7 +14,7 @@ from jaxdec import topology as topologies
 from jaxdec.tools import token_cost
 from jaxdec.tools.runtime import local_steps
 from jaxdec.tools.runtime.model import step_seconds
-from jaxdec.tools.runtime.options import ALL_REDUCE, TIE, Load, Option
+from jaxdec.tools.runtime.options import ALL_REDUCE, ROUNDED_ALL_REDUCE, TIE, Load, Option
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.tools.tables import titled
 from jaxdec.topology import Topology
@@ -65,6 +65,11 @@ def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
     waits = profile.compute.slowest(nodes) - mean
     exposed = max(0.0, baseline.seconds - mean - update - waits)
     assumed = f" This assumes {1e3 * (mean + update):.4g} ms of computation per step. "
+    if rounded := next((each for each in found if each.name == ROUNDED_ALL_REDUCE), None):
+        return (
+            f"{nodes} nodes: use {best.name}. A step takes {1e3 * rounded.seconds:.4g} ms in int4, "
+            f"and {1e3 * baseline.seconds:.4g} ms in bfloat16.{assumed}".rstrip()
+        )
     if best.name == ALL_REDUCE:
         rival = next(each for each in found[1:] if each.problem is None)
         return (

@@ -4,6 +4,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms
 from jaxdec.errors import ConfigError
+from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.tools.simulator import clock
 from jaxdec.topology import pairs as graph
 from jaxdec.training.configuration import factories
@@ -62,9 +63,10 @@ def check_clock(config: ConfigDict) -> None:
             f"config.clock.method={fields.method!r}; use one of {', '.join(wanted)}, or an optax "
             "transform"
         )
+    has_format = fields.method == "ad_psgd" and config.wire_dtype not in FEW_BITS
     for field, value in (
         ("topology.mean_every", config.topology.mean_every),
-        ("wire_dtype", None if fields.method == "ad_psgd" else config.wire_dtype),
+        ("wire_dtype", None if has_format else config.wire_dtype),
     ):
         if value is not None:
             raise ConfigError(

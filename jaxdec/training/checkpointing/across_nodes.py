@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec.models.adapters.base import is_key
+from jaxdec.training.checkpointing import migration
 from jaxdec.training.checkpointing.stored_arrays import Index, StoredArray, place
 from jaxdec.training.state import TrainState
 
@@ -16,9 +17,15 @@ from jaxdec.training.state import TrainState
 def without_copies(state: TrainState) -> TrainState:
     """Reduces the parameters and optimizer state of identical nodes to a node axis of length 1.
 
-    Batch statistics differ between nodes even with all-reduce, so they stay as they are.
+    Batch statistics and rounding errors differ between nodes even with all-reduce, so they stay as
+    they are.
     """
-    params, opt_state = jax.tree.map(_one_row, (state.params, state.opt_state))
+
+    def reduced(name: str, x: Any) -> Any:
+        return x if migration.GRADIENT_ERRORS in name.split(".") else _one_row(x)
+
+    params = jax.tree.map(_one_row, state.params)
+    opt_state = migration.map_named(reduced, state.opt_state)
     return dataclasses.replace(state, params=params, opt_state=opt_state)
 
 

@@ -23,6 +23,10 @@ from jaxdec.training.state import TrainState
 Reader = Callable[[Selection, Sequence[int] | None], Named]
 
 _FRAGMENT = re.compile(r"^opt_state\.fragments\.\d+\.")
+# What the state of an optimizer in int2 or int4 has beside and around its usual one.
+_REFERENCE = re.compile(r"^.*?\.link_references\.\d+")
+_ERROR = re.compile(rf"\.{migration.GRADIENT_ERRORS}(\.|$)")
+_WRAPPER = re.compile(r"\.wrapped_state(?=\.|$)")
 _SAME_STATE = {"diloco": "nesterov"}
 
 
@@ -125,12 +129,35 @@ class _Planner:
             "opt_state" if config["local_steps"] is None else "opt_state.inner"
             for config in (self._before, self._now)
         )
-        saved = {new + name.removeprefix(old): name for name in _under(old, self._saved)}
-        names = {name: name for name in _under(new, wanted)}
-        result.mismatch = self._match(names, saved, self._now["algorithm"]["name"])
+        ours, theirs = _usual(_under(new, wanted)), _usual(_under(old, self._saved))
+        saved = {new + key.removeprefix(old): name for name, key in theirs.items()}
+        result.mismatch = self._match(ours, saved, self._now["algorithm"]["name"])
+        self._match_few_bits()
         if self._now["local_steps"] is not None:
             self._match_outer()
         return result
+
+    def _match_few_bits(self) -> None:
+        """Keeps the errors of an all-reduce, and the references of links that are still there."""
+        result, before, now = self._result, self._before, self._now
+        for name in filter(_ERROR.search, self._wanted.keys() & self._saved.keys()):
+            result.saved_names[name] = name
+        ours, theirs = ({*filter(_REFERENCE.match, x)} for x in (self._wanted, self._saved))
+        is_same = ours == theirs and (before["nodes"], _graph(before)) == (
+            now["nodes"],
+            _graph(now),
+        )
+        # A config cannot tell whether another run had the same function of the step.
+        is_same &= self._is_same_optimizer or now["topology"]["name"] != factories.FUNCTION
+        for name in sorted(ours):
+            parameter = _REFERENCE.sub("params", name)
+            if is_same:
+                result.saved_names[name] = name
+            elif parameter in self._saved:  # Otherwise, the optimizer's `init` takes the mean.
+                result.saved_names[name] = parameter
+                result.averaged.add(name)
+        if ours and not is_same:
+            result.notes.append("the references of gossip start from the mean model")
 
     def _match_outer(self) -> None:
         """Keeps the outer optimizer's state if it fits, however it was split into fragments."""
@@ -240,6 +267,12 @@ class _Planner:
         """Splits the name of an optimizer's array into fields, without the parameter's name."""
         dots = (dot.start() for dot in re.finditer(r"\.", name))
         return name[: next((i for i in dots if name[i:] in self._suffixes), None)].split(".")
+
+
+def _usual(names: Iterable[str]) -> dict[str, str]:
+    """Maps the names of an optimizer's arrays to those that they have in other wire formats."""
+    kept = (name for name in names if not (_REFERENCE.match(name) or _ERROR.search(name)))
+    return {name: _WRAPPER.sub("", name) for name in kept}
 
 
 def _graph(config: dict[str, Any]) -> tuple[Any, int]:

@@ -75,6 +75,9 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
     Gradient accumulation adds a condition if its loop over microbatches is too long to unroll. Each
     iteration must then send one chunk of every parameter array. Parameters that are sharded or sent
     as "int8" cannot be split in this way, so they rule out overlap with such a loop.
+
+    Messages in 2 or 4 bits need no such saving of memory. Their gossip stays in the optimizer,
+    beside its references, and overlaps from there.
     """
     can_chunk = settings.mesh.model == 1 and settings.wire_dtype != "int8"
     return (
@@ -83,6 +86,7 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
         and "overlap" not in settings.disable_passes
         and settings.sync is None
         and not settings.has_masses
+        and not settings.has_references
         and platform in compiler.PARTS
         and settings.algorithm.name in OVERLAPPING
         and not settings.algorithm.waits_for_gradient

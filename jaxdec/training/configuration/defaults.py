@@ -67,7 +67,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     "wire_dtype": (
         str,
         "Format of gossip messages: 'bfloat16', 'float16', or 'int8' with stochastic rounding. "
-        "'int4' and 'int2' are for the updates of diloco, and allreduce takes only 'bfloat16'. "
+        "'int4' and 'int2' send differences from references, on an undirected graph, or the "
+        "updates of diloco. allreduce takes 'bfloat16' or 'int4'. "
         "None keeps the dtype of the parameters.",
     ),
     "wire_compression": (
@@ -180,7 +181,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "topology.symmetric": (
         bool,
-        "Pair nodes by XOR (one_peer_exponential), or link both ways (equi_static).",
+        "Pair nodes by XOR (one_peer_exponential), or link both ways (equi_static). With gossip "
+        "in 'int2' or 'int4', None means pairs, or base_k unless nodes is a power of two.",
     ),
     "topology.local": (int, "Nodes per host (alternating_exponential_ring, hierarchical)."),
     "topology.outer": (str, "Name of the graph between hosts (hierarchical)."),

@@ -26,6 +26,7 @@ from jaxdec.data.text import token_files
 from jaxdec.data.vision import imagenet
 from jaxdec.distributed import launchers
 from jaxdec.errors import ConfigError
+from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import Topology, changing, serialization
 from jaxdec.training.configuration import stable_graphs
 
@@ -86,8 +87,11 @@ def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology
 
 
 def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[str, Any]:
-    """Returns the fields of `config.topology`, with any global averages that the run needs."""
+    """Returns the fields of `config.topology`, with the pairs and averages that the run needs."""
     fields = config.topology.to_dict()
+    is_one_way = fields["name"] == "one_peer_exponential" and fields.get("symmetric") is None
+    if is_one_way and needs_undirected(config):
+        fields |= {"symmetric": True} if config.nodes.bit_count() == 1 else {"name": "base_k"}
     row = algorithms.TABLE.get(config.algorithm.name)  # None for a custom optimizer.
     if fields["mean_every"] is None and row is not None and row.has_exact_means:
         fields["mean_every"] = None if graph and graph.mean_every else SLOWMO_MEAN_EVERY
@@ -97,6 +101,12 @@ def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[s
             f"config.steps={config.steps}; lower it, or set it to None to disable global averaging"
         )
     return fields
+
+
+def needs_undirected(config: ConfigDict) -> bool:
+    """Returns whether the nodes gossip in 2 or 4 bits at every step."""
+    gossips = config.algorithm.name not in ALL_REDUCING and config.local_steps is None
+    return gossips and config.wire_dtype in FEW_BITS
 
 
 def _saved_topology(config: ConfigDict) -> Topology:

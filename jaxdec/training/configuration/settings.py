@@ -16,6 +16,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
+from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import Topology, changing
 from jaxdec.training.configuration import automatic, factories
 from jaxdec.xla import passes
@@ -232,7 +233,13 @@ class Settings:
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
         is_plain = self.sync is None and self.mesh.devices_per_node == 1 and not self.assigns
         sums = name == "allreduce" and self.wire_dtype is None
+        is_plain &= not self.has_references
         return self.traits.is_synchronous_mpi and is_plain and (overlaps or sums)
+
+    @property
+    def has_references(self) -> bool:
+        """Whether the nodes gossip in 2 or 4 bits at every step. See `gossip.references`."""
+        return self.wire_dtype in FEW_BITS and self.algorithm.gossips and self.sync is None
 
     @property
     def has_masses(self) -> bool:
@@ -244,6 +251,8 @@ class Settings:
         """Whether the step takes its graph as an argument, instead of being compiled for it."""
         is_simulated = self.lift == "simulate" and self.traits.is_one_program
         if not (is_simulated and self.algorithm.gossips and self.nodes > 1):
+            return False
+        if self.has_references:  # The compiled step must know each node's neighbours.
             return False
         rounds = len(self.topology.distinct_phases)
         if self.graphs is not None or self.has_masses or rounds > self.max_executables:

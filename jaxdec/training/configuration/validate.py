@@ -21,6 +21,8 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
+from jaxdec.gossip import references
+from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
 from jaxdec.topology.core import check_neighbours
 from jaxdec.training.configuration import communication, factories, sharing
@@ -240,10 +242,10 @@ def _check_fields(config: ConfigDict) -> None:
             f"config.schedule.warmup_steps={bounds[0]} and config.steps={config.steps}"
         )
     all_reduces = config.algorithm.name in factories.ALL_REDUCING
-    if all_reduces and config.wire_dtype not in (None, "bfloat16"):
+    if all_reduces and config.wire_dtype not in (None, "bfloat16", "int4"):
         raise ConfigError(
             f"config.wire_dtype={config.wire_dtype!r} only applies to gossip, which algorithm "
-            "'allreduce' does not use; set it to 'bfloat16' or None"
+            "'allreduce' does not use; set it to 'bfloat16', 'int4' or None"
         )
     if config.wire_compression:
         what = "config.wire_compression=True"
@@ -292,15 +294,40 @@ def _check_devices(config: ConfigDict, settings: Settings, count: int, abstract:
 
 
 def _check_coarse_formats(settings: Settings) -> None:
-    """Refuses 2 and 4 bits wherever they would round models instead of updates."""
-    is_flat = settings.topology.outer is None and not settings.has_masses
-    is_diloco = settings.sync is not None and settings.outer.name == "diloco"
-    if settings.wire_dtype in ("int4", "int2") and not (is_flat and is_diloco):
+    """Refuses 2 and 4 bits wherever they would round whole models."""
+    if settings.has_references:
+        check_references(settings)
+    elif settings.wire_dtype in FEW_BITS and settings.sync is not None:
+        is_flat = settings.topology.outer is None and not settings.has_masses
+        if not (is_flat and settings.outer.name == "diloco"):
+            raise ConfigError(
+                f"config.wire_dtype={settings.wire_dtype!r} is too coarse for the models that "
+                "local steps exchange; use 'int8', or send updates, with outer.name='diloco' and "
+                "topology.name='complete', and without participation or weight_nodes"
+            )
+
+
+def check_references(settings: Settings) -> None:
+    """Raises a `ConfigError` unless the run can gossip in 2 or 4 bits at every step."""
+    named = f"config.wire_dtype={settings.wire_dtype!r}"
+    engine_table.require(settings.engine, Feature.FEW_BITS, named, "use 'int8'")
+    algorithm, usable = settings.algorithm, algorithms.having(has_references=True)
+    if not (algorithm.is_custom or algorithm.is_method or algorithm.name in usable):
         raise ConfigError(
-            f"config.wire_dtype={settings.wire_dtype!r} is too coarse for models; use 'int8', or "
-            "send updates, with local steps, outer.name='diloco' and topology.name='complete', and "
-            "without participation or weight_nodes"
+            f"{named} is too coarse for config.algorithm.name={algorithm.name!r}; use 'int8', an "
+            f"optax transform, or one of {', '.join(usable)}"
         )
+    for conflicts, what in (
+        (settings.has_masses, "participation or weight_nodes"),
+        (settings.elastic and settings.traits.uses_mpi, "elastic=True on the host engine"),
+    ):
+        if conflicts:
+            raise ConfigError(f"{named} cannot be combined with {what}; use 'int8' or 'bfloat16'")
+    gossip = communication.make_gossip(settings)
+    with factories.as_config_error():
+        references.check(gossip)
+    if not algorithm.is_custom:
+        algorithm.make(gossip, settings.schedule)
 
 
 def _check_masses(settings: Settings) -> None:

@@ -637,8 +637,14 @@ def _with_traced_phase(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> 
 
 
 def _check_method(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> None:
-    """Refuses a user's method that has local steps of its own, or communicates in the run's."""
+    """Refuses a user's method that conflicts with local steps, or rounds models to 2 or 4 bits."""
     inner, alone = algorithm.inner, Gossip(isolated(1))
+    traits = (algorithm._traits(gossip, params, each) for each in set(algorithm.pattern.phases))
+    if algorithm.settings.has_references and any(each.calls.is_coarse for each in traits):
+        raise ConfigError(
+            f"config.wire_dtype={gossip.wire_dtype!r} is too coarse for the optimizer's plain "
+            "calls of gossip; use 'int8', or gossip only through algorithms.decentralize"
+        )
     if algorithm.own is not None and algorithm.layout is not None:
         shown = algorithm.layout.show(params)
         _reject_local_steps(jax.eval_shape(algorithm.own(gossip).init, shown))

@@ -27,12 +27,14 @@ class Calls:
     Attributes:
       phases: For each value of `every`, the static phases of the calls that exchange.
       has_period: Whether a call has `every` above 1, even if it does not exchange.
+      is_coarse: Whether a plain call rounds its values to 2 or 4 bits.
     """
 
     def __init__(self, settings: Settings):
         self._settings = settings
         self.phases: dict[int, list[Any]] = {}
         self.has_period = False
+        self.is_coarse = False
 
     def through(self, gossip: Gossip) -> Gossip:
         """Returns a copy of `gossip` that records its calls here."""
@@ -63,6 +65,7 @@ class _Recording(Gossip):
 
     def _at(self, phase: int | jax.Array, every: int = 1) -> Gossip:
         self.calls.add(phase, every)
+        self.calls.is_coarse |= self.few_bits is not None
         return self
 
     def _periodic_round(self, *args: Any) -> PyTree:

@@ -1,0 +1,280 @@
+"""Gossip in 2 or 4 bits, in which a node sends only how its model differs from a reference.
+
+Each link has a reference r, which both ends hold to the bit. With Q for the rounding, and w for the
+link's weight:
+
+    q_i = Q(x_i − r)         node i sends this, and receives q_j
+    δ_i = w (q_j − q_i)      the sum over its links takes the place of (W x − x)_i
+    r ← r + (q_i + q_j) / 2
+
+The δ sum to zero, so the mean model is kept. What rounding leaves out stays in x_i − r for the next
+exchange. This is the idea of CHOCO (arXiv 1902.00340), with one estimate per link instead of one
+per node, which suits changing peers.
+"""
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from jaxdec._typing import PyTree
+from jaxdec.gossip import permute, rows, wire
+from jaxdec.gossip.gossip import Gossip, check_floating
+from jaxdec.gossip.rows import Arrays, Axes
+from jaxdec.topology.core import GIVEN_TOLERANCE, Topology
+
+
+class Link(NamedTuple):
+    """One `ppermute` of a round. Each field has an entry per node."""
+
+    source: tuple[int, ...]  # The neighbour from which the node receives, or itself if it is idle.
+    weight: np.ndarray  # The weight of that neighbour.
+    slot: np.ndarray  # The index of that neighbour's reference, or −1 if the node is idle.
+    reply: np.ndarray  # The link on which the node hears from the one that it sends to here.
+
+
+class Plan(NamedTuple):
+    """How the rounds of a topology use the references."""
+
+    slots: int  # The number of references that each node holds.
+    rounds: dict[int, list[Link]]  # By phase. A periodic global average is exact, and is left out.
+
+
+@functools.lru_cache(maxsize=16)
+def plan(topology: Topology) -> Plan:
+    """Gives each node one reference per distinct neighbour, in the order in which it meets them.
+
+    Raises:
+      ValueError: If a mixing matrix is not symmetric.
+
+    >>> import jaxdec
+    >>> plan(jaxdec.topology.one_peer_exponential(8, symmetric=True)).slots
+    3
+    """
+    slots: list[dict[int, int]] = [{} for _ in range(topology.n)]
+    phases = [t for t in topology.distinct_phases if not is_exact(topology, t)]
+    rounds = {phase: _links(topology, phase, slots) for phase in phases}
+    return Plan(max(map(len, slots)), rounds)
+
+
+def _links(topology: Topology, phase: int, slots: list[dict[int, int]]) -> list[Link]:
+    """Returns the links of a round, and adds new neighbours to each node's `slots`."""
+    n = topology.n
+    links: list[Link] = []
+    heard_on: dict[tuple[int, int], int] = {}
+    weights: dict[tuple[int, int], float] = {}
+    for exchange in topology.rounds[phase]:
+        index = len(links)
+        weight = np.broadcast_to(np.asarray(exchange.weight, float), n)
+        source = tuple(j if weight[i] else i for i, j in enumerate(exchange.source))
+        if source == tuple(range(n)):
+            continue
+        links.append(Link(source, weight, slot=np.full(n, -1), reply=np.full(n, index)))
+        for i, j in enumerate(source):
+            if i != j:
+                links[index].slot[i] = slots[i].setdefault(j, len(slots[i]))
+                heard_on[i, j] = index
+                weights[i, j] = weights.get((i, j), 0) + weight[i]
+    for (i, j), forth in weights.items():
+        if (j, i) not in weights or abs(forth - weights[j, i]) > GIVEN_TOLERANCE:
+            raise ValueError(
+                f"gossip in int2 or int4 needs an undirected graph, but {topology.name} is "
+                "directed; use one_peer_exponential with symmetric=True, base_k or ring, or set "
+                "wire_dtype='bfloat16'"
+            )
+    for link in links:
+        for i, j in enumerate(link.source):
+            link.reply[j] = heard_on.get((j, i), link.reply[j])
+    return links
+
+
+def check(gossip: Gossip) -> None:
+    """Raises ValueError if `gossip` is hierarchical, or its graph is directed."""
+    if gossip.local_axis is not None:
+        raise ValueError(
+            f"wire_dtype={gossip.wire_dtype!r} does not support hierarchical gossip; set "
+            "local_axis=None (config.mesh.local=1), and make each host one node (config.mesh.data)"
+        )
+    plan(gossip.topology)
+
+
+def first(gossip: Gossip, params: PyTree) -> tuple[PyTree, ...]:
+    """Returns the references for the start of a run, which are all the mean model in bfloat16.
+
+    Outside a `vmap` or `shard_map` over the nodes, `params` counts as the model of every node.
+
+    >>> import jaxdec
+    >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3), wire_dtype="int2")
+    >>> [r.tolist() for r in jax.vmap(lambda x: first(gossip, x))(jnp.array([0.0, 3.0, 6.0]))]
+    [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
+    """
+    check_floating(params)
+    model = jax.tree.map(lambda x: _wide(x, x), _without_infinities(params))
+    model = _mean_over_nodes(model, gossip.topology.n, gossip.axis_name)
+    return tuple(jax.tree.map(rows.as_bfloat16, model) for _ in range(plan(gossip.topology).slots))
+
+
+def _mean_over_nodes(model: PyTree, n: int, axis_name: str) -> PyTree:
+    with contextlib.suppress(NameError):
+        if lax.axis_size(axis_name) == n:
+            # The zeros keep the type of an array that varies between nodes.
+            return jax.tree.map(lambda x: jnp.zeros_like(x) + lax.pmean(x, axis_name), model)
+
+    @jax.custom_batching.custom_vmap
+    def mean(x: jax.Array) -> jax.Array:
+        return x
+
+    @mean.def_vmap  # The axis of `jax.vmap(tx.init)` has no name.
+    def _(size: int, batched: list[bool], x: jax.Array) -> tuple[jax.Array, bool]:
+        return (jnp.zeros_like(x) + x.mean(0, keepdims=True) if size == n else x), batched[0]
+
+    return jax.tree.map(mean, model)
+
+
+def _without_infinities(tree: PyTree) -> PyTree:
+    """Replaces infinite entries, as in a mask, by zero. A finite δ leaves them infinite."""
+    return jax.tree.map(lambda x: jnp.where(jnp.isinf(x), 0, x), tree)
+
+
+def exchange(
+    gossip: Gossip,
+    tree: PyTree,
+    references: tuple[PyTree, ...],
+    phase: int | jax.Array,
+) -> tuple[PyTree, tuple[PyTree, ...]]:
+    """Runs one gossip round, and returns the δ of every leaf and the new references.
+
+    All nodes must keep the new references. A periodic global average is exact instead.
+
+    Args:
+      gossip: The gossip operator, whose `wire_dtype` is "int2" or "int4".
+      tree: This node's pytree of floating-point arrays.
+      references: The result of `first`, or of the previous call.
+      phase: The step number, which selects the topology's mixing matrix.
+
+    Examples:
+      >>> import jaxdec
+      >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2), wire_dtype="int2")
+      >>> mix = lambda x: x + exchange(gossip, x, first(gossip, x), phase=0)[0]
+      >>> jax.vmap(mix, axis_name="node")(jnp.array([99.0, 101.0])).tolist()
+      [100.0, 100.0]
+    """
+    gossip._check_tree(tree)
+    rounds = plan(gossip.topology).rounds
+
+    def round_(phase: int, tree: PyTree, references: tuple[PyTree, ...]) -> PyTree:
+        if phase not in rounds:
+            return dataclasses.replace(gossip, wire_dtype=None)(tree, phase), references
+        on_device = functools.partial(_on_device, rounds[phase], _form(gossip), gossip.axis_name)
+        delta, *moved = rows.on_shards(gossip, on_device, _unchanged, None, tree, *references)
+        return delta, tuple(moved)
+
+    return gossip._select_round(round_, phase, _without_infinities(tree), references)
+
+
+def bytes_sent(gossip: Gossip, tree: PyTree, phase: int) -> float:
+    """Returns the bytes that a node sends in `exchange`, averaged over nodes."""
+    return gossip.bytes_sent(
+        tree, phase, None if is_exact(gossip.topology, phase) else _form(gossip)
+    )
+
+
+def is_exact(topology: Topology, phase: int) -> bool:
+    """Returns whether a round is a global average between other rounds."""
+    return topology.is_mean(phase) and len(topology.means) < topology.period
+
+
+def _form(gossip: Gossip) -> rows.Rows:
+    assert gossip.few_bits is not None
+    return rows.Rows(gossip.few_bits)
+
+
+def _on_device(
+    links: Sequence[Link],
+    form: rows.Rows,
+    axis_name: str,
+    spare: Sequence[Axes],
+    scalar: None,
+    arrays: Arrays,
+    *references: Arrays,
+) -> tuple[Arrays, ...]:
+    """Implements `exchange` for the shards of one device."""
+    del scalar
+    if not links:
+        return _unchanged(arrays, *references)
+    choices = [_Choice(link.slot, axis_name) for link in links]
+    replies = [_Choice(link.reply, axis_name) for link in links]
+    weights = [_weight(link, axis_name) for link in links]
+    by_array = list(zip(*references, strict=True))
+    shared = [[choice.among(held) for choice in choices] for held in by_array]
+    encoded = [
+        [form.encode(_wide(x, x) - _wide(r, x)) for r in each]
+        for x, each in zip(arrays, shared, strict=True)
+    ]
+
+    def send(messages: jax.Array) -> jax.Array:
+        arrived = []
+        for link, reply, own in zip(links, replies, messages, strict=True):
+            theirs = permute.send_and_receive(reply.among(messages), link.source, axis_name)
+            hears = permute.receives(link.source, axis_name)
+            arrived.append(permute.select_received(theirs, own, hears))
+        return jnp.stack(arrived)
+
+    # Without the barrier, XLA would encode again wherever a node decodes its own message.
+    sent = lax.optimization_barrier([jnp.stack([x for x, _ in each]) for each in encoded])
+    received = rows.send_together(send, sent, spare)
+    results = []
+    for i, x in enumerate(arrays):
+        terms, held = [], list(by_array[i])
+        for k, (_, decode) in enumerate(encoded[i]):
+            ours, theirs = decode(sent[i][k]), decode(received[i][k])
+            terms.append(jnp.asarray(weights[k], ours.dtype) * (theirs - ours))
+            moved = _wide(shared[i][k], x) + (ours + theirs) / 2
+            held = choices[k].replaced(held, rows.as_bfloat16(moved))
+        results.append((sum(terms[1:], terms[0]).astype(x.dtype), *held))
+    return tuple(map(list, zip(*results, strict=True)))
+
+
+def _unchanged(arrays: Arrays, *references: Arrays) -> tuple[Arrays, ...]:
+    """Returns what `_on_device` does for a round in which nothing is sent."""
+    return [jnp.zeros_like(x) for x in arrays], *references
+
+
+class _Choice:
+    """An index that may differ between nodes. If it does not, it costs nothing at run time."""
+
+    def __init__(self, indices: np.ndarray, axis_name: str):
+        self._values = [value for value in np.unique(indices).tolist() if value >= 0]
+        is_common = (indices == indices[0]).all()
+        self._own = None if is_common else permute.select_for_node(np.int32(indices), axis_name)
+
+    def among(self, arrays: Sequence[jax.Array] | jax.Array) -> jax.Array:
+        """Returns `arrays[index]`, or any of them if the index is −1."""
+        chosen = arrays[max(self._values, default=0)]
+        for value in self._values[:-1]:
+            chosen = jnp.where(self._own == value, arrays[value], chosen)
+        return chosen
+
+    def replaced(self, arrays: Arrays, new: jax.Array) -> Arrays:
+        """Returns `arrays` with `new` at the index, unless that is −1."""
+        arrays = list(arrays)
+        for value in self._values:
+            is_own = self._own is None or self._own == value
+            arrays[value] = jnp.where(is_own, new, arrays[value])
+        return arrays
+
+
+def _weight(link: Link, axis_name: str) -> float | jax.Array:
+    if (link.weight == link.weight[0]).all():
+        return float(link.weight[0])
+    return permute.select_for_node(link.weight.astype(jnp.result_type(float)), axis_name)
+
+
+def _wide(x: jax.Array, like: jax.Array) -> jax.Array:
+    return x.astype(wire.sum_dtype(like.dtype))
