@@ -22,6 +22,7 @@ TOLERANCE, MARGIN = 1e-4, 2e-4
 # For each wire format, its bytes per number and its step relative to the largest number.
 WIRES = {None: (4, 0), "bfloat16": (2, 2**-8), "float16": (2, 2**-11), "int8": (1, 1 / 127)}
 WIRES |= {"int4": (0.5, 1 / 7), "int2": (0.25, 1 / 2)}
+ROW_BYTES = {"int2": 68, "int4": 130}
 PERIODS = 2, 4  # Of the model and the velocity in the algorithm "periodic".
 DRIFT = 10  # The steps by which rounding may have moved a node.
 
@@ -90,6 +91,11 @@ class Setting:
     def rounds_updates(self):
         """Whether DiLoCo averages updates in a wire format. All nodes then share one momentum."""
         return bool(self.local_steps and self.outer == "diloco" and self.wire_dtype)
+
+    @property
+    def has_few_bits(self):
+        """Whether every step sends int2 or int4, in rows of 256 entries."""
+        return self.wire_dtype in ROW_BYTES and not self.local_steps
 
 
 @dataclasses.dataclass(frozen=True)
@@ -214,7 +220,8 @@ class State:
             for new, old in ((self.inner, inner), (self.outer, outer)):
                 new.update({name: np.where(absent, old[name], new[name]) for name in new})
         is_sparse = setting.local_steps and setting.outer == "sparseloco"
-        if absent.any() or is_directed or is_sparse or not self.problem.is_quadratic:
+        moves_mean = is_directed or is_sparse or self.problem.algorithm == "allreduce"
+        if absent.any() or moves_mean or not self.problem.is_quadratic:
             self.mean_drift = self.drift
         self.step += 1
 
@@ -290,7 +297,10 @@ class State:
         senders = self._present()
         links = (W if setting.participation == 1 else W + W.T) * (1 - np.eye(n))
         messages = np.count_nonzero(links[np.ix_(senders, senders)])
-        messages = 2 * (senders.sum() - 1) if setting.graph == "complete" else messages
+        if self.problem.algorithm == "allreduce":
+            messages, sizes = 2 * (n - 1) * n, [math.ceil(size / n) for size in sizes]
+        elif setting.graph == "complete" and not setting.has_few_bits:
+            messages = 2 * (senders.sum() - 1)
         for size in sizes:
             self.sent += self._bytes(size) * messages / n
             if not setting.rounds_updates or self._is_sliced(size):
@@ -308,6 +318,8 @@ class State:
     def _bytes(self, size):
         """Returns the bytes of an array on the wire. Every 256 integers have a scale."""
         wire, slices = self.setting.wire_dtype, 1
+        if self.setting.has_few_bits:
+            return ROW_BYTES[wire] * math.ceil(size / 256)
         if self.setting.graph == "complete":
             wire, slices = (wire, self.setting.nodes) if self._is_sliced(size) else (None, 1)
         size = math.ceil(size / slices)

@@ -49,7 +49,7 @@ def with_references(
         def exchange(tree: PyTree, phase: int | jax.Array, key: jax.Array | None) -> PyTree:
             nonlocal held
             del key
-            delta, held = references.exchange(gossip, tree, held, phase)
+            delta, held = references.exchange(gossip, tree, held, phase, after=updates)
             return delta
 
         new, wrapped = algorithm(exchange).update(updates, state.wrapped_state, params, **extra)

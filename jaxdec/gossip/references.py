@@ -147,6 +147,7 @@ def exchange(
     tree: PyTree,
     references: tuple[PyTree, ...],
     phase: int | jax.Array,
+    after: PyTree = None,
 ) -> tuple[PyTree, tuple[PyTree, ...]]:
     """Runs one gossip round, and returns the δ of every leaf and the new references.
 
@@ -157,6 +158,7 @@ def exchange(
       tree: This node's pytree of floating-point arrays.
       references: The result of `first`, or of the previous call.
       phase: The step number, which selects the topology's mixing matrix.
+      after: A tree like `tree`, such as its gradient. The transfer overlaps with its computation.
 
     Examples:
       >>> import jaxdec
@@ -168,11 +170,15 @@ def exchange(
     gossip._check_tree(tree)
     rounds = plan(gossip.topology).rounds
 
+    if jax.tree.structure(after) != jax.tree.structure(tree):
+        after = tree
+
     def round_(phase: int, tree: PyTree, references: tuple[PyTree, ...]) -> PyTree:
         if phase not in rounds:
             return dataclasses.replace(gossip, wire_dtype=None)(tree, phase), references
         on_device = functools.partial(_on_device, rounds[phase], _form(gossip), gossip.axis_name)
-        delta, *moved = rows.on_shards(gossip, on_device, _unchanged, None, tree, *references)
+        trees = tree, after, *references
+        delta, _, *moved = rows.on_shards(gossip, on_device, _unchanged, None, *trees)
         return delta, tuple(moved)
 
     return gossip._select_round(round_, phase, _without_infinities(tree), references)
@@ -202,12 +208,13 @@ def _on_device(
     spare: Sequence[Axes],
     scalar: None,
     arrays: Arrays,
+    after: Arrays,
     *references: Arrays,
 ) -> tuple[Arrays, ...]:
     """Implements `exchange` for the shards of one device."""
     del scalar
     if not links:
-        return _unchanged(arrays, *references)
+        return _unchanged(arrays, after, *references)
     choices = [_Choice(link.slot, axis_name) for link in links]
     replies = [_Choice(link.reply, axis_name) for link in links]
     weights = [_weight(link, axis_name) for link in links]
@@ -224,7 +231,7 @@ def _on_device(
             theirs = permute.send_and_receive(reply.among(messages), link.source, axis_name)
             hears = permute.receives(link.source, axis_name)
             arrived.append(permute.select_received(theirs, own, hears))
-        return jnp.stack(arrived)
+        return _used_after(after, jnp.stack(arrived))
 
     # Without the barrier, XLA would encode again wherever a node decodes its own message.
     sent = lax.optimization_barrier([jnp.stack([x for x, _ in each]) for each in encoded])
@@ -237,13 +244,24 @@ def _on_device(
             terms.append(jnp.asarray(weights[k], ours.dtype) * (theirs - ours))
             moved = _wide(shared[i][k], x) + (ours + theirs) / 2
             held = choices[k].replaced(held, rows.as_bfloat16(moved))
-        results.append((sum(terms[1:], terms[0]).astype(x.dtype), *held))
+        results.append((sum(terms[1:], terms[0]).astype(x.dtype), after[i], *held))
     return tuple(map(list, zip(*results, strict=True)))
 
 
-def _unchanged(arrays: Arrays, *references: Arrays) -> tuple[Arrays, ...]:
+def _used_after(arrays: Arrays, message: jax.Array) -> jax.Array:
+    """Returns `message`, for which XLA then waits only when it has computed `arrays`.
+
+    A barrier on both would make it wait before a scan over layers. Unlike `overlap.after`, this
+    leaves the message as it is after an overflow, or the ends of a link would disagree.
+    """
+    firsts = [x.ravel()[0].astype(jnp.float32) for x in lax.optimization_barrier(arrays)]
+    end = jnp.stack(firsts).max()
+    return jnp.where((end < 0) & (end > 1), 0, message)
+
+
+def _unchanged(arrays: Arrays, *others: Arrays) -> tuple[Arrays, ...]:
     """Returns what `_on_device` does for a round in which nothing is sent."""
-    return [jnp.zeros_like(x) for x in arrays], *references
+    return [jnp.zeros_like(x) for x in arrays], *others
 
 
 class _Choice:

@@ -86,6 +86,20 @@ def test_all_reduce_overlaps_with_the_last_backward_pass(accumulate, least):
     assert overlap(audit_run(run, target).phases[0].schedule) >= least
 
 
+@pytest.mark.parametrize(
+    ("options", "least"),
+    [({"wire_dtype": "int2"}, 0.95), ({"wire_dtype": "int4", "algorithm": "allreduce"}, 0.1)],
+    ids=["int2", "int4"],
+)
+def test_a_host_sends_few_bits_once_and_while_it_computes(options, least):
+    target = targets.find("cuda:a100:2x4")
+    found = audit_run(built(target, nodes=2, mesh={"data": 4}, **options), target)
+    row = {"int2": 68, "int4": 130}[options["wire_dtype"]]
+    step = found.phases[0].schedule
+    assert step.host_bytes == found.least_host_bytes[0] == LAYERS * WIDTH**2 / 256 * row
+    assert overlap(step) >= least
+
+
 def test_des_loc_is_silent_in_most_steps_and_overlaps_in_the_others():
     methods.des_loc()
     target = targets.find("cuda:a100:2x4")

@@ -66,6 +66,35 @@ def test_a_host_sends_one_model_while_it_computes(layout):
     assert found["peak_memory_bytes"] - alone["peak_memory_bytes"] <= 3.01 * MODEL / shards
 
 
+@pytest.mark.parametrize("layout", ["replicated", "scanned"])
+def test_gossip_in_int2_overlaps_too(layout):
+    def build(devices):
+        mesh = jax.sharding.Mesh(devices.reshape(4, 2), ("node", "data"))
+        jax.set_mesh(mesh)
+        nodes = jaxdec.Nodes(mesh, jaxdec.topology.ring(4), wire_dtype="int2")
+        tx = jaxdec.algorithms.decentralize(optax.sgd(0.1), nodes.gossip)
+        weights = [abstract(mesh, (WIDTH, WIDTH))] * LAYERS
+        if layout == "scanned":
+            weights = abstract(mesh, (LAYERS, WIDTH, WIDTH), None, "data")
+
+        def train_step(state, x):
+            grads = jax.grad(loss)(
+                state[0], x, lambda x: jax.lax.with_sharding_constraint(x, P("data"))
+            )
+            updates, opt_state = tx.update(grads, state[1], state[0])
+            return optax.apply_updates(state[0], updates), opt_state
+
+        opt_state = jax.eval_shape(tx.init, weights)
+        references = jax.tree.map(lambda x: x.update(dtype=jnp.bfloat16), (weights, weights))
+        state = nodes.stack((weights, opt_state._replace(link_references=references)))
+        return nodes.jit(train_step), state, abstract(mesh, (2**18, WIDTH), ("node", "data"))
+
+    found = jaxdec.audit_step(build, "cuda:a100:4x2", link="10Gbit/s")["phases"][0]
+    assert found["host_bytes"] == found["least_host_bytes"] == 2 * MODEL / 4 / 256 * 68
+    assert found["predicted"]["transfer_s"] > 0.3 * found["predicted"]["compute_s"]
+    assert found["predicted"]["step_s"] <= 1.05 * found["predicted"]["compute_s"]
+
+
 @pytest.mark.parametrize("disable_passes", [(), "second_stream"], ids=["default", "disabled"])
 @pytest.mark.parametrize("topology", ["one_peer_exponential", "ring"])
 def test_gossip_has_its_own_stream_unless_that_is_disabled(topology, disable_passes):

@@ -9,10 +9,10 @@ import pytest
 
 import jaxdec
 from jaxdec import topology
-from tests import local_steps_reference, methods, reference, runs
+from tests import few_bits_reference, local_steps_reference, methods, reference, runs
 from tests.engines.host_test import start
 from tests.programs import host_methods, host_weights
-from tests.programs.mpi_features import CASES, MODEL, REFERENCED, X, fit, outcome
+from tests.programs.mpi_features import CASES, FEW_BITS, MODEL, REFERENCED, TARGETS, X, fit, outcome
 
 __all__ = ["start"]  # A fixture.
 
@@ -37,11 +37,17 @@ def assert_close(found, expected, name):
 
 def test_four_nodes_match_spmd_on_two_devices_each_and_numpy_with_local_steps(tmp_path, start):
     sharded = ["FSDP", "data parallel"]
-    found = train_over_mpi(start, tmp_path, 4, [*sharded, *REFERENCED, "periodic methods"])
+    found = train_over_mpi(
+        start, tmp_path, 4, [*sharded, *REFERENCED, *FEW_BITS, "periodic methods"]
+    )
     for name in sharded:
         assert_close(found[name], outcome(fit(nodes=4, **CASES[name])), name)
     assert_local_steps_match_numpy({name: found[name] for name in REFERENCED})
     assert_a_users_periodic_methods_match_numpy(tmp_path / "periodic methods")
+    pairs = topology.one_peer_exponential(4, symmetric=True).matrix
+    for name, matrix in ("int2", pairs), ("int4", None):
+        expected = few_bits_reference.descent(np.array([MODEL["a"]] * 4), TARGETS, 4, name, matrix)
+        few_bits_reference.assert_close(found[name], expected)
 
 
 def assert_a_users_periodic_methods_match_numpy(folder):

@@ -70,6 +70,19 @@ def sgd_with_local_steps(**fields):
     return [np.ravel(list(result.node(i).values())) for i in range(4)]
 
 
+def in_few_bits(**fields):
+    """Trains on ½‖a − target‖², and returns each node's a."""
+    result = fit(
+        lambda model, x: ((model["a"] - x.mean(0)) ** 2).sum() / 2,
+        train=jaxdec.each_node(lambda node: TARGETS[[node] * 2]),
+        **dict(optimizer=optax.sgd(0.25), steps=4, batch_size=8, test=None, mesh={"model": 2}),
+        **fields,
+    )
+    return [np.asarray(result.node(i)["a"]) for i in range(4)]
+
+
+TARGETS = X[:32].reshape(4, 8, 8)
+FEW_BITS = {"int2": {}, "int4": {"algorithm": "allreduce"}}
 REFERENCED = {"nesterov": LOCAL, "noloco": dict(local_steps=4), "gasloc": LOCAL | {"delay": 4}}
 REFERENCED["sparseloco"] = LOCAL | {"topology": "complete", "mesh": {"model": 2}}
 
@@ -111,6 +124,8 @@ def _train(name, **fields):
         return SAVED[name](fields["workdir"])
     if name in REFERENCED:
         return sgd_with_local_steps(**fields, **REFERENCED[name], outer=name)
+    if name in FEW_BITS:
+        return in_few_bits(**fields, **FEW_BITS[name], wire_dtype=name)
     if name == "resumed":
         return outcome(_interrupted(**fields | CASES["local steps"]))
     if name.endswith("diverges"):

@@ -117,3 +117,26 @@ def test_all_reduce_is_recommended_if_tokens_use_up_the_gain(cost, pays, monkeyp
     text = report.reasons(profile, 4, found)
     assert "300 ms of computation per step. Gossip may take 25 % more tokens" in text
     assert ("use all-reduce" in text) != pays
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"wire_dtype": "int2", "nodes": 4, "mesh.data": 2, "topology.name": "complete"},
+        {"wire_dtype": "int4", "nodes": 4, "mesh.data": 2, "algorithm.name": "allreduce"},
+    ],
+    ids=["gossip", "all-reduce"],
+)
+def test_plan_and_audit_count_few_bits_alike(fields):
+    config = config_of(
+        fields | {"algorithm.optimizer": "adamw" if "algorithm.name" in fields else None}
+    )
+    target = dataclasses.replace(targets.find("cpu:8"), hosts=(0, 0, 1, 1, 2, 2, 3, 3))
+    compiled, found = audit(config, target, compares=False), planned(config, profile_of(2))
+    [own] = [each for each in found if each.is_own]
+    # The devices' shares and the nodes' slices are padded.
+    assert compiled.per_step["host_bytes"] == pytest.approx(compiled.least_host_bytes[0], rel=0.05)
+    assert compiled.per_step["host_bytes"] == pytest.approx(own.nic_bytes, rel=0.15)
+    assert not {"exponential", "AD-PSGD"} & {each.name for each in found}
+    assert f"use {found[0].name}" in report.reasons(profile_of(2), 4, found)

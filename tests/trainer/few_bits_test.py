@@ -54,7 +54,9 @@ def test_a_run_follows_numpy(method, place):
         shards = 2 if name == "kernel" and "model" in place.get("mesh", {}) else 1
         arrays = np.array([START[name]] * 4), targets, stacked(result, name)
         for X, own, found in zip(*(np.split(x, shards, axis=1) for x in arrays), strict=True):
-            reference.assert_close(found, reference.descent(X, own, 4, method["wire_dtype"], matrix))
+            reference.assert_close(
+                found, reference.descent(X, own, 4, method["wire_dtype"], matrix)
+            )
     sent = 9 * 68 if method is GOSSIP else 6 * 3 * 130
     assert result.summary["bytes_sent_per_node_per_step"] == sent
 

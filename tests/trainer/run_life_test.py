@@ -280,7 +280,11 @@ def _allowed(setting, algorithm):
         setting = dataclasses.replace(setting, graph="complete", participation=1.0)
     if outer == "sparseloco" or algorithm in ("choco", "relay_sgd") or setting.graph == "directed":
         setting = dataclasses.replace(setting, wire_dtype=None)
-    if setting.wire_dtype in ("int4", "int2") and outer != "diloco":
+    has_references = algorithm in ("optax", "injected", "decentlam")
+    if setting.has_few_bits and has_references and setting.participation == 1:
+        if algorithm == "decentlam":
+            setting = dataclasses.replace(setting, wire_dtype="int4")
+    elif setting.wire_dtype in ("int4", "int2") and outer != "diloco":
         setting = dataclasses.replace(setting, wire_dtype="int8")
     return setting
 
@@ -351,6 +355,9 @@ def _matrices(setting):
         return shuffled_ring
     if setting.graph in ("directed", "groups"):
         return _topology(setting).matrix
+    if setting.graph == "one_peer_exponential" and setting.has_few_bits:
+        pairs = jaxdec.topology.one_peer_exponential(4, symmetric=True)
+        return (pairs if setting.nodes == 4 else jaxdec.topology.base_k(setting.nodes)).matrix
     return jaxdec.topology.by_name(setting.graph, setting.nodes).matrix
 
 
@@ -600,6 +607,20 @@ def _periodic_life():
     return life._replace(algorithm="periodic", is_wrapped=False, calls=calls)
 
 
+def _life_in_few_bits(wire_dtype):
+    """Starts apart, is killed, resumes with fewer nodes, and is restored on another graph."""
+    first = Setting(4, "one_peer_exponential", 0.1, False, None, "", 0, 1, "mean", "simulate", 2, 3)
+    first = dataclasses.replace(first, wire_dtype=wire_dtype)
+    fewer = dataclasses.replace(first, nodes=3)
+    calls = [
+        Call(False, first, 9, "kill", 7, 0.0, {}),
+        Call(False, fewer, 9, None, 1, 0.0, {}),
+        Call(True, dataclasses.replace(fewer, graph="changing"), 5, None, 1, 0.0, {}),
+    ]
+    model = Model((KERNEL, ("value",), ("adapter",), ("mask",)), True, True, True, True)
+    return Life(model, "optax", False, False, False, False, calls, spread=0.1)
+
+
 def seeds(count):
     count = int(os.environ.get("JAXDEC_SEQUENCES", count))
     cases = [
@@ -625,10 +646,22 @@ def _forget_programs():
         _periodic_life(),
         _global_life("sparseloco", "nearest"),
         _global_life("diloco", "mean", "int8"),
+        _life_in_few_bits("int2"),
     ],
-    ids=["absent", "periodic", "sparseloco", "diloco"],
+    ids=["absent", "periodic", "sparseloco", "diloco", "int2"],
 )
 def test_a_chosen_run_keeps_its_meaning(life, tmp_path):
+    check_life(life, _predict(life), tmp_path)
+
+
+def test_an_all_reduce_in_int4_keeps_its_meaning(tmp_path, monkeypatch):
+    def step(s, t, X, G, W, lr, *, momentum):
+        s["m"] = momentum * s["m"] + G.mean(0) + 0 * G
+        return X - lr * s["m"]
+
+    monkeypatch.setitem(reference.ALGORITHMS, "allreduce", (step, 1, {"momentum": 0.5}))
+    monkeypatch.setitem(reference.WIRES, "int4", (0.5, 0.1 / 7))  # It rounds only the updates.
+    life = _life_in_few_bits("int4")._replace(algorithm="allreduce", spread=0.0)
     check_life(life, _predict(life), tmp_path)
 
 

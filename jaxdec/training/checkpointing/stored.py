@@ -129,7 +129,7 @@ class StoredState:
         """The saved arrays, and the manifest of the checkpoint at the time they were opened."""
         with self._reading():
             tree, manifest = open_tree([path / "state" for path in self._paths]), self._manifest()
-        has_one_row = jax.tree.leaves(tree["params"])[0].shape[0] == 1
+        has_one_row = any(x.shape[0] == 1 for x in jax.tree.leaves(tree["params"]))
         if has_one_row and (nodes := self.log().get("nodes")):
             tree = jax.tree.map(functools.partial(_for_all, nodes), tree)
         return tree, manifest
