@@ -71,6 +71,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Many machines:
       - Many devices and hosts: hosts.md
+      - Which method for your links: links.md
       - A new cluster: cluster.md
       - Large models: large-models.md
       - Launching: launch.md

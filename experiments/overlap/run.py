@@ -32,7 +32,6 @@ from configs import (
 )
 from experiments.overlap import own_model, plain
 from experiments.study import in_new_process, markdown, measure_or_run, read_lines, report
-from experiments.token_cost.run import EXACT, LAYOUTS
 from jaxdec.models.attention import CausalAttention
 from jaxdec.tools.audit import analyze, audit_run, build_for, targets, with_allreduce
 from jaxdec.tools.audit.schedule import predict
@@ -66,16 +65,19 @@ class Row:
 
 
 _FAST = functools.partial(gpt2_small.get_config, "fast")
+_INT2 = {"wire_dtype": "int2"}
+_INT4 = {"wire_dtype": "int4", "algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
 ROWS = {
     "`gpt2_small`": Row(gpt2_small.get_config, "a100:4x4"),
     "`gpt2_small:fast`": Row(_FAST, "a100:4x4", like="`gpt2_small`"),
-    "`gpt2_small:fast`, exact average": Row(
-        _FAST, "a100:4x4", LAYOUTS[EXACT] | {"model.scan_layers": True}, "`gpt2_small`"
-    ),
+    "`gpt2_small:fast`, int2": Row(_FAST, "a100:4x4", _INT2, "`gpt2_small`"),
+    "`gpt2_small:fast`, all-reduce in int4": Row(_FAST, "a100:4x4", _INT4, "`gpt2_small`"),
     "`llama:1b`": Row(llama.get_config, "h100:4x8"),
     "`llama:1b`, bfloat16": Row(
         llama.get_config, "h100:4x8", {"wire_dtype": "bfloat16"}, "`llama:1b`"
     ),
+    "`llama:1b`, int2": Row(llama.get_config, "h100:4x8", _INT2, "`llama:1b`"),
+    "`llama:1b`, all-reduce in int4": Row(llama.get_config, "h100:4x8", _INT4, "`llama:1b`"),
     "`imagenet_decentlam`, atc": Row(imagenet_decentlam.get_config, "a100:8x1"),
     "`imagenet_decentlam`, awc": Row(
         imagenet_decentlam.get_config,
@@ -189,7 +191,7 @@ def tables() -> dict[str, str]:
         )
     header = ["overlap, %", "GB per GPU", "MB per host", "least MB", "planned MB"]
     return {
-        "steps": markdown(["config", *METHODS, "speed-up"], steps),
+        "steps": markdown(["config", "its method", *METHODS[1:], "speed-up"], steps),
         "traffic": markdown(["config", *header], traffic),
     }
 

@@ -28,14 +28,16 @@ def rank() -> int:
     return int(index)
 
 
-def _limit(mbit: float) -> None:
+def limit(mbit: float) -> None:
+    """Sets the rate of this emulated host's link."""
     rank()  # Refuses to touch a real network interface.
     # The burst must be much smaller than a model, which would otherwise pass at once.
     shape = f"rate {mbit}mbit burst {64000 if mbit == UNLIMITED else 3200} limit 1000000"
     subprocess.run(f"tc qdisc replace dev eth0 root tbf {shape}".split(), check=True)
 
 
-def _bytes_sent() -> int:
+def bytes_sent() -> int:
+    """Returns the counter of this host's network interface."""
     lines = pathlib.Path("/proc/self/net/dev").read_text().splitlines()
     return next(int(x.partition(":")[2].split()[8]) for x in lines if x.strip().startswith("eth0:"))
 
@@ -60,15 +62,15 @@ class Pacer:
 
     def __iter__(self) -> Iterator[None]:
         yield from itertools.repeat(None, COMPILING * self._stretch)
-        _limit(self._mbit)
+        limit(self._mbit)
         yield from self._paced()
-        before, steps = _bytes_sent(), self._stretch * self._batch
+        before, steps = bytes_sent(), self._stretch * self._batch
         for _ in range(REPEATS):
             start = time.perf_counter()
             yield from self._paced()
             self._seconds.append((time.perf_counter() - start) / steps)
-        self._sent = (_bytes_sent() - before) / (REPEATS * steps)
-        _limit(UNLIMITED)
+        self._sent = (bytes_sent() - before) / (REPEATS * steps)
+        limit(UNLIMITED)
         yield from itertools.repeat(None)
 
     def _paced(self) -> Iterator[None]:

@@ -16,7 +16,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -75,7 +75,9 @@ def _links(topology: Topology, phase: int, slots: list[dict[int, int]]) -> list[
         source = tuple(j if weight[i] else i for i, j in enumerate(exchange.source))
         if source == tuple(range(n)):
             continue
-        links.append(Link(source, weight, slot=np.full(n, -1), reply=np.full(n, index)))
+        links.append(
+            Link(source, weight, slot=np.full(n, -1, np.int32), reply=np.full(n, index, np.int32))
+        )
         for i, j in enumerate(source):
             if i != j:
                 links[index].slot[i] = slots[i].setdefault(j, len(slots[i]))
@@ -169,8 +171,8 @@ def exchange(
     """
     gossip._check_tree(tree)
     rounds = plan(gossip.topology).rounds
-
-    if jax.tree.structure(after) != jax.tree.structure(tree):
+    structure: Any = jax.tree.structure(tree)
+    if structure != jax.tree.structure(after):
         after = tree
 
     def round_(phase: int, tree: PyTree, references: tuple[PyTree, ...]) -> PyTree:
@@ -186,9 +188,8 @@ def exchange(
 
 def bytes_sent(gossip: Gossip, tree: PyTree, phase: int) -> float:
     """Returns the bytes that a node sends in `exchange`, averaged over nodes."""
-    return gossip.bytes_sent(
-        tree, phase, None if is_exact(gossip.topology, phase) else _form(gossip)
-    )
+    form = None if is_exact(gossip.topology, phase) else _form(gossip)
+    return gossip.bytes_sent(tree, phase, form)
 
 
 def is_exact(topology: Topology, phase: int) -> bool:
@@ -270,7 +271,7 @@ class _Choice:
     def __init__(self, indices: np.ndarray, axis_name: str):
         self._values = [value for value in np.unique(indices).tolist() if value >= 0]
         is_common = (indices == indices[0]).all()
-        self._own = None if is_common else permute.select_for_node(np.int32(indices), axis_name)
+        self._own = None if is_common else permute.select_for_node(indices, axis_name)
 
     def among(self, arrays: Sequence[jax.Array] | jax.Array) -> jax.Array:
         """Returns `arrays[index]`, or any of them if the index is −1."""

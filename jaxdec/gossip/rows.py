@@ -123,7 +123,7 @@ def send_together(
     groups = {axes: [i for i, each in enumerate(spare) if each == axes] for axes in spare}
     shares = [_share(_joined([messages[i] for i in group]), axes) for axes, group in groups.items()]
     arrived = _split(send(_joined(shares)), shares)
-    received = {}
+    received: dict[int, jax.Array] = {}
     for (axes, group), share in zip(groups.items(), arrived, strict=True):
         whole = lax.all_gather(share, axes, axis=1, tiled=True) if axes else share
         received |= dict(zip(group, _split(whole, [messages[i] for i in group]), strict=True))

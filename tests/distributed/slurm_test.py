@@ -123,8 +123,9 @@ def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(clus
     final, simulated = (runs.summary(tmp_path / x)["eval/loss"] for x in ("run", "simulated"))
     print(f"requeued at step {step}, test loss {final:.6f}, simulated {simulated:.6f}")
     assert list(losses) == list(range(2, STEPS + 1, 2))
-    assert losses == pytest.approx(_losses(tmp_path / "simulated"), rel=1e-4)
-    assert final == pytest.approx(simulated, rel=1e-4)
+    # The devices sum in another order, which can move an entry to another of int2's four levels.
+    assert losses == pytest.approx(_losses(tmp_path / "simulated"), rel=1e-2)
+    assert final == pytest.approx(simulated, rel=1e-2)
     assert final < losses[2] - 1
 
 

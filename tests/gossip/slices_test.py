@@ -127,5 +127,5 @@ def test_diloco_rounds_the_updates_and_not_the_model(fields, bytes_):
 @pytest.mark.parametrize("wire_dtype", ["int4", "int2"])
 def test_local_steps_do_not_send_models_in_fewer_than_8_bits(fields, wire_dtype):
     options = dict(nodes=N, batch_size=N, steps=2, topology="complete", wire_dtype=wire_dtype)
-    with pytest.raises(jaxdec.errors.ConfigError, match="too coarse for the models .* use 'int8'"):
+    with pytest.raises(jaxdec.errors.ConfigError, match=r"too coarse for the models .* use 'int8'"):
         jaxdec.fit(np.zeros(3, "f"), lambda w, x: w.sum(), train=np.ones(N), **options, **fields)

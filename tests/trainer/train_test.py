@@ -479,7 +479,7 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"algorithm.name": "dmsg"}, "did you mean dmsgd"),
         ({"algorithm.momentum": 0.5}, "algorithm.momentum is set"),
         ({"topology.rows": 2}, "topology.rows is set"),
-        ({"wire_dtype": "int4"}, "wire_dtype='int4'"),
+        ({"wire_dtype": "int4", "local_steps": 2}, "wire_dtype='int4'"),
         ({"wire_dtype": "bf16"}, "wire_dtype='bf16'"),
         ({"algorithm.name": "choco", "topology.name": "ring"}, "consensus_rate is not set"),
         (
