@@ -236,7 +236,7 @@ def test_the_table_of_engines_is_the_one_that_validation_uses():
 def test_readme_shows_what_studies_found():
     """The figures in a link are in the study that it leads to."""
     links = re.findall(r"\[([^]]*\d\.\d[^]]*)\]\((experiments/\w+/README.md)", PAGES["README"])
-    assert len(links) == 3
+    assert len(links) == 4
     for text, study in links:
         for figure in re.findall(r"\d+\.\d+", text):
             assert figure in (ROOT / study).read_text(), (study, figure)

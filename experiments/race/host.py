@@ -133,6 +133,7 @@ def main() -> None:
             line |= settings | race(trainers[name].start(seed), own)
             if rank == 0:
                 print(json.dumps(line), flush=True)
+                print(f"{name}, seed {seed}: {line['seconds'][-1]} s", file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":

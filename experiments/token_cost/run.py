@@ -168,7 +168,8 @@ def tables() -> dict[str, str]:
         cost = "1" if cell.layout == ALL_REDUCE else mean_and_error(costs(cell, results), 3)
         rate, b1 = cell.best(results)
         edge = "" if rate in RATES[1:-1] and b1 in BETAS[1:-1] else " (edge of the grid)"
-        return [cell.layout, loss, cost, f"{rate}, {b1}{edge}", str(len(cell.tried(results)))]
+        tried = "reused" if cell.layout in TUNED_AS else str(len(cell.tried(results)))
+        return [cell.layout, loss, cost, f"{rate}, {b1}{edge}", tried]
 
     header = ["test loss", "cost in tokens", "rate, β₁", "settings tried"]
     return {scale: markdown([scale, *header], list(map(row, cells(scale)))) for scale in SCALES}
@@ -182,12 +183,16 @@ def plot() -> Figure:
     best = np.min([x for (_, method), x in steps.items() if method != "gossip"], axis=0)
     figure = Figure(figsize=(7.2, 4.4), layout="constrained")
     axes = figure.add_subplot(xscale="log", yscale="log", xlim=(5, 800))
-    axes.plot(
-        gbits, best / best[-1], color="black", label="all-reduce: ours or plain JAX, the faster"
-    )
-    for recipe, layout in ("gpt2_small:fast", FOUR), ("gpt2_small", PAPER):
-        cost, step = costs(Cell(BASE, layout), Results(HERE)), steps[f"`{recipe}`", "gossip"]
-        label = f"gossip: {recipe}, {mean_and_error(cost, 3)} times the tokens"
+    label = "all-reduce in bfloat16: ours or plain JAX, the faster"
+    axes.plot(gbits, best / best[-1], color="black", label=label)
+    for name, row, layout in (
+        ("gossip in bfloat16", "`gpt2_small:fast`", FOUR),
+        ("gossip in int2", "`gpt2_small:fast`, int2", FOUR_INT2),
+        ("all-reduce in int4", "`gpt2_small:fast`, all-reduce in int4", FOUR_INT4),
+        ("the paper's 16 nodes", "`gpt2_small`", PAPER),
+    ):
+        cost, step = costs(Cell(BASE, layout), Results(HERE)), steps[row, "gossip"]
+        label = f"{name}, {mean_and_error(cost, 3)} times the tokens"
         axes.plot(gbits, cost.mean() * step / best[-1], label=label)
     axes.minorticks_off()
     axes.set_xticks(ticks := [5, 10, 25, 50, 100, 200, 400, 800], map(str, ticks))

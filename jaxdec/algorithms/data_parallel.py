@@ -70,6 +70,7 @@ def data_parallel(
             # A line search communicates inside a loop. The maximum changes no value, but proves
             # that all nodes take the same number of iterations.
             state, params = jax.lax.pmax((state, params), gossip.axes)
+            updates = updates if rounded is None else jax.lax.pmax(updates, gossip.axes)
         pooled = {"value": value, "grad": updates, "value_fn": value_fn}
         keywords = {k: pooled.get(k, x) for k, x in extra.items() if k not in ("phase", "key")}
         updates, state = tx.update(updates, state, params, **keywords)

@@ -328,3 +328,16 @@ def test_plan_and_audit_use_the_measured_cost_in_tokens():
     for nodes, layout in (4, study.FOUR), (16, study.SIXTEEN):
         costs = study.costs(study.Cell(study.BASE, layout), studies.Results(study.HERE))
         assert token_cost.measured(nodes) == pytest.approx(costs.mean(), abs=0.005)
+
+
+@pytest.mark.slow
+def test_the_race_s_trainers_learn(monkeypatch):
+    host = importlib.import_module("experiments.race.host")
+    monkeypatch.setattr(host, "HOSTS", jax.device_count())
+    monkeypatch.setattr(host.gpt, "TEST_ROWS", 64)
+    for wire_dtype in None, "int2":
+        trainer = host.Trainer(wire_dtype, steps=10, rate=0.01, b1=0.8).start(seed=0)
+        [before] = trainer.test_losses([trainer.state[0]])
+        for batch in trainer.batches:
+            trainer.state = jax.block_until_ready(trainer.step(trainer.state, batch, phase=0))
+        assert trainer.test_losses([trainer.state[0]])[0] < before - 0.5

@@ -128,6 +128,13 @@ def test_an_all_reduce_keeps_its_momentum_when_its_format_changes(tmp_path):
     assert 0 < abs(found - exact).max() < 0.05
 
 
+@pytest.mark.slow
+def test_a_line_search_works_on_the_rounded_gradient():
+    found = stacked(fit(**ALL_REDUCE, optimizer=optax.lbfgs()))
+    assert (found == found[0]).all()
+    np.testing.assert_allclose(found[0], TARGETS[:4].mean(0), atol=0.3)
+
+
 def _plain_calls(gossip):
     return algorithms.gradient_tracking(gossip, 0.1)
 
