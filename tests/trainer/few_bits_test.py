@@ -7,6 +7,7 @@ import pytest
 import jaxdec
 from jaxdec import algorithms, topology
 from jaxdec.errors import ConfigError
+from jaxdec.training import device_memory
 from jaxdec.xla import compiler
 from tests import few_bits_reference as reference
 
@@ -133,6 +134,14 @@ def test_a_line_search_works_on_the_rounded_gradient():
     found = stacked(fit(**ALL_REDUCE, optimizer=optax.lbfgs()))
     assert (found == found[0]).all()
     np.testing.assert_allclose(found[0], TARGETS[:4].mean(0), atol=0.3)
+
+
+@pytest.mark.slow
+def test_the_check_of_memory_counts_the_references(monkeypatch):
+    """Eight nodes have 66 kB of parameters, and on the complete graph 230 kB of references."""
+    monkeypatch.setattr(device_memory, "limit", lambda: 250_000)
+    with pytest.raises(ConfigError, match="a graph with fewer than 7 neighbours"):
+        fit(**GOSSIP, nodes=8, topology="complete", lift="simulate")
 
 
 def _plain_calls(gossip):

@@ -143,10 +143,8 @@ class _Planner:
         for name in filter(_ERROR.search, self._wanted.keys() & self._saved.keys()):
             result.saved_names[name] = name
         ours, theirs = ({*filter(_REFERENCE.match, x)} for x in (self._wanted, self._saved))
-        is_same = ours == theirs and (before["nodes"], _graph(before)) == (
-            now["nodes"],
-            _graph(now),
-        )
+        is_same = ours == theirs and before["nodes"] == now["nodes"]
+        is_same &= _graph(before) == _graph(now)
         # A config cannot tell whether another run had the same function of the step.
         is_same &= self._is_same_optimizer or now["topology"]["name"] != factories.FUNCTION
         for name in sorted(ours):

@@ -232,8 +232,8 @@ class Settings:
         name = self.algorithm.name
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
         is_plain = self.sync is None and self.mesh.devices_per_node == 1 and not self.assigns
-        sums = name == "allreduce" and self.wire_dtype is None
         is_plain &= not self.has_references
+        sums = name == "allreduce" and self.wire_dtype is None
         return self.traits.is_synchronous_mpi and is_plain and (overlaps or sums)
 
     @property
