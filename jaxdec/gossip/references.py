@@ -27,16 +27,15 @@ from jaxdec._typing import PyTree
 from jaxdec.gossip import permute, rows, wire
 from jaxdec.gossip.gossip import Gossip, check_floating
 from jaxdec.gossip.rows import Arrays, Axes
-from jaxdec.topology.core import GIVEN_TOLERANCE, Topology
+from jaxdec.topology.core import GIVEN_TOLERANCE, Exchange, Topology
 
 
 class Link(NamedTuple):
-    """One `ppermute` of a round. Each field has an entry per node."""
+    """One `ppermute` of a round."""
 
-    source: tuple[int, ...]  # The neighbour from which the node receives, or itself if it is idle.
-    weight: np.ndarray  # The weight of that neighbour.
-    slot: np.ndarray  # The index of that neighbour's reference, or −1 if the node is idle.
-    reply: np.ndarray  # The link on which the node hears from the one that it sends to here.
+    exchange: Exchange  # Each node's sender and weight. An idle node is its own sender.
+    slot: np.ndarray  # For each node, the index of its sender's reference, or −1 if it is idle.
+    reply: np.ndarray  # For each node, the link on which it hears from the one it sends to here.
 
 
 class Plan(NamedTuple):
@@ -75,12 +74,11 @@ def _links(topology: Topology, phase: int, slots: list[dict[int, int]]) -> list[
         source = tuple(j if weight[i] else i for i, j in enumerate(exchange.source))
         if source == tuple(range(n)):
             continue
-        links.append(
-            Link(source, weight, slot=np.full(n, -1, np.int32), reply=np.full(n, index, np.int32))
-        )
+        slot, reply = np.full(n, -1, np.int32), np.full(n, index, np.int32)
+        links.append(Link(exchange._replace(source=source), slot, reply))
         for i, j in enumerate(source):
             if i != j:
-                links[index].slot[i] = slots[i].setdefault(j, len(slots[i]))
+                slot[i] = slots[i].setdefault(j, len(slots[i]))
                 heard_on[i, j] = index
                 weights[i, j] = weights.get((i, j), 0) + weight[i]
     for (i, j), forth in weights.items():
@@ -91,7 +89,7 @@ def _links(topology: Topology, phase: int, slots: list[dict[int, int]]) -> list[
                 "wire_dtype='bfloat16'"
             )
     for link in links:
-        for i, j in enumerate(link.source):
+        for i, j in enumerate(link.exchange.source):
             link.reply[j] = heard_on.get((j, i), link.reply[j])
     return links
 
@@ -117,7 +115,7 @@ def first(gossip: Gossip, params: PyTree) -> tuple[PyTree, ...]:
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
     check_floating(params)
-    model = jax.tree.map(lambda x: _wide(x, x), _without_infinities(params))
+    model = jax.tree.map(lambda x: _wide(x, x), wire.without_infinities(params))
     model = _mean_over_nodes(model, gossip.topology.n, gossip.axis_name)
     return tuple(jax.tree.map(rows.as_bfloat16, model) for _ in range(plan(gossip.topology).slots))
 
@@ -137,11 +135,6 @@ def _mean_over_nodes(model: PyTree, n: int, axis_name: str) -> PyTree:
         return (jnp.zeros_like(x) + x.mean(0, keepdims=True) if size == n else x), batched[0]
 
     return jax.tree.map(mean, model)
-
-
-def _without_infinities(tree: PyTree) -> PyTree:
-    """Replaces infinite entries, as in a mask, by zero. A finite δ leaves them infinite."""
-    return jax.tree.map(lambda x: jnp.where(jnp.isinf(x), 0, x), tree)
 
 
 def exchange(
@@ -183,7 +176,7 @@ def exchange(
         delta, _, *moved = rows.on_shards(gossip, on_device, _unchanged, None, *trees)
         return delta, tuple(moved)
 
-    return gossip._select_round(round_, phase, _without_infinities(tree), references)
+    return gossip._select_round(round_, phase, wire.without_infinities(tree), references)
 
 
 def bytes_sent(gossip: Gossip, tree: PyTree, phase: int) -> float:
@@ -218,7 +211,7 @@ def _on_device(
         return _unchanged(arrays, after, *references)
     choices = [_Choice(link.slot, axis_name) for link in links]
     replies = [_Choice(link.reply, axis_name) for link in links]
-    weights = [_weight(link, axis_name) for link in links]
+    senders = permute.links_of(tuple(link.exchange for link in links), axis_name)
     by_array = list(zip(*references, strict=True))
     shared = [[choice.among(held) for choice in choices] for held in by_array]
     encoded = [
@@ -228,10 +221,9 @@ def _on_device(
 
     def send(messages: jax.Array) -> jax.Array:
         arrived = []
-        for link, reply, own in zip(links, replies, messages, strict=True):
-            theirs = permute.send_and_receive(reply.among(messages), link.source, axis_name)
-            hears = permute.receives(link.source, axis_name)
-            arrived.append(permute.select_received(theirs, own, hears))
+        for sender, reply, own in zip(senders, replies, messages, strict=True):
+            theirs = permute.send_and_receive(reply.among(messages), sender.source, axis_name)
+            arrived.append(permute.select_received(theirs, own, sender.hears))
         return _used_after(after, jnp.stack(arrived))
 
     # Without the barrier, XLA would encode again wherever a node decodes its own message.
@@ -242,7 +234,7 @@ def _on_device(
         terms, held = [], list(by_array[i])
         for k, (_, decode) in enumerate(encoded[i]):
             ours, theirs = decode(sent[i][k]), decode(received[i][k])
-            terms.append(jnp.asarray(weights[k], ours.dtype) * (theirs - ours))
+            terms.append(jnp.asarray(senders[k].mine, ours.dtype) * (theirs - ours))
             moved = _wide(shared[i][k], x) + (ours + theirs) / 2
             held = choices[k].replaced(held, rows.as_bfloat16(moved))
         results.append((sum(terms[1:], terms[0]).astype(x.dtype), after[i], *held))
@@ -287,12 +279,6 @@ class _Choice:
             is_own = self._own is None or self._own == value
             arrays[value] = jnp.where(is_own, new, arrays[value])
         return arrays
-
-
-def _weight(link: Link, axis_name: str) -> float | jax.Array:
-    if (link.weight == link.weight[0]).all():
-        return float(link.weight[0])
-    return permute.select_for_node(link.weight.astype(jnp.result_type(float)), axis_name)
 
 
 def _wide(x: jax.Array, like: jax.Array) -> jax.Array:

@@ -17,7 +17,7 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip import stack_inspection
+from jaxdec.gossip import stack_inspection, wire
 from jaxdec.gossip.gossip import Gossip, OnShards, check_floating
 from jaxdec.gossip.packing import spare_axes
 from jaxdec.xla import overlap
@@ -267,7 +267,7 @@ def _round() -> Round:
 
 def _own_part(x: jax.Array, axes: tuple[str, ...]) -> jax.Array:
     """Returns this device's part of an array that is replicated over `axes`."""
-    x = jnp.where(jnp.isinf(x), 0, x).ravel()  # A mask stays as it is; ∞ − ∞ would be NaN.
+    x = wire.without_infinities(x).ravel()
     if not axes or not x.size:
         return x
     parts = lax.axis_size(axes)

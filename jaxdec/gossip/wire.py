@@ -423,6 +423,17 @@ def sum_dtype(dtype: DTypeLike) -> jnp.dtype:
     return jnp.dtype(dtype if jnp.finfo(dtype).bits >= 32 else jnp.float32)
 
 
+def without_infinities(tree: PyTree) -> PyTree:
+    """Returns `tree` with zero in place of its infinite entries, such as those of a mask.
+
+    Gossip subtracts models, and ∞ − ∞ is NaN. A finite update leaves such an entry infinite.
+
+    >>> without_infinities(jnp.array([1, -jnp.inf])).tolist()
+    [1.0, 0.0]
+    """
+    return jax.tree.map(lambda x: jnp.where(jnp.isinf(x), 0, x), tree)
+
+
 def _num_kept(keep: float, x: jax.Array) -> int:
     return max(1, round(keep * x.size))
 

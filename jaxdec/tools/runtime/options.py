@@ -28,7 +28,7 @@ from jaxdec.tools.runtime.peers import Peers
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
 from jaxdec.training.build import objective_of
-from jaxdec.training.configuration import automatic, factories
+from jaxdec.training.configuration import automatic, communication, factories
 from jaxdec.training.configuration.settings import resolve, resolve_mesh, resolve_outer
 from jaxdec.training.configuration.validate import check_references, instability, outer_instability
 from jaxdec.training.optimizer import hierarchy
@@ -194,6 +194,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     optimizer = _optimizer(config, profile, objective)
     if optimizer.settings.has_references:
         check_references(optimizer.settings)
+        optimizer(communication.make_gossip(optimizer.settings))  # It may refuse the format.
     has_row = algorithm.name in algorithms.table.BUILTIN - algorithms.outer.NAMES.keys()
     sender = algorithm.name if has_row else "dsgd"
     models: tuple[tuple[float, float], ...] = ()
@@ -388,15 +389,14 @@ def options(
         direct = dataclasses.replace(complete, means=frozenset())
         own_step = option(ROUNDED_ALL_REDUCE, direct, summing, None, True, 2 * load.wire / nodes)
         return ranked([*found, own_step])
-    has_references = factories.needs_undirected(config)
+    has_references = factories.has_references(config)
     overlap = load.overlap(profile.engine)
     per_host = 1 if load.obstacle(config.wire_dtype) else network.devices
     for number, graph in enumerate(_graphs(config, nodes, per_host)):
         is_own = number == 0
-        if load.name in ("sparseloco", *algorithms.having(compresses=True)):
+        compresses = load.name in ("sparseloco", *algorithms.having(compresses=True))
+        if compresses or (has_references and len(graph.means) == graph.period):
             graph = dataclasses.replace(graph, means=frozenset())  # Such messages cannot be summed.
-        if has_references and len(graph.means) == graph.period:  # Nor can these.
-            graph = dataclasses.replace(graph, means=frozenset())
         if load.sync is None:
             placed = load.placed(graph, network, config.wire_dtype)
             problem = instability(config.algorithm, graph)
@@ -532,7 +532,7 @@ def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
     """
     config = config.copy_and_resolve_references()
     config.nodes = nodes
-    is_undirected = factories.needs_undirected(config)
+    is_undirected = factories.has_references(config)
     try:
         own = factories.make_topology(config)
         if is_undirected:

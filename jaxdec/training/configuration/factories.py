@@ -90,7 +90,7 @@ def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[s
     """Returns the fields of `config.topology`, with the pairs and averages that the run needs."""
     fields = config.topology.to_dict()
     is_one_way = fields["name"] == "one_peer_exponential" and fields.get("symmetric") is None
-    if is_one_way and needs_undirected(config):
+    if is_one_way and has_references(config):
         fields |= {"symmetric": True} if config.nodes.bit_count() == 1 else {"name": "base_k"}
     row = algorithms.TABLE.get(config.algorithm.name)  # None for a custom optimizer.
     if fields["mean_every"] is None and row is not None and row.has_exact_means:
@@ -103,8 +103,8 @@ def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[s
     return fields
 
 
-def needs_undirected(config: ConfigDict) -> bool:
-    """Returns whether the nodes gossip in 2 or 4 bits at every step."""
+def has_references(config: ConfigDict) -> bool:
+    """Returns whether the nodes gossip in 2 or 4 bits at every step. See `gossip.references`."""
     gossips = config.algorithm.name not in ALL_REDUCING and config.local_steps is None
     return gossips and config.wire_dtype in FEW_BITS
 

@@ -16,7 +16,6 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import Topology, changing
 from jaxdec.training.configuration import automatic, factories
 from jaxdec.xla import passes
@@ -239,7 +238,7 @@ class Settings:
     @property
     def has_references(self) -> bool:
         """Whether the nodes gossip in 2 or 4 bits at every step. See `gossip.references`."""
-        return self.wire_dtype in FEW_BITS and self.algorithm.gossips and self.sync is None
+        return factories.has_references(self.config)
 
     @property
     def has_masses(self) -> bool:

@@ -323,11 +323,8 @@ def check_references(settings: Settings) -> None:
     ):
         if conflicts:
             raise ConfigError(f"{named} cannot be combined with {what}; use 'int8' or 'bfloat16'")
-    gossip = communication.make_gossip(settings)
     with factories.as_config_error():
-        references.check(gossip)
-    if not algorithm.is_custom:
-        algorithm.make(gossip, settings.schedule)
+        references.check(communication.make_gossip(settings))
 
 
 def _check_masses(settings: Settings) -> None:

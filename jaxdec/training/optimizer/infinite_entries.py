@@ -11,15 +11,9 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec._typing import PyTree
+from jaxdec.gossip import wire
 
-
-def zeroed(tree: PyTree) -> PyTree:
-    """Returns `tree` with zero in place of its infinite entries.
-
-    >>> zeroed(jnp.array([1, -jnp.inf])).tolist()
-    [1.0, 0.0]
-    """
-    return jax.tree.map(lambda x: jnp.where(jnp.isinf(x), 0, x), tree)
+zeroed = wire.without_infinities
 
 
 def hidden_from(tx: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
