@@ -31,12 +31,12 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
 
     If `update` is given the keyword `weight`, such as this node's number of tokens, the result is
     the weighted mean of the nodes' gradients, which is the gradient of their combined batch. The
-    result is zero if all weights are zero.
+    result is zero if all weights are zero, apart from earlier rounding errors in "int4".
 
     If `gossip.wire_dtype` is "bfloat16", arrays are sent and summed in that dtype, which halves
-    the traffic. Scalars keep their dtype. With "int4", they are sent in 4 bits, and each node adds
-    its rounding error to its next gradient (error feedback). No other format applies to an
-    all-reduce. In every format, all nodes get the same bits, and one node's overflow reaches all.
+    the traffic. Scalars keep their dtype. With "int4", gradients are quantized to 4 bits, and each
+    node adds its rounding error to its next gradient (error feedback). No other format applies to
+    an all-reduce. All nodes get a bitwise equal result, so one node's NaN or infinity reaches all.
 
     Args:
       gossip: The gossip operator, which supplies the axis names. Its topology is not used. That of

@@ -26,10 +26,11 @@ def decentralize(
     time-varying graph. It defaults to the step counter of `inner`. `key` is a PRNG key for gossip
     with `wire_dtype="int8"`.
 
-    With `wire_dtype="int2"` or `"int4"`, a node sends only how its model differs from a reference
-    that both ends of the link hold. The state then has one copy of the parameters in bfloat16 for
-    each distinct neighbour, and the graph must be undirected. No node may discard that state, so
-    put a wrapper that skips updates, such as `optax.apply_if_finite`, into `inner`.
+    With `wire_dtype="int2"` or `"int4"`, a node sends only the quantized difference between its
+    model and a reference, which is a copy of the parameters that both ends of a link hold. The
+    state then has one such copy in bfloat16 for each distinct neighbour, and the graph must be
+    undirected. No node may discard that state, so put a wrapper that skips updates, such as
+    `optax.apply_if_finite`, into `inner`.
 
     `update` raises ValueError if the graph is time-varying and there is neither a `phase` nor a
     step counter. It also rejects an optimizer that computes new parameters from a saved copy of the

@@ -118,7 +118,7 @@ def check(
         ]
         if run.settings.has_references and (count := references.plan(run.topology).slots) > 1:
             remedies.append(
-                f"a graph with fewer than {count} neighbours, which need a reference each"
+                f"a graph with fewer than {count} neighbours (each costs a copy of the model)"
             )
         if run.settings.model_name in ("gpt", "transformer"):
             remedies += ["config.model.remat=True"] * (not run.config.model.remat)
