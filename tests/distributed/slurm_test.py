@@ -124,8 +124,8 @@ def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(clus
     print(f"requeued at step {step}, test loss {final:.6f}, simulated {simulated:.6f}")
     assert list(losses) == list(range(2, STEPS + 1, 2))
     # The devices sum in another order, which can move an entry to another of int2's four levels.
-    assert losses == pytest.approx(_losses(tmp_path / "simulated"), rel=1e-2)
-    assert final == pytest.approx(simulated, rel=1e-2)
+    assert losses == pytest.approx(_losses(tmp_path / "simulated"), rel=2e-3)
+    assert final == pytest.approx(simulated, rel=1e-3)
     assert final < losses[2] - 1
 
 
