@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 
@@ -16,7 +17,8 @@ from tests.cluster import ROOT
 
 @pytest.mark.slow
 def test_memory_stays_flat_over_thirty_fits():
-    env = {k: x for k, x in os.environ.items() if "MALLOC" not in k and k != "LD_PRELOAD"}
+    # CI and the Makefile tune the allocator, whose caches would grow by a megabyte per call.
+    env = {k: x for k, x in os.environ.items() if not re.search("MALLOC|LD_PRELOAD|GLIBC", k)}
     env["MALLOC_MMAP_THRESHOLD_"] = "131072"  # Freed arrays then never count as resident.
     command = [sys.executable, "-m", "tests.programs.repeated_fits"]
     device, host = np.array(json.loads(subprocess.check_output(command, env=env, cwd=ROOT))).T
