@@ -6,6 +6,7 @@ from jaxdec.tools.runtime import compute, network
 from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
 
 INFINITE = float("inf")
+IN_A_ROW = 1  # The transfers per call in `jaxdec calibrate`.
 
 
 class Compute(GradientTimes):

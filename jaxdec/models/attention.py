@@ -11,7 +11,7 @@ from jax.typing import DTypeLike
 from jaxdec.models import blocked_attention
 from jaxdec.models.node_mesh import attend_per_device
 from jaxdec.models.remat import remat
-from jaxdec.xla import cudnn
+from jaxdec.xla import cudnn, flops
 
 # The backward pass recomputes the attention scores if a head has more than this many for a row.
 MAX_STORED_SCORES = 2**10
@@ -82,12 +82,13 @@ class CausalAttention(nnx.Module):
         if positions is None:
             positions = jax.lax.broadcasted_iota(jnp.int32, (batch, length), 1)
         reach = positions if window is None else jnp.minimum(positions, window - 1)
-        if length >= MIN_SPLIT_LENGTH:
-            dropout = 0.0 if self.drop.deterministic else self.drop.rate
-            return blocked_attention.attend_in_blocks(q, k, v, reach, dropout, key)
-        if length**2 > MAX_STORED_SCORES:
-            return remat(CausalAttention._at_once)(self, q, k, v, key, reach)
-        return self._at_once(q, k, v, key, reach)
+        with jax.named_scope(flops.ATTENTION):
+            if length >= MIN_SPLIT_LENGTH:
+                dropout = 0.0 if self.drop.deterministic else self.drop.rate
+                return blocked_attention.attend_in_blocks(q, k, v, reach, dropout, key)
+            if length**2 > MAX_STORED_SCORES:
+                return remat(CausalAttention._at_once)(self, q, k, v, key, reach)
+            return self._at_once(q, k, v, key, reach)
 
     def _at_once(
         self, q: jax.Array, k: jax.Array, v: jax.Array, key: jax.Array | None, reach: jax.Array

@@ -19,6 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from jaxdec.xla import flops
+
 # Small blocks skip more of a packed row, and large ones need fewer turns of the loop.
 MIN_BLOCK, MAX_BLOCK = 128, 512
 _LOWEST = -1e30  # Below any score, and far above the value of a hidden one.
@@ -115,7 +117,8 @@ def _over_pairs(
     # The masks are the same in all layers. If they did not seem to depend on `data`, JAX would
     # move them out of the loop over layers, and keep those of all pairs in memory.
     pairs, _ = jax.lax.optimization_barrier(((i, j, is_seen[i, j]), data))
-    return jax.lax.scan(visit, start, pairs)[0]
+    with jax.named_scope(flops.ATTENTION):
+        return jax.lax.scan(visit, start, pairs)[0]
 
 
 def _is_seen(earliest_N: jax.Array, size: int) -> jax.Array:

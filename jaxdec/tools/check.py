@@ -11,8 +11,11 @@ writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and 2 if th
 If a node has several GPUs, it first tries a step on two CUDA streams, and gives up after
 config.watchdog_seconds.
 
---sizes=64,1024,16384,65536 lists the message sizes in KiB. --repeats=10 sets the number of timings
-per size, of which the fastest is used. --steps=20 sets the number of training steps to time.
+--compare also times the step with gossip and with all-reduce, each in bfloat16 and in few bits, and
+says which of them reaches a loss first.
+
+--sizes=64,1024,16384,65536 lists the KiB per device. --repeats=10 sets the number of timings
+per size, of which the median is used. --steps=20 sets the number of training steps to time.
 --slow=0.5 sets the fraction of the median speed below which a link is reported as slow.
 """
 
@@ -22,16 +25,12 @@ import importlib.metadata
 import os
 import platform
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from absl import flags
 from flax.traverse_util import flatten_dict
-from jax.experimental import multihost_utils
-from jax.sharding import AxisType, Mesh
 from ml_collections import ConfigDict
 from rich.console import Console
 from rich.table import Table
@@ -39,10 +38,11 @@ from rich.table import Table
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
-from jaxdec.tools import check_steps, command
+from jaxdec.tools import check_steps, command, token_cost, verdict
+from jaxdec.tools.runtime import spmd
 from jaxdec.training import build as runs
 from jaxdec.training import device_memory
-from jaxdec.training.configuration import communication, serialization
+from jaxdec.training.configuration import communication, serialization, variants
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.console import screen
 from jaxdec.training.identity import consistency
@@ -115,8 +115,8 @@ def slow_links(speed: dict[tuple[int, int], float], share: float) -> Iterator[st
             median = float(np.median(list(similar.values())))
             if s < share * median:
                 yield (
-                    f"process {a} → {b} is slow: {s:.2f} GB/s, and the median {kind} is "
-                    f"{median:.2f}"
+                    f"process {a} → {b} is slow: {_rate(s)} GB/s, and the median {kind} is "
+                    f"{_rate(median)}"
                 )
 
 
@@ -132,7 +132,7 @@ class Check:
 
     def __init__(self, placement: Placement, sizes: Sequence[int], repeats: int):
         self._placement = placement
-        self._sizes = sizes  # bytes per node
+        self._sizes = sizes  # bytes per device
         self._repeats = repeats
         self.problems: list[str] = []
 
@@ -150,39 +150,28 @@ class Check:
         wrong = np.flatnonzero(~np.isclose(found, expected(numbers), rtol=1e-6).all(axis=1))
         if len(wrong):
             self.problems.append(f"{name} gave wrong values on node {', '.join(map(str, wrong))}")
-        return [self._seconds(lifted, size) for size in self._sizes]
-
-    def _seconds(self, lifted: Exchange, size: int) -> float:
-        placement = self._placement
-        x = placement.spread(np.ones(size // 4, np.float32))
-        jax.block_until_ready(lifted(x))
-        times = []
-        for _ in range(self._repeats):
-            start = time.perf_counter()
-            jax.block_until_ready(lifted(x))
-            times.append(time.perf_counter() - start)
-        return self._slowest(min(times))
+        return [spmd.time_collective(placement, lifted, x, self._repeats) for x in self._sizes]
 
     def step(self, run: Run, steps: int, train_step: TrainStep | None = None) -> float:
         """Returns the training step time of the slowest process, in seconds."""
-        seconds, metrics = check_steps.time_steps(run, steps, train_step)
+        seconds, metrics = spmd.time_steps(run, steps, train_step)
         norms = run.placement.fetch(metrics["train/gradient_norm_nodes"])
         bad = np.flatnonzero(~np.isfinite(norms))
         if len(bad):
             self.problems.append(
-                f"after {check_steps.timed_steps(run, steps)} steps on {run.topology.name} the "
+                f"after {seconds.size} steps on {run.topology.name} the "
                 f"gradient of node {', '.join(map(str, bad))} is not finite"
             )
-        return self._slowest(seconds)
+        return spmd.per_step(seconds)
 
     def gossip_cost(self, run: Run, steps: int, train_step: TrainStep | None = None) -> str:
         """Returns lines that say how much time gossip adds to a step, and how much is hidden."""
         with_gossip = self.step(run, steps, train_step)
         if run.placement.mesh is None or not run.settings.algorithm.gossips:
             return f"a step takes {1e3 * with_gossip:.2f} ms"
-        isolated = runs.build(_isolated(run.config))
+        isolated = runs.build(variants.isolated(run.config))
         without = self.step(isolated, steps)
-        update, bare = (self._slowest(check_steps.time_updates(x, steps)) for x in (run, isolated))
+        update, bare = (spmd.per_step(spmd.time_updates(x, steps)) for x in (run, isolated))
         return (
             f"a step takes {1e3 * with_gossip:.2f} ms, and {1e3 * without:.2f} ms without gossip: "
             f"gossip costs {1e3 * (with_gossip - without):.2f} ms\n"
@@ -207,21 +196,57 @@ class Check:
             f"{difference:.1e} (relative; the limit is {check_steps.TOLERANCE})"
         )
 
-    def _slowest(self, seconds: float) -> float:
-        if jax.process_count() == 1:
-            return seconds
-        return float(np.max(multihost_utils.process_allgather(np.float32(seconds))))
+    def compare(self, config: ConfigDict, steps: int, console: Console) -> str:
+        """Times gossip and all-reduce in bfloat16 and in few bits, and returns the verdict."""
+        gossip = [
+            *variants.in_fewer_bits(variants.without_local_steps(variants.with_gossip(config)))
+        ]
+        if len(gossip) < 2:
+            console.print("no gossip in few bits; --config.wire_dtype=int4 says why it is refused")
+        methods = []
+        for variant in [
+            *(variants.with_allreduce(config, x) for x in ("bfloat16", "int4")),
+            *gossip,
+        ]:
+            kind = "all-reduce" if variant.algorithm.name == "allreduce" else "gossip"
+            name = f"{kind} in {variant.wire_dtype}"
+            try:
+                run = _built(variant)
+            except ConfigError as error:
+                console.print(f"{name} cannot run: {error}", soft_wrap=True)
+                continue
+            seconds = self.step(run, steps)
+            console.print(f"a step of {name} takes {1e3 * seconds:.2f} ms")
+            always_sends = all(size for _, size in run.bytes_by_step)
+            tokens = token_cost.of(variant, run.topology) if always_sends else None
+            methods.append(verdict.Method(name, seconds, tokens, variants.flags(config, variant)))
+        return verdict.text(methods) if any(x.tokens for x in methods) else "no verdict"
 
 
-def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, slow: float) -> int:
+def _built(config: ConfigDict) -> Run:
+    run = consistency.build_alike(config)
+    if device_memory.limit():
+        device_memory.check(run)
+    return run
+
+
+def check(
+    config: ConfigDict,
+    sizes: Sequence[int],
+    repeats: int,
+    steps: int,
+    slow: float,
+    compare: bool = False,
+) -> int:
     """Tests `config` on this job's devices, prints the results, and returns the exit code.
 
     Args:
       config: The config of the planned run.
       sizes: The message sizes to time, in bytes.
-      repeats: The number of timings per size, of which the fastest is used.
+      repeats: The number of timings per size, of which the median is used.
       steps: The number of training steps to time.
       slow: The fraction of the median speed below which a link is reported as slow.
+      compare: Whether to time other methods too, and name the best.
     """
     console = screen(quiet=jax.process_index() != 0)
     if not engine_table.row(config.engine).is_one_program:
@@ -229,9 +254,11 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
             f"config.engine={config.engine!r} does not use the JAX collectives that jaxdec check "
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"
         )
-    run = consistency.build_alike(_with_enough_steps(config, steps))
-    if device_memory.limit():
-        device_memory.check(run)
+    run = _built(_with_enough_steps(config, steps))
+    if compare and run.placement.mesh is None:
+        raise ConfigError(
+            "--compare needs links, but one device has all nodes; launch it like training"
+        )
     for line in _description(run, config):
         console.print(line, soft_wrap=True)
     checks = Check(run.placement, sizes, repeats)
@@ -247,6 +274,8 @@ def check(config: ConfigDict, sizes: Sequence[int], repeats: int, steps: int, sl
     console.print(checks.gossip_cost(run, steps, train_step), soft_wrap=True)
     console.print("comparing steps with and without optimization passes", style="dim")
     console.print(checks.passes(run, train_step), soft_wrap=True)
+    if compare:
+        console.print(checks.compare(run.config, steps, console), soft_wrap=True)
     for problem in checks.problems:
         console.print(f"not healthy: {problem}", style="bold red", soft_wrap=True)
     if not checks.problems:
@@ -290,9 +319,11 @@ def _check_links(
     assert mesh is not None
     # The run's own device order. All devices of a node exchange with their counterparts.
     by_node = mesh.devices.reshape(min(config.nodes, mesh.size), -1)
-    flat = Placement(config.nodes, Mesh(by_node, ("node", "copy"), (AxisType.Auto,) * 2))
-    process_of = [device.process_index for device in by_node[:, 0].repeat(flat.nodes_per_device)]
-    table = Table(title="pod check", title_justify="left")
+    flat = spmd.senders(by_node, config.nodes)
+    of_nodes = by_node.repeat(flat.nodes_per_device, axis=0)
+    process_of = [device.process_index for device in of_nodes[:, 0]]
+    caption = "Rates count all that a host sends to others, or a node within its host."
+    table = Table(title="pod check", title_justify="left", caption=caption, caption_justify="left")
     table.add_column("collective")
     table.add_column("nodes", justify="right")
     table.add_column(f"µs at {_size(sizes[0])}", justify="right")
@@ -301,16 +332,17 @@ def _check_links(
 
     checks = Check(flat, sizes, repeats)
 
-    def row(name: str, count: int, seconds: Sequence[float]) -> None:
-        rates = (f"{rate:.2f}" for rate in _rates(sizes, seconds)[1:])
-        table.add_row(name, str(count), f"{1e6 * seconds[0]:.0f}", *rates)
+    def row(name: str, count: int, messages: float, seconds: Sequence[float]) -> float:
+        """Adds a row to the table, and returns its GB/s at the last size."""
+        rates = [messages * size / s / 1e9 for size, s in zip(sizes, seconds, strict=True)]
+        table.add_row(name, str(count), f"{1e6 * seconds[0]:.0f}", *map(_rate, rates[1:]))
+        return rates[-1]
 
-    def permutation(name: str, source: tuple[int, ...], by: Check = checks) -> list[float]:
+    def permutation(name: str, source: tuple[int, ...], by: Check = checks) -> float:
         console.print(f"measuring {name}", style="dim")
         f = functools.partial(exchange, source=source, axis_name="node")
         seconds = by.collective(name, f, lambda x: x[np.asarray(source)])
-        row(name, _moved(source), seconds)
-        return seconds
+        return row(name, _moved(source), spmd.messages_per_host(of_nodes, source), seconds)
 
     found = sources(run)
     grouped = compiler.IF_IN_GROUPS.get(flat.platform) if flat.nodes_per_device == 1 else None
@@ -322,37 +354,20 @@ def _check_links(
     checks.problems += in_groups.problems
     table.add_section()
     speed = {
-        (a, b): _rates(sizes, permutation(f"process {a} → {b}", source))[-1]
+        (a, b): permutation(f"process {a} → {b}", source)
         for (a, b), source in links(list(found.values()), process_of).items()
     }
     table.add_section()
     console.print("measuring all-reduce", style="dim")
-    mean = functools.partial(jax.lax.pmean, axis_name="node")
-    seconds = checks.collective(
-        "all-reduce",
-        lambda x: jnp.broadcast_to(mean(x), x.shape),
-        lambda x: np.broadcast_to(x.mean(axis=0), x.shape),
-    )
-    row("all-reduce", config.nodes, seconds)
+    seconds = checks.collective("all-reduce", spmd.mean, lambda x: x.mean(axis=0, keepdims=True))
+    rings = spmd.messages_per_host(by_node, range(-1, len(by_node) - 1))
+    row("all-reduce", config.nodes, rings * (2 - 2 / len(by_node)), seconds)
     console.print(table)
     return [*checks.problems, *slow_links(speed, slow)]
 
 
-def _isolated(config: ConfigDict) -> ConfigDict:
-    """Returns a copy of `config` whose topology has no edges, to time a step without gossip.
-
-    An algorithm that computes global averages, such as all-reduce, still does so.
-    """
-    config = config.copy_and_resolve_references()
-    config.allow_unstable = True
-    config.mesh.update({"node": None, "local": 1})
-    for field in config.topology:
-        config.topology[field] = {"name": "isolated", "lazy": False}.get(field)
-    return config
-
-
-def _rates(sizes: Sequence[int], seconds: Sequence[float]) -> list[float]:
-    return [size / s / 1e9 for size, s in zip(sizes, seconds, strict=True)]
+def _rate(rate: float) -> str:
+    return f"{rate:.2f}" if rate >= 1 else f"{rate:.4f}"
 
 
 def _size(size: int) -> str:
@@ -368,7 +383,9 @@ def main(_: Sequence[str]) -> None:
                 f"--sizes={','.join(given.sizes)} must list message sizes in KiB, such as 64,1024"
             )
         sizes = [1024 * int(size) for size in given.sizes]
-        code = check(command.CONFIG.value, sizes, given.repeats, given.steps, given.slow)
+        code = check(
+            command.CONFIG.value, sizes, given.repeats, given.steps, given.slow, given.compare
+        )
     sys.exit(code)
 
 
@@ -376,7 +393,8 @@ def start() -> None:
     """Parses the command line and runs the check."""
     # Defined here, because a program that imports this module may have flags of these names.
     flags.DEFINE_list("sizes", ["64", "1024", "16384", "65536"], "Message sizes in KiB.")
-    flags.DEFINE_integer("repeats", 10, "Timings per size; the best counts.", lower_bound=1)
+    flags.DEFINE_integer("repeats", 10, "Timings per size; the median counts.", lower_bound=1)
     flags.DEFINE_integer("steps", 20, "Training steps to time.", lower_bound=1)
     flags.DEFINE_float("slow", 0.5, "Fraction of the median speed below which a link is slow.")
+    flags.DEFINE_bool("compare", False, "Also times other methods, and names the best.")
     command.start(main, str(__doc__), (command.CONFIG,))

@@ -1,12 +1,8 @@
 """The parts of `jaxdec check` that run training steps."""
 
-import itertools
 import os
 import sys
 import threading
-import time
-from collections.abc import Callable
-from typing import Any
 
 import jax
 import numpy as np
@@ -50,7 +46,7 @@ def try_second_stream(run: Run, train_step: TrainStep) -> None:
                 print(
                     f"not healthy: a step on two streams has hung for {limit:g} s; set "
                     "--config.disable_passes=second_stream, or raise config.watchdog_seconds if "
-                    "a step takes that long",
+                    "a step or NCCL's set-up takes that long",
                     file=sys.stderr,
                     flush=True,
                 )
@@ -77,52 +73,6 @@ def _measurements(run: Run, train_step: TrainStep | None = None) -> list[np.ndar
         jax.block_until_ready(found)
     distance = jax.jit(consensus_distance, out_shardings=run.placement.replicated)(state.params)
     return list(map(run.placement.fetch, [*found, distance]))
-
-
-def time_steps(
-    run: Run, steps: int, train_step: TrainStep | None = None
-) -> tuple[float, dict[str, jax.Array]]:
-    """Returns the seconds per training step, and the metrics of the last step."""
-    train_step = train_step or run.train_step()
-    state = run.initial_state()
-    # A user's method may have a cycle that is longer than the run.
-    batches = itertools.chain.from_iterable(run.batches() for _ in itertools.count())
-    metrics: dict[str, jax.Array] = {}
-
-    def step(batch: Any, phase: int) -> Any:
-        nonlocal state, metrics
-        state, metrics = train_step(state, batch, phase=phase)
-        return state, metrics
-
-    seconds = _seconds(run, steps, lambda: run.placement.put_batch(next(batches)), step)
-    return seconds, metrics
-
-
-def time_updates(run: Run, steps: int) -> float:
-    """Returns the seconds per optimizer update, whose gossip has no gradient to overlap with."""
-
-    def update(arguments: tuple[Any, Any, Any], *, phase: int) -> tuple[Any, Any]:
-        extra = run.algorithm.example_args(arguments[0])
-        return run.tx.update(*arguments, phase=phase, key=jax.random.key(0), **extra)
-
-    state, lifted = run.initial_state(), run.placement.lift(update, donate_argnums=())
-    return _seconds(run, steps, lambda: (state.params, state.opt_state, state.params), lifted)
-
-
-def _seconds(run: Run, steps: int, prepare: Callable[[], Any], step: Callable[..., Any]) -> float:
-    """Times `step(prepare(), phase=)`, and averages the median of each phase over a period."""
-    times: dict[int, list[float]] = {phase: [] for phase in run.phases}
-    for t in range(timed_steps(run, steps)):
-        phase, argument = run.phases[t % len(run.phases)], jax.block_until_ready(prepare())
-        start = time.perf_counter()
-        jax.block_until_ready(step(argument, phase=phase))
-        times[phase].append(time.perf_counter() - start)
-    return float(np.mean([np.median(times[phase][1:]) for phase in run.phases]))  # [0] compiles.
-
-
-def timed_steps(run: Run, steps: int) -> int:
-    """Returns how many steps run in order to time `steps` steps, and each phase at least once."""
-    return len(run.phases) + max(steps, len(run.phases))
 
 
 def hidden_share(exposed: float, alone: float) -> str:

@@ -1,10 +1,19 @@
-"""Weighs gossip's shorter steps against the further tokens that it needs for the same loss."""
+"""How many more tokens than an exact all-reduce a method needs for the same loss."""
 
 import numpy as np
+from ml_collections import ConfigDict
+
+from jaxdec import algorithms
+from jaxdec.topology import Topology
+from jaxdec.training.configuration import factories
 
 # By the number of nodes, the tokens of one-peer gossip as a multiple of all-reduce's.
 # experiments/token_cost measures them.
 MEASURED = {1: 1.0, 4: 1.16, 16: 1.685}
+GOSSIP_IN_FEW_BITS = 1.01  # A further factor.
+ALL_REDUCE_IN_INT4 = 1.04
+# These costs are applied to no graph on which a step leaves more of the consensus distance.
+MAX_LEFT = 0.85
 
 
 def measured(nodes: int) -> float:
@@ -12,16 +21,16 @@ def measured(nodes: int) -> float:
     return float(np.interp(np.log(nodes), np.log(list(MEASURED)), list(MEASURED.values())))
 
 
-def verdict(speedup: float, nodes: int) -> str:
-    """Says whether gossip pays, if its steps are `speedup` times as fast as all-reduce's."""
-    if speedup <= 1:
-        return "Gossip's steps are no shorter, so it may take no more tokens: use all-reduce."
-    cost, known = measured(nodes), min(nodes, max(MEASURED))
-    text = (
-        f"Gossip may take {100 * (speedup - 1):.0f} % more tokens before it loses. By a study of "
-        f"a tiny GPT, {known} nodes that gossip at every step take about {100 * (cost - 1):.0f} % "
-        "more for the same loss"
-    )
-    if speedup <= cost:
-        return f"{text}, which uses up the gain: use all-reduce, or measure your model's cost."
-    return f"{text}, which leaves a gain. Other models, and local steps, can cost more."
+def of(config: ConfigDict, graph: Topology) -> float | None:
+    """Returns a config's cost, or None if it mixes much less than the measured methods."""
+    if config.algorithm.name == "allreduce":
+        return ALL_REDUCE_IN_INT4 if config.wire_dtype == "int4" else 1.0
+    compresses = config.algorithm.name in algorithms.having(compresses=True)
+    messages = [graph.messages(t) for t in range(graph.period)]
+    pauses = config.local_steps or not all(messages) or np.mean(messages) <= graph.n / 2
+    # A few rounds count, so that a rare global average cannot make up for slow mixing.
+    rounds = [graph.matrix(t) for t in reversed(range(2 * graph.n.bit_length()))]
+    left = np.linalg.norm(np.linalg.multi_dot(rounds) - 1 / graph.n, 2) ** (1 / len(rounds))
+    if compresses or pauses or left > MAX_LEFT:
+        return None
+    return measured(graph.n) * (GOSSIP_IN_FEW_BITS if factories.has_references(config) else 1)

@@ -13,6 +13,12 @@ from jaxdec.xla.jaxprs import jaxprs_of, variables, walk, work_of
 
 Flops = collections.Counter[str]  # By the dtype of the operands.
 
+# The `jax.named_scope` of the built-in causal attention, where it does not use cuDNN.
+ATTENTION = "causal_attention_scores"
+# The model FLOPs utilization that predictions assume. docs/pays.md lists published values.
+TYPICAL_MFU = 0.45
+ASSUMPTION = f"the model's FLOPs at {100 * TYPICAL_MFU:.0f} % of the device's peak"
+
 _DTYPES = ("float32", "float16", "bfloat16")
 # The vendors' published dense TFLOP/s for `_DTYPES`, by a pattern of `device_kind`. The first match
 # counts. JAX multiplies float32 as TF32 on GPUs that have it, and as bfloat16 on TPUs. The T4 and
@@ -56,12 +62,18 @@ def peak(device_kind: str, dtype: str) -> float | None:
     return None
 
 
+def peak_seconds(counts: Flops, device_kind: str) -> float:
+    """Returns the time of `counts` at the peak of their main dtype, or 0 if that is unknown."""
+    rate = peak(device_kind, counts.most_common(1)[0][0]) if counts else None
+    return counts.total() / rate if rate else 0.0
+
+
 def of_gradient(forward: core.Jaxpr, is_trained: Sequence[bool]) -> Flops:
     """Returns the FLOPs of the products and convolutions in a forward and a backward pass.
 
     The backward pass repeats each product once for every operand that depends on a trained input.
     Only the forward pass is read, so rematerialization does not count. A `cond` counts as its most
-    expensive branch, and cuDNN's attention as if it had no mask.
+    expensive branch, and cuDNN's and the built-in attention as if they had no mask.
 
     Args:
       forward: The computation of the loss.
@@ -139,7 +151,10 @@ def _count_scan(equation: core.JaxprEqn, is_active: list[bool]) -> tuple[Flops, 
     ]
     if later != is_active:
         return _count_scan(equation, later)
-    return Flops({dtype: n * equation.params["length"] for dtype, n in flops.items()}), outputs
+    length = equation.params["length"]
+    if ATTENTION in str(equation.source_info.name_stack):  # It visits n(n + 1)/2 of n² blocks.
+        length = math.isqrt(2 * length) ** 2
+    return Flops({dtype: n * length for dtype, n in flops.items()}), outputs
 
 
 def _aval(atom: Any) -> Any:

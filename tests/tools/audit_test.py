@@ -335,8 +335,9 @@ def test_audit_of_a_cpu_mesh_matches_expected_counts():
     assert sorted(found.phases) == [0, 1, 2]
     size = 4 * (64 * 32 + 32 + 32 * 10 + 10)
     batch = config.batch_size // 8
+    results = report.to_json(found)
     for phase, compiled in found.phases.items():
-        entry = report.to_json(found)["phases"][phase]
+        entry = results["phases"][phase]
         assert entry["counts"]["other"] == {}
         assert set(entry["counts"]["gossip"]) == {"collective-permute"}
         assert entry["gossip_bytes"] == entry["host_bytes"] == entry["least_host_bytes"] == size
@@ -345,7 +346,7 @@ def test_audit_of_a_cpu_mesh_matches_expected_counts():
         assert products == 2 * batch * (2 * 64 * 32 + 3 * 32 * 10)
         assert entry["exposed_gossip_bytes"] == size  # XLA on CPU does not overlap
         assert entry["predicted"]["exposed_s"] > 0
-    assert set(report.to_json(found)["allreduce"]["counts"]["gossip"]) == {"all-reduce"}
+    assert set(results["allreduce"]["counts"]["gossip"]) == {"all-reduce"}
     assert report.timeline(found).axes[0].get_title(loc="left") == "phase 0"
     speedup = found.allreduce.prediction.step_s / found.phases[0].prediction.step_s
     assert f"{speedup:.2f} times as fast as those of an all-reduce" in report.verdict(found)
@@ -359,7 +360,7 @@ def test_hierarchical_gossip_sends_one_model_per_host():
     config.model.hidden = (32,)
     eight = targets.find("cpu:8")
     target = dataclasses.replace(eight, hosts=(0,) * 4 + (1,) * 4)
-    found = report.to_json(audit(config, target))["phases"]
+    found = report.to_json(audit(config, target, compares=False))["phases"]
     size = 4 * (64 * 32 + 32 + 32 * 10 + 10)
     # Leaves are padded to a multiple of the replicas that share them.
     merging = [entry for entry in found if entry["least_host_bytes"]]
@@ -371,6 +372,36 @@ def test_hierarchical_gossip_sends_one_model_per_host():
             "collective-permute",
             "all-gather",
         }
+
+
+@pytest.mark.slow
+def test_a_step_computes_at_45_percent_of_the_peak_or_at_its_roofline():
+    config = stdlib_gpt.get_config()
+    config.update(nodes=1, batch_size=2, model={"layers": 1, "width": 16}, data={"context": 256})
+    target = targets.find("cpu:1")
+
+    def compiled(memory_rate):
+        chip = dataclasses.replace(target.chip, memory_rate=memory_rate)
+        return audit(config, dataclasses.replace(target, chip=chip), compares=False).phases[0]
+
+    weights, attention = 512 * 6 * (12 * 16**2 + 256 * 16), 512 * 12 * 256 * 16
+    fast, slow = compiled(1e15), compiled(1.0)
+    assert fast.prediction.step_s == pytest.approx((weights + attention) / 100e9 / 0.45)
+    assert sum(x.flops for x in slow.schedule.operations) == weights
+    assert slow.prediction.step_s == pytest.approx(sum(x.bytes for x in slow.schedule.operations))
+    assert slow.compute_source.startswith("the roofline")
+
+
+@pytest.mark.parametrize(
+    ("kind", "sent"), [("all-reduce", 56), ("reduce-scatter", 28), ("all-gather", 224)]
+)
+def test_a_ring_has_a_step_for_each_device_of_each_host(kind, sent):
+    module = hlo.Module(f"""HloModule m, is_scheduled=true
+ENTRY %main (x: f32[8]) -> f32[8] {{
+  %x = f32[8] parameter(0)
+  ROOT %y = f32[8] {kind}(%x), replica_groups={{}}
+}}""")
+    assert read(module, nodes.make_mesh(8), [0] * 4 + [1] * 4).host_bytes == sent
 
 
 def _options(config):

@@ -6,8 +6,10 @@ import re
 import sys
 
 import jax
+import numpy as np
 import pytest
 
+from jaxdec.tools.runtime import spmd
 from jaxdec.training.configuration import communication
 from jaxdec.training.run import TrainStep
 from jaxdec.xla import late_gather, streams
@@ -35,6 +37,36 @@ def test_a_machine_with_fewer_devices_than_nodes_is_checked_too():
     assert done.returncode == 0, done
     assert "no links to test" in done.stdout
     assert "optimization passes differ by" in done.stdout
+
+
+@pytest.mark.slow
+def test_rates_count_all_devices_and_the_verdict_weighs_steps_by_tokens(monkeypatch):
+    time_steps = spmd.time_steps
+
+    def timed(run, *args):
+        seconds, metrics = time_steps(run, *args)
+        return seconds * {"int2": 100, "int4": 105}.get(run.config.wire_dtype, 200), metrics
+
+    monkeypatch.setattr(
+        spmd, "_timed", lambda f, x, **k: (jax.block_until_ready(f(x, **k)), 1e-3)[1]
+    )
+    monkeypatch.setattr(spmd, "time_steps", timed)
+    flags = "--config.nodes=2", "--config.mesh.data=4", "--sizes=1,1000", "--steps=1", "--compare"
+    done = runs.call(*CHECK, *flags, "--config.topology.name=one_peer_exponential")
+    assert done.returncode == 0, done
+    assert re.search(r"round 0.* 4\.10 ", done.stdout)
+    assert len(re.findall(r"a step of .* takes", done.stdout)) == 4
+    # Two nodes that gossip need 1.09 times the tokens, and the all-reduce in int4 1.04 times.
+    assert "use all-reduce in int4.\nFlags: --config.algorithm.name=allreduce" in done.stdout
+
+
+def test_a_host_sends_the_messages_of_all_its_nodes(monkeypatch):
+    monkeypatch.setattr(spmd, "host_of", lambda device: device.id // 4)
+    by_node = np.reshape(jax.devices(), (4, 2))
+    assert spmd.messages_per_host(by_node, (3, 0, 1, 2)) == 2
+    assert spmd.messages_per_host(by_node, (2, 3, 0, 1)) == 4
+    monkeypatch.setattr(spmd, "time_collective", lambda placement, f, size, repeats: size)
+    assert spmd.time_transfers([4000], 1, inside=False)[0] == ("permute", 2, 4000, 1000)
 
 
 @pytest.mark.slow

@@ -1,8 +1,10 @@
 """`jaxdec plan` predicts the traffic of the program that the compiler makes of a config."""
 
 import dataclasses
+import json
 import re
 
+import jax
 import pytest
 
 import jaxdec
@@ -12,8 +14,9 @@ from jaxdec.tools.audit import audit, targets
 from jaxdec.tools.runtime import options, report
 from jaxdec.tools.runtime.compute import Compute
 from jaxdec.tools.runtime.network import Link
+from jaxdec.tools.runtime.plan import for_config
 from jaxdec.tools.runtime.profile import Model, Profile
-from tests import methods
+from tests import methods, runs
 
 BYTES = 4 * (65 * 256 + 257 * 10)
 RING = {"topology.name": "alternating_exponential_ring", "topology.local": 4}
@@ -112,10 +115,11 @@ def test_all_reduce_is_recommended_if_tokens_use_up_the_gain(cost, pays, monkeyp
     found = planned(config_of({"nodes": 4, "wire_dtype": "bfloat16"}), profile)
     baseline = next(each for each in found if each.name == options.ALL_REDUCE)
     assert baseline.nic_bytes == pytest.approx(1.5 * BYTES / 2)
-    assert (found[0] is not baseline) == pays
     # The all-reduce takes 0.225 s, and starts 0.15 s before the end of the gradient.
+    assert baseline.seconds == pytest.approx(0.375)
+    assert found[0].name == ("one_peer_exponential" if pays else options.ROUNDED_ALL_REDUCE)
     text = report.reasons(profile, 4, found)
-    assert "300 ms of computation per step. Gossip may take 25 % more tokens" in text
+    assert "300 ms of computation per step (from the profile)" in text
     assert ("use all-reduce" in text) != pays
 
 
@@ -138,5 +142,92 @@ def test_plan_and_audit_count_few_bits_alike(fields):
     # The devices' shares and the nodes' slices are padded.
     assert compiled.per_step["host_bytes"] == pytest.approx(compiled.least_host_bytes[0], rel=0.05)
     assert compiled.per_step["host_bytes"] == pytest.approx(own.nic_bytes, rel=0.15)
-    assert not {"exponential", "AD-PSGD"} & {each.name for each in found}
-    assert f"use {found[0].name}" in report.reasons(profile_of(2), 4, found)
+    assert ("exponential" in {each.name for each in found}) == ("algorithm.name" in fields)
+
+
+def run_plan(tmp_path, *flags):
+    done = runs.call("plan", *flags, f"--json={tmp_path}/plan.json")
+    assert done.returncode == 0, done.stderr
+    return json.loads((tmp_path / "plan.json").read_text())["plans"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fields", "rate", "method"),
+    [
+        ({"topology.name": "isolated"}, 1e3, "one_peer_exponential .* in int2"),
+        ({"algorithm.name": "allreduce"}, 1e3, "one_peer_exponential .* in int2"),
+        ({"nodes": 16}, 2e5, "all-reduce in int4"),
+        ({"mesh.data": 2}, 1e10, "all-reduce"),
+    ],
+    ids=str,
+)
+def test_the_recommended_method_mixes_and_its_flags_select_it(fields, rate, method, tmp_path):
+    profile_of(2 if "mesh.data" in fields else 1, between=Link(rate)).save(tmp_path / "profile")
+    fields = {"nodes": 4, "model.hidden": "(256,)", "steps": 2, "schedule.warmup_steps": 0} | fields
+    flags = ["--config=quickstart", *(f"--config.{name}={x}" for name, x in fields.items())]
+    plan = run_plan(tmp_path, *flags, f"--profile={tmp_path}/profile")
+    assert re.fullmatch(method, plan["recommended"])
+    chosen = re.search("Flags: (.*)", plan["verdict"])[1].split()
+    again = run_plan(tmp_path, *flags, *chosen, f"--profile={tmp_path}/profile")
+    assert "Flags: none" in again["verdict"]
+    assert again["options"][0]["seconds"] == plan["options"][0]["seconds"]
+
+
+@pytest.mark.parametrize(
+    "graph",
+    [
+        jaxdec.topology.isolated(4),
+        jaxdec.topology.with_mean(jaxdec.topology.isolated(4), 2),
+        jaxdec.topology.with_mean(jaxdec.topology.ring(32), 50),
+    ],
+    ids=lambda graph: graph.name,
+)
+def test_a_graph_that_hardly_mixes_has_no_known_cost(graph):
+    assert token_cost.of(config_of({}), graph) is None
+
+
+@pytest.mark.parametrize(
+    ("shapes", "first"),
+    [
+        (dict.fromkeys(range(20), (1000, 1000)), 0.5),  # A third, and a quarter of the rest.
+        ({"tied": (20_000, 1000)}, 1),
+        (dict.fromkeys(range(4), (5, 1000, 1000)), 1),
+        ({"embedding": (5000, 1000)} | {str(i): (1000, 1000) for i in range(15)}, 2 / 3),
+    ],
+)
+def test_embeddings_and_scanned_layers_are_summed_last(shapes, first):
+    params = {name: jax.ShapeDtypeStruct(x, "float32") for name, x in shapes.items()}
+    profile = dataclasses.replace(profile_of(1), model=Model("own", 80e6))
+    assert options._sent_at(params, profile, 1)[0] == pytest.approx(first)
+
+
+def test_the_compute_time_follows_the_batch_or_the_peak():
+    config = config_of({"nodes": 2, "batch_size": 64, "mesh.data": 2})
+    scaled = for_config(profile_of(2, batch=4 * 65), config, None).compute
+    assert (scaled.mean, scaled.source) == (
+        1.2,
+        "from the profile, scaled to 4 times its batch size",
+    )
+    unmeasured = dataclasses.replace(profile_of(2, device="A100"), compute=Compute())
+    flops = 2 * 16 * (2 * 64 * 256 + 3 * 256 * 10)
+    assert for_config(unmeasured, config, None).compute.mean == pytest.approx(flops / 156e12 / 0.45)
+    with pytest.raises(jaxdec.errors.ConfigError, match="the peak of device='A9'"):
+        for_config(dataclasses.replace(unmeasured, device="A9"), config, None)
+
+
+@pytest.mark.slow
+def test_plan_and_audit_agree_on_a_measured_compute_time(tmp_path):
+    flags = "--config=quickstart", "--config.nodes=4", "--config.model.hidden=(256,)"
+    cluster = "--target=cpu:4", "--link=1Mbit/s", "--compute_seconds=0.3"
+    done = runs.call("audit", *flags, *cluster, f"--json={tmp_path}/audit.json")
+    assert "300 ms of computation per step (as measured)" in done.stdout
+    audited = json.loads((tmp_path / "audit.json").read_text())
+    transfer = BYTES / 125e3
+    speedup = (0.3 + 1.5 * transfer) / (0.3 + transfer)
+    assert audited["speedup"] == pytest.approx(speedup, rel=0.01)
+    profile_of(1, engine="serial", between=Link(125e3, 50e-6)).save(tmp_path / "profile")
+    plan = run_plan(tmp_path, *flags, f"--profile={tmp_path}/profile")
+    [own] = [each for each in plan["options"] if each["is_own"]]
+    assert own["speedup"][0] == pytest.approx(speedup, rel=0.01)
+    assert plan["verdict"] in done.stdout

@@ -15,13 +15,13 @@ from collections import defaultdict
 
 import numpy as np
 import pytest
+from jaxdec.tools.runtime.bounds import least_seconds
 from rich.console import Console
 
 from configs import quickstart
 from jaxdec import topology as topologies
 from jaxdec.errors import ConfigError
 from jaxdec.tools.runtime import calibrate, options, report, traces
-from jaxdec.tools.runtime.bounds import least_seconds
 from jaxdec.tools.runtime.compute import DISTRIBUTIONS, Compute
 from jaxdec.tools.runtime.model import OVERLAPS, Work, ends, step_seconds
 from jaxdec.tools.runtime.network import Link, Network, Round
@@ -29,6 +29,7 @@ from jaxdec.tools.runtime.profile import load
 from jaxdec.tools.simulator.ad_psgd import Cluster
 from jaxdec.tools.simulator.baselines import allreduce_ends, dpsgd_ends
 from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
+from jaxdec.training.run import TrainStep
 from tests import ROOT, runs
 
 LINK = Link(bandwidth=100.0, latency=0.01)
@@ -281,6 +282,7 @@ def test_a_profile_is_read_as_it_was_saved(tmp_path):
         ({"engine": "hosts"}, "engine='hosts' is unknown; did you mean host?"),
         ({"compute": {"mean": 0.1, "sdt": 1}}, "compute.sdt is unknown; did you mean std?"),
         ({"compute": {"mean": True}}, "compute.mean=True must be a number"),
+        ({"compute": {}}, "compute.mean is missing; add it, or a device"),
         ({"devices": 4}, "'inside' is required because each host has 4 devices"),
         ({"compute": {"mean": 1, "distribution": "empirical"}}, "needs compute.samples with two"),
     ],
@@ -288,6 +290,12 @@ def test_a_profile_is_read_as_it_was_saved(tmp_path):
 def test_bad_profiles(tmp_path, changes, message):
     with pytest.raises(ConfigError, match=re.escape(message)):
         load(written(tmp_path, **changes))
+
+
+@pytest.mark.parametrize(("rate", "hints"), [("25", True), ("25B/s", False), ("3e9", False)])
+def test_a_low_rate_without_a_unit_gets_a_hint(rate, hints, tmp_path, capsys):
+    load(written(tmp_path), {"bandwidth": rate})
+    assert ("means bytes per second; for 25Gbit/s" in capsys.readouterr().err) == hints
 
 
 def planned(tmp_path, nodes, fields=(), **changes):
@@ -301,11 +309,11 @@ def test_gossip_wins_on_slow_links_and_all_reduce_where_nothing_is_to_gain(tmp_p
     profile, slow = planned(tmp_path, 8)
     assert slow[0].name != options.ALL_REDUCE
     assert slow[0].speedup[0] > 1.5
-    assert "times as fast as all-reduce" in report.reasons(profile, 8, slow)
+    assert "use gossip on" in report.reasons(profile, 8, slow)
     alike = {"compute": {"mean": 0.02}, "between": {"bandwidth": "100Gbit/s"}}
     profile, fast = planned(tmp_path, 8, **alike)
     assert fast[0].name == options.ALL_REDUCE
-    assert "8 nodes: all-reduce wins" in report.reasons(profile, 8, fast)
+    assert "use all-reduce in bfloat16" in report.reasons(profile, 8, fast)
 
 
 def test_peers_wait_for_their_hub_only_in_short_rounds(tmp_path):
@@ -338,7 +346,6 @@ def test_unstable_topologies_are_marked(tmp_path):
             {},
             "the profile is for model.name='mlp' with model.bytes=340008",
         ),
-        (8, {"algorithm.name": "allreduce"}, {}, "'allreduce' does not gossip"),
         (8, {"engine": "host", "wire_compression": True}, {}, "True cannot be planned"),
         (8, {"local_steps": 4, "outer.delay": 5}, {}, "delay=5 must be an integer from 0 to"),
         (6, {"topology.name": "hypercube"}, {}, "--nodes=6: config: topology hypercube: n=6 must"),
@@ -427,6 +434,26 @@ def test_processes_are_calibrated(tmp_path, extra):
     profile = load(tmp_path / "profile.json")
     assert (profile.engine, profile.calibration.nodes) == ("host", (2, 2))
     assert profile.between.bandwidth > 1e6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("axis", ["data", "model"])
+def test_calibration_times_each_device_on_its_share_of_the_batch(axis, monkeypatch):
+    rows, call = set(), TrainStep.__call__
+
+    def watched(self, state, batch, phase):
+        rows.update(x.data.shape for x in batch["labels"].addressable_shards)
+        return call(self, state, batch, phase=phase)
+
+    monkeypatch.setattr(TrainStep, "__call__", watched)
+    monkeypatch.setattr(calibrate, "SIZES", 1)
+    config = quickstart.get_config()
+    config.update(nodes=4, batch_size=4 * 4 * 13, mesh={axis: 4}, model={"hidden": ()})
+    assert calibrate.calibrate(config, bandwidth=1e9).batch == 13 * (64 + 1)
+    assert rows == {(1, 13)}
+    config.mesh[axis] = 16
+    with pytest.raises(ConfigError, match="= 16 devices, but found 8; use that many"):
+        calibrate.calibrate(config, bandwidth=1e9)
 
 
 def test_seconds_of_a_trace(tmp_path):

@@ -30,11 +30,13 @@ from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology, complete
 from jaxdec.training.build import build
 from jaxdec.training.configuration import automatic, factories
-from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.configuration.variants import with_allreduce
 from jaxdec.training.optimizer.algorithm import Factory
+from jaxdec.training.reporting.throughput import model_flops
 from jaxdec.training.run import Run
 from jaxdec.training.tasks.task import Task
+from jaxdec.xla import flops
 from jaxdec.xla.compiler import Options
 
 # Autotuning needs a real device.
@@ -52,12 +54,14 @@ class Compiled:
       prediction: its predicted timing on the target.
       memory: the compiler's memory analysis, in bytes per device by kind of buffer.
       seconds: the compile time.
+      compute_source: how the prediction's compute time was chosen.
     """
 
     schedule: Schedule
     prediction: Prediction
     memory: dict[str, int]
     seconds: float
+    compute_source: str = ""
 
     @property
     def peak_memory(self) -> int:
@@ -78,12 +82,13 @@ class Audit:
       least_host_bytes: for each entry of `phases`, a lower bound on the bytes that the busiest host
         sends.
       allreduce: the same step with an all-reduce in bfloat16. None if the comparison was
-        skipped, or if the config already uses all-reduce.
+        skipped, or if the config already uses an exact all-reduce.
       memory: the peak memory of initialization, the step and evaluation, or None if only the step
         was compiled.
       cycle: the order in which the variants run, as keys of `phases`. Training repeats this cycle.
         It is empty if a variant chooses its communication while it runs.
       nodes: the number of nodes, on which the cost of gossip in tokens depends.
+      run: the audited run, if the verdict is to compare it with other methods.
     """
 
     target: Target
@@ -94,6 +99,7 @@ class Audit:
     memory: Memory | None = None
     cycle: tuple[int, ...] = ()
     nodes: int = 1
+    run: Run | None = None
 
     @property
     def speedup(self) -> float | None:
@@ -151,9 +157,10 @@ def audit(
     if engine_table.row(config.engine).uses_hub:
         return _audit_peer(config, target, all_stages)
     run = build_for(config, target)
-    compares &= config.algorithm.name != "allreduce"
-    baseline = build_for(with_allreduce(config), target) if compares else None
-    return audit_run(run, target, phases, baseline, all_stages=all_stages)
+    needs_baseline = compares and (config.algorithm.name != "allreduce" or run.gossip.few_bits)
+    baseline = build_for(with_allreduce(config), target) if needs_baseline else None
+    found = audit_run(run, target, phases, baseline, all_stages=all_stages)
+    return dataclasses.replace(found, run=run if compares and config.nodes > 1 else None)
 
 
 def audit_run(
@@ -245,34 +252,6 @@ def build_for(
     return build(config, task, optimizer, abstract=True, devices=target.devices, host_of=host_of)
 
 
-def with_allreduce(config: ConfigDict) -> ConfigDict:
-    """Returns the baseline config: the same optimizer, with an all-reduce in bfloat16."""
-    config = config.copy_and_resolve_references()
-    own = config.algorithm.to_dict()
-    optimizer = "adamw" if "adam" in own["name"] else "momentum"
-    kept = (
-        "learning_rate",
-        "weight_decay",
-        "l2",
-        "decay",
-        "clip_norm",
-        "b1",
-        "b2",
-        "eps",
-        "momentum",
-    )
-    config.algorithm.update({field: None for field in own if field not in kept})
-    config.algorithm.update({"name": "allreduce", "optimizer": optimizer})
-    config.wire_dtype = "bfloat16"
-    config.local_steps, config.outer = None, default_config().outer
-    if config.mesh.data > 1:  # One all-reduce over all devices overlaps better than two in a row.
-        config.nodes *= config.mesh.data
-        config.mesh.update(node=None, local=1, data=1)
-        config.topology = default_config().topology
-        config.topology.name = "complete"
-    return config
-
-
 def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compiled]:
     """Compiles and analyzes the training step for each (run, step number) in `steps`.
 
@@ -292,16 +271,37 @@ def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compi
 def _compile(lowered: jax.stages.Lowered, run: Run, target: Target) -> Compiled:
     mesh = run.placement.mesh
     assert mesh is not None
-    return analyze(lowered, mesh, target)
+    return analyze(lowered, mesh, target, peak_seconds(run, target))
 
 
-def analyze(lowered: jax.stages.Lowered, mesh: jax.sharding.Mesh, target: Target) -> Compiled:
-    """Compiles and analyzes a step that was lowered for a mesh of the target's devices."""
+def peak_seconds(run: Run, target: Target) -> float:
+    """Returns the time of the model's FLOPs per step at the target's peak, or 0 if unknown."""
+    counts = model_flops(run, run.abstract_batch(run.batch_shapes - 1))
+    seconds = flops.peak_seconds(counts, target.devices[0].device_kind)
+    seconds = seconds or counts.total() / target.chip.flops
+    return seconds * run.settings.nodes / len(target.devices)
+
+
+def analyze(
+    lowered: jax.stages.Lowered, mesh: jax.sharding.Mesh, target: Target, peak_s: float = 0.0
+) -> Compiled:
+    """Compiles and analyzes a step that was lowered for a mesh of the target's devices.
+
+    Without `peak_s`, from `peak_seconds`, the FLOPs of the compiled step count as the model's.
+    """
     start = time.perf_counter()
     compiled = lowered.compile(compiler_options=AHEAD_OF_TIME.get(target.platform))
     seconds = time.perf_counter() - start
     schedule = read(hlo.Module(str(compiled.as_text())), mesh, _hosts(mesh, target))
-    return Compiled(schedule, predict(schedule, target.chip), buffers(compiled), seconds)
+    peak_s = peak_s or sum(x.flops for x in schedule.operations) / target.chip.flops
+    roofline = sum(x.seconds(target.chip) for x in schedule.operations)
+    compute, source = peak_s / flops.TYPICAL_MFU, flops.ASSUMPTION
+    if target.compute_seconds is not None:
+        compute, source = target.compute_seconds, "as measured"
+    elif roofline > compute:
+        compute, source = roofline, f"the roofline without attention, which exceeds {source}"
+    prediction = predict(schedule, target.chip, compute)
+    return Compiled(schedule, prediction, buffers(compiled), seconds, source)
 
 
 def _hosts(mesh: jax.sharding.Mesh, target: Target) -> tuple[int, ...]:

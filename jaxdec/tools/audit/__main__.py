@@ -1,6 +1,7 @@
 """Compiles a config for a target platform, and reports the expected performance.
 
-The report covers step time, memory, and how much communication overlaps with computation.
+The report covers step time, memory, and how much communication overlaps with computation. It
+ends with the verdict of `jaxdec plan`. Without --compute_seconds, a step runs at 45 % of the peak.
 
 Run: jaxdec audit --config=configs/NAME.py --target=cuda:h100:2x8
 
@@ -9,7 +10,6 @@ DEVICES is per host. A TPU target is tpu:KIND:SHAPE, where KIND is v5e, v5p or v
 slice shape, AxB or AxBxC. A CPU target is cpu:DEVICES.
 """
 
-import dataclasses
 import json
 from collections.abc import Sequence
 
@@ -26,26 +26,25 @@ TIMELINE = flags.DEFINE_string("timeline", None, "Plots the schedule to this .pn
 LINK = flags.DEFINE_string(
     "link", None, "Outgoing bandwidth per host (on TPUs, per link), such as 25Gbit/s."
 )
+COMPUTE = flags.DEFINE_float("compute_seconds", None, "The measured compute time of a step.")
 
 
 def main(_: Sequence[str]) -> None:
     """Runs the audit. Exits with 2 if the config or the target is invalid."""
     with command.failures():
         json_file, timeline_file = command.output(JSON), command.output(TIMELINE, ".png")
-        target = targets.find(str(TARGET.value))
-        if LINK.value is not None:
-            linked = target.chip.leaving_at(targets.rate("--link", LINK.value))
-            target = dataclasses.replace(target, chip=linked)
+        target = targets.find(str(TARGET.value)).measured(LINK.value, COMPUTE.value)
         found = audit(command.CONFIG.value, target, all_stages=True)
         for table in report.tables(found):
             screen().print(table, "")
-        screen().print(report.verdict(found), soft_wrap=True)
+        results = report.to_json(found)
+        screen().print(results["verdict"], soft_wrap=True)
         for sentence in found.memory.advice if found.memory else ():
             screen().print(sentence, soft_wrap=True)
         if engine_table.row(command.CONFIG.value.engine).uses_hub:
             screen().print("Peers exchange outside this step; jaxdec plan predicts their traffic.")
         if json_file is not None:
-            json_file.write_text(json.dumps(report.to_json(found), indent=1))
+            json_file.write_text(json.dumps(results, indent=1))
         if timeline_file is not None:
             report.timeline(found).savefig(timeline_file, dpi=150)
 

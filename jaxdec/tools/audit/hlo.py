@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxdec.tools.audit.groups import integers, replica_groups
+from jaxdec.xla.flops import ATTENTION
 
 COLLECTIVES = (
     "all-gather",
@@ -63,6 +64,7 @@ class Instruction:
       result: its output arrays, with nested tuples flattened.
       operands: the operand names; for a parameter its index, and for a constant its value.
       attributes: the rest of the line.
+      is_attention: whether it belongs to the built-in attention, which cuDNN replaces on GPUs.
     """
 
     name: str
@@ -70,6 +72,7 @@ class Instruction:
     result: tuple[Array, ...]
     operands: tuple[str, ...]
     attributes: str
+    is_attention: bool = False
 
     @property
     def called(self) -> tuple[str, ...]:
@@ -318,6 +321,7 @@ def _instruction(line: str) -> Instruction:
         result=_arrays(right[:end]),
         operands=(operands,) if is_text else tuple(re.findall(r"%([\w.\-]+)", operands)),
         attributes=right[closing + 1 :].lstrip(", "),
+        is_attention=ATTENTION in line,
     )
 
 

@@ -1,6 +1,5 @@
 """Audits the step of a user's own trainer, as `jaxdec audit` does that of a config."""
 
-import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -16,7 +15,10 @@ from jaxdec.training.console import screen
 
 
 def audit_step(
-    build: Callable[[np.ndarray], Sequence[Any]], target: str, link: str | None = None
+    build: Callable[[np.ndarray], Sequence[Any]],
+    target: str,
+    link: str | None = None,
+    compute_seconds: float | None = None,
 ) -> dict[str, Any]:
     """Compiles a step from `Nodes.jit` for a cluster, and prints the report of `jaxdec audit`.
 
@@ -28,6 +30,8 @@ def audit_step(
         function calls `jax.set_mesh`, that mesh stays set until the audit ends.
       target: The cluster, such as "cuda:h100:4x8" for four hosts with eight H100s each.
       link: The outgoing bandwidth per host, such as "25Gbit/s".
+      compute_seconds: The measured time of a step without communication. The default is the time
+        of the compiled FLOPs at 45 % of the device's peak, and at least that of the roofline.
 
     Returns:
       The results that `jaxdec audit --json` writes, without an all-reduce baseline.
@@ -46,10 +50,7 @@ def audit_step(
       >>> int(found["phases"][0]["gossip_bytes"])
       512
     """
-    cluster = targets.find(target)
-    if link is not None:
-        chip = cluster.chip.leaving_at(targets.rate("link", link))
-        cluster = dataclasses.replace(cluster, chip=chip)
+    cluster = targets.find(target).measured(link, compute_seconds)
     with jax.set_mesh(None):
         step, state, *args = build(np.array(cluster.devices))
         if not isinstance(step, Step) or {*step.nodes.mesh.devices.flat} != {*cluster.devices}:

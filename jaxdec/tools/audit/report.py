@@ -6,10 +6,12 @@ from typing import Any
 from matplotlib.figure import Figure
 from rich.table import Table
 
-from jaxdec.tools import token_cost
 from jaxdec.tools.audit import Audit, Compiled
 from jaxdec.tools.audit.memory import Memory
 from jaxdec.tools.audit.schedule import Transfer
+from jaxdec.tools.audit.targets import Chip
+from jaxdec.tools.runtime import audited
+from jaxdec.tools.runtime.model import MAX_PARTS
 from jaxdec.tools.tables import titled
 from jaxdec.xla.compiler import IF_IN_GROUPS
 
@@ -22,24 +24,29 @@ def to_json(audit: Audit) -> dict[str, Any]:
 
     Sizes are in bytes, times are in seconds, and shares are fractions rather than percentages.
     """
-    link_rate = audit.target.chip.leaving_rate
-    return {
+    chip = audit.target.chip
+    results: dict[str, Any] = {
         "target": audit.target.name,
         "flags": audit.options,
         "phases": [
             {"phase": phase, "least_host_bytes": audit.least_host_bytes[phase]}
-            | _phase(compiled, link_rate)
+            | _phase(compiled, chip)
             for phase, compiled in audit.phases.items()
         ],
-        "allreduce": None if audit.allreduce is None else _phase(audit.allreduce, link_rate),
+        "allreduce": None if audit.allreduce is None else _phase(audit.allreduce, chip),
+        "gossips": audit.run is None or audit.run.settings.algorithm.gossips,
         "per_step": audit.per_step,
         "speedup": audit.speedup,
-        "verdict": verdict(audit),
+        "verdict": _assumptions(audit),
         "memory": None if audit.memory is None else audit.memory._asdict(),
     }
+    if audit.run is not None:
+        plan = audited.plan(audit.run, audit.target, results)
+        results |= {"plan": plan, "verdict": f"{results['verdict']}\n{plan['verdict']}"}
+    return results
 
 
-def _phase(compiled: Compiled, link_rate: float) -> dict[str, Any]:
+def _phase(compiled: Compiled, chip: Chip) -> dict[str, Any]:
     schedule, prediction = compiled.schedule, compiled.prediction
     gossip = schedule.gossip
     return {
@@ -61,15 +68,18 @@ def _phase(compiled: Compiled, link_rate: float) -> dict[str, Any]:
         "gossip_bytes": schedule.gossip_bytes,
         "exposed_gossip_bytes": schedule.exposed_bytes,
         "flops_in_flight_share": schedule.share_in_flight(gossip),
+        "compute_in_flight_share": schedule.share_in_flight(gossip, chip),
+        "sent_at": schedule.sent_at(chip, MAX_PARTS),
         "spans_all_products": schedule.spans_all_products(gossip),
         "host_bytes": schedule.host_bytes,
         "predicted": {
             "step_s": prediction.step_s,
             "exposed_s": prediction.exposed_s,
             "compute_s": prediction.compute_s,
+            "compute_source": compiled.compute_source,
             "transfer_s": prediction.transfer_s,
             "ideal_s": prediction.ideal_s,
-            "link_bytes_per_s": link_rate,
+            "link_bytes_per_s": chip.leaving_rate,
         },
         "memory_bytes": compiled.memory,
         "peak_memory_bytes": compiled.peak_memory,
@@ -129,18 +139,21 @@ def tables(audit: Audit) -> list[Table]:
 
 
 def verdict(audit: Audit) -> str:
-    """Returns a few sentences that state the assumptions, and say whether gossip pays."""
-    compute = max(step.prediction.compute_s for step in audit.phases.values())
+    """Returns a few sentences that state the assumptions, and name the best method."""
+    return to_json(audit)["verdict"]
+
+
+def _assumptions(audit: Audit) -> str:
+    step = max(audit.phases.values(), key=lambda step: step.prediction.compute_s)
     text = (
         f"This assumes links of {audit.target.chip.leaving_rate * 8 / 1e9:.4g} Gbit/s, and "
-        f"{1e3 * compute:,.1f} ms of computation per step, at the device's peak rates."
+        f"{1e3 * step.prediction.compute_s:.4g} ms of computation per step ({step.compute_source})."
     )
     if audit.speedup is None:
         return text
     dtype = "float32" if audit.target.platform == "cpu" else "bfloat16"  # CPUs widen the sum.
     return (
-        f"{text} Gossip's steps are {audit.speedup:.2f} times as fast as those of an all-reduce "
-        f"in {dtype}. {token_cost.verdict(audit.speedup, audit.nodes)}"
+        f"{text} Steps are {audit.speedup:.2f} times as fast as those of an all-reduce in {dtype}."
     )
 
 

@@ -64,13 +64,17 @@ class Operation(NamedTuple):
     flops: float = 0.0
     bytes: float = 0.0
 
+    def seconds(self, chip: Chip) -> float:
+        """Returns its duration, limited by either the peak FLOP/s or the memory bandwidth."""
+        return max(self.flops / chip.flops, self.bytes / chip.memory_rate)
+
 
 @dataclasses.dataclass(frozen=True)
 class Schedule:
     """The operations of a compiled training step, in execution order.
 
     The start of a collective and the wait for its result are each listed as an operation with no
-    compute cost.
+    compute cost. The built-in attention is left out, because cuDNN's needs a GPU to compile.
     """
 
     operations: Sequence[Operation]
@@ -96,20 +100,29 @@ class Schedule:
         """The gossip bytes that the busiest host sends to other hosts, summed over transfers."""
         return sum(transfer.host_bytes for transfer in self.gossip)
 
-    def share_in_flight(self, transfers: Iterable[Transfer]) -> float:
+    def share_in_flight(self, transfers: Iterable[Transfer], chip: Chip | None = None) -> float:
         """Returns the fraction of the step's FLOPs that overlap at least one of `transfers`.
 
         The overlap ends where the step waits for the transfer, or for a later one on its stream.
         Transfers of under a thousandth of the largest one's size, such as counters, do not count.
+        With a `chip`, the result is a fraction of the compute time instead.
         """
         transfers = list(transfers)
         least = max((each.bytes for each in transfers), default=0) / 1000
-        flops = np.array([operation.flops for operation in self.operations])
-        covered = np.zeros(len(flops), bool)
+        work = np.array([x.seconds(chip) if chip else x.flops for x in self.operations])
+        covered = np.zeros(len(work), bool)
         for transfer in (each for each in transfers if each.bytes >= least):
             covered[transfer.start : self._awaited[transfer.start]] = True
-        total = flops.sum()
-        return float(flops[covered].sum() / total) if total else 0.0
+        total = work.sum()
+        return float(work[covered].sum() / total) if total else 0.0
+
+    def sent_at(self, chip: Chip, parts: int) -> list[float]:
+        """For equal parts of the gossip, returns the share of the compute time that each misses."""
+        gossip = self.gossip
+        middles = (np.arange(parts) + 0.5) / parts * self.gossip_bytes
+        carriers = np.searchsorted(np.cumsum([each.bytes for each in gossip]), middles)
+        missed = {i: 1 - self.share_in_flight(gossip[i:], chip) for i in set(carriers)}
+        return [missed[i] for i in carriers]
 
     @functools.cached_property
     def _awaited(self) -> dict[int, int]:
@@ -168,6 +181,8 @@ def _operations(
     module: hlo.Module, computation: str, instruction: hlo.Instruction, times: int = 1
 ) -> Iterator[Operation]:
     """Yields the cost of `times` executions of an instruction, descending into loops and calls."""
+    if instruction.is_attention:
+        return
     if instruction.opcode in ("while", "call"):
         if instruction.opcode == "while":
             times *= module.trips(instruction)
@@ -240,8 +255,7 @@ def _host_traffic(kind: str, size: float, hosts: list[int]) -> list[tuple[int, f
             (host, own * size * (len(hosts) - own) / len(hosts))
             for host, own in zip(distinct, here, strict=True)
         ]
-    whole = size * len(hosts) if kind == "all-gather" else size
-    sent = _sent("reduce-scatter", whole, len(distinct)) * (2 if kind == "all-reduce" else 1)
+    sent = _sent(kind, size, len(hosts))  # The ring of all devices leaves each host once.
     return [(host, sent) for host in distinct] if len(distinct) > 1 else []
 
 
@@ -276,12 +290,16 @@ class Prediction(NamedTuple):
     spans: list[Span]
 
 
-def predict(schedule: Schedule, chip: Chip) -> Prediction:
+def predict(schedule: Schedule, chip: Chip, compute_s: float | None = None) -> Prediction:
     """Predicts how long the operations of a compiled training step (`schedule`) take on `chip`.
 
     Operations run in sequence, each limited by either peak FLOP/s or memory bandwidth. Transfers
     run concurrently with them, take latency + bytes / bandwidth, and queue on each link and stream.
+    If `compute_s` is given, all operations slow down by one factor, to take that long together.
     """
+    if compute_s and (speed := sum(x.seconds(chip) for x in schedule.operations) / compute_s):
+        rates = speed * chip.flops, speed * chip.memory_rate
+        chip = dataclasses.replace(chip, flops=rates[0], memory_rate=rates[1])
     step, spans = _timeline(schedule.operations, schedule.transfers, chip)
     others = [each for each in schedule.transfers if not each.is_gossip]
     alone, _ = _timeline(schedule.operations, others, chip)
@@ -299,7 +317,7 @@ def _timeline(
     arrival: dict[int, float] = collections.defaultdict(float)  # By the operation that waits.
     now, spans = 0.0, []
     for index, operation in enumerate(operations):
-        if busy := max(operation.flops / chip.flops, operation.bytes / chip.memory_rate):
+        if busy := operation.seconds(chip):
             spans.append(Span("compute", now, busy))
             now += busy
         if (transfer := starting.get(index)) is not None:

@@ -17,6 +17,7 @@ from jax.experimental import topologies
 
 from jaxdec import errors
 from jaxdec.errors import ConfigError
+from jaxdec.xla import flops
 
 GPU_DESCRIPTION = """
 gpu_device_info {{
@@ -96,141 +97,49 @@ class Chip:
 PCIE_4 = 32e9  # Sixteen lanes, in one direction.
 ETHERNET = 12.5e9  # An assumption for hosts without a standard design: one NIC of 100 Gbit/s.
 
+# By compute capability, a core's KiB of shared memory, those of a block, its FPUs and its threads.
+_CORES = {
+    (7, 0): (96, 96, 64, 2048),
+    (7, 5): (64, 64, 64, 1024),
+    (8, 0): (164, 163, 64, 2048),
+    (8, 6): (100, 99, 128, 1536),
+    (8, 9): (100, 99, 128, 1536),
+    (9, 0): (228, 227, 128, 2048),
+    (10, 0): (228, 227, 128, 2048),
+}
+# The compute capability, the cores, their GHz, and the MiB of L2 cache.
+_GPUS = {
+    "NVIDIA H100 80GB HBM3": ((9, 0), 132, 1.98, 50),
+    "NVIDIA A100-SXM4-80GB": ((8, 0), 108, 1.41, 40),
+    "NVIDIA B200": ((10, 0), 148, 1.965, 126),
+    "NVIDIA A40": ((8, 6), 84, 1.74, 6),
+    "NVIDIA L4": ((8, 9), 58, 2.04, 48),
+    "Tesla V100-SXM2-32GB": ((7, 0), 80, 1.53, 6),
+    "Tesla T4": ((7, 5), 40, 1.59, 4),
+}
+
+
+def _gpu(name: str, memory: float, memory_rate: float, link: float, network: float) -> Chip:
+    (major, minor), cores, clock, cache = _GPUS[name]
+    shared, block, units, threads = _CORES[major, minor]
+    gpu = dict(name=name, capability=major, minor=minor, cores=cores, clock=clock, units=units)
+    gpu.update(
+        threads=threads, cache=cache << 20, shared_memory=shared << 10, block_memory=block << 10
+    )
+    peak = flops.peak(name, "bfloat16")
+    assert peak is not None
+    return Chip(peak, memory_rate, link, network, gpu=gpu, memory=int(memory))
+
+
 CHIPS = {
     "cuda": {
-        "h100": Chip(
-            flops=989e12,
-            memory_rate=3.352e12,
-            link_rate=450e9,
-            network_rate=8 * 50e9,
-            memory=84942979072,
-            gpu=dict(
-                shared_memory=233472,
-                cores=132,
-                units=128,
-                threads=2048,
-                cache=52428800,
-                clock=1.98,
-                block_memory=232448,
-                capability=9,
-                minor=0,
-                name="NVIDIA H100 80GB HBM3",
-            ),
-        ),
-        "a100": Chip(
-            flops=312e12,
-            memory_rate=2.039e12,
-            link_rate=300e9,
-            network_rate=8 * 25e9,
-            memory=85100068864,
-            gpu=dict(
-                shared_memory=167936,
-                cores=108,
-                units=64,
-                threads=2048,
-                cache=41943040,
-                clock=1.41,
-                block_memory=166912,
-                capability=8,
-                minor=0,
-                name="NVIDIA A100-SXM4-80GB",
-            ),
-        ),
-        "b200": Chip(
-            flops=2250e12,
-            memory_rate=8e12,
-            link_rate=900e9,
-            network_rate=8 * 50e9,
-            memory=180 * 10**9,
-            gpu=dict(
-                shared_memory=233472,
-                cores=148,
-                units=128,
-                threads=2048,
-                cache=126 * 2**20,
-                clock=1.965,
-                block_memory=232448,
-                capability=10,
-                minor=0,
-                name="NVIDIA B200",
-            ),
-        ),
-        "a40": Chip(
-            flops=149.7e12,
-            memory_rate=696e9,
-            link_rate=PCIE_4,
-            network_rate=ETHERNET,
-            memory=48 * 10**9,
-            gpu=dict(
-                shared_memory=102400,
-                cores=84,
-                units=128,
-                threads=1536,
-                cache=6 * 2**20,
-                clock=1.74,
-                block_memory=101376,
-                capability=8,
-                minor=6,
-                name="NVIDIA A40",
-            ),
-        ),
-        "l4": Chip(
-            flops=121e12,
-            memory_rate=300e9,
-            link_rate=PCIE_4,
-            network_rate=ETHERNET,
-            memory=24 * 10**9,
-            gpu=dict(
-                shared_memory=102400,
-                cores=58,
-                units=128,
-                threads=1536,
-                cache=48 * 2**20,
-                clock=2.04,
-                block_memory=101376,
-                capability=8,
-                minor=9,
-                name="NVIDIA L4",
-            ),
-        ),
-        "v100": Chip(
-            flops=15.7e12,
-            memory_rate=900e9,
-            link_rate=150e9,
-            network_rate=ETHERNET,
-            memory=32 * 10**9,
-            gpu=dict(
-                shared_memory=98304,
-                cores=80,
-                units=64,
-                threads=2048,
-                cache=6 * 2**20,
-                clock=1.53,
-                block_memory=98304,
-                capability=7,
-                minor=0,
-                name="Tesla V100-SXM2-32GB",
-            ),
-        ),
-        "t4": Chip(
-            flops=8.1e12,
-            memory_rate=320e9,
-            link_rate=PCIE_4 / 2,
-            network_rate=ETHERNET,
-            memory=16 * 10**9,
-            gpu=dict(
-                shared_memory=65536,
-                cores=40,
-                units=64,
-                threads=1024,
-                cache=4 * 2**20,
-                clock=1.59,
-                block_memory=65536,
-                capability=7,
-                minor=5,
-                name="Tesla T4",
-            ),
-        ),
+        "h100": _gpu("NVIDIA H100 80GB HBM3", 84942979072, 3.352e12, link=450e9, network=8 * 50e9),
+        "a100": _gpu("NVIDIA A100-SXM4-80GB", 85100068864, 2.039e12, link=300e9, network=8 * 25e9),
+        "b200": _gpu("NVIDIA B200", 180e9, 8e12, link=900e9, network=8 * 50e9),
+        "a40": _gpu("NVIDIA A40", 48e9, 696e9, link=PCIE_4, network=ETHERNET),
+        "l4": _gpu("NVIDIA L4", 24e9, 300e9, link=PCIE_4, network=ETHERNET),
+        "v100": _gpu("Tesla V100-SXM2-32GB", 32e9, 900e9, link=150e9, network=ETHERNET),
+        "t4": _gpu("Tesla T4", 16e9, 320e9, link=PCIE_4 / 2, network=ETHERNET),
     },
     "tpu": {
         "v5e": Chip(
@@ -262,6 +171,7 @@ class Target:
       chip: the parameters of each device.
       devices: the devices, ordered by host.
       hosts: the host of each device.
+      compute_seconds: the measured time for which a step computes there, if it is known.
     """
 
     name: str
@@ -269,6 +179,14 @@ class Target:
     chip: Chip
     devices: Sequence[jax.Device]
     hosts: tuple[int, ...]
+    compute_seconds: float | None = None
+
+    def measured(self, link: str | None, compute_seconds: float | None) -> "Target":
+        """Returns a copy with the link rate and the compute time that the user gave, if any."""
+        if compute_seconds is not None and not 0 < compute_seconds < float("inf"):
+            raise ConfigError(f"{compute_seconds=} is not a time; use a value such as 0.18")
+        chip = self.chip if link is None else self.chip.leaving_at(rate("--link", link))
+        return dataclasses.replace(self, chip=chip, compute_seconds=compute_seconds)
 
 
 def rate(field: str, text: str) -> float:
@@ -292,6 +210,15 @@ def rate(field: str, text: str) -> float:
         )
     number, prefix, unit = found.groups()
     return float(number) * UNITS.get(prefix, 1.0) / (8 if unit == "bit" else 1)
+
+
+def hint_at_unit(field: str, bytes_per_second: float) -> None:
+    """Warns of a bandwidth without a unit that is below 1 Mbit/s."""
+    if bytes_per_second < 125_000:
+        errors.print_warning(
+            f"{field}={bytes_per_second:g} has no unit, and so means bytes per second; for "
+            f"{bytes_per_second:g}Gbit/s, use {bytes_per_second * 1e9 / 8:g}"
+        )
 
 
 def find(name: str) -> Target:

@@ -1,6 +1,6 @@
 """Measures a cluster for `jaxdec plan`: jaxdec calibrate --config=FILE --out=profile.json.
 
-Times the config's gradients and updates, and messages of several sizes between nodes. Launch this
+Times the config's step without gossip, and messages of several sizes between hosts. Launch this
 command as you launch training. With --config.engine=host, use mpirun. Otherwise, the command uses
 all of JAX's devices.
 
@@ -9,6 +9,7 @@ all of JAX's devices.
 config.profile_steps, instead of measuring them.
 """
 
+import dataclasses
 import math
 import pathlib
 import platform
@@ -33,7 +34,7 @@ from jaxdec.tools.runtime.fitting import Line, Point
 from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Calibration, Model, Profile
 from jaxdec.training.build import build
-from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.configuration import variants
 from jaxdec.training.console import screen
 from jaxdec.training.identity import consistency
 from jaxdec.training.run import Run
@@ -127,7 +128,7 @@ def of_devices(run: Run, bandwidth: float | None = None, trace: str | None = Non
     if several:
         compute, update = multihost_utils.process_allgather((compute, update))
     sizes = sizes_of(run.model.bytes)
-    has_inside = jax.local_device_count() > 1
+    has_inside = spmd.by_host().shape[1] > 1
     return _profile(
         run,
         "serial" if jax.default_backend() == "cpu" else "spmd",
@@ -161,9 +162,9 @@ def _profile(
     link, lines = fitting.link(between, bandwidth) if between else (Link(bandwidth or 0.0), {})
     link_inside, lines_inside = fitting.link(inside) if inside else (None, {})
     sizes = [point.size for point in (*between, *inside)] or [run.model.bytes]
-    nodes = max((point.nodes for point in (*between, *inside)), default=1)
+    hosts, devices = (points[0].nodes if points else 1 for points in (between, inside))
     calibration = Calibration(
-        nodes=(nodes, nodes),
+        nodes=(hosts, hosts * devices),
         bytes=(min(sizes), max(sizes)),
         bandwidth=link.bandwidth,
         compute_error=error,
@@ -176,14 +177,15 @@ def _profile(
         ),
     )
     return Profile(
-        machine=f"{nodes} × {jax.devices()[0].device_kind}, {platform.node()}",
+        machine=f"{hosts * devices} × {jax.devices()[0].device_kind}, {platform.node()}",
         engine=engine,
         model=Model(run.model_name, run.model.bytes, buckets),
-        compute=gradients,
+        compute=dataclasses.replace(gradients, source="as measured"),
         between=link,
         update=float(np.median(update)),
         inside=link_inside,
-        devices=jax.local_device_count() if inside else 1,
+        devices=devices,
+        batch=spmd.batch_entries(run),
         calibration=calibration,
     )
 
@@ -216,13 +218,12 @@ def calibrate(
     Raises:
       ConfigError: the config cannot run here, or there are no links to measure.
     """
-    config = config.copy_and_resolve_references()
+    config = variants.without_local_steps(config)  # `plan` models these
     config.steps = WARM + STEPS
     config.schedule.update(name="constant", warmup_steps=0, boundaries=())
     config.wire_compression = False  # compression would distort the measured bandwidth
-    config.local_steps, config.outer = None, default_config().outer  # `plan` models these
     if not engine_table.row(config.engine).is_synchronous_mpi:
-        config.engine, config.lift = "spmd", "mesh" if jax.process_count() > 1 else "simulate"
+        config = spmd.computing(config)
         return of_devices(consistency.built(config, lambda: build(config)), bandwidth, trace)
     if world is None:
         raise ConfigError("config.engine='host' needs one process per node; start this with mpirun")

@@ -30,18 +30,20 @@ class Compute:
     [1.0, 3.0]
 
     Attributes:
-      mean: the mean time in seconds.
+      mean: the mean time in seconds. A profile with a `device` may leave it out.
       std: the standard deviation as a fraction of the mean; 0 gives a constant time.
       distribution: one of `DISTRIBUTIONS`.
       correlation: the correlation of z between any two nodes; with 1, all take the same time.
       samples: measured times in seconds, for "empirical".
+      source: where `mean` comes from, in words.
     """
 
-    mean: float
+    mean: float = 0.0
     std: float = 0.0
     distribution: str = "lognormal"
     correlation: float = 0.0
     samples: tuple[float, ...] = ()
+    source: str = "from the profile"
 
     def seconds(self, z: np.ndarray) -> np.ndarray:
         """Maps standard normal samples of any shape to times in seconds."""

@@ -36,6 +36,7 @@ from jaxdec.topology import Topology
 
 OVERLAPS = ("previous", "step", "backward", "none")
 FORWARD = 1 / 3
+MAX_PARTS = 32  # The longest `Work.sent_at` that is worth simulating.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,6 +54,7 @@ class Work:
         only to `overlap="step"`, where one compiled function both computes and communicates.
       wire: the size of a gossip message relative to the model. A global average is compressed only
         on the complete graph.
+      sent_at: m_b for `overlap="backward"`, if the gradients do not finish evenly.
     """
 
     compute: Compute
@@ -62,6 +64,7 @@ class Work:
     forward: float = FORWARD
     hidden: float = 1.0
     wire: float = 1.0
+    sent_at: tuple[float, ...] = ()
 
     def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[Round]:
         """Returns one `Round` per mixing matrix. A `Round` predicts when messages arrive.
@@ -114,8 +117,9 @@ def ends(
     >>> [end.ravel().tolist() for end in ends(seconds, work, network, ring, "previous")]
     [[1.0, 5.0, 1.0, 1.0], [2.0, 6.0, 6.0, 2.0]]
     """
-    in_parts = overlap in ("previous", "backward")
-    parts = work.buckets if in_parts else 1
+    evenly = [made(part, work.buckets, work.forward) for part in range(work.buckets)]
+    shares = {"step": [1 - work.hidden], "none": [1.0]}.get(overlap, work.sent_at or evenly)
+    parts = work.buckets if overlap == "previous" else len(shares)
     rounds = work.rounds(topology, network, parts)
     free: Free = {}
     ready: list[np.ndarray] = []
@@ -133,9 +137,8 @@ def ends(
                 ready[part] = computed
             now = computed
         else:
-            for part in range(parts):
-                shares = {"step": 1 - work.hidden, "none": 1.0}
-                sent = now + shares.get(overlap, made(part, parts, work.forward)) * x
+            for share in shares:
+                sent = now + share * x
                 meets = overlap != "none"
                 computed = np.maximum(computed, each.transfer(sent, free, meets))
             now = computed + work.update

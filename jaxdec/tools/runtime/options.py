@@ -1,10 +1,10 @@
-"""Ranks topologies and training methods by their predicted step time."""
+"""Predicts the step times of topologies and training methods, and ranks them."""
 
 import collections
 import dataclasses
 import math
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -12,6 +12,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, analysis
 from jaxdec import topology as topologies
+from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
@@ -20,28 +21,29 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, feedback, references, sparse
 from jaxdec.gossip.wire import Int2, Int8, message_bytes
 from jaxdec.peers import pacing
-from jaxdec.tools import token_cost
+from jaxdec.tools import token_cost, verdict
 from jaxdec.tools.runtime import local_steps, pairs, peers
-from jaxdec.tools.runtime.model import Work, step_seconds
+from jaxdec.tools.runtime.model import MAX_PARTS, Work, step_seconds
 from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.runtime.peers import Peers
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
 from jaxdec.training.build import objective_of
-from jaxdec.training.configuration import automatic, communication, factories
+from jaxdec.training.configuration import automatic, communication, factories, variants
 from jaxdec.training.configuration.settings import resolve, resolve_mesh, resolve_outer
 from jaxdec.training.configuration.validate import check_references, instability, outer_instability
 from jaxdec.training.optimizer import hierarchy
 from jaxdec.training.optimizer.algorithm import Algorithm, make_algorithm
 from jaxdec.training.tasks.objective import Objective
+from jaxdec.xla.compiler import ALL_REDUCE_BUCKET
 
 ALL_REDUCE = "all-reduce"
 ROUNDED_ALL_REDUCE = "all-reduce in int4"
 GRAPHS = (
+    "one_peer_exponential",
     "complete",
     "ring",
     "one_peer_ring",
-    "one_peer_exponential",
     "exponential",
     "symmetric_exponential",
     "alternating_exponential_ring",
@@ -71,6 +73,8 @@ class Option:
       problem: the reason why the config's algorithm cannot use this candidate, or None.
       is_own: whether this is the config's topology.
       local_steps: the number of training steps per gossip step.
+      tokens: its cost in tokens, or None if that is unknown. See `token_cost`.
+      flags: the flags that turn the config into this candidate.
     """
 
     name: str
@@ -81,6 +85,15 @@ class Option:
     problem: str | None = None
     is_own: bool = False
     local_steps: int = 1
+    tokens: float | None = None
+    flags: tuple[str, ...] = ()
+
+    @property
+    def method(self) -> verdict.Method:
+        """The candidate as the verdict sees it."""
+        name = f"gossip on {self.name}" if self.tokens else self.name
+        sums = {ALL_REDUCE: "all-reduce in bfloat16", ROUNDED_ALL_REDUCE: ROUNDED_ALL_REDUCE}
+        return verdict.Method(sums.get(self.name, name), self.seconds, self.tokens, self.flags)
 
 
 class Load(NamedTuple):
@@ -101,6 +114,9 @@ class Load(NamedTuple):
     # For a registered algorithm: each number of models that a step sends, and its share of steps.
     models: tuple[tuple[float, float], ...] = ()
     summed: float = 0.5  # `wire` for the baseline, an all-reduce in bfloat16
+    rounded: float = 0.127  # `wire` for an all-reduce in int4
+    sent_at: tuple[float, ...] = ()  # `Work.sent_at` for messages that depend on the gradient
+    summed_at: tuple[float, ...] = ()  # the same for the baseline
 
     def overlap(self, engine: str) -> str:
         """Returns when transfers start. Only built-in algorithms send during the step before."""
@@ -139,7 +155,7 @@ class Load(NamedTuple):
     def work(self, profile: Profile) -> Work:
         """Returns a step's work. Only the last microbatch's backward pass finishes gradients."""
         backward = (1 - profile.forward) / self.accumulate
-        return dataclasses.replace(profile.work, forward=1 - backward)
+        return dataclasses.replace(profile.work, forward=1 - backward, sent_at=self.sent_at)
 
     def network(self, profile: Profile) -> Network:
         """Returns the profile's network between nodes, each of which may have several devices."""
@@ -155,21 +171,16 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     """Returns the size of the messages that a config's algorithm sends, and when it sends them.
 
     `profile` holds a model's size and compute times, and a cluster's link speeds. It is only used
-    to check that it describes the same model as `config`.
+    to check that it describes the same model as `config`. For a config that all-reduces, the result
+    describes the most similar gossip.
 
     Raises:
-      ConfigError: the config and the profile have different models, or the algorithm is the
-        baseline or cannot use the config's wire format.
+      ConfigError: the config and the profile have different models, or the algorithm cannot
+        use the config's wire format.
     """
     given = config
-    config = automatic.settled(config)
+    config = variants.with_gossip(automatic.settled(config))
     algorithm = config.algorithm
-    if algorithm.name == "allreduce" and config.wire_dtype != "int4":
-        raise ConfigError(
-            "config.algorithm.name='allreduce' does not gossip; set a gossip algorithm such as "
-            "decentralized_adamw, or config.wire_dtype='int4', which jaxdec plan then compares "
-            "with all-reduce"
-        )
     if config.wire_compression:
         raise ConfigError(
             "config.wire_compression=True cannot be planned, because jaxdec plan cannot predict "
@@ -218,8 +229,6 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     def relative_size(dtype: str | None) -> float:
         if is_sparse:
             return packed[1]
-        if sender == "allreduce" and dtype == "int4":
-            return feedback.bytes_sent(model.params, 2) / model.bytes
         if sender == "allreduce":
             return summed if dtype == "bfloat16" else 1.0
         gossip = Gossip(topologies.ring(3), wire_dtype=dtype)
@@ -228,7 +237,9 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         sent = algorithms.bytes_sent(sender, gossip, model.params, 0, **fields) / 2
         return per_exchange * sent / model.bytes
 
-    dtypes = (*WIRE_FORMATS, *UPDATE_FORMATS) if algorithm.name == "diloco" else WIRE_FORMATS
+    has_few_bits = sync is None or algorithm.name == "diloco"
+    dtypes = (*WIRE_FORMATS, *UPDATE_FORMATS) if has_few_bits else WIRE_FORMATS
+    sent_at = _sent_at(model.params, profile, config.accumulate)
     uses_hub = engine_table.row(config.engine).uses_hub
     if uses_hub and sync is None:
         raise ConfigError(f"config.engine={config.engine!r} needs config.local_steps; try 30")
@@ -245,8 +256,34 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         accumulate=config.accumulate,
         obstacles=tuple(_obstacles(optimizer, objective)),
         models=models,
-        summed=summed,
+        summed=1.0 if profile.engine == "serial" else summed,  # XLA on CPUs widens the sum.
+        rounded=feedback.bytes_sent(model.params, 2) / model.bytes,
+        sent_at=sent_at,
+        summed_at=sent_at,
     )
+
+
+def _sent_at(params: PyTree, profile: Profile, accumulate: int) -> tuple[float, ...]:
+    """Estimates `Work.sent_at` from a model's arrays.
+
+    The gradients of embeddings and of scanned layers finish last, and so may the largest one, which
+    XLA does not split. The others finish evenly, in their share of the end of the backward pass.
+    """
+    if profile.engine != "spmd":
+        return ()
+    late, others = 0, [0]
+    for path, x in jax.tree.leaves_with_path(params):
+        is_stacked = x.ndim == 3 and x.shape[0] < min(x.shape[1:])
+        if is_stacked or "embed" in jax.tree_util.keystr(path).lower():
+            late += tree_bytes(x)
+        else:
+            others.append(tree_bytes(x))
+    if max(others) > ALL_REDUCE_BUCKET:
+        late = max(late, *others)
+    size, buckets = profile.model.bytes, profile.model.buckets
+    parts = min(buckets if buckets > 1 else math.ceil(size / ALL_REDUCE_BUCKET), MAX_PARTS)
+    backward = (1 - profile.forward) / accumulate
+    return tuple(1 - backward * max(0, 1 - late / size - (i + 1) / parts) for i in range(parts))
 
 
 def _optimizer(config: ConfigDict, profile: Profile, objective: Objective) -> Algorithm:
@@ -301,8 +338,8 @@ def options(
 ) -> list[Option]:
     """Predicts step times of all-reduce, gossip topologies, local steps and AD-PSGD.
 
-    The result lists the best candidate first, judged mainly by step time (see `ranked`).
-    All-reduce sends bfloat16, and comes first if gossip's cost in tokens would use up its gain.
+    The result begins with the verdict's choice, unless the config has local steps. The others
+    follow by step time (see `ranked`). Speed-ups are relative to an all-reduce in bfloat16.
 
     For a config with local steps, the candidates also differ in the number of local steps and in
     the dtype of their messages.
@@ -318,6 +355,8 @@ def options(
     Raises:
       ConfigError: the topology or the profile's hosts do not support this number of nodes.
     """
+    given = config if nodes == config.nodes else variants.resized(config, nodes)
+    config, sums = variants.with_gossip(given), given.algorithm.name == "allreduce"
     network = _network(load.network(profile), nodes)
     step = load.work(profile)
     summing = ENGINES[profile.engine][2]
@@ -341,19 +380,21 @@ def options(
             speed = load.peers.speed(profile, network.between)
             return np.full(draws, peers.step_seconds(exchanged, speed, sync))
 
-        return np.stack([seconds(each) for each in _errors(profile, network)])
+        links = _network(load.network(profile), graph.n)
+        return np.broadcast_to([seconds(each) for each in _errors(profile, links)], (3, draws))
 
     def option(
         name: str,
         graph: Topology,
         overlap: str,
+        variant: ConfigDict,
         problem: str | None = None,
         is_own: bool = False,
         wire: float = load.wire,
         sync: SyncSchedule | None = None,
         load: Load = load,
     ) -> Option:
-        work, every = dataclasses.replace(step, wire=wire), sync.every if sync else 1
+        work, every = dataclasses.replace(load.work(profile), wire=wire), sync.every if sync else 1
         seconds = spread(graph, overlap, work, sync, load)
         # The low end pairs fast links for all-reduce with slow links for gossip; the high end does
         # the reverse.
@@ -362,7 +403,7 @@ def options(
         if load.peers is not None and sync is not None:
             sent, _ = load.peers.work(profile, nodes, wire).traffic
         else:
-            rounds = work.rounds(graph, network)
+            rounds = work.rounds(graph, _network(load.network(profile), graph.n))
             sent = float(np.mean([each.bytes_sent for each in rounds])) / profile.nics
         left = analysis.consensus_factor(graph) ** (1 / graph.period)
         return Option(
@@ -374,33 +415,37 @@ def options(
             problem,
             is_own,
             every,
+            None if problem or load.mean_models < 1 else token_cost.of(variant, graph),
+            variants.flags(given, variant),
         )
 
-    once = load._replace(models=())
-    baseline = spread(complete, summing, dataclasses.replace(step, wire=load.summed), None, once)
-    found = [
-        dataclasses.replace(
-            option(ALL_REDUCE, complete, summing, wire=load.summed, load=once),
-            speedup=(1.0, 1.0, 1.0),
-        ),
-    ]
-    if load.name == "allreduce" and load.sync is None:
-        # In each of two hops, a node sends every other node one slice.
-        direct = dataclasses.replace(complete, means=frozenset())
-        own_step = option(ROUNDED_ALL_REDUCE, direct, summing, None, True, 2 * load.wire / nodes)
-        return ranked([*found, own_step])
-    has_references = factories.has_references(config)
+    def gossip(variant: ConfigDict, graph: Topology, suffix: str = "") -> Option:
+        placed = load.placed(graph, network, variant.wire_dtype)
+        problem = instability(config.algorithm, graph)
+        wire = dict(load.formats)[variant.wire_dtype] if suffix else load.wire
+        name = _name(placed, network) + suffix
+        return option(name, placed, overlap, variant, problem, variant is config and not sums, wire)
+
+    def all_reduce(name: str, graph: Topology, dtype: str, wire: float, load: Load) -> Option:
+        is_own = sums and (given.wire_dtype == "int4") == (dtype == "int4")
+        variant = variants.with_allreduce(given, dtype)
+        return option(name, graph, summing, variant, None, is_own, wire, load=load)
+
+    # The baseline may have several ranks for each of the config's nodes.
+    split = math.gcd(variants.with_allreduce(given).nodes // nodes, profile.devices)
+    ranks = topologies.complete(split * nodes)
+    once = load._replace(models=(), sent_at=load.summed_at)
+    flat = once._replace(devices_per_node=math.gcd(load.devices_per_node, profile.devices) // split)
+    work = dataclasses.replace(flat.work(profile), wire=load.summed)
+    baseline = spread(ranks, summing, work, None, flat)
+    exact = all_reduce(ALL_REDUCE, ranks, "bfloat16", load.summed, flat)
+    found = [dataclasses.replace(exact, speedup=(1.0, 1.0, 1.0))]
     overlap = load.overlap(profile.engine)
     per_host = 1 if load.obstacle(config.wire_dtype) else network.devices
-    for number, graph in enumerate(_graphs(config, nodes, per_host)):
-        is_own = number == 0
-        compresses = load.name in ("sparseloco", *algorithms.having(compresses=True))
-        if compresses or (has_references and len(graph.means) == graph.period):
-            graph = dataclasses.replace(graph, means=frozenset())  # Such messages cannot be summed.
+    for variant, graph in _graphs(config, load, per_host):
+        is_own = variant is config
         if load.sync is None:
-            placed = load.placed(graph, network, config.wire_dtype)
-            problem = instability(config.algorithm, graph)
-            found.append(option(_name(placed, network), placed, overlap, problem, is_own))
+            found.append(gossip(variant, graph))
         elif is_own or not (load.peers or load.name in GLOBAL):
             graph = complete if load.name == "allreduce" else graph
             problem = outer_instability(config.outer, graph)
@@ -416,18 +461,32 @@ def options(
                 placed = load.placed(graph, network, dtype)
                 name = _name(placed, network)
                 label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or load.plain}"
-                found.append(option(label, placed, overlap, problem, choice in own, wire, sync))
-    if load.sync is None and load.name in algorithms.LOCAL and not has_references:
+                outer = {"delay": sync.delay, "fragments": sync.fragments}
+                paced = variants.changed(
+                    variant, local_steps=sync.every, wire_dtype=dtype, outer=outer
+                )
+                found.append(
+                    option(label, placed, overlap, paced, problem, choice in own, wire, sync)
+                )
+    if load.sync is not None:  # Peers give up that share of their time for fewer local steps.
+        return ranked(found, TIE if load.peers is None else pacing.OVERHEAD)
+    # Each node sends every other node two slices, the second after the backward pass.
+    hops = once._replace(sent_at=(*once.sent_at, *[1.0] * len(once.sent_at)))
+    direct = dataclasses.replace(complete, means=frozenset())
+    found.append(all_reduce(ROUNDED_ALL_REDUCE, direct, "int4", 2 * load.rounded / nodes, hops))
+    one_peer = variants.with_one_peer(config)
+    for base in [config, one_peer] if variants.flags(config, one_peer) else [config]:
+        for variant in variants.in_fewer_bits(base):
+            if variant.wire_dtype != config.wire_dtype:
+                found.append(gossip(variant, _graph(variant, load), f" in {variant.wire_dtype}"))
+    if load.name in algorithms.LOCAL and not factories.has_references(config):
         work = dataclasses.replace(step, wire=load.wire)
         rare = topologies.with_mean(topologies.isolated(nodes), LOCAL_STEPS)
-        name = f"local steps, averaging every {LOCAL_STEPS}"
-        found.append(option(name, rare, "none"))
+        variant = variants.on_graph(config, name="isolated", mean_every=LOCAL_STEPS)
+        found.append(option(f"local steps, averaging every {LOCAL_STEPS}", rare, "none", variant))
         found += _asynchronous(work, network, nodes, float(np.median(baseline[0])), profile.nics)
-    # Peers give up that share of their time for fewer local steps.
-    found = ranked(found, TIE if load.peers is None else pacing.OVERHEAD)
-    if found[0].speedup[0] <= token_cost.measured(nodes):
-        found.sort(key=lambda each: each.name != ALL_REDUCE)
-    return found
+    best = verdict.best([each.method for each in ranked(found)])
+    return sorted(ranked(found), key=lambda each: each.method != best)
 
 
 def _paces(
@@ -503,16 +562,15 @@ def _network(network: Network, nodes: int) -> Network:
 
 
 def _errors(profile: Profile, network: Network) -> Iterator[Network]:
-    """Yields `network`, then a copy with slower links and a copy with faster links.
+    """Yields `network`, and if it was measured, a copy with slower links and one with faster links.
 
     The copies differ by two standard errors of the link measurements in `profile`.
     """
     calibration = profile.calibration
     yield network
+    if calibration is None:
+        return
     for sign in (2, -2):
-        if calibration is None:
-            yield network
-            continue
         permute = max(0.1, 1 + sign * calibration.permute_error)
         all_reduce = max(0.1, 1 + sign * calibration.all_reduce_error)
 
@@ -525,36 +583,40 @@ def _errors(profile: Profile, network: Network) -> Iterator[Network]:
         yield dataclasses.replace(network, between=changed(network.between), inside=inside)
 
 
-def _graphs(config: ConfigDict, nodes: int, devices: int) -> Iterator[Topology]:
+def _graph(config: ConfigDict, load: Load) -> Topology:
+    """Returns a config's topology, without sums if its messages cannot be summed."""
+    graph = factories.make_topology(config)
+    compresses = load.name in ("sparseloco", *algorithms.having(compresses=True))
+    if factories.has_references(config):
+        references.plan(graph)  # It refuses a directed graph.
+        compresses = len(graph.means) == graph.period
+    return dataclasses.replace(graph, means=frozenset()) if compresses else graph
+
+
+def _graphs(config: ConfigDict, load: Load, devices: int) -> Iterator[tuple[ConfigDict, Topology]]:
     """Yields the topologies that `jaxdec plan` compares, starting with the config's own.
 
     The others are the candidates in `GRAPHS` that support this number of nodes, without duplicates.
     """
-    config = config.copy_and_resolve_references()
-    config.nodes = nodes
-    is_undirected = factories.has_references(config)
     try:
-        own = factories.make_topology(config)
-        if is_undirected:
-            references.plan(own)
+        own = _graph(config, load)
     except ValueError as error:
-        raise ConfigError(f"--nodes={nodes}: {error}; alternatively, change --nodes") from error
-    yield own
+        raise ConfigError(
+            f"--nodes={config.nodes}: {error}; alternatively, change --nodes"
+        ) from error
+    yield config, own
     seen = {own.rounds}
-    hosts = nodes // devices
-    for name in GRAPHS:
+    for name in GRAPHS if config.nodes > devices else ():
+        variant = variants.on_graph(config, name=name)
+        if devices > 1:
+            variant = variants.on_graph(config, name="hierarchical", outer=name, local=devices)
         try:
-            in_pairs = is_undirected and name == "one_peer_exponential"
-            fields: dict[str, Any] = {"symmetric": True} if in_pairs else {}
-            graph = topologies.by_name(name, hosts if devices > 1 else nodes, **fields)
-            graph = topologies.hierarchical(graph, devices) if devices > 1 else graph
-            if is_undirected:
-                references.plan(graph)
+            graph = _graph(variant, load)
         except ValueError:  # the topology does not support this number of nodes, or is directed
             continue
-        if graph.rounds not in seen and hosts > 1:
+        if graph.rounds not in seen:
             seen.add(graph.rounds)
-            yield graph
+            yield variant, graph
 
 
 def _name(graph: Topology, network: Network) -> str:

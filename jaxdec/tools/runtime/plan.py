@@ -1,4 +1,4 @@
-"""Ranks topologies by predicted step time: jaxdec plan --profile=FILE --config=configs/NAME.py.
+"""Predicts which method reaches a loss first: jaxdec plan --profile=FILE --config=NAME.
 
 The profile is a JSON file of compute times and link speeds. Create it with `jaxdec calibrate`, or
 write it as jaxdec/tools/runtime/profile.py describes.
@@ -6,7 +6,7 @@ write it as jaxdec/tools/runtime/profile.py describes.
 `--nodes=8,16,32` plans for several cluster sizes, with the same batch size per node.
 `--set bandwidth=25Gbit/s compute_std=0.2` overrides fields of the profile.
 `--audit=FILE` names a file from `jaxdec audit --json`, which says how much of the computation
-overlaps with gossip. The default assumption is full overlap.
+overlaps with gossip and with all-reduce. The default is full overlap for gossip.
 
 If config.local_steps is set, nodes take several steps between synchronizations. The command then
 also compares different numbers of such steps, and different dtypes for the data sent. It
@@ -15,6 +15,7 @@ predicts the choice of local_steps="auto". `--set bandwidth=20Mbit/s downlink=10
 a home link.
 """
 
+import dataclasses
 import json
 import pathlib
 import re
@@ -22,15 +23,19 @@ import sys
 from collections.abc import Sequence
 
 from absl import flags
+from ml_collections import ConfigDict
 
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
-from jaxdec.tools.runtime import advice, report
+from jaxdec.tools.runtime import advice, audited, report, spmd
 from jaxdec.tools.runtime.options import load_of, options
-from jaxdec.tools.runtime.profile import ENGINES, load
+from jaxdec.tools.runtime.profile import ENGINES, Profile, load
 from jaxdec.topology import complete, text_files
-from jaxdec.training.configuration import factories
+from jaxdec.training.build import build
+from jaxdec.training.configuration import factories, variants
 from jaxdec.training.console import screen
+from jaxdec.training.reporting.throughput import model_flops
+from jaxdec.xla import flops
 
 PROFILE = flags.DEFINE_string("profile", None, "The JSON profile of the cluster and the model.")
 NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes to plan for; defaults to config.nodes.")
@@ -78,22 +83,42 @@ def numbers(given: Sequence[str]) -> list[int]:
 
 
 def hidden(path: pathlib.Path) -> float:
-    """Returns the fraction of a step's FLOPs that run while gossip messages are in flight.
-
-    `path` is a file written by `jaxdec audit --json`. It has one fraction for each distinct mixing
-    matrix of the topology. The smallest among the steps that gossip is returned.
+    """Returns the share of the computation that gossip overlaps, by an audit's JSON file.
 
     Raises:
       ConfigError: the file was not written by `jaxdec audit`.
     """
     try:
-        phases = json.loads(text_files.read(path))["phases"]
-        sending = [phase for phase in phases if phase.get("gossip_bytes")] or phases
-        return float(min(phase["flops_in_flight_share"] for phase in sending))
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        return audited.hidden(json.loads(text_files.read(path)))
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"--audit={path} cannot be read ({error!r}); jaxdec audit --json=FILE writes such files"
         ) from error
+
+
+def for_config(profile: Profile, config: ConfigDict, audit: audited.Results | None) -> Profile:
+    """Returns the profile with the compute time of the config's batch."""
+    mean, source = profile.compute.mean, profile.compute.source
+    if mean and not profile.batch:
+        source += ", which records no batch size"
+    elif audit and not mean:
+        mean, source = audited.compute_seconds(audit), "from the audit"
+    else:
+        run = build(variants.only_computing(config, 1), abstract=True)
+        if not mean:
+            counts = model_flops(run, run.abstract_batch(run.batch_shapes - 1))
+            peak = flops.peak_seconds(counts, str(profile.device))
+            mean = peak / run.settings.mesh.devices_per_node / flops.TYPICAL_MFU
+            source = flops.ASSUMPTION
+        elif profile.batch and (ratio := spmd.batch_entries(run) / profile.batch) != 1:
+            mean, source = ratio * mean, f"{source}, scaled to {ratio:.3g} times its batch size"
+    if not mean:
+        raise ConfigError(
+            f"the peak of device={profile.device!r} or the model's FLOPs are unknown; name a "
+            "device such as 'A100', or pass --set compute.mean=SECONDS"
+        )
+    compute = dataclasses.replace(profile.compute, mean=mean, source=source)
+    return dataclasses.replace(profile, compute=compute)
 
 
 def main(_: Sequence[str]) -> None:
@@ -101,8 +126,12 @@ def main(_: Sequence[str]) -> None:
     with command.failures():
         json_file, picture = command.output(JSON), command.output(PNG, ".png")
         changes = dict(each.partition("=")[::2] for each in SET.value)
+        if changes.keys() & {"compute.mean", "compute_mean"}:  # It is meant for this config.
+            changes = {"batch": "null", "compute.source": "from --set"} | changes
+        audit = None
         if AUDIT.value is not None:
             changes = {"hidden": str(hidden(pathlib.Path(AUDIT.value)))} | changes
+            audit = json.loads(text_files.read(pathlib.Path(AUDIT.value)))
         profile = load(pathlib.Path(str(PROFILE.value)), changes)
         if AUDIT.value is not None and "step" not in ENGINES[profile.engine]:
             raise ConfigError(
@@ -112,6 +141,9 @@ def main(_: Sequence[str]) -> None:
         config = command.CONFIG.value
         nodes = numbers(NODES.value or [str(config.nodes)])
         sent = load_of(config, profile)
+        if audit is not None:
+            sent = audited.scheduled(sent, audit)
+        profile = for_config(profile, config, audit)
         console = screen()
         console.print(f"{profile.machine}: {profile.model.name}, engine {profile.engine}")
         network = sent.network(profile)
@@ -133,8 +165,7 @@ def main(_: Sequence[str]) -> None:
         if json_file is not None:
             json_file.write_text(json.dumps(report.to_json(profile, plans), indent=1))
         if picture is not None:
-            config = config.copy_and_resolve_references()
-            config.nodes = nodes[-1]
+            config = variants.with_gossip(variants.resized(config, nodes[-1]))
             overlap = sent.overlap(profile.engine)
             graph = sent.placed(factories.make_topology(config), network, config.wire_dtype)
             if sent.name == "allreduce":

@@ -22,7 +22,7 @@ from typing import Any
 
 from jaxdec import errors
 from jaxdec.errors import ConfigError
-from jaxdec.tools.audit.targets import rate
+from jaxdec.tools.audit.targets import hint_at_unit, rate
 from jaxdec.tools.runtime.compute import DISTRIBUTIONS, Compute
 from jaxdec.tools.runtime.model import Work
 from jaxdec.tools.runtime.network import ALL_REDUCES, Link, Network
@@ -48,7 +48,8 @@ class Model:
     Attributes:
       name: its name in `jaxdec.models`.
       bytes: the total size of its parameters.
-      buckets: the number of groups into which the parameters are split for sending.
+      buckets: the number of groups into which the parameters are split for sending. For "spmd", 1
+        stands for XLA's groups of 25 MB.
     """
 
     name: str
@@ -96,7 +97,7 @@ class Profile:
         such as the optimizer update.
       forward: the fraction of a microbatch's time spent in the forward pass.
       hidden: for "spmd", the fraction of the gradient time during which gossip communication runs
-        in parallel. `jaxdec audit` reports it as `flops_in_flight_share`.
+        in parallel. `jaxdec audit` reports it as `compute_in_flight_share`.
       inside: the link between the devices of a host; None if hosts have one device.
       devices: the number of devices per host. The config says how many of them a node has.
       nics: the number of NICs per host.
@@ -105,6 +106,8 @@ class Profile:
       version: the version of the file format.
       downlink: for peers, the bytes per second that they receive, if `between.bandwidth` is only
         their uplink.
+      device: the kind of device, such as "A100", whose peak gives a missing `compute.mean`.
+      batch: the number of array entries in a device's batch, to which `compute` applies.
     """
 
     machine: str
@@ -122,6 +125,8 @@ class Profile:
     calibration: Calibration | None = None
     version: int = VERSION
     downlink: float | None = None
+    device: str | None = None
+    batch: float | None = None
 
     @property
     def work(self) -> Work:
@@ -183,7 +188,7 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profil
                     "cannot be set"
                 )
         block[field] = _parsed(value)
-    profile = _read(Profile, data, f"profile {path}: ")
+    profile = _read(Profile, {"compute": {}} | data, f"profile {path}: ")
     _check(profile, f"profile {path}: ")
     return profile
 
@@ -230,8 +235,11 @@ def _read(kind: Any, given: Any, where: str) -> Any:
             raise ConfigError(f"{where}={given!r} is unknown; {choices}")
         return given
     if name in _RATES and isinstance(given, str):
-        given = rate(where, given)
-    return _number(kind, given, where, name)
+        return rate(where, given)
+    number = _number(kind, given, where, name)
+    if name in _RATES:
+        hint_at_unit(where, number)
+    return number
 
 
 def _number(kind: Any, given: Any, where: str, name: str) -> Any:
@@ -270,6 +278,8 @@ def _read_block(kind: Any, given: Any, where: str) -> Any:
 
 def _check(profile: Profile, where: str) -> None:
     compute, devices, nics = profile.compute, profile.devices, profile.nics
+    if not (compute.mean or profile.device):
+        raise ConfigError(f"{where}compute.mean is missing; add it, or a device such as 'A100'")
     if compute.distribution == "empirical" and (len(set(compute.samples)) < 2 or not compute.std):
         raise ConfigError(
             f"{where}compute.distribution='empirical' needs compute.samples with two different "

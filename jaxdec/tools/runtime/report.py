@@ -1,7 +1,6 @@
 """Formats the step times that `jaxdec plan` predicts as tables, advice, JSON, or a plot."""
 
 import dataclasses
-import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,10 +10,11 @@ from ml_collections import ConfigDict
 from rich.table import Table
 
 from jaxdec import topology as topologies
-from jaxdec.tools import token_cost
+from jaxdec.peers import pacing
+from jaxdec.tools import token_cost, verdict
 from jaxdec.tools.runtime import local_steps
 from jaxdec.tools.runtime.model import step_seconds
-from jaxdec.tools.runtime.options import ALL_REDUCE, ROUNDED_ALL_REDUCE, TIE, Load, Option
+from jaxdec.tools.runtime.options import Load, Option
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.tools.tables import titled
 from jaxdec.topology import Topology
@@ -59,39 +59,20 @@ def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
 
     `found` lists the candidate methods with their predicted step times.
     """
-    best = found[0]
-    baseline = next(each for each in found if each.name == ALL_REDUCE)
-    mean, update = profile.compute.mean, profile.update
-    waits = profile.compute.slowest(nodes) - mean
-    exposed = max(0.0, baseline.seconds - mean - update - waits)
-    assumed = f" This assumes {1e3 * (mean + update):.4g} ms of computation per step. "
-    if rounded := next((each for each in found if each.name == ROUNDED_ALL_REDUCE), None):
-        return (
-            f"{nodes} nodes: use {best.name}. A step takes {1e3 * rounded.seconds:.4g} ms in int4, "
-            f"and {1e3 * baseline.seconds:.4g} ms in bfloat16.{assumed}".rstrip()
-        )
-    if best.name == ALL_REDUCE:
-        rival = next(each for each in found[1:] if each.problem is None)
-        return (
-            f"{nodes} nodes: all-reduce wins. Its step takes {1e3 * best.seconds:.4g} ms, and that "
-            f"of the best gossip, {rival.name}, {1e3 * rival.seconds:.4g} ms.{assumed}"
-            f"{token_cost.verdict(rival.speedup[0], nodes)}{_config_topology_note(found)}"
-        )
-    here = max(0.0, best.seconds - mean - update)
-    text = (
-        f"{nodes} nodes: use {best.name}, {best.speedup[0]:.2f} times as fast as all-reduce per "
-        f"step. All-reduce takes {1e3 * baseline.seconds:.4g} ms, including {1e3 * exposed:.3g} ms "
-        f"of exposed communication and {1e3 * waits:.3g} ms of waiting for the slowest node. With "
-        f"{best.name}, these add up to {1e3 * here:.3g} ms."
+    compute = 1e3 * (profile.compute.mean + profile.update)
+    return (
+        f"{nodes} nodes: this assumes {compute:.4g} ms of computation per step "
+        f"({profile.compute.source}).{_config_topology_note(found)}\n{_verdict(found)}"
     )
-    faster = [each for each in found[1:] if each.seconds < best.seconds and each.problem is None]
-    if faster:
-        percent = math.ceil(100 * max(TIE, best.seconds / faster[0].seconds - 1))
-        text += f" {faster[0].name} is at most {percent} % faster, but mixes more slowly."
-    if best.speedup[1] < 1:
-        text += " Within the calibration error, it could also be slower than all-reduce."
-    text += assumed + token_cost.verdict(best.speedup[0], nodes)
-    return text + _config_topology_note(found)
+
+
+def _verdict(found: Sequence[Option]) -> str:
+    if found[0].tokens is not None:
+        return verdict.text([each.method for each in found if each.problem is None])
+    return (
+        "No verdict, because the cost of local steps in tokens is unknown. The shortest step is "
+        f"that of {found[0].name}, {found[0].speedup[0]:.2f} times as fast as all-reduce."
+    )
 
 
 def _config_topology_note(found: Sequence[Option]) -> str:
@@ -102,7 +83,7 @@ def _config_topology_note(found: Sequence[Option]) -> str:
     own = next(each for each in found if each.is_own)
     if own.problem is not None:
         return f" The config's topology is unstable: {own.problem}."
-    if own.speedup[0] < 1:
+    if own.speedup[0] < 0.995:
         longer = 100 * (1 / own.speedup[0] - 1)
         return f" The config's topology, {own.name}, takes {longer:.0f} % longer than all-reduce."
     return ""
@@ -153,16 +134,20 @@ def to_json(profile: Profile, plans: dict[int, list[Option]]) -> dict[str, Any]:
     return {
         "profile": dataclasses.asdict(profile),
         "warnings": warnings(profile, list(plans)),
-        "plans": [
-            {
-                "nodes": nodes,
-                "recommended": found[0].name,
-                "token_cost": token_cost.measured(nodes),
-                "reasons": reasons(profile, nodes, found),
-                "options": [dataclasses.asdict(each) for each in found],
-            }
-            for nodes, found in plans.items()
-        ],
+        "plans": [plan_json(profile, nodes, found) for nodes, found in plans.items()],
+    }
+
+
+def plan_json(profile: Profile, nodes: int, found: Sequence[Option]) -> dict[str, Any]:
+    """Returns the part of `to_json` for one number of nodes."""
+    return {
+        "nodes": nodes,
+        "recommended": None if pacing.too_many(found[0].local_steps) else found[0].name,
+        "token_cost": token_cost.measured(nodes),
+        "compute_s": profile.compute.mean + profile.update,
+        "verdict": _verdict(found),
+        "reasons": reasons(profile, nodes, found),
+        "options": [dataclasses.asdict(each) for each in found],
     }
 
 

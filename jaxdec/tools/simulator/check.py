@@ -5,6 +5,7 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms
 from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
+from jaxdec.tools.audit.targets import hint_at_unit
 from jaxdec.tools.simulator import clock
 from jaxdec.topology import pairs as graph
 from jaxdec.training.configuration import factories
@@ -23,6 +24,7 @@ def check_clock(config: ConfigDict) -> None:
     for field in ("seconds", "bandwidth", "traffic_seconds", "bucket_bytes"):
         if not fields[field] > 0:
             raise ConfigError(f"config.clock.{field}={fields[field]} must be above 0")
+    hint_at_unit("config.clock.bandwidth", fields.bandwidth)
     for field, least in (
         ("spread", 0),
         ("pause_seconds", 0),

@@ -216,13 +216,15 @@ def _is_ids(x: Any) -> bool:
 
 
 def _peak_seconds(run: Run, batch: data.Batch) -> float:
-    """Returns how long one node's gradient would take at a device's peak, or 0 if that is unknown.
-
-    The peak is that of the dtype with the most FLOPs.
-    """
+    """Returns how long one node's gradient would take at a device's peak, or 0 if it is unknown."""
     kind = jax.local_devices()[0].device_kind
     if flops.peak(kind, "float32") is None:
         return 0.0
+    return flops.peak_seconds(model_flops(run, batch), kind)
+
+
+def model_flops(run: Run, batch: data.Batch) -> flops.Flops:
+    """Returns the FLOPs of one node's gradient, which are empty if they cannot be counted."""
     accumulate = run.settings.accumulate
     model = run.model
 
@@ -237,9 +239,8 @@ def _peak_seconds(run: Run, batch: data.Batch) -> float:
     try:
         counts = flops.of_gradient(forward.jaxpr, is_trained)
     except flops.UncountableError:
-        return 0.0
-    peak = flops.peak(kind, counts.most_common(1)[0][0]) if counts else None
-    return accumulate * counts.total() / peak if peak else 0.0
+        return flops.Flops()
+    return flops.Flops({dtype: accumulate * count for dtype, count in counts.items()})
 
 
 def _shapes(batch: data.Batch) -> tuple[tuple[int, ...], ...]:

@@ -1,4 +1,4 @@
-"""A lower bound on the time of a step, in closed form."""
+"""A lower bound on the time of a step, in closed form. No command uses it."""
 
 import numpy as np
 

@@ -1,0 +1,61 @@
+"""Gives the runtime model the overlap, compute time and links of an audit."""
+
+import math
+from typing import Any
+
+from jaxdec.tools.audit.targets import Target
+from jaxdec.tools.runtime import report
+from jaxdec.tools.runtime.compute import Compute
+from jaxdec.tools.runtime.network import Link
+from jaxdec.tools.runtime.options import Load, load_of, options
+from jaxdec.tools.runtime.profile import Model, Profile
+from jaxdec.training.run import Run
+
+Results = dict[str, Any]  # What `jaxdec audit --json` writes. Before 0.5, it had fewer keys.
+
+
+def _least_hidden(results: Results) -> dict[str, Any]:
+    sending = [phase for phase in results["phases"] if phase.get("gossip_bytes")]
+    return min(sending or results["phases"], key=lambda phase: phase["flops_in_flight_share"])
+
+
+def hidden(results: Results) -> float:
+    """Returns the share of the computation that gossip overlaps, in the worst round."""
+    if not results.get("gossips", True):
+        return 1.0
+    phase = _least_hidden(results)
+    return min(1.0, phase.get("compute_in_flight_share", phase["flops_in_flight_share"]))
+
+
+def compute_seconds(results: Results) -> float:
+    """Returns the compute time that the audit assumed."""
+    return _least_hidden(results)["predicted"]["compute_s"]
+
+
+def scheduled(load: Load, results: Results) -> Load:
+    """Returns `load` with the times at which the compiler sends what depends on the gradient."""
+    own = _least_hidden(results)
+    summed = results.get("allreduce") or own
+    return load._replace(
+        sent_at=tuple(own.get("sent_at", load.sent_at)),
+        summed_at=tuple(summed.get("sent_at", load.summed_at)),
+    )
+
+
+def plan(run: Run, target: Target, results: Results) -> dict[str, Any]:
+    """Returns what `jaxdec plan --audit` would write for a profile of the target."""
+    chip, nodes = target.chip, run.settings.nodes
+    links = len(set(target.hosts)) if chip.network_rate else len(target.devices)
+    hosts = math.gcd(links, nodes)  # Hosts that share a node count as one, with all their links.
+    profile = Profile(
+        machine=target.name,
+        engine="serial" if target.platform == "cpu" else "spmd",
+        model=Model(run.model_name, run.model.bytes),
+        compute=Compute(compute_seconds(results), source="from the audit"),
+        between=Link(chip.leaving_rate * links / hosts, chip.latency),
+        hidden=hidden(results),
+        inside=Link(chip.link_rate, chip.latency),
+        devices=nodes // hosts * run.settings.mesh.devices_per_node,
+    )
+    load = scheduled(load_of(run.config, profile), results)
+    return report.plan_json(profile, nodes, options(profile, run.config, load, nodes, draws=1))

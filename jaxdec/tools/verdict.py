@@ -1,0 +1,49 @@
+"""The verdict of `jaxdec plan`, `audit` and `check`: which method reaches a loss first."""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+TIE = 0.01  # Among times this close, the method with the fewest tokens and flags wins.
+
+
+class Method(NamedTuple):
+    """A way to train a config's model."""
+
+    name: str
+    seconds: float  # Per step.
+    tokens: float | None  # For the same loss, relative to an exact all-reduce. None if unknown.
+    flags: tuple[str, ...]  # They turn the config into this method.
+
+    @property
+    def cost(self) -> float:
+        """The seconds that it needs for the progress of one step of an exact all-reduce."""
+        return self.seconds * (self.tokens or math.inf)
+
+
+def best(methods: Sequence[Method]) -> Method:
+    """Returns the method with the shortest time to the same loss."""
+    limit = (1 + TIE) * min(each.cost for each in methods)
+    near = (each for each in methods if each.cost <= limit)
+    return min(near, key=lambda each: (each.tokens, len(each.flags), each.seconds))
+
+
+def text(methods: Sequence[Method]) -> str:
+    """Names the best method and its flags, and compares the best one of each other kind."""
+    winner = best(methods)
+    lines = [f"Verdict: to reach a loss first, use {winner.name}."]
+    lines.append(f"Flags: {' '.join(winner.flags) or 'none; the config does this already'}")
+    for tokens in sorted({each.tokens for each in methods}, key=lambda x: x or math.inf):
+        alike = (x for x in methods if x.tokens == tokens)
+        each = min(alike, key=lambda x: (x != winner, x.seconds))
+        step = f"  {each.name}: {1e3 * each.seconds:.4g} ms per step"
+        if tokens is not None:
+            longer = f": {each.cost / winner.cost:.2f} times as long" * (each != winner)
+            lines.append(f"{step}, {tokens:.2f} times the tokens{longer}")
+        elif each.seconds < (1 - TIE) * min(x.seconds for x in methods if x.tokens):
+            lines.append(f"{step}, but it mixes less, at an unknown cost in tokens")
+    lines.append(
+        "The tokens for the same loss were measured on a tiny GPT with 4 and 16 nodes and tuned "
+        "learning rates. Other models and more nodes can need more."
+    )
+    return "\n".join(lines)
