@@ -83,7 +83,7 @@ nav:
       - Asynchronous workers: asynchronous.md
       - Checking overlap: overlap.md
       - Optimizations: passes.md
-      - Predicting the speed-up: pays.md
+      - Will it pay?: pays.md
   - Reference:
       - API: api.md
       - Design: design.md

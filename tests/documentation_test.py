@@ -14,6 +14,8 @@ import pytest
 
 import jaxdec
 from configs import quickstart
+from experiments.overlap import run as overlap
+from experiments.token_cost import run as token_cost
 from jaxdec import algorithms, cli, data, models, topology
 from jaxdec.distributed import engine_table
 from jaxdec.training.configuration import recipes, serialization
@@ -165,19 +167,24 @@ def test_errors_are_what_is_printed(page, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rate", [10, 100])
-def test_the_plan_says_what_its_page_shows(rate, tmp_path, monkeypatch):
+@pytest.mark.weekly("10-*", "100-*")
+@pytest.mark.parametrize("recipe", ["gpt2_small:fast", "llama:1b"])
+@pytest.mark.parametrize("rate", [10, 25, 100])
+def test_the_plan_agrees_with_the_audits_as_its_page_shows(rate, recipe, tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
-    ((*words,),) = _commands(_blocks("pays", "bash")[0])
+    [words] = [x for x in _commands(_blocks("pays", "bash")[0]) if f"--config={recipe}" in x]
     path = tmp_path / "plan.json"
-    words += [f"--set=bandwidth={rate}Gbit/s", f"--json={path}"]
-    done = runs.call(*words)
+    done = runs.call(*words, f"--set=bandwidth={rate}Gbit/s", f"--json={path}")
     assert done.returncode == 0, done.stderr
     (plan,) = json.loads(path.read_text())["plans"]
-    seconds = {each["name"]: each["seconds"] for each in plan["options"]}
-    allreduce, gossip = seconds["all-reduce"], seconds["one_peer_exponential"]
-    row = f"| {rate} | {1e3 * allreduce:.0f} | {1e3 * gossip:.0f} | {allreduce / gossip:.2f} |"
-    assert row in PAGES["pays"]
+    [planned] = [each["speedup"][0] for each in plan["options"] if each["is_own"]]
+    own, summed, _ = (overlap.results()[case] for case in overlap.cases(f"`{recipe}`"))
+    audited = summed["step_s"][str(rate)] / own["step_s"][str(rate)]
+    assert plan["compute_s"] == pytest.approx(own["compute_s"], rel=1e-3)
+    assert planned == pytest.approx(audited, rel=0.15)
+    best = re.sub(r" on .* in ", " in ", re.search(r"use (.*)\.", plan["verdict"])[1])
+    row = f"| `{recipe}` | {rate} | {planned:.2f} | {audited:.2f} | {best} |"
+    assert row in PAGES["pays"], row
 
 
 def test_messages_are_those_of_the_package():
@@ -236,10 +243,17 @@ def test_the_table_of_engines_is_the_one_that_validation_uses():
 def test_readme_shows_what_studies_found():
     """The figures in a link are in the study that it leads to."""
     links = re.findall(r"\[([^]]*\d\.\d[^]]*)\]\((experiments/\w+/README.md)", PAGES["README"])
-    assert len(links) == 4
+    assert len(links) == 3
     for text, study in links:
         for figure in re.findall(r"\d+\.\d+", text):
             assert figure in (ROOT / study).read_text(), (study, figure)
+
+
+@pytest.mark.parametrize("cluster", token_cost.CLUSTERS)
+def test_readme_shows_the_predicted_speedups(cluster):
+    baseline, _, *few_bits = token_cost.predicted(cluster).values()
+    cells = (" / ".join(f"{baseline[x] / ours[x]:.1f}" for x in (10, 25, 100)) for ours in few_bits)
+    assert f"| {cluster} | {' | '.join(cells)} |" in PAGES["README"]
 
 
 def test_readme_changes_a_trainer_as_the_manual_does():

@@ -50,6 +50,14 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 # The layouts in few bits are not tuned. Each has the setting of its version with more bits.
 TUNED_AS = {FOUR_INT2: FOUR, SIXTEEN_INT2: SIXTEEN, FOUR_INT4: ALL_REDUCE, SIXTEEN_INT4: ALL_REDUCE}
 
+BASELINE = "all-reduce in bfloat16"
+SHOWN = 10, 25, 100, 400  # Gbit/s per host.
+# The rows of the study of overlap for the baseline, for few bits, and for gossip in bfloat16.
+CLUSTERS = {
+    "GPT-2 small, 4 × 4 A100s": ("`gpt2_small`", "`gpt2_small:fast`", "`gpt2_small:fast`"),
+    "Llama 1.1B, 4 × 8 H100s": ("`llama:1b`", "`llama:1b`", "`llama:1b`, bfloat16"),
+}
+
 
 class Scale(NamedTuple):
     """A model's width, a run's steps, and the setting at which each layout's search starts."""
@@ -172,39 +180,56 @@ def tables() -> dict[str, str]:
         return [cell.layout, loss, cost, f"{rate}, {b1}{edge}", tried]
 
     header = ["test loss", "cost in tokens", "rate, β₁", "settings tried"]
-    return {scale: markdown([scale, *header], list(map(row, cells(scale)))) for scale in SCALES}
+    found = {scale: markdown([scale, *header], list(map(row, cells(scale)))) for scale in SCALES}
+    speedups = []
+    for title in CLUSTERS:
+        times = predicted(title)
+        for name in list(times)[1:]:
+            ratios = (times[BASELINE][x] / times[name][x] for x in SHOWN)
+            speedups.append([title, name, *(f"{x:.1f}" for x in ratios)])
+    return found | {
+        "speed-ups": markdown(["", "method", *map("{} Gbit/s".format, SHOWN)], speedups)
+    }
+
+
+def predicted(title: str) -> dict[str, dict[int, float]]:
+    """Returns each method's predicted step, times its cost in tokens, by the Gbit/s per host."""
+    audits = read_lines(HERE.parent / "overlap")
+    steps = {(x["model"], x["method"]): x["step_s"] for x in audits}
+    baseline, recipe, in_bfloat16 = CLUSTERS[title]
+    times = {}
+    for name, row, layout in (
+        (BASELINE, (baseline, "all-reduce"), ALL_REDUCE),
+        ("gossip in bfloat16", (in_bfloat16, "gossip"), FOUR),
+        ("gossip in int2", (f"{recipe}, int2", "gossip"), FOUR_INT2),
+        ("all-reduce in int4", (f"{recipe}, all-reduce in int4", "gossip"), FOUR_INT4),
+    ):
+        cost = costs(Cell(BASE, layout), Results(HERE)).mean()
+        times[name] = {int(gbits): cost * seconds for gbits, seconds in steps[row].items()}
+    return times
 
 
 def plot() -> Figure:
-    """Draws GPT-2 small's predicted step, times the cost in tokens, against the link rate."""
-    audits = [x for x in read_lines(HERE.parent / "overlap") if "gpt2_small" in x["model"]]
-    gbits = np.array(list(audits[0]["step_s"]), float)
-    steps = {(x["model"], x["method"]): np.array(list(x["step_s"].values())) for x in audits}
-    best = np.min([x for (_, method), x in steps.items() if method != "gossip"], axis=0)
-    figure = Figure(figsize=(7.2, 4.4), layout="constrained")
-    axes = figure.add_subplot(xscale="log", yscale="log", xlim=(5, 800))
-    label = "all-reduce in bfloat16: ours or plain JAX, the faster"
-    axes.plot(gbits, best / best[-1], color="black", label=label)
-    for name, row, layout in (
-        ("gossip in bfloat16", "`gpt2_small:fast`", FOUR),
-        ("gossip in int2", "`gpt2_small:fast`, int2", FOUR_INT2),
-        ("all-reduce in int4", "`gpt2_small:fast`, all-reduce in int4", FOUR_INT4),
-        ("the paper's 16 nodes", "`gpt2_small`", PAPER),
-    ):
-        cost, step = costs(Cell(BASE, layout), Results(HERE)), steps[row, "gossip"]
-        label = f"{name}, {mean_and_error(cost, 3)} times the tokens"
-        axes.plot(gbits, cost.mean() * step / best[-1], label=label)
-    axes.minorticks_off()
-    axes.set_xticks(ticks := [5, 10, 25, 50, 100, 200, 400, 800], map(str, ticks))
-    axes.set_yticks(ticks := [1, 1.5, 2, 3, 5, 10], map(str, ticks))
-    axes.set_xlabel("link rate per host (Gbit/s)")
-    axes.set_ylabel("time, relative to all-reduce on the fastest links")
-    axes.grid(alpha=0.2)
-    axes.legend(frameon=False, fontsize=9)
-    figure.suptitle("Predicted time to the same loss: GPT-2 small on 4 × 4 A100s")
-    axes.set_title(
-        "Time per step from XLA's compiler × tokens measured on a GPT of 61,440 parameters.\n"
-        "Mean ± standard error over three seeds. Nothing ran on a GPU.",
+    """Draws the predicted time to the same loss against the link rate."""
+    figure = Figure(figsize=(9, 4.2), layout="constrained")
+    panels = figure.subplots(1, 2, sharey=True, subplot_kw={"xscale": "log", "yscale": "log"})
+    for axes, title in zip(panels, CLUSTERS, strict=True):
+        times = predicted(title)
+        fastest = min(times[BASELINE].values())
+        for (name, x), color in zip(times.items(), ("black", "C0", "C1", "C2"), strict=True):
+            axes.plot(list(x), np.array(list(x.values())) / fastest, color=color, label=name)
+        axes.minorticks_off()
+        axes.set_xticks(ticks := [5, 10, 25, 50, 100, 200, 400, 800], map(str, ticks))
+        axes.set_yticks(ticks := [1, 1.2, 1.5, 2, 3, 5], map(str, ticks))
+        axes.set(xlim=(5, 800), ylim=(0.95, 6), xlabel="link rate per host (Gbit/s)")
+        axes.set_title(title, fontsize=10)
+        axes.grid(alpha=0.2)
+    panels[0].set_ylabel("time, relative to all-reduce at 3,200 Gbit/s")
+    panels[0].legend(frameon=False, fontsize=9)
+    figure.suptitle("Predicted time to the same loss (lower is better)")
+    figure.supxlabel(
+        "XLA's schedules at 45 % of the GPUs' peak × tokens measured on a GPT of 61,440 "
+        "parameters. Nothing ran on a GPU.",
         fontsize=9,
     )
     return figure

@@ -6,6 +6,7 @@ from typing import Any
 from flax.traverse_util import flatten_dict
 from ml_collections import ConfigDict
 
+from jaxdec import algorithms
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import communication, validate
@@ -41,7 +42,7 @@ def without_local_steps(config: ConfigDict) -> ConfigDict:
 
 def with_allreduce(config: ConfigDict, wire_dtype: str = "bfloat16") -> ConfigDict:
     """Returns the config with an all-reduce, and the most similar optimizer that it offers."""
-    config = changed(without_local_steps(config), wire_dtype=wire_dtype)
+    config = changed(without_local_steps(config), wire_dtype=wire_dtype, participation=1.0)
     if not engine_table.row(config.engine).is_synchronous:
         config.engine = engine_table.DEFAULT
     if config.algorithm.name != "allreduce":
@@ -64,8 +65,9 @@ def with_gossip(config: ConfigDict) -> ConfigDict:
         config = changed(config, engine=engine_table.DEFAULT)
     if config.algorithm.name != "allreduce":
         return config
-    is_adam = config.algorithm.optimizer in ("adamw", "lamb")
-    algorithm = {"name": "decentralized_adamw" if is_adam else "awc_dmsgd", "optimizer": None}
+    algorithm = {"name": "decentralized_adamw", "optimizer": None}
+    if config.algorithm.optimizer not in ("adamw", "lamb"):
+        algorithm.update(name="awc_dmsgd", l2=None, decay=None)
     return with_one_peer(changed(config, algorithm=algorithm, wire_dtype="bfloat16"))
 
 
@@ -96,6 +98,8 @@ def _accepts_format(config: ConfigDict) -> bool:
 def isolated(config: ConfigDict) -> ConfigDict:
     """Returns the config on a graph without edges. An algorithm's own global averages remain."""
     config = changed(config, allow_unstable=True, mesh={"node": None, "local": 1})
+    if config.algorithm.name in algorithms.having(needs_tree=True):
+        config.algorithm.name = "dmsgd"
     return on_graph(config, name="isolated")
 
 
