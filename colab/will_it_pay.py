@@ -19,7 +19,8 @@
 # Gossip saves the part of an all-reduce that cannot overlap with computation. That is little on
 # fast links, and more than half of a step on slow ones. Two commands estimate it for your model
 # and hardware, without training. `jaxdec audit` compiles the step and reports how much
-# communication overlaps. `jaxdec plan` predicts the step time for each topology.
+# communication overlaps. `jaxdec plan` predicts the step time for each topology. Both end with a
+# verdict: the method that reaches a loss first, and its flags.
 
 # %% [markdown]
 # The next cell installs jaxdec, which is not on PyPI. It uses the clone that holds this notebook,
@@ -186,12 +187,13 @@ def task(config):
 #   zero on CPUs, and close to 100 % on GPUs.
 # - **step** is the compute time plus the exposed communication time, in milliseconds. **ideal** is
 #   the step time with full overlap.
+# - **compute** assumes 45 % of the device's peak, unless you pass `--compute_seconds`.
 #
 # ## Plan: how long is a step?
 #
 # A profile describes your hardware. The most important figure is `mean`, the seconds that one
 # device needs for the gradient of its local batch. `std` is the relative standard deviation of
-# that time.
+# that time. If you have not measured it, write `"device": "A100"` in place of `"compute"`.
 
 # %%
 import json
@@ -203,7 +205,7 @@ profile = {
     "model": {
         "name": "Mine",  # the model's class name
         "bytes": 4 * 4 * (2048 * 2048 + 2048),  # four layers in float32
-        "buckets": 4,  # the number of chunks in which it is sent
+        "buckets": 4,  # the number of chunks in which gradients are sent
     },
     "compute": {"mean": 0.06, "std": 0.05},
     "between": {"bandwidth": "5Gbit/s", "latency": 5e-5},
@@ -215,12 +217,13 @@ with open("cluster.json", "w") as file:
 # COLUMNS=110 jaxdec plan --config=mine.py --profile=cluster.json --png=plan.png
 
 # %% [markdown]
-# The best option comes first, and the last lines explain the ranking. Gossip needs more examples
-# for the same loss, so they also say how many more it may take before all-reduce wins.
+# The verdict's choice comes first, and the others follow by step time. Gossip needs more examples
+# for the same loss, the more so the more nodes there are. Here that favours the all-reduce in four
+# bits. With `--set bandwidth=500Mbit/s`, gossip in two bits wins.
 #
 # - **speed-up** compares steps with all-reduce in bfloat16. Graphs with many neighbours lose.
 # - **mixing** is the fraction of the nodes' disagreement that remains after a step. It breaks ties
-#   between options of similar speed. Here the first three are equally good.
+#   between options of similar speed.
 #
 # The plot shows the speed-up for other bandwidths (horizontal) and for more variable gradient
 # times (vertical). Darker means a larger speed-up. On fast links all-reduce also overlaps fully,
@@ -236,8 +239,8 @@ Image("plan.png", width=700)
 #
 # Compare the time of a gradient with the time to send the model once. Here they are 60 ms and 34
 # MB / 5 Gbit/s = 54 ms, so gossip overlaps fully. All-reduce does not, because it sends nearly
-# twice as much and can overlap only with the backward pass. If sending takes a tenth of the
-# gradient time, both overlap. In that case keep all-reduce, which needs fewer steps for the
-# same loss.
+# twice as much and can overlap only with the backward pass. Four bits cut its bytes to a quarter.
+# If sending takes a tenth of the gradient time, keep all-reduce in bfloat16.
 #
-# To measure a profile, run `jaxdec calibrate --config=mine.py --out=cluster.json` on your hosts.
+# On the cluster itself, `jaxdec check --config=mine.py --compare` gives the verdict by measurement,
+# and `jaxdec calibrate --config=mine.py --out=cluster.json` writes a profile.

@@ -171,7 +171,7 @@ def test_the_recommended_method_mixes_and_its_flags_select_it(fields, rate, meth
     chosen = re.search("Flags: (.*)", plan["verdict"])[1].split()
     again = run_plan(tmp_path, *flags, *chosen, f"--profile={tmp_path}/profile")
     assert "Flags: none" in again["verdict"]
-    assert again["options"][0]["seconds"] == plan["options"][0]["seconds"]
+    assert again["options"][0]["seconds"] == pytest.approx(plan["options"][0]["seconds"])
 
 
 @pytest.mark.parametrize(

@@ -117,6 +117,7 @@ class Load(NamedTuple):
     rounded: float = 0.127  # `wire` for an all-reduce in int4
     sent_at: tuple[float, ...] = ()  # `Work.sent_at` for messages that depend on the gradient
     summed_at: tuple[float, ...] = ()  # the same for the baseline
+    ranks: int = 1  # the members of the baseline's ring for each node
 
     def overlap(self, engine: str) -> str:
         """Returns when transfers start. Only built-in algorithms send during the step before."""
@@ -156,6 +157,13 @@ class Load(NamedTuple):
         """Returns a step's work. Only the last microbatch's backward pass finishes gradients."""
         backward = (1 - profile.forward) / self.accumulate
         return dataclasses.replace(profile.work, forward=1 - backward, sent_at=self.sent_at)
+
+    def baseline(self, profile: Profile, nodes: int) -> Work:
+        """Returns the work of the all-reduce in bfloat16. A longer ring sends more."""
+        ranks = nodes * self.ranks if profile.all_reduce == "ring" else nodes
+        longer = (1 - 1 / ranks) / (1 - 1 / nodes) if nodes > 1 else 1
+        work = self.work(profile)
+        return dataclasses.replace(work, wire=longer * self.summed, sent_at=self.summed_at)
 
     def network(self, profile: Profile) -> Network:
         """Returns the profile's network between nodes, each of which may have several devices."""
@@ -260,6 +268,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         rounded=feedback.bytes_sent(model.params, 2) / model.bytes,
         sent_at=sent_at,
         summed_at=sent_at,
+        ranks=variants.with_allreduce(config).nodes // config.nodes,
     )
 
 
@@ -380,8 +389,7 @@ def options(
             speed = load.peers.speed(profile, network.between)
             return np.full(draws, peers.step_seconds(exchanged, speed, sync))
 
-        links = _network(load.network(profile), graph.n)
-        return np.broadcast_to([seconds(each) for each in _errors(profile, links)], (3, draws))
+        return np.broadcast_to([seconds(each) for each in _errors(profile, network)], (3, draws))
 
     def option(
         name: str,
@@ -403,7 +411,7 @@ def options(
         if load.peers is not None and sync is not None:
             sent, _ = load.peers.work(profile, nodes, wire).traffic
         else:
-            rounds = work.rounds(graph, _network(load.network(profile), graph.n))
+            rounds = work.rounds(graph, network)
             sent = float(np.mean([each.bytes_sent for each in rounds])) / profile.nics
         left = analysis.consensus_factor(graph) ** (1 / graph.period)
         return Option(
@@ -431,14 +439,10 @@ def options(
         variant = variants.with_allreduce(given, dtype)
         return option(name, graph, summing, variant, None, is_own, wire, load=load)
 
-    # The baseline may have several ranks for each of the config's nodes.
-    split = math.gcd(variants.with_allreduce(given).nodes // nodes, profile.devices)
-    ranks = topologies.complete(split * nodes)
-    once = load._replace(models=(), sent_at=load.summed_at)
-    flat = once._replace(devices_per_node=math.gcd(load.devices_per_node, profile.devices) // split)
-    work = dataclasses.replace(flat.work(profile), wire=load.summed)
-    baseline = spread(ranks, summing, work, None, flat)
-    exact = all_reduce(ALL_REDUCE, ranks, "bfloat16", load.summed, flat)
+    work = load.baseline(profile, nodes)
+    once = load._replace(models=(), sent_at=work.sent_at)
+    baseline = spread(complete, summing, work, None, once)
+    exact = all_reduce(ALL_REDUCE, complete, "bfloat16", work.wire, once)
     found = [dataclasses.replace(exact, speedup=(1.0, 1.0, 1.0))]
     overlap = load.overlap(profile.engine)
     per_host = 1 if load.obstacle(config.wire_dtype) else network.devices

@@ -164,6 +164,7 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
     if load is not None:
         work = dataclasses.replace(load.work(profile), wire=load.wire)
         network = load.network(profile)
+    baseline = work if load is None else load.baseline(profile, graph.n)
     nics = network.between.bandwidth / profile.between.bandwidth  # Those that a node combines.
     here, std = profile.between.bandwidth, work.compute.std
     rates = here * np.geomspace(1 / 16, 16, 13)
@@ -175,7 +176,7 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
         for column, rate in enumerate(rates):
             link = dataclasses.replace(network.between, bandwidth=nics * rate)
             linked = dataclasses.replace(network, between=link)
-            summed = dataclasses.replace(drawn, wire=1.0 if load is None else load.summed)
+            summed = dataclasses.replace(baseline, compute=drawn.compute)
             slow = step_seconds(summed, linked, complete, summing, steps=60, draws=16)
             if load is None or load.sync is None:
                 predict = step_seconds if load is None else load.step_seconds
@@ -192,7 +193,7 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
         gigabits, spreads, ratio, [0.8, 1.03, 1.25, 1.5, 2, 3, 4], colors="black", linewidths=0.7
     )
     axes.clabel(lines, fmt=lambda level: f"{level:g}×", fontsize=8)
-    axes.plot([here * 8 / 1e9], [std], "o", color="black", label="the profile")
+    axes.plot([here * 8 / 1e9], [std], "o", color="black", label="the profile", clip_on=False)
     axes.set_xscale("log")
     axes.set_xlabel("bandwidth per NIC (Gbit/s)")
     axes.set_ylabel("standard deviation / mean of a gradient's time")
