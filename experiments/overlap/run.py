@@ -13,10 +13,8 @@ import json
 import pathlib
 from collections.abc import Callable, Iterable
 from typing import Any
-from unittest import mock
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 from ml_collections import ConfigDict
@@ -32,8 +30,7 @@ from configs import (
 )
 from experiments.overlap import own_model, plain
 from experiments.study import in_new_process, markdown, measure_or_run, read_lines, report
-from jaxdec.models.attention import CausalAttention
-from jaxdec.tools.audit import analyze, audit_run, build_for, targets, with_allreduce
+from jaxdec.tools.audit import analyze, audit_run, build_for, peak_seconds, targets, with_allreduce
 from jaxdec.tools.audit.schedule import predict
 from jaxdec.tools.runtime import options
 from jaxdec.tools.runtime.compute import Compute
@@ -44,7 +41,7 @@ from jaxdec.training.run import Run
 
 HERE = pathlib.Path(__file__).parent
 GBITS = (5, 7, 10, 14, 18, 25, 35, 50, 70, 100, 200, 400, 800, 3200)  # Per host.
-SHOWN = (25, 100, 400, 3200)
+SHOWN = (10, 25, 100, 3200)
 METHODS = ("gossip", "all-reduce", "plain JAX")
 OWN = "your model in `fit`"
 OWN_FIELDS = {
@@ -124,31 +121,26 @@ class Case:
         return build_for(request.config, target, request.task, request.own)
 
 
-def _no_attention(self: Any, q: jax.Array, k: jax.Array, v: jax.Array, *_: Any) -> jax.Array:
-    """Stands in for cuDNN's flash attention, which cannot be compiled without a GPU."""
-    k, v = (jnp.repeat(x, q.shape[2] // x.shape[2], axis=2) for x in (k, v))
-    return jax.lax.optimization_barrier(q * k + v)
-
-
-@mock.patch.object(CausalAttention, "__call__", _no_attention)
 def measure(model: str, method: str) -> dict[str, Any]:
     """Audits the first round of a case's graph."""
     case, target = Case(model, method), targets.find(f"cuda:{ROWS[model].target}")
     run = case.run(target)
     line = dataclasses.asdict(case) | {"jax": jax.__version__}
     if method == "plain JAX":
-        step = analyze(plain.lower(run), run.placement.mesh, target)
+        step = analyze(plain.lower(run), run.placement.mesh, target, peak_seconds(run, target))
     else:
         found = audit_run(run, target, run.phases[:1])
         [step], [line["least_host_bytes"]] = found.phases.values(), found.least_host_bytes.values()
-    schedule = step.schedule
+    schedule, compute = step.schedule, step.prediction.compute_s
+    chips = {x: target.chip.leaving_at(x * 1e9 / 8) for x in GBITS}
     if method == "gossip":
         line["overlap"] = schedule.share_in_flight(schedule.gossip)
         line["planned_host_bytes"] = planned_bytes(case.config(), run, target)
     return line | {
         "host_bytes": schedule.host_bytes,
         "peak_memory_bytes": step.peak_memory,
-        "step_s": {x: predict(schedule, target.chip.leaving_at(x * 1e9 / 8)).step_s for x in GBITS},
+        "compute_s": compute,
+        "step_s": {x: predict(schedule, chip, compute).step_s for x, chip in chips.items()},
     }
 
 
