@@ -1,6 +1,6 @@
 """Inspects the collectives in compiled HLO."""
 
-from jaxdec.tools.audit.hlo import Module
+from jaxdec.xla.hlo import Module
 
 
 def collectives(text: str) -> dict[str, int]:

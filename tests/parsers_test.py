@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from jaxdec.engines.asynchronous import trace
 from jaxdec.engines.asynchronous.replica import KINDS, Events
 from jaxdec.errors import ConfigError
-from jaxdec.tools.audit import hlo, targets
+from jaxdec.tools.audit import targets
 from jaxdec.tools.runtime import profile, traces
+from jaxdec.xla import hlo
 from tests.tools.audit_test import GPU, TPU, TPU_LOOP
 
 quick = settings(

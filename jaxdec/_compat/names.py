@@ -98,6 +98,8 @@ MOVED: dict[str, str] = {
     "session": "training.loop.run_context errors",
     "state": "training.state",
     "sweep": "tools.sweep",
+    "tools.audit.groups": "xla.replica_groups",
+    "tools.audit.hlo": "xla.hlo",
     "tools.runtime.bounds": "_compat.bounds",
     "tools.runtime.fits": "tools.runtime.fitting",
     "tools.simulator.clock_0_1": "_compat.clock",

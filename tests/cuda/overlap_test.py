@@ -11,8 +11,9 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import jaxdec
 from configs import llama, pretrain
-from jaxdec.tools.audit import AHEAD_OF_TIME, audit, audit_run, build_for, hlo, schedule, targets
+from jaxdec.tools.audit import AHEAD_OF_TIME, audit, audit_run, build_for, schedule, targets
 from jaxdec.training import arguments
+from jaxdec.xla import hlo
 from tests import methods
 
 pytestmark = pytest.mark.cuda

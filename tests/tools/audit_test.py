@@ -16,11 +16,11 @@ from configs import llama, quickstart, stdlib_gpt
 from jaxdec import nodes
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
-from jaxdec.tools.audit import audit, hlo, memory, report, targets
+from jaxdec.tools.audit import audit, memory, report, targets
 from jaxdec.tools.audit.schedule import Operation, Schedule, Transfer, predict, read
 from jaxdec.training.build import build
 from jaxdec.training.configuration import factories
-from jaxdec.xla import compiler
+from jaxdec.xla import compiler, hlo
 
 # A GPU step on two hosts with two devices each: one combined permute that overlaps two matmuls, a
 # loop of three matmuls, and an all-reduce in another loop.

@@ -23,7 +23,6 @@ from jaxdec.engines.peers import states as peer_states
 from jaxdec.engines.peers import step as peer_step
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, all_reduce_bytes, references
-from jaxdec.tools.audit import hlo
 from jaxdec.tools.audit.memory import Memory, buffers, peak, summarize
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
@@ -36,7 +35,7 @@ from jaxdec.training.optimizer.algorithm import Factory
 from jaxdec.training.reporting.throughput import model_flops
 from jaxdec.training.run import Run
 from jaxdec.training.tasks.task import Task
-from jaxdec.xla import flops
+from jaxdec.xla import flops, hlo
 from jaxdec.xla.compiler import Options
 
 # Autotuning needs a real device.

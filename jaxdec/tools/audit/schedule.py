@@ -13,8 +13,8 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxdec.nodes import MANUAL_AXES
-from jaxdec.tools.audit import hlo
 from jaxdec.tools.audit.targets import Chip
+from jaxdec.xla import hlo
 
 # Opcodes that cost no time: bookkeeping, and a TPU's background copies to fast memory.
 _FREE = frozenset(

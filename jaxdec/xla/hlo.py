@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdec.tools.audit.groups import integers, replica_groups
 from jaxdec.xla.flops import ATTENTION
+from jaxdec.xla.replica_groups import integers, replica_groups
 
 COLLECTIVES = (
     "all-gather",
