@@ -39,6 +39,29 @@ print(loaded())
     assert done.stdout.splitlines() == ["[]", "['jaxdec.engines.spmd']"]
 
 
+@pytest.mark.slow
+def test_nodes_and_the_transforms_import_only_the_documented_packages():
+    code = """
+import builtins, sys
+def recording(name, names=None, *args, original=builtins.__import__, **kwargs):
+    if (names or {}).get("__name__", "").startswith("jaxdec"):
+        print(name.partition(".")[0])
+    return original(name, names, *args, **kwargs)
+builtins.__import__ = recording
+import jax, jaxdec, optax
+jax.config.update("jax_num_cpu_devices", 4)
+nodes = jaxdec.Nodes(jaxdec.nodes.make_mesh(4), jaxdec.topology.ring(4), "int2")
+jaxdec.algorithms.decentlam(jaxdec.Gossip(jaxdec.topology.ring(4)), 0.1)
+tx, w = jaxdec.algorithms.decentralize(optax.sgd(0.1), nodes.gossip), jax.numpy.ones(4)
+step = nodes.jit(lambda s, x: tx.update(x * s[0], s[1], s[0]))
+nodes.mean(step(nodes.stack((w, tx.init(w))), w, phase=0))
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    listed = re.search(r"These parts import only (.*?)\.", (ROOT / "docs/index.md").read_text())[1]
+    imported = set(done.stdout.split()) - {"jaxdec", *sys.stdlib_module_names}
+    assert imported == set(re.findall(r"`(\w+)`", listed))
+
+
 def test_every_public_name_is_there_and_type_checkers_see_it():
     source = inspect.getsource(jaxdec)
     (guarded,) = (node for node in ast.parse(source).body if isinstance(node, ast.If))
