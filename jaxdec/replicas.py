@@ -11,18 +11,29 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.tree_util import keystr
 from jax.typing import DTypeLike
 
-from jaxdec import stacking
+from jaxdec import stacking, step_arguments
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
 from jaxdec.gossip import stacked, wire
 from jaxdec.nodes import mean, xla_options
 from jaxdec.topology import Topology
-from jaxdec.xla import cudnn, in_place, passes, replicated, static_leaves, streams
+from jaxdec.xla import (
+    cudnn,
+    in_place,
+    internals,
+    node_vmap,
+    passes,
+    static_leaves,
+    step_check,
+    streams,
+    traffic,
+)
 
 _NODE = ("node",)
 
@@ -73,7 +84,7 @@ class Nodes:
         self.gossip = stacked.Stacked(topology, wire_dtype=wire_dtype, mesh=mesh)
 
     def stack(self, state: PyTree) -> PyTree:
-        """Gives each node a copy of a state, with the same sharding and its own PRNG keys.
+        """Gives each node a copy of a state, with its own PRNG keys. Sharding and offloading stay.
 
         Args:
           state: One model's state. Arrays may be `jax.ShapeDtypeStruct`s. A leaf with the dtype
@@ -87,8 +98,13 @@ class Nodes:
         """
         _check_untied(state)
         arrays = static_leaves.hide(state)
-        stacking.warn_of_raw_keys(jax.tree.map(lambda x: None if _is_raw_key(x) else x, arrays))
-        copy = functools.partial(stacking.placed_copies, mesh=self.mesh, axes=_NODE, copy=_copies)
+        stacking.warn_of_raw_keys(
+            jax.tree.map(lambda x: None if stacking.is_raw_key(x) else x, arrays)
+        )
+
+        def copy(x: Any) -> Any:
+            return stacking.placed_copies(x, self.mesh, _NODE, _copies, _memory_kind(x))
+
         return static_leaves.show(jax.tree.map(copy, arrays))
 
     def jit(
@@ -107,11 +123,13 @@ class Nodes:
             X⁺ = step(X) + W X − X. Leave it out if the optimizer uses `nodes.gossip`.
           batch_axes: A prefix tree of `args`, with the axis to divide among the nodes. All nodes
             get the arguments marked None, and scalars, except that each gets its own PRNG keys.
+            A keyword argument takes the entry at its place in the signature, or else 0.
           disable_passes: "second_stream" keeps gossip on the CUDA stream of a node's collectives.
 
         Returns:
-          A function `step(state, *args, phase)`, which donates the stacked state and stacks all
-          outputs. `phase` is the number of earlier updates, or None for a step that sends nothing.
+          A function `step(state, *args, phase, **kwargs)`, which donates the stacked state and
+          stacks all outputs. `phase` is the number of earlier updates, or None for a step that
+          sends nothing. The first call checks the arguments and the traffic between nodes.
         """
         if params is not None and self.gossip.few_bits:
             warn(
@@ -131,9 +149,7 @@ class Nodes:
           The tree without the node axis, sharded as before `stack`.
         """
         leaves, structure = jax.tree.flatten(_stacked_arrays("tree", tree, self.n))
-        specs = [stacking.inner_spec(x, self.mesh, _NODE, start=1) for x in leaves]
-        shardings = [NamedSharding(self.mesh, spec) for spec in specs]
-        means = jax.jit(mean, out_shardings=shardings)(leaves)
+        means = jax.jit(_means, out_shardings=[_sharding(x, self.mesh) for x in leaves])(leaves)
         return static_leaves.show(jax.tree.unflatten(structure, means))
 
     def consensus_distance(self, params: PyTree) -> jax.Array:
@@ -172,8 +188,9 @@ class Step:
         self.kind: stacked.Kind = "plain"
         self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
         self._params = params
-        self._batch_axes = batch_axes
+        self._axes = functools.partial(step_arguments.prefix, batch_axes, train_step)
         self._programs: dict[Any, Any] = {}
+        self._checked: set[Any] = set()
         self._traced: Callable[..., Any] = self._all_nodes
         platform = nodes.mesh.devices.flat[0].platform
         if streams.are_separate(platform, nodes.n, nodes.mesh.size, disabled):
@@ -183,14 +200,28 @@ class Step:
             self.options |= streams.options(exchanges)
             self._traced = streams.separated(self._all_nodes, exchanges)
 
-    def __call__(self, state: PyTree, *args: Any, phase: int | None) -> Any:
-        program, inputs = self._prepare(state, args, phase)
-        state, outputs = static_leaves.show(program(*inputs))
+    def __call__(self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any) -> Any:
+        program, (state, arguments, seed) = self._prepare(state, (args, kwargs), phase)
+        mesh = self.nodes.mesh
+        if seed is not None:
+            everywhere = NamedSharding(mesh, jax.P())
+            with jax.transfer_guard("allow"):
+                seed = jax.make_array_from_callback((), everywhere, np.asarray(seed).__getitem__)
+        leaves, structure = jax.tree.flatten(arguments)
+        layout = phase is None, structure, *(getattr(x, "sharding", None) for x in leaves)
+        if layout not in self._checked and not internals.is_tracing():
+            lowered = program.lower(state, arguments, seed)
+            step_arguments.check(self._axes(arguments), arguments, mesh)
+            traffic.check(lowered.compile(), mesh)  # The call below reuses this compilation.
+            self._checked.add(layout)
+        state, outputs = static_leaves.show(program(state, arguments, seed))
         return state if outputs is None else (state, *outputs)
 
-    def lower(self, state: PyTree, *args: Any, phase: int | None) -> jax.stages.Lowered:
+    def lower(
+        self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any
+    ) -> jax.stages.Lowered:
         """Lowers the step for these arguments, like `jax.jit(f).lower`."""
-        program, inputs = self._prepare(state, args, phase)
+        program, inputs = self._prepare(state, (args, kwargs), phase)
         return program.lower(*inputs)
 
     def _prepare(self, state: PyTree, args: Any, phase: int | None) -> tuple[Any, tuple[Any, ...]]:
@@ -203,12 +234,11 @@ class Step:
         round_ = None if phase is None else nodes.gossip.topology.phase(phase)
         variant = round_, structure, tuple(getattr(x, "sharding", None) for x in leaves)
         if variant not in self._programs:
-            specs = [jax.P("node", *stacking.inner_spec(x, nodes.mesh, _NODE, 1)) for x in leaves]
-            shardings = jax.tree.unflatten(structure, [NamedSharding(nodes.mesh, x) for x in specs])
+            shardings = [_sharding(x, nodes.mesh, "node") for x in leaves]
             self._programs[variant] = jax.jit(
-                functools.partial(self._traced, round_, specs),
+                functools.partial(self._traced, round_, [x.spec for x in shardings]),
                 donate_argnums=0,
-                out_shardings=(shardings, None),
+                out_shardings=(jax.tree.unflatten(structure, shardings), None),
                 compiler_options=self.options,
             )
         seed = np.uint32(phase or 0) if nodes.gossip.format(jnp.float32).draws else None
@@ -221,27 +251,53 @@ class Step:
         key = None if seed is None else jax.random.key(seed)
         round_ = stacked.Round(phase, key, [(x.shape, s) for x, s in zip(old, specs, strict=True)])
         args, axes = self._distribute(args)
-        name = None if "node" in self.nodes.mesh.explicit_axes else "node"
         with stacked.current_round(round_):
-            new, outputs = jax.vmap(self._one_node, (0, axes), spmd_axis_name=name)(state, args)
+            new, outputs = node_vmap.vmap(self._checked_node, (0, axes), self.nodes.mesh)(
+                state, args
+            )
         if round_.sent and self._params is not None:
             raise ValueError("params is set, but the optimizer gossips too; leave out params")
         if not round_.sent and phase is not None:
             places = self._places(state)
-            sent = [old[i] for i in places]
-            updated = [new[i] for i in places]
+            sent = [_on_device(old[i]) for i in places]
+            updated = [_on_device(new[i]) for i in places]
             specs = [specs[i] for i in places]
             deltas = self.nodes.gossip.deltas(phase, sent, specs, key, after=updated)
-            for i, delta in zip(places, deltas, strict=True):
-                new[i] += delta
+            for i, x, delta in zip(places, updated, deltas, strict=True):
+                new[i] = x + delta
             round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in sent]
         self.sent, self.kind = round_.sent, round_.kind
         return jax.tree.unflatten(structure, new), outputs
 
+    def _checked_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
+        """Calls `_one_node`, and warns if it does not suit gossip."""
+        # Without `jit`, `vmap` would miss the arrays that a `shard_map` closes over.
+        one_node = jax.jit(functools.partial(self._one_node))
+        sends = stacked.current_round.value.phase is not None
+        places = self._places(state) if sends and self._params is not None else []
+        paths, arrays = [p for p, _ in jax.tree.leaves_with_path(state)], jax.tree.leaves(state)
+        found = step_check.read(one_node.trace(state, args).jaxpr.jaxpr, len(arrays), places)
+        if found.repeated and not any(map(_accumulates, jax.tree.leaves(state, _accumulates))):
+            warn(
+                f"train_step updates state{keystr(paths[min(found.repeated)])} in a loop, so "
+                "params= mixes stale values, and training can diverge; make one update per call, "
+                "or replace params= by tx = jaxdec.algorithms.decentralize(tx, nodes.gossip)"
+            )
+        frozen = [i for i in sorted(found.unchanged & {*places, *found.gossiped}) if arrays[i].size]
+        trains = any(i not in found.unchanged and _is_inexact(x) for i, x in enumerate(arrays))
+        if sends and frozen and trains:
+            warn(
+                f"gossip sends {sum(arrays[i].size for i in frozen):,} frozen parameters, such as "
+                f"state{keystr(paths[frozen[0]])}, which train_step does not change; give only "
+                f"the trained ones to {'params=' if places else 'the optimizer that gossips'}"
+            )
+        return one_node(state, args)
+
     def _one_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
         """Returns the arrays of the new state, and the outputs, or None if there are none."""
         structure: Any = jax.tree.structure(state)
-        result, _ = self._train_step(*static_leaves.show((state, *args)))
+        state, (args, kwargs) = static_leaves.show((state, args))
+        result, _ = self._train_step(state, *args, **kwargs)
         result = static_leaves.hide(result)
         if structure == jax.tree.structure(result):
             return jax.tree.leaves(result), None
@@ -272,13 +328,12 @@ class Step:
     def _distribute(self, args: Any) -> tuple[Any, Any]:
         """Returns the arguments for `vmap`, and their `in_axes`."""
         mesh, n = self.nodes.mesh, self.nodes.n
-        leaves, structure = jax.tree.flatten_with_path(args)
-        batch_axes = replicated.leaf_axes(self._batch_axes, args)
+        structure = jax.tree.structure(args)
         arrays, in_axes = [], list[int | None]()
-        for (path, x), axis in zip(leaves, batch_axes, strict=True):
-            if _is_raw_key(x) or (stacking.is_key(x) and (axis is None or not x.ndim)):
+        for path, x, axis in step_arguments.leaves(self._axes(args), args):
+            if axis is None and (stacking.is_raw_key(x) or stacking.is_key(x)):
                 x = _divided(_copies(x, n), 0, mesh)[:, 0]
-            elif axis is None or not x.ndim:
+            elif axis is None:
                 stacking.warn_of_raw_keys(x)
                 arrays.append(x)
                 in_axes.append(None)
@@ -287,8 +342,8 @@ class Step:
                 x = _divided(x, axis % x.ndim, mesh)
             else:
                 raise ValueError(
-                    f"args{keystr(path)} has shape {x.shape}, whose axis {axis} cannot be divided "
-                    f"among {n} nodes; change its size, or share it with None in batch_axes"
+                    f"{step_arguments.name(path)} has shape {x.shape}, whose axis {axis} cannot be "
+                    f"divided among {n} nodes; change its size, or share it with None in batch_axes"
                 )
             arrays.append(x)
             in_axes.append(0)
@@ -310,13 +365,33 @@ def _divided(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:
 
 
 def _copies(x: jax.Array, n: int) -> jax.Array:
-    if _is_raw_key(x):
+    if stacking.is_raw_key(x):
         return jax.random.key_data(stacking.copies(jax.random.wrap_key_data(x), n))
     return stacking.copies(x, n)
 
 
-def _is_raw_key(x: Any) -> bool:
-    return stacking.has_raw_keys(x) and x.ndim == 1
+def _memory_kind(x: Any) -> str | None:
+    return getattr(getattr(x, "sharding", None), "memory_kind", None)
+
+
+def _sharding(x: Any, mesh: Mesh, *leading: str) -> NamedSharding:
+    """Returns the sharding of a stacked array, with `leading` in place of its node axis."""
+    spec = jax.P(*leading, *stacking.inner_spec(x, mesh, _NODE, start=1))
+    return NamedSharding(mesh, spec, memory_kind=_memory_kind(x))
+
+
+def _on_device(x: jax.Array) -> jax.Array:
+    """Fetches a traced array if it is offloaded."""
+    device = jax.memory.Space.Device
+    return x if jax.typeof(x).memory_space == device else jax.device_put(x, device)
+
+
+def _means(arrays: list[jax.Array]) -> list[jax.Array]:
+    return mean(list(map(_on_device, arrays)))
+
+
+def _accumulates(x: Any) -> bool:
+    return isinstance(x, optax.MultiStepsState)
 
 
 def _is_inexact(x: Any) -> bool:
@@ -325,7 +400,7 @@ def _is_inexact(x: Any) -> bool:
 
 @jax.jit
 def _distance(arrays: list[jax.Array]) -> jax.Array:
-    wide = [x.astype(wire.sum_dtype(x.dtype)) for x in arrays if _is_inexact(x)]
+    wide = [_on_device(x).astype(wire.sum_dtype(x.dtype)) for x in arrays if _is_inexact(x)]
     return stacking.consensus_distance(wide)
 
 

@@ -22,12 +22,16 @@ def copies(x: Any, n: int) -> jax.Array:
 
 
 def placed_copies(
-    x: Any, mesh: Mesh, axes: tuple[str, ...], copy: Callable[[Any, int], jax.Array] = copies
+    x: Any,
+    mesh: Mesh,
+    axes: tuple[str, ...],
+    copy: Callable[[Any, int], jax.Array] = copies,
+    memory_kind: str | None = None,
 ) -> Any:
     """Returns `copy(x, n)` for the n nodes along `axes`, each of which makes only its own row."""
     n = math.prod(mesh.shape[axis] for axis in axes)
     spec = inner_spec(x, mesh, axes)
-    sharding = NamedSharding(mesh, PartitionSpec(axes, *spec))
+    sharding = NamedSharding(mesh, PartitionSpec(axes, *spec), memory_kind=memory_kind)
     if isinstance(x, jax.ShapeDtypeStruct):
         return x.update(shape=(n, *x.shape), sharding=sharding)
     x = _put(x, NamedSharding(mesh, spec))
@@ -76,6 +80,11 @@ def has_raw_keys(x: Any) -> bool:
     if getattr(x, "dtype", None) != jnp.uint32:
         return False
     return x.shape[-1:] == jax.eval_shape(jax.random.PRNGKey, 0).shape
+
+
+def is_raw_key(x: Any) -> bool:
+    """Returns whether `x` looks like one result of `jax.random.PRNGKey`."""
+    return has_raw_keys(x) and x.ndim == 1
 
 
 def warn_of_raw_keys(tree: PyTree) -> None:

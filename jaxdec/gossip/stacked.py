@@ -20,7 +20,7 @@ from jaxdec._typing import PyTree
 from jaxdec.gossip import stack_inspection, wire
 from jaxdec.gossip.gossip import Gossip, OnShards, check_floating
 from jaxdec.gossip.packing import spare_axes
-from jaxdec.xla import overlap
+from jaxdec.xla import hlo, overlap, step_check
 
 Arrays = list[jax.Array]
 Kind = Literal["plain", "references", "all-reduce"]
@@ -103,6 +103,7 @@ class Stacked(Gossip):
             refuse(f"gossip(..., {every=})")
         round_ = _round()
         round_.note(leaves)
+        step_check.mark_sent(leaves)
         if round_.phase is None:
             return jax.tree.map(jnp.zeros_like, tree)
         self._check_phase(phase)
@@ -127,7 +128,8 @@ class Stacked(Gossip):
     ) -> Arrays:
         assert round_.phase is not None
         if (specs := self._specs(round_, rows, sent)) is None:
-            return _within_shard_map(functools.partial(self.round, round_.phase))(sent, key)
+            on_device = jax.named_scope(hlo.GOSSIP)(functools.partial(self.round, round_.phase))
+            return _within_shard_map(on_device)(sent, key)
         return self.deltas(round_.phase, sent, specs, key)
 
     def _specs(self, round_: Round, rows: int, arrays: Arrays) -> list[PartitionSpec] | None:
@@ -157,6 +159,7 @@ class Stacked(Gossip):
 
     def _check_tree(self, tree: PyTree) -> None:
         check_floating(tree)
+        step_check.mark_sent(tree)
         stack_inspection.check_none_skips(())  # A node would lose its references.
 
     def _select_round(
@@ -204,6 +207,7 @@ class Stacked(Gossip):
     ) -> Sequence[Arrays]:
         """Implements `map_shards` for stacked arrays, of which each shard has one row."""
 
+        @jax.named_scope(hlo.GOSSIP)
         def on_device(spare: Any, scalar: jax.Array | None, *lists: Arrays) -> Sequence[Arrays]:
             return f(spare, None if scalar is None else scalar[0], *lists)
 
@@ -233,6 +237,7 @@ class Stacked(Gossip):
         """
         spare = self._spare(specs)
 
+        @jax.named_scope(hlo.GOSSIP)
         def on_device(arrays: Arrays, key: jax.Array | None, after: Arrays | None) -> Arrays:
             if after is None:
                 deltas = self.round(phase, list(map(_own_part, arrays, spare)), key)

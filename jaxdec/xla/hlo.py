@@ -14,6 +14,7 @@ import numpy as np
 from jaxdec.xla.flops import ATTENTION
 from jaxdec.xla.replica_groups import integers, replica_groups
 
+GOSSIP = "jaxdec_gossip"  # The named scope of the exchanges in a step from `Nodes.jit`.
 COLLECTIVES = (
     "all-gather",
     "all-reduce",
@@ -65,6 +66,7 @@ class Instruction:
       operands: the operand names; for a parameter its index, and for a constant its value.
       attributes: the rest of the line.
       is_attention: whether it belongs to the built-in attention, which cuDNN replaces on GPUs.
+      is_gossip: whether it is marked with the scope `GOSSIP`.
     """
 
     name: str
@@ -73,6 +75,7 @@ class Instruction:
     operands: tuple[str, ...]
     attributes: str
     is_attention: bool = False
+    is_gossip: bool = False
 
     @property
     def called(self) -> tuple[str, ...]:
@@ -183,6 +186,19 @@ class Module:
             return next(filter(None, map(self.collective, wrapped)), None)
         kind = instruction.opcode.removesuffix("-start")
         return kind if kind in COLLECTIVES else None
+
+    @_reporting_truncation()
+    def unwrapped(self, start: Instruction) -> Instruction:
+        """Returns the collective inside an "async-start", and any other collective as it is."""
+        if start.opcode != "async-start":
+            return start
+        return next(filter(self.collective, self.computations[start.called[0]].values()))
+
+    @_reporting_truncation()
+    def is_gossip(self, collective: Instruction) -> bool:
+        """Returns whether a collective is marked. Combined all-reduces keep that in the reducer."""
+        inner = (each for name in collective.called for each in self.computations[name].values())
+        return collective.is_gossip or any(map(self.is_gossip, inner))
 
     @_reporting_truncation()
     def read(self, computation: str, instruction: Instruction) -> tuple[Array, ...]:
@@ -322,6 +338,7 @@ def _instruction(line: str) -> Instruction:
         operands=(operands,) if is_text else tuple(re.findall(r"%([\w.\-]+)", operands)),
         attributes=right[closing + 1 :].lstrip(", "),
         is_attention=ATTENTION in line,
+        is_gossip=GOSSIP in line,
     )
 
 

@@ -5,10 +5,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from jax import P
 
 import jaxdec
+from jaxdec import models
+from jaxdec.models import families
 from jaxdec.tools.audit import analyze, targets
+from tests import tiny_llama
 from tests.cuda.overlap_test import as_in_training  # noqa: F401
 
 pytestmark = pytest.mark.cuda
@@ -113,6 +117,65 @@ def test_gossip_has_its_own_stream_unless_that_is_disabled(topology, disable_pas
     assert between
     assert within
     assert between.isdisjoint(within) == (not disable_passes)
+
+
+def test_combined_all_reduces_still_count_as_gossip():
+    def build(devices):
+        nodes = jaxdec.Nodes(jax.sharding.Mesh(devices, "node"), jaxdec.topology.complete(4))
+        return nodes.jit(lambda w: w, lambda w: w), nodes.stack([abstract(nodes.mesh, (256,))] * 2)
+
+    (found,) = jaxdec.audit_step(build, "cuda:a100:4x1")["phases"]
+    assert (found["gossip_bytes"], found["stray_bytes"]) == (2048, 0)
+
+
+IMAGE, TEXT = (32, 32, 3), dict(layers=1, heads=2, width=16)
+SMALL = {
+    "cnn": (IMAGE, dict(channels=(4, 4), dense=8)),
+    "efficientnet_b0": (IMAGE, dict(width_factor=0.25, depth_factor=0.25)),
+    "gpt": ((16,), TEXT),
+    "mlp": (IMAGE, dict(hidden=(8,))),
+    "mobilenet_v2": (IMAGE, dict(width_factor=0.25)),
+    "resnet": (IMAGE, dict(depth=18, width=8)),
+    "resnet20": (IMAGE, dict(width=4, count=1)),
+    "transformer": ((16, 16), dict(TEXT, mlp=16)),
+    "vgg16": (IMAGE, dict(width_factor=0.125)),
+}
+FAMILIES = [*models.NAMES, *families.FAMILIES]
+
+
+def small_model(name):
+    if name in models.NAMES:
+        shape, fields = SMALL[name]
+        return models.by_name(name, shape, 16, rngs=nnx.Rngs(0), **fields)
+    sizes = dict(head_dim=8, n_positions=16, n_embd=16, n_layer=1, n_head=2)
+    _, arguments = families.read_config(tiny_llama.CONFIG | sizes | {"model_type": name}, name)
+    return models.Gpt(**arguments, scan_layers=True, rngs=nnx.Rngs(0))
+
+
+@pytest.mark.weekly(*(name for name in FAMILIES if name != "cnn"))
+@pytest.mark.parametrize("name", FAMILIES)
+def test_a_model_sends_nothing_between_nodes_without_gossip(name):
+    target = targets.find("cuda:a100:4x2")
+    mesh = jax.sharding.Mesh(np.reshape(target.devices, (4, 2)), ("node", "data"))
+    nodes = jaxdec.Nodes(mesh, jaxdec.topology.ring(4))
+    graph, *state = nnx.split(nnx.eval_shape(lambda: small_model(name)), nnx.Param, ...)
+
+    def train_step(state, x, key):
+        model = models.functional(nnx.merge(graph, *state))
+
+        def loss_fn(params):
+            logits, statistics = model.apply(params, model.statistics, x, key=key)
+            return jax.nn.logsumexp(logits, -1).mean(), statistics
+
+        return state, jax.value_and_grad(loss_fn, has_aux=True)(model.params)
+
+    x = abstract(mesh, (16, *IMAGE), mesh.axis_names)
+    if name not in SMALL or SMALL[name][0] != IMAGE:
+        x = x.update(shape=(16, 16), dtype=jnp.int32)
+    x = dict(source=x, target=x) if name == "transformer" else x
+    key = jax.eval_shape(jax.random.key, 0)
+    lowered = nodes.jit(train_step).lower(nodes.stack(state), x, key, phase=None)
+    assert {each.axes for each in analyze(lowered, mesh, target).schedule.transfers} == {("data",)}
 
 
 def test_hierarchical_gossip_overlaps_under_on_mesh():

@@ -282,16 +282,21 @@ def peak_seconds(run: Run, target: Target) -> float:
 
 
 def analyze(
-    lowered: jax.stages.Lowered, mesh: jax.sharding.Mesh, target: Target, peak_s: float = 0.0
+    lowered: jax.stages.Lowered,
+    mesh: jax.sharding.Mesh,
+    target: Target,
+    peak_s: float = 0.0,
+    marked: bool = False,
 ) -> Compiled:
     """Compiles and analyzes a step that was lowered for a mesh of the target's devices.
 
     Without `peak_s`, from `peak_seconds`, the FLOPs of the compiled step count as the model's.
+    `marked` is as in `schedule.read`.
     """
     start = time.perf_counter()
     compiled = lowered.compile(compiler_options=AHEAD_OF_TIME.get(target.platform))
     seconds = time.perf_counter() - start
-    schedule = read(hlo.Module(str(compiled.as_text())), mesh, _hosts(mesh, target))
+    schedule = read(hlo.Module(str(compiled.as_text())), mesh, _hosts(mesh, target), marked)
     peak_s = peak_s or sum(x.flops for x in schedule.operations) / target.chip.flops
     roofline = sum(x.seconds(target.chip) for x in schedule.operations)
     compute, source = peak_s / flops.TYPICAL_MFU, flops.ASSUMPTION

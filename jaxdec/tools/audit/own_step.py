@@ -34,7 +34,8 @@ def audit_step(
         of the compiled FLOPs at 45 % of the device's peak, and at least that of the roofline.
 
     Returns:
-      The results that `jaxdec audit --json` writes, without an all-reduce baseline.
+      The results that `jaxdec audit --json` writes, without an all-reduce baseline. Transfers
+      between nodes that are not gossip count as "stray_bytes", and get a table of their own.
 
     Raises:
       ConfigError: The target or the link is unknown, or the step is not on the target's devices.
@@ -63,7 +64,7 @@ def audit_step(
     found = Audit(
         target=cluster,
         options=step.options,
-        phases={t: analyze(each, step.nodes.mesh, cluster) for t, each in lowered.items()},
+        phases={t: analyze(x, step.nodes.mesh, cluster, marked=True) for t, x in lowered.items()},
         least_host_bytes={t: _least_host_bytes(step, t, cluster) for t in lowered},
         allreduce=None,
         cycle=tuple(map(topology.phase, range(topology.period))),

@@ -54,6 +54,7 @@ def _phase(compiled: Compiled, chip: Chip) -> dict[str, Any]:
             {
                 "kind": transfer.kind,
                 "axis": "+".join(transfer.axes),
+                "stray": transfer.is_stray,
                 "stream": transfer.stream,
                 "bytes": transfer.bytes,
                 "host_bytes": transfer.host_bytes,
@@ -66,6 +67,7 @@ def _phase(compiled: Compiled, chip: Chip) -> dict[str, Any]:
             "other": _counts([each for each in schedule.transfers if not each.is_gossip]),
         },
         "gossip_bytes": schedule.gossip_bytes,
+        "stray_bytes": sum(each.bytes for each in schedule.transfers if each.is_stray),
         "exposed_gossip_bytes": schedule.exposed_bytes,
         "flops_in_flight_share": schedule.share_in_flight(gossip),
         "compute_in_flight_share": schedule.share_in_flight(gossip, chip),
@@ -118,7 +120,7 @@ def tables(audit: Audit) -> list[Table]:
         rows["allreduce"] = audit.allreduce
     for name, compiled in rows.items():
         schedule, found = compiled.schedule, compiled.prediction
-        kinds = collections.Counter((each.kind, each.axes) for each in schedule.transfers)
+        kinds = collections.Counter((x.kind, x.axes) for x in schedule.transfers if not x.is_stray)
         lowest = f" ({least[name] / 1e6:.1f})" if name in least else ""
         sent.add_row(
             name,
@@ -135,7 +137,26 @@ def tables(audit: Audit) -> list[Table]:
             f"{compiled.peak_memory / 1e9:.2f}",
             f"{compiled.seconds:.0f} s",
         )
-    return [sent, timing] if audit.memory is None else [sent, timing, _memory_table(audit.memory)]
+    memory = [] if audit.memory is None else [_memory_table(audit.memory)]
+    return [sent, *_stray_tables(audit), timing, *memory]
+
+
+def _stray_tables(audit: Audit) -> list[Table]:
+    table = titled(
+        "Transfers between nodes that are not gossip",
+        "Run the operations that need them in a jax.shard_map over the axes of a node.",
+    )
+    for name in ("phase", "collectives", "MB/device", "MB/host"):
+        table.add_column(name, justify="right" if "MB" in name else "left")
+    for phase, compiled in audit.phases.items():
+        if stray := [each for each in compiled.schedule.transfers if each.is_stray]:
+            table.add_row(
+                str(phase),
+                ", ".join(f"{n} {kind}" for kind, n in _counts(stray).items()),
+                f"{sum(each.bytes for each in stray) / 1e6:.4g}",
+                f"{sum(each.host_bytes for each in stray) / 1e6:.4g}",
+            )
+    return [table] if table.row_count else []
 
 
 def verdict(audit: Audit) -> str:

@@ -41,6 +41,7 @@ class Transfer:
       done: index of the operation that waits for it; equal to `start` if it is synchronous.
       stream: the CUDA stream on which it waits for earlier collectives. It is None if the
         collective is synchronous, and on other platforms.
+      is_stray: whether it runs between the nodes of a user's step, but is not gossip.
     """
 
     kind: str
@@ -51,11 +52,12 @@ class Transfer:
     start: int
     done: int
     stream: str | None = None
+    is_stray: bool = False
 
     @property
     def is_gossip(self) -> bool:
-        """Whether this collective communicates between data-parallel replicas of the model."""
-        return any(axis in MANUAL_AXES for axis in self.axes)
+        """Whether this collective is meant to average data-parallel replicas of the model."""
+        return not self.is_stray and any(axis in MANUAL_AXES for axis in self.axes)
 
 
 class Operation(NamedTuple):
@@ -145,13 +147,14 @@ class Schedule:
         return min(starts) < products[0] and max(ends) > products[-1]
 
 
-def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int]) -> Schedule:
+def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int], marked: bool = False) -> Schedule:
     """Lists the computations and collectives of a compiled training step in execution order.
 
     Args:
       module: the parsed HLO of the step.
       mesh: the mesh that it was compiled for.
       hosts: the host index of each device, in mesh order.
+      marked: whether the step marks its gossip, as those from `Nodes.jit` do.
     """
     operations: list[Operation] = []
     transfers: list[Transfer] = []
@@ -164,14 +167,16 @@ def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int]) -> Schedule:
                 open_starts[each.name] = (computation, each, kind, index)
             else:
                 transfers.append(
-                    _transfer(module, computation, each, kind, mesh, hosts, index, index)
+                    _transfer(module, computation, each, kind, mesh, hosts, index, index, marked)
                 )
         elif each.opcode.endswith("-update") and each.operands[0] in open_starts:
             open_starts[each.name] = open_starts.pop(each.operands[0])
         elif each.opcode.endswith("-done") and each.operands[0] in open_starts:
             computation, begun, kind, start = open_starts.pop(each.operands[0])
             operations.append(Operation())
-            transfers.append(_transfer(module, computation, begun, kind, mesh, hosts, start, index))
+            transfers.append(
+                _transfer(module, computation, begun, kind, mesh, hosts, start, index, marked)
+            )
         elif each.opcode not in _FREE:
             operations += _operations(module, computation, each)
     return Schedule(operations, sorted(transfers, key=lambda transfer: transfer.start))
@@ -205,13 +210,10 @@ def _transfer(
     hosts: Sequence[int],
     start: int,
     done: int,
+    marked: bool,
 ) -> Transfer:
-    wrapped = instruction
-    if instruction.opcode == "async-start":
-        inner = module.computations[instruction.called[0]].values()
-        wrapped = next(each for each in inner if module.collective(each))
     size = sum(array.bytes for array in module.read(computation, instruction))
-    groups = hlo.groups_of(wrapped, mesh.devices.size)
+    groups = hlo.groups_of(module.unwrapped(instruction), mesh.devices.size)
     coordinates = np.array(np.unravel_index(np.arange(mesh.devices.size), mesh.devices.shape))
     differ = [np.ptp(coordinates[:, group], axis=1) > 0 for group in groups]
     axes = tuple(np.array(mesh.axis_names)[np.any(differ, axis=0)].tolist())
@@ -221,7 +223,10 @@ def _transfer(
             leaving[host] += sent
     device_bytes = max(_sent(kind, size, len(group)) for group in groups)
     stream = hlo.stream_of(instruction) if mesh.devices.flat[0].platform == "gpu" else None
-    return Transfer(kind, axes, size, device_bytes, float(leaving.max()), start, done, stream)
+    stray = marked and "node" in axes and not module.is_gossip(instruction)
+    return Transfer(
+        kind, axes, size, device_bytes, float(leaving.max()), start, done, stream, stray
+    )
 
 
 def _sent(kind: str, size: float, members: int) -> float:

@@ -1,0 +1,138 @@
+"""Reads the jaxpr of a trainer's step, to find out what it does to the arrays of its state."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend import core
+
+from jaxdec.xla import hlo, internals, jaxprs
+
+_COPIES = {"convert_element_type", "copy", "device_put", "pvary", "reshard", "sharding_constraint"}
+_CALLS = {"closed_call", "cond", "custom_vmap_call", "jit", "shard_map"}
+_PRODUCTS = {"conv_general_dilated", "dot_general"}
+
+
+class Findings(NamedTuple):
+    """The results of `read`, as indices into the arrays of the state."""
+
+    unchanged: set[int]  # The step returns these as they were, apart from gossip.
+    repeated: set[int]  # It updates these parameters several times.
+    gossiped: set[int]  # Its optimizer sends these before any change.
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Value:
+    """What is known of an array. Copies of the array share one object."""
+
+    updates: int = -1  # How often it was updated, or -1 unless it is a version of a parameter.
+    reads: int = -1  # The latest version that has reached it through a product, as in a gradient.
+
+
+_ZERO = _Value()
+
+
+def mark_sent(tree: Any) -> None:
+    """Tells `read` that gossip sends these arrays. The compiled step does not change."""
+    checkpoint_name(tree, hlo.GOSSIP)
+
+
+def read(jaxpr: core.Jaxpr, count: int, params: Sequence[int]) -> Findings:
+    """Follows the state, which is the first `count` inputs and outputs, through a step.
+
+    Raises:
+      ValueError: If the step has a `shard_map` on a mesh without the axis "node".
+    """
+    for each in jaxprs.walk(jaxpr.eqns):
+        if each.primitive.name == "shard_map" and "node" not in each.params["mesh"].shape:
+            raise ValueError(
+                f"train_step has a shard_map with mesh={dict(each.params['mesh'].shape)}, which "
+                'lacks the axis "node"; give it the mesh of Nodes'
+            )
+    old = [_Value(0 if i in params else -1) for i in range(len(jaxpr.invars))]
+    new = _follow(jaxpr, old, sent := set[_Value]())
+    return Findings(
+        unchanged={i for i in range(count) if new[i] is old[i]},
+        repeated={i for i in params if new[i].updates > 1},
+        gossiped={i for i in range(count) if old[i] in sent},
+    )
+
+
+def _follow(jaxpr: core.Jaxpr, inputs: Sequence[_Value], sent: set[_Value]) -> list[_Value]:
+    """Returns the values of a jaxpr's outputs, and adds the operands of gossip to `sent`."""
+    known = dict(zip(jaxpr.invars[::-1], inputs[::-1], strict=False))  # A cond has one more.
+
+    def value(v: Any) -> _Value:
+        if isinstance(v, core.Literal):
+            return _ZERO if _magnitude(v) == 0 else _Value()
+        return known.get(v) or _Value()
+
+    for each in jaxpr.eqns:
+        operands = list(map(value, each.invars))
+        if internals.params_of(each).get("name") == hlo.GOSSIP:
+            sent.update(operands)
+        if each.primitive.name in _CALLS or internals.is_checkpoint(each):
+            branches = [_follow(inner, operands, sent) for inner in jaxprs.jaxprs_of(each)]
+            results = list(map(_either, zip(*branches, strict=True)))
+        else:
+            results = _results(each, operands)
+        known.update(zip(each.outvars, results, strict=False))
+    return list(map(value, jaxpr.outvars))
+
+
+def _magnitude(v: Any) -> float:
+    """Returns the absolute value of a constant number, and infinity for anything else."""
+    is_number = not getattr(v.aval, "shape", True) and jnp.issubdtype(v.aval.dtype, jnp.number)
+    return abs(complex(v.val)) if is_number and isinstance(v, core.Literal) else jnp.inf
+
+
+def _either(values: Sequence[_Value]) -> _Value:
+    if len(set(values)) == 1:
+        return values[0]
+    return _Value(max(x.updates for x in values), max(x.reads for x in values))
+
+
+def _results(equation: Any, operands: list[_Value]) -> list[_Value]:
+    name = equation.primitive.name
+    if name in _COPIES:
+        return operands
+    if name == "select_n":
+        return [_either(operands[1:])]
+    if name in ("broadcast_in_dim", "mul", "neg") and _ZERO in operands:
+        return [_ZERO]
+    if name in ("add", "sub") and operands[1] is _ZERO:
+        return operands[:1]
+    reads = max((x.reads for x in operands), default=-1)
+    if name in ("add", "sub", "mul", "max", "min"):
+        pairs = zip(operands, equation.invars, strict=True)
+        whole = [x for x, v in pairs if v.aval.shape == equation.outvars[0].aval.shape]
+        updates = max((x.updates for x in whole), default=-1)
+        if name in ("add", "sub"):
+            return [_Value(updates + (0 <= updates <= reads), reads)]
+        is_decay = name == "mul" and any(_magnitude(v) < 0.5 for v in equation.invars)
+        return [_Value(updates if len(whole) == 1 and not is_decay else -1, reads)]
+    if any(each.primitive.name in _PRODUCTS for each in jaxprs.walk([equation])):
+        reads = max([reads, *(x.updates for x in operands)])
+    results = [_Value(reads=reads) for _ in equation.outvars]
+    if name in ("scan", "while"):  # JAX has already removed the carries that do not change.
+        for i, x in enumerate(_carried(equation, operands)):
+            if x.updates >= 0:
+                results[i] = _Value(x.updates + equation.params.get("length", 2), reads)
+    return results
+
+
+def _carried(loop: Any, operands: list[_Value]) -> list[_Value]:
+    """Returns the first values of a loop's carries, which a scan neither slices nor stacks."""
+    if loop.primitive.name == "while":
+        return operands[len(operands) - len(loop.outvars) :]
+    (body,) = jaxprs.jaxprs_of(loop)
+    end, count = (
+        sum(
+            getattr(a.aval, "shape", ()) == getattr(b.aval, "shape", ())
+            for a, b in zip(outer, inner, strict=False)
+        )
+        for outer, inner in ((loop.invars, body.invars), (loop.outvars, body.outvars))
+    )
+    return operands[end - count : end]
