@@ -54,7 +54,7 @@ def check(axes: Any, arguments: Arguments, mesh: Mesh) -> None:
         if not is_placed and len({x.shape[axis] for _, x, axis in divided}) == 1:
             return  # This is a batch in NumPy or on one device, with nothing beside it.
     for path, x, axis in divided:
-        if _is_sharded_by_node(x, axis, mesh):
+        if not x.size or _is_sharded_by_node(x, axis, mesh):
             continue
         problem = (
             f'{name(path)} has shape {x.shape}, and its axis {axis} is not sharded over "node"'

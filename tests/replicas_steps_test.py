@@ -263,6 +263,7 @@ SINGLE = {
     "microbatches": dict(
         grad=lambda w, xs: scan(lambda s, x: (s[0], s[1] + gradient(s[0], x)), (w, 0 * w), xs)[1]
     ),
+    "carried": dict(loop=lambda f, s, xs: f(scan(jax.jit(lambda s, _: s), s, xs), xs)),
     "layers": dict(grad=jax.grad(lambda w, xs: scan(lambda h, x: h @ w + x, w, xs).sum())),
     "sharpness": dict(grad=lambda w, x: gradient(w + gradient(w, x), x)),
     "muon": dict(tx=optax.chain(optax.add_decayed_weights(0.1), optax.contrib.muon(0.1))),

@@ -12,7 +12,7 @@ from jaxdec.xla import hlo, internals, jaxprs
 
 _COPIES = {"convert_element_type", "copy", "device_put", "pvary", "reshard", "sharding_constraint"}
 _CALLS = {"closed_call", "cond", "custom_vmap_call", "jit", "shard_map"}
-_PRODUCTS = {"conv_general_dilated", "dot_general"}
+_PRODUCTS = {"conv_general_dilated", "dot_general", "gather"}
 
 
 class Findings(NamedTuple):
@@ -76,15 +76,21 @@ def _follow(jaxpr: core.Jaxpr, inputs: Sequence[_Value], sent: set[_Value]) -> l
         if each.primitive.name in _CALLS or internals.is_checkpoint(each):
             branches = [_follow(inner, operands, sent) for inner in jaxprs.jaxprs_of(each)]
             results = list(map(_either, zip(*branches, strict=True)))
+        elif each.primitive.name in ("scan", "while"):
+            results = _loop(each, operands)
         else:
             results = _results(each, operands)
         known.update(zip(each.outvars, results, strict=False))
     return list(map(value, jaxpr.outvars))
 
 
+def _shape(v: Any) -> tuple[int, ...] | None:
+    return getattr(v.aval, "shape", None)  # A token has none.
+
+
 def _magnitude(v: Any) -> float:
     """Returns the absolute value of a constant number, and infinity for anything else."""
-    is_number = not getattr(v.aval, "shape", True) and jnp.issubdtype(v.aval.dtype, jnp.number)
+    is_number = _shape(v) == () and jnp.issubdtype(v.aval.dtype, jnp.number)
     return abs(complex(v.val)) if is_number and isinstance(v, core.Literal) else jnp.inf
 
 
@@ -107,7 +113,7 @@ def _results(equation: Any, operands: list[_Value]) -> list[_Value]:
     reads = max((x.reads for x in operands), default=-1)
     if name in ("add", "sub", "mul", "max", "min"):
         pairs = zip(operands, equation.invars, strict=True)
-        whole = [x for x, v in pairs if v.aval.shape == equation.outvars[0].aval.shape]
+        whole = [x for x, v in pairs if _shape(v) == _shape(equation.outvars[0])]
         updates = max((x.updates for x in whole), default=-1)
         if name in ("add", "sub"):
             return [_Value(updates + (0 <= updates <= reads), reads)]
@@ -115,24 +121,23 @@ def _results(equation: Any, operands: list[_Value]) -> list[_Value]:
         return [_Value(updates if len(whole) == 1 and not is_decay else -1, reads)]
     if any(each.primitive.name in _PRODUCTS for each in jaxprs.walk([equation])):
         reads = max([reads, *(x.updates for x in operands)])
-    results = [_Value(reads=reads) for _ in equation.outvars]
-    if name in ("scan", "while"):  # JAX has already removed the carries that do not change.
-        for i, x in enumerate(_carried(equation, operands)):
-            if x.updates >= 0:
-                results[i] = _Value(x.updates + equation.params.get("length", 2), reads)
-    return results
+    return [_Value(reads=reads) for _ in equation.outvars]
 
 
-def _carried(loop: Any, operands: list[_Value]) -> list[_Value]:
-    """Returns the first values of a loop's carries, which a scan neither slices nor stacks."""
-    if loop.primitive.name == "while":
-        return operands[len(operands) - len(loop.outvars) :]
-    (body,) = jaxprs.jaxprs_of(loop)
+def _loop(loop: Any, operands: list[_Value]) -> list[_Value]:
+    """Returns the results of a loop, which updates the parameters that it carries and changes."""
+    body = loop.params["body_jaxpr" if loop.primitive.name == "while" else "jaxpr"].jaxpr
+    operands, results = operands[len(operands) - len(body.invars) :], _results(loop, operands)
+    # The carries are the last inputs that are not sliced, and the outputs that are not stacked.
     end, count = (
-        sum(
-            getattr(a.aval, "shape", ()) == getattr(b.aval, "shape", ())
-            for a, b in zip(outer, inner, strict=False)
-        )
+        sum(_shape(a) == _shape(b) for a, b in zip(outer[::-1], inner[::-1], strict=False))
         for outer, inner in ((loop.invars, body.invars), (loop.outvars, body.outvars))
     )
-    return operands[end - count : end]
+    before = [_Value() for _ in operands]
+    after = _follow(body, before, set())
+    for i, place in enumerate(range(end - count, end)):
+        if after[i] is before[place]:
+            results[i] = operands[place]
+        elif (updates := operands[place].updates) >= 0:
+            results[i] = _Value(updates + loop.params.get("length", 2), results[i].reads)
+    return results
