@@ -19,11 +19,49 @@ results += (jax.random.uniform(nodes.mean(nodes.stack(jax.random.key(0)))),)
 found = np.concatenate([np.ravel(x) for x in results]).tolist()
 print("from", start, found)
 """
+# Makes the trainer print how often a step saw each of the rows that any host loads.
+COUNTING = """
+STEPS, printed, plain_step = 3, [], train_step
+print = printed.append
+loaded = np.concatenate([process_allgather(load(t), tiled=True) for t in range(STEPS)])
+def train_step(state, x):
+    return plain_step(state, x)[0], (x[:, None] == loaded[None]).all(-1).sum(0, float)
+"""
+MISTAKES = """
+import pytest
+step = lambda x: nodes.jit(lambda w, x: w + x.sum())(nodes.stack(0.0), x, phase=None)
+place = lambda x: jax.make_array_from_process_local_data(NamedSharding(mesh, P("data")), x)
+for convert in (place, np.asarray):
+    with pytest.raises(ValueError, match="hosts hold different rows"):
+        step(convert(load(0)))
+    with pytest.warns(UserWarning, match='not sharded over "node"'):
+        assert nodes.mean(step(convert(np.arange(8.0)))) == 14
+nodes = jaxdec.Nodes(mesh, jaxdec.topology.one_peer_exponential(n), "int8")
+w = nodes.stack(1.0)
+with jax.transfer_guard("disallow"):
+    nodes.jit(lambda w, x: w + x.sum(), lambda w: w)(w, x, phase=0)
+"""
+
+
+def applied(diff, dropped):
+    return "".join(line[1:] + "\n" for line in diff.splitlines() if not line.startswith(dropped))
 
 
 def program(dropped):
-    lines = [line[1:] for line in DIFF.splitlines() if not line.startswith(dropped)]
-    return COMMON + "\n".join(lines)
+    # JAX alone does not recognize emulated hosts.
+    return COMMON + applied(DIFF, dropped).replace("jax.distributed", "import jaxdec; jaxdec")
+
+
+def counting_rows():
+    """Returns the README's trainer, and its versions with the manual's lines for few bits."""
+    readme = re.search(r"(?s)```diff\n(.*?)```", (ROOT / "README.md").read_text())[1]
+    versions = [text := applied(readme, dropped="-")]
+    for lines in re.findall(r"(?s)```python\n(.*?)state, ", PAGE.split("## Slow links")[1])[:2]:
+        assert "wire_dtype" in lines
+        changed = re.sub(r"(?m)^nodes = .*\n", lines.replace("(4", "(n"), text)
+        versions.append(changed.replace(", params=lambda state: state.params", ""))
+    check = "assert (n * np.sum(printed, 0)).tolist() == [1] * 192, printed\nprinted.clear()\n"
+    return COUNTING + "".join(each + check for each in versions)
 
 
 def run(text):
@@ -32,22 +70,23 @@ def run(text):
 
 
 @pytest.mark.slow
-def test_the_plain_trainer_learns_and_needs_five_new_lines(tmp_path, monkeypatch):
+def test_the_plain_trainer_learns_and_needs_ten_new_lines(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert run(program(dropped="+"))["loss"] < 0.6
-    assert DIFF.count("\n+") == 5
+    assert len(re.findall(r"(?m)^\+", DIFF)) == 10
+    assert "Ten lines" in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.hosts
-def test_two_hosts_equal_one_process_across_a_resume(tmp_path, monkeypatch):
+def test_two_hosts_equal_one_process_across_a_resume_and_use_every_row_once(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = program(dropped="-") + REPORT
-    alone = run(text)
+    alone = run(text.replace("n = jax.process_count()", "n = 2"))
     assert np.mean(alone["loss"]) < 0.6
     (folder := tmp_path / "hosts").mkdir()
-    with Cluster(2, shared=[tmp_path]) as cluster:
-        for steps in (7, 20):
-            (folder / "train.py").write_text(text.replace("STEPS = 20", f"STEPS = {steps}"))
+    with Cluster(2, shared=[tmp_path, ROOT]) as cluster:
+        for steps, more in ((7, counting_rows() + MISTAKES), (20, "")):
+            (folder / "train.py").write_text(text.replace("STEPS = 20", f"STEPS = {steps}") + more)
             pods = cluster.start_pods("python", "train.py", devices=4, cwd=folder)
             outputs = [pod.finish() for pod in pods]
     for output in outputs:
