@@ -133,7 +133,7 @@ def tables(audit: Audit) -> list[Table]:
         times = (found.step_s, found.compute_s, found.transfer_s, found.exposed_s, found.ideal_s)
         timing.add_row(
             name,
-            *(f"{1e3 * seconds:.3g}" for seconds in times),
+            *(f"{1e3 * seconds:.4g}" for seconds in times),
             f"{compiled.peak_memory / 1e9:.2f}",
             f"{compiled.seconds:.0f} s",
         )
@@ -185,8 +185,8 @@ def _mean(audit: Audit) -> str:
     sending = sum(bool(audit.phases[phase].schedule.gossip) for phase in audit.cycle)
     return (
         f"{sending} of every {len(audit.cycle)} steps communicate. The mean step takes "
-        f"{1e3 * mean['step_s']:.3g} ms, waits {1e3 * mean['exposed_s']:.3g} ms for gossip, and "
-        f"sends {mean['host_bytes'] / 1e6:.3g} MB per host."
+        f"{1e3 * mean['step_s']:.4g} ms, waits {1e3 * mean['exposed_s']:.3g} ms for gossip, and "
+        f"sends {mean['host_bytes'] / 1e6:.4g} MB per host."
     )
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from jaxdec.errors import ConfigError
-from jaxdec.tools.audit.hlo import COLLECTIVES
 from jaxdec.topology import text_files
+from jaxdec.xla.hlo import COLLECTIVES
 
 _COLLECTIVE = re.compile("|".join(COLLECTIVES))
 
