@@ -120,7 +120,8 @@ def _choice(row: list[Cell]) -> str:
     names |= {cell.config().topology.name: cell.method for cell in row[1:]}
     config, profile = row[-1].config(), profile_of(row[-1])
     plan = options(profile, config, load_of(config, profile), row[-1].hosts)
-    places = [names.get(each.name.split()[0]) for each in plan]
+    unrounded = [each for each in plan if " in " not in each.name]  # No other format was measured.
+    places = [names.get(each.name.split()[0]) for each in unrounded]
     return next(name for name in places if name is not None)
 
 

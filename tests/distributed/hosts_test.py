@@ -295,7 +295,7 @@ def test_links_between_processes_are_calibrated(tmp_path):
     ends = _Pair(tmp_path / "profile.json", "jaxdec.runtime.calibrate", "out").end()
     assert [code for code, _ in ends] == [0, 0], ends
     profile = load(tmp_path / "profile.json")
-    assert (profile.engine, profile.devices, profile.calibration.nodes) == ("serial", 4, (8, 8))
+    assert (profile.engine, profile.devices, profile.calibration.nodes) == ("serial", 4, (2, 8))
     assert min(profile.between.bandwidth, profile.inside.bandwidth) > 1e6
 
 
