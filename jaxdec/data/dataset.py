@@ -8,7 +8,7 @@ from typing import Any, Protocol, SupportsIndex
 import jax
 import numpy as np
 
-from jaxdec.data import prefetch, seeding
+from jaxdec.data import prefetch, ranges, seeding
 
 Batch = dict[str, Any]  # "inputs" and "labels": pytrees of arrays [examples, ...]
 
@@ -200,13 +200,17 @@ class Dealt:
       streams: The sequences to deal out.
       offset: The position of this node's first element among the elements of all streams.
       nodes: The number of nodes that are dealt to.
+      left_out: The positions that are not dealt out. `offset` does not count them.
 
     >>> streams = [Reshuffled(np.array([i]), seed=(0,)) for i in range(3)]
     >>> Dealt(streams, offset=1, nodes=2).take(first=0, count=4).tolist()
     [1, 0, 2, 1]
     """
 
-    def __init__(self, streams: Sequence[Reshuffled], offset: int, nodes: int):
+    def __init__(
+        self, streams: Sequence[Reshuffled], offset: int, nodes: int, left_out: ranges.Ranges = ()
+    ):
+        self._left_out = left_out
         self._streams = streams
         self._offset = offset
         self._nodes = nodes
@@ -219,7 +223,7 @@ class Dealt:
 
     def _gathered(self, read: Callable[..., np.ndarray], first: int, count: int) -> np.ndarray:
         positions = self._offset + self._nodes * np.arange(first, first + count)
-        places, streams = np.divmod(positions, len(self._streams))
+        places, streams = np.divmod(ranges.original(positions, self._left_out), len(self._streams))
         found = np.empty(count, int)
         for stream in np.unique(streams):
             wanted = places[streams == stream]
@@ -306,8 +310,7 @@ class NodeBatches:
         self._steps = steps
         self._nodes = range(len(parts)) if nodes is None else nodes
         self._all_nodes = len(parts)
-        self._offset = 0  # See `deal`.
-        self._streams: dict[int, Reshuffled | Dealt] = {
+        self._streams: dict[int, Any] = {
             node: Reshuffled(parts[node], (seed, node), in_blocks=len(self._nodes) >= _MANY)
             for node in self._nodes
         }
@@ -326,15 +329,25 @@ class NodeBatches:
         del shape  # all batches have the same shape
         return abstract_batch(self._source.take(np.zeros(1, int)), self._batch_size)
 
-    def rows_before(self, step: int) -> tuple[int, ...]:
-        """Returns, per batch shape, the rows that all nodes take before the batch of `step`."""
-        return (self._offset + step * self._all_nodes * self._batch_size,)
+    def deal(
+        self,
+        parts: Sequence[np.ndarray],
+        step: int,
+        rows: Sequence[int],
+        left_out: Sequence[ranges.Ranges],
+    ) -> None:
+        """From `step` on, continues the order of nodes that had `parts` and took `rows`.
 
-    def deal(self, parts: Sequence[np.ndarray], step: int, rows: Sequence[int]) -> None:
-        """From `step` on, continues the order of other nodes that had `parts` and took `rows`."""
-        self._offset += rows[0] - self.rows_before(step)[0]
+        `rows` and the rows that are `left_out` have one entry per batch shape.
+        """
+        nodes = self._all_nodes
+        offset = rows[0] - step * nodes * self._batch_size
         streams = [Reshuffled(part, (self._seed, i)) for i, part in enumerate(parts)]
-        self._streams = {i: Dealt(streams, self._offset + i, self._all_nodes) for i in self._nodes}
+        self._streams = {i: Dealt(streams, offset + i, nodes, left_out[0]) for i in self._nodes}
+
+    def shift(self, rows: int, left_out: ranges.Ranges) -> None:
+        """Moves each node ahead in its own order, from which some rows are `left_out`."""
+        self._streams = {i: Dealt([x], rows, 1, left_out) for i, x in self._streams.items()}
 
     @functools.cached_property
     def is_table(self) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdec.data import prefetch
+from jaxdec.data import prefetch, ranges
 from jaxdec.data.dataset import (
     Batch,
     Batches,
@@ -89,15 +89,21 @@ class OwnBatches:
 
     def __init__(self, of_nodes: Sequence[Batches | StreamBatches | InTurn]):
         self._per_node = of_nodes
+        self._indexed = [each for each in of_nodes if type(each) is NodeBatches]
+        self.has_random_access = len(self._indexed) == len(of_nodes)
+
+    def shift(self, rows: int, left_out: ranges.Ranges) -> None:
+        """Like `NodeBatches.shift`. It needs random access."""
+        for each in self._indexed:
+            each.shift(rows, left_out)
 
     def abstract(self, shape: int = 0) -> Batch:
         return self._per_node[0].abstract(shape)
 
     def after(self, start: int, budget: prefetch.Budget | None = None) -> Iterator[Batch]:
         budget = budget or prefetch.Budget()
-        indexed = [each for each in self._per_node if type(each) is NodeBatches]
-        if budget.workers and len(indexed) == len(self._per_node):
-            plan = StepsPlan(indexed, start)  # The nodes share the processes.
+        if budget.workers and self.has_random_access:
+            plan = StepsPlan(self._indexed, start)  # The nodes share the processes.
             if prefetch.is_parallel(plan.sources, budget):
                 return prefetch.in_pieces(plan, budget)
         return self._stacked(start, budget.divided(len(self._per_node)))

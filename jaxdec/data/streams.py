@@ -149,6 +149,7 @@ class StreamBatches:
     """
 
     distinct_shapes = 1
+    has_random_access = False
 
     def __init__(
         self,

@@ -65,6 +65,7 @@ def train(
             if step > reporter.saved and jax.process_count() == 1:
                 if pending is not None:
                     reporter.window.add(*pending)
+                reporter.failures.check_steps(reporter.window.entries(), step)
                 reporter.save(step, state, reporter.window.entries())
             raise
         state, metrics = runner(state, batch, step)
@@ -92,7 +93,7 @@ def train(
         reporter.clock.pause()
         # One process without a batch holds up all.
         waits = np.full(len(run.placement.own), reporter.clock.waited, np.float32)
-        reporter.record(float(run.placement.gather_own(waits).max()))
+        reporter.record(float(run.placement.gather_own(waits).max()), lambda: state)  # noqa: B023
         reporter.keep(state, sent, stops)
         if stops:
             raise TrainingInterruptedError(reporter.step)

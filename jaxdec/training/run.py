@@ -249,6 +249,16 @@ class Run:
         return isinstance(self.dataset, sources.UserData) and self.dataset.is_stream
 
     @property
+    def has_random_access(self) -> bool:
+        """Whether any training example can be read at any time, unlike those of iterators."""
+        return getattr(self._sample_batches, "has_random_access", True)
+
+    @property
+    def has_shared_iid_data(self) -> bool:
+        """Whether any node may take any training example."""
+        return self.dataset.train is not None and self.config.data.partition == "iid"
+
+    @property
     def reads_table(self) -> bool:
         """Whether the training examples are rows of arrays. See `NodeBatches.of_steps`."""
         return getattr(self._sample_batches, "is_table", False)

@@ -131,3 +131,24 @@ def test_an_ignored_setting_is_named(fields, message):
 def test_what_the_clock_cannot_time_is_refused(fields, message):
     with pytest.raises(ConfigError, match=message):
         fit(**{"clock": {}} | fields)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["dpsgd", "ad_psgd"])
+def test_a_restored_run_resumes_without_its_source(method, tmp_path):
+    def train(**fields):
+        usual = dict(
+            train=np.arange(8.0), optimizer="dsgd", nodes=2, topology="chain", batch_size=2
+        )
+        usual |= dict(eval_every=2, check_workdir=False, verbose=False)
+        return jaxdec.fit(np.zeros((), "f"), lambda w, x: ((w - x) ** 2).mean(), **usual | fields)
+
+    train(steps=2, workdir=tmp_path / "source", lift="simulate")
+    fields = dict(steps=6, restore=tmp_path / "source", clock={"method": method})
+    expected = train(**fields)
+    with pytest.raises(ZeroDivisionError):
+        train(workdir=tmp_path / "run", callbacks=[lambda progress: 1 / 0], **fields)
+    (tmp_path / "source").rename(tmp_path / "gone")
+    found = train(workdir=tmp_path / "run", **fields)
+    assert found.summary["virtual_seconds"] == expected.summary["virtual_seconds"]
+    assert found.model == expected.model

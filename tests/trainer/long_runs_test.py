@@ -175,7 +175,7 @@ def test_batches_of_an_iterator_are_skipped():
     assert np.flatnonzero(uses != 1).tolist() == list(range(3 * BATCH, 5 * BATCH))
 
 
-@pytest.mark.parametrize("value", [(3,), (5, 3), (-1, 2), (1.5, 3)])
+@pytest.mark.parametrize("value", [(3,), (5, 3), (-1, 2), (1.5, 3), ((1, 2), 3), ((1, 2), (4, 4))])
 def test_skipped_batches_must_be_a_range(value):
     with pytest.raises(ConfigError, match="must be two increasing steps"):
         count_uses(skip_batches=value)
@@ -185,6 +185,11 @@ def test_a_save_that_outlasts_the_notice_warns_once(tmp_path, monkeypatch, capsy
     monkeypatch.setenv("JAXDEC_NOTICE_SECONDS", "0")
     count_uses(workdir=tmp_path, checkpoint_every=6)
     assert capsys.readouterr().err.count("but the job's notice is 0 s") == 1
+
+
+def test_the_advice_for_a_short_iterator_allows_for_skips():
+    with pytest.raises(ConfigError, match="ended after 12 batches, but steps=12; set steps=10,"):
+        count_uses(train=iter(np.arange(ROWS).reshape(-1, BATCH)), skip_batches=(3, 5))
 
 
 def fit_with_nans(bad_steps, optimizer, **fields):

@@ -8,6 +8,7 @@ import numpy as np
 
 from jaxdec.data.dataset import Batch, Dealt, Reshuffled, abstract_batch
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs
+from jaxdec.data.ranges import Ranges
 
 
 class Shape(NamedTuple):
@@ -98,7 +99,6 @@ class BucketedNodeBatches:
             for bound, chosen in zip(bounds, members, strict=True)
         )
         self._bucket_of = bucket
-        self._offsets = np.zeros(len(bounds), int)  # See `deal`.
         by_bucket = self._streams_of(parts)
         self._streams: Sequence[Sequence[Reshuffled | Dealt]] = by_bucket
         for bound, streams in zip(bounds, by_bucket, strict=True):
@@ -138,15 +138,22 @@ class BucketedNodeBatches:
     def rows_before(self, step: int) -> tuple[int, ...]:
         """Returns, per bucket, the rows that all nodes take before the batch of `step`."""
         per_step = [len(self._streams[0]) * shape.rows for shape in self.shapes]
-        return tuple((self._offsets + self._locate(step)[1] * per_step).tolist())
+        return tuple((self._locate(step)[1] * per_step).tolist())
 
-    def deal(self, parts: Sequence[np.ndarray], step: int, rows: Sequence[int]) -> None:
-        """From `step` on, continues the order of other nodes that had `parts` and took `rows`."""
+    def deal(
+        self,
+        parts: Sequence[np.ndarray],
+        step: int,
+        rows: Sequence[int],
+        left_out: Sequence[Ranges] = (),
+    ) -> None:
+        """Like `NodeBatches.deal`."""
         nodes = len(self._streams[0])
-        self._offsets += np.subtract(rows, self.rows_before(step))
+        offsets = np.subtract(rows, self.rows_before(step))
+        left_out = left_out or [()] * len(rows)
         self._streams = [
-            [Dealt(streams, offset + node, nodes) for node in range(nodes)]
-            for streams, offset in zip(self._streams_of(parts), self._offsets, strict=True)
+            [Dealt(streams, offsets[b] + node, nodes, left_out[b]) for node in range(nodes)]
+            for b, streams in enumerate(self._streams_of(parts))
         ]
 
     def _streams_of(self, parts: Sequence[np.ndarray]) -> list[list[Reshuffled]]:

@@ -69,6 +69,9 @@ class _Reporter(AsyncReporter):
         super().__init__(session, group, Cuts(group))
         self._command = command
 
+    def _damage(self, parts: Mapping[int, Cut]) -> str:
+        return max(self._command("damage"))
+
     def _hashes(self, parts: Mapping[int, Cut]) -> dict[int, str]:
         return dict(self._command("hash"))
 
@@ -85,7 +88,7 @@ class _Reporter(AsyncReporter):
         All processes must call this. `window` holds progress counters that are saved with the
         state, such as the number of gradients that each worker has applied.
         """
-        self.save(step, node.host_state(self.model, step), window)
+        self._write(step, node.host_state(self.model, step), window)
 
     def evaluate_own(self, step: int, sent: float) -> TrainState:
         """Evaluates this process's model, and returns the model as a `TrainState`.
@@ -110,6 +113,7 @@ class _Process:
         self._commands: dict[str, Callable[..., Any]] = {
             "snapshot": self._snapshot,
             "hash": lambda: world.gather((rank, digest(self._reporter.model))),
+            "damage": lambda: world.gather(self._reporter.failures.damage(self._reporter.model)),
             "save": self._reporter.save_own,
             "evaluate": self._reporter.evaluate_own,
             "settle": self._settle,

@@ -77,13 +77,15 @@ class AsyncReporter(Reporter):
             self.report(parts)
 
     def needs_snapshot(self) -> bool:
-        """Logs newly reported metrics, and returns whether an evaluation or a checkpoint is due."""
+        """Logs newly reported metrics, and returns whether the workers' models are needed."""
         if self.stopped_at is not None:
             return False
         while not self.records.empty():
             self._count(self.records.get())
         _, evaluates, saves = due(self._settings, self.step, self._cut_at)
-        return self.step < self._settings.steps and (evaluates or saves)
+        return self.step < self._settings.steps and (
+            evaluates or saves or self.failures.needs_state
+        )
 
     def end(self, parts: Mapping[int, Cut], tickets: Counter) -> dict[str, Any]:
         """Saves and evaluates the final models, and returns throughput and staleness statistics.
@@ -123,6 +125,7 @@ class AsyncReporter(Reporter):
             raise TrainingInterruptedError(step)
         self._add(self.cuts.rest())
         self._add(parts)
+        self.failures.conclude(self._damage(parts), step)
         if ends:
             self._log(step)
         self._save(parts, step)
@@ -142,7 +145,7 @@ class AsyncReporter(Reporter):
 
     def _count(self, record: GradientRecord) -> None:
         when = f"its gradient {self.progress.gradients[record.worker]}"
-        self._failures.check(record.metrics, f"worker {record.worker}", when)
+        self.failures.check(record.metrics, f"worker {record.worker}", when)
         self.progress.add(record)
         self._window.append(record)
         while self.step < min(self.progress.total // self._n, self._settings.steps):
@@ -173,6 +176,7 @@ class AsyncReporter(Reporter):
         step = self.progress.total // self._n
         if step >= self._settings.steps or self.stopped_at is not None:
             return
+        self.failures.conclude(self._damage(parts), step)
         now = due(self._settings, step, self._cut_at)
         self._cut_at = step
         if now.saves or saves:
@@ -204,6 +208,9 @@ class AsyncReporter(Reporter):
         state = node.stacked([part.model for part in parts.values()], step)
         self.evaluate(step, state, self._sent())
         return state
+
+    def _damage(self, parts: Mapping[int, Cut]) -> str:
+        return max(self.failures.damage(part.model) for part in parts.values())
 
     def _hashes(self, parts: Mapping[int, Cut]) -> dict[int, str]:
         return {worker: digest(part.model) for worker, part in parts.items()}
@@ -237,7 +244,7 @@ class AsyncReporter(Reporter):
     def _save_models(self, parts: Mapping[int, Cut], step: int) -> None:
         first = next(iter(parts.values()))
         models = [parts.get(worker, first).model for worker in range(self._n)]
-        self.save(step, node.stacked(models, step), self.progress.saved())
+        self._write(step, node.stacked(models, step), self.progress.saved())
 
     def _sent(self) -> float:
         """Returns the total bytes sent in model exchanges, divided by the number of workers."""

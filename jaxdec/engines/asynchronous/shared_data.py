@@ -21,7 +21,7 @@ def rotates(run: Run, window: Window | None = None) -> bool:
     """
     if window:
         return any(window[0].get(ROTATES, ()))
-    return run.dataset.train is not None and run.config.data.partition == "iid"
+    return run.has_shared_iid_data
 
 
 class Rotation:

@@ -89,7 +89,7 @@ class Reports:
             if self._in_background:
                 self._submit(metrics_since, state, sent, stops)
             else:
-                stops = self._record(reporter, metrics_since)
+                stops = self._record(reporter, metrics_since, node)
                 if state is None and (stops or reporter.due.saves or reporter.due.evaluates):
                     unsaved = not (stops or reporter.due.saves or self._session.callbacks)
                     model = node.model()._replace(opt_state=None) if unsaved else node.model()
@@ -153,8 +153,13 @@ class Reports:
         if stops:
             done.result()
 
-    def _record(self, reporter: Reporter, metrics: list[dict[str, jax.Array]]) -> bool:
+    def _record(
+        self, reporter: Reporter, metrics: list[dict[str, jax.Array]], node: Node | None = None
+    ) -> bool:
         """Gathers the training metrics of all nodes, and logs them if a log entry is due.
+
+        Without a `node` that waits meanwhile, the state after a failed step is checked later, at
+        the next evaluation or checkpoint.
 
         Returns whether any process has been asked to terminate, for example by SIGTERM.
         """
@@ -168,7 +173,7 @@ class Reports:
             {name: [float(node[name][i]) for node in by_node] for name in sorted(series)}
             for i in range(len(metrics))
         )
-        reporter.record(max(waits))
+        reporter.record(max(waits), node.model if node else None)
         return any(asked)
 
     def _keep(self, reporter: Reporter, state: TrainState | None, sent: float, stops: bool) -> None:

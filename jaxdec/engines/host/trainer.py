@@ -64,7 +64,7 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
         node = _make_node(session, start)
         batches = DataOrder(run, start, session.position).batches()
         with (
-            _saving_after_outage(session),
+            _saving_after_outage(session, reporter),
             Exchange(world, node.rounds, node.like, steps) as exchange,
             Reports(session, reporter, exchange) as reports,
         ):
@@ -84,7 +84,7 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def _saving_after_outage(session: RunContext) -> Iterator[None]:
+def _saving_after_outage(session: RunContext, reporter: Reporter) -> Iterator[None]:
     """Saves an elastic run's copies of the state if a network outage ends the `with` block.
 
     The processes can no longer agree on a step. Their oldest copies are at most one copy apart, so
@@ -95,8 +95,9 @@ def _saving_after_outage(session: RunContext) -> Iterator[None]:
     except PeerTimeoutError:
         if session.snapshots is not None and isinstance(session.checkpoints, NodeCheckpoints):
             session.log.flush()
-            oldest = dict(sorted(session.snapshots.states.items())[:2])
-            session.checkpoints.save_alone(oldest, session.run.model.dtypes)
+            oldest = sorted(session.snapshots.states.items())[:2]
+            sound = {step: x for step, x in oldest if not reporter.failures.damage(x)}
+            session.checkpoints.save_alone(sound, session.run.model.dtypes)
         raise
 
 

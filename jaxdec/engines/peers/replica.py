@@ -28,7 +28,7 @@ from jaxdec.peers import PROTOCOL, messages
 from jaxdec.peers.dense import checksum, chunks
 from jaxdec.peers.learner import PARTS, Arrays, Part
 from jaxdec.storage import as_checkpoint_error
-from jaxdec.training.loop.divergence import Failures
+from jaxdec.training.loop.divergence import Failures, non_finite
 from jaxdec.training.placement import uncached_to_host
 from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
@@ -91,7 +91,7 @@ class Replica(abc.ABC):
         self._at = 0
         self._work = ""
         self.current = states.with_fragments(state, ())
-        self._failures = Failures(run)
+        self._failures = Failures(run, non_finite(self.current))
         self.clock = BatchClock(1, WorkCounter(run))
 
     def close(self) -> None:
@@ -170,6 +170,8 @@ class Replica(abc.ABC):
             self._pending = None
             if self._failures.check(found, "this peer", f"step {self._at + 1}"):
                 self._window.append(found)
+            else:
+                self._failures.check_state(self.current, self._at + 1)
 
     def metrics(self) -> dict[str, float]:
         self.clock.wait_for(self._pending)

@@ -89,7 +89,7 @@ class Lockstep:
             for metrics, count in calls:
                 reporter.window.add(self._runs.metrics_of(i, metrics), count)
             try:
-                reporter.record()
+                reporter.record(state=functools.partial(self._runs.state, i))
             except TrainingDivergedError as error:
                 self._diverged[i] = error
 
@@ -111,7 +111,10 @@ class Lockstep:
             self.record()
         for i, reporter in self._active().items():
             if reporter.saved != reporter.step:
-                reporter.save(reporter.step, self._runs.state(i), reporter.window.entries())
+                try:
+                    reporter.save(reporter.step, self._runs.state(i), reporter.window.entries())
+                except TrainingDivergedError as error:
+                    self._diverged[i] = error
 
     def endings(self) -> list[Ending]:
         """Returns each run's error if it diverged, or else its speed and traffic.
@@ -138,7 +141,7 @@ def _loaders(
     loaders = []
     for context in contexts:
         run = context.run
-        key = id(run.task.train), run.settings.seed, context.position
+        key = id(run.task.train), run.settings.seed, run.settings.skip_batches, context.position
         if key not in shared:
             loader = step_loop.loader(run, start, loop, context.position)
             shared[key] = functools.lru_cache(1)(loader)

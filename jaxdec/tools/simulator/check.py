@@ -13,6 +13,26 @@ from jaxdec.training.configuration.factories import GOSSIPED_ONCE, as_config_err
 from jaxdec.training.configuration.validate import check_choice
 
 
+def resolved(config: ConfigDict) -> ConfigDict:
+    """Returns a copy of `config` that is ready to simulate.
+
+    The scenario named by `config.clock.preset`, such as a slow worker, is applied, and
+    `config.engine` is set to match `config.clock.method`.
+
+    Raises:
+      ConfigError: the preset is unknown, or `config.clock` is invalid.
+    """
+    config = config.copy_and_resolve_references()
+    preset = config.clock.preset
+    if preset is not None:
+        check_choice("clock.preset", preset, clock.PRESETS)
+        config.update_from_flattened_dict(clock.PRESETS[preset])
+    config.engine = "async" if config.clock.method == "ad_psgd" else "spmd"
+    config.lift, config.wire_compression = "simulate", False
+    check_clock(config)
+    return config
+
+
 def check_clock(config: ConfigDict) -> None:
     """Validates `config.clock` and its compatibility with the rest of the config.
 

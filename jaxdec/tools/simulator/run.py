@@ -11,15 +11,14 @@ from jaxdec import storage
 from jaxdec.engines.asynchronous import shared_data
 from jaxdec.engines.asynchronous.reporter import means
 from jaxdec.tools.simulator import methods
-from jaxdec.tools.simulator.ad_psgd import Applied
-from jaxdec.tools.simulator.check import check_clock
-from jaxdec.tools.simulator.clock import PRESETS
+from jaxdec.tools.simulator.check import resolved
 from jaxdec.tools.simulator.methods import Method
 from jaxdec.tools.simulator.statistics import Throughput
+from jaxdec.tools.simulator.trainer import checked_steps
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing import workdir
-from jaxdec.training.configuration import validate
 from jaxdec.training.console import screen
+from jaxdec.training.loop.divergence import Failures, non_finite
 from jaxdec.training.loop.reporter import due
 from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.metrics import RunLog, summary_table
@@ -85,26 +84,6 @@ def timed(config: ConfigDict) -> dict[str, Any]:
     return _timed(config, methods.make(config, None))
 
 
-def resolved(config: ConfigDict) -> ConfigDict:
-    """Returns a copy of `config` that is ready to simulate.
-
-    The scenario named by `config.clock.preset`, such as a slow worker, is applied, and
-    `config.engine` is set to match `config.clock.method`.
-
-    Raises:
-      ConfigError: the preset is unknown, or `config.clock` is invalid.
-    """
-    config = config.copy_and_resolve_references()
-    preset = config.clock.preset
-    if preset is not None:
-        validate.check_choice("clock.preset", preset, PRESETS)
-        config.update_from_flattened_dict(PRESETS[preset])
-    config.engine = "async" if config.clock.method == "ad_psgd" else "spmd"
-    config.lift, config.wire_compression = "simulate", False
-    check_clock(config)
-    return config
-
-
 def _timed(config: ConfigDict, method: Method) -> dict[str, Any]:
     throughput = Throughput(config.nodes)
     for applied in method.events:
@@ -115,18 +94,17 @@ def _timed(config: ConfigDict, method: Method) -> dict[str, Any]:
 def _trained(run: Run, method: Method, folder: storage.Path, console: Console) -> dict[str, Any]:
     config, n = run.config, run.config.nodes
     throughput, evaluation = Throughput(n), run.evaluation()
-    window: list[Applied] = []
+    failures = Failures(run, non_finite(run.initial_state()))
     with RunLog(folder, config.steps, console) as log:
-        for step, gradients in enumerate(throughput.steps(method.events, run), 1):
-            window += gradients
+        for step, window in checked_steps(method, throughput, failures, 0, config.log_every):
             now = {"virtual_seconds": throughput.seconds}
             logs, evaluates, _ = due(config, step)
             log.advance()
             if logs:
                 log.record(step, now | means(window, n))
-                window = []
             if evaluates:
                 state = method.state()
+                failures.check_state(state, step)
                 log.evaluation(
                     step, now | evaluation(state.params, state.statistics, step, state.node_weights)
                 )

@@ -6,8 +6,6 @@ from typing import Any
 import numpy as np
 
 from jaxdec.tools.simulator.ad_psgd import Applied
-from jaxdec.training.loop.divergence import Failures
-from jaxdec.training.run import Run
 
 
 class Throughput:
@@ -34,20 +32,14 @@ class Throughput:
         self._staleness[0] += staleness
         self._staleness[1] = np.maximum(self._staleness[1], staleness)
 
-    def steps(self, events: Iterable[Applied], run: Run) -> Iterator[list[Applied]]:
+    def steps(self, events: Iterable[Applied]) -> Iterator[list[Applied]]:
         """Adds the gradients of a simulation, and yields those of each step.
 
         One step is n gradients, regardless of which workers computed them.
-
-        Raises:
-          TrainingDivergedError: see `Failures`.
         """
-        step, failures = [], Failures(run)
+        step = []
         for applied in events:
             self.add(applied)
-            if applied.metrics:
-                when = f"virtual second {applied.seconds:.6g}"
-                failures.check(applied.metrics, f"worker {applied.worker}", when)
             step.append(applied)
             if len(step) == len(self._counts):
                 yield step

@@ -1,12 +1,13 @@
 """Trains a run of `fit` or `compare` on the virtual clock, with checkpoints and callbacks."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from etils import epath
 from ml_collections import ConfigDict
 
 from jaxdec import storage
@@ -16,10 +17,13 @@ from jaxdec.engines.asynchronous.reporter import means
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.tools.simulator import methods
 from jaxdec.tools.simulator.ad_psgd import AdPsgd, Applied
-from jaxdec.tools.simulator.run import resolved
+from jaxdec.tools.simulator.check import resolved
 from jaxdec.tools.simulator.statistics import Throughput
 from jaxdec.training.callbacks import Callback
+from jaxdec.training.checkpointing import restore, stored
+from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.configuration import factories
+from jaxdec.training.loop.divergence import Failures
 from jaxdec.training.loop.lifecycle import start_run
 from jaxdec.training.loop.reporter import Reporter
 from jaxdec.training.loop.run_context import RunContext
@@ -27,6 +31,7 @@ from jaxdec.training.loop.store import Store
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
+ORIGIN = "origin"  # The folder of a workdir with the state from which a restored run began.
 # These metrics would describe the machine that simulates.
 _OF_REAL_TIME = ("examples_per_second", "tokens_per_second", "mfu", "data_wait")
 
@@ -90,11 +95,43 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
     return store
 
 
+def checked_steps(
+    method: methods.Method, throughput: Throughput, failures: Failures, first: int, log_every: int
+) -> Iterator[tuple[int, list[Applied]]]:
+    """Runs a simulation from step `first`. Yields each step, and the gradients since the last log.
+
+    Raises:
+      TrainingDivergedError: See `Failures`.
+    """
+    window: list[Applied] = []
+    for step, gradients in enumerate(throughput.steps(method.events), first + 1):
+        for each in gradients:
+            when = f"virtual second {each.seconds:.6g}"
+            failures.check(each.metrics, f"worker {each.worker}", when)
+        if failures.needs_state:
+            failures.check_state(method.state(), step)
+        window += gradients
+        yield step, window
+        if step % log_every == 0:
+            window = []
+
+
 def _origin(session: RunContext) -> TrainState:
-    """Returns the state at virtual time 0, which a resumed run has left behind."""
+    """Returns the state at virtual time 0. A restored run keeps a copy, to resume from."""
+    run, state = session.run, session.state
+    folder = session.folder / ORIGIN if session.folder and run.settings.restore else None
     if session.checkpoints.latest_step() is None:
-        return session.state
-    store = Store(session.run, None)
+        if folder is not None:
+            if folder.exists():  # An earlier start has ended before its first checkpoint.
+                epath.Path(folder).rmtree()
+            with Checkpoints(folder) as copy:
+                copy.save(int(state.step), state, [])
+        return state
+    if folder is not None and folder.exists():  # Versions up to 0.4.0 kept no copy.
+        saved = stored.latest(folder, str(folder))
+        saved.verify()
+        return restore.resumed_state(run, saved.restore, saved.step, saved.nodes, lambda note: None)
+    store = Store(run, None)
     with store.open():
         return store.start(lambda note: None).state
 
@@ -104,7 +141,7 @@ def _train_synchronous(
 ) -> dict[str, Any]:
     """Runs the usual training loop, whose results do not depend on time, and dates its records."""
     first = 0 if config.restore is None else int(_origin(session).step)
-    steps = throughput.steps(methods.make(config, None).events, session.run)
+    steps = throughput.steps(methods.make(config, None).events)
 
     def seconds_at(step: int) -> float:
         while throughput.gradients < (step - first) * config.nodes:
@@ -136,9 +173,9 @@ def _train_asynchronous(
     method, reporter = methods.make(config, run, origin), Reporter(session)
     session.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
     size = build.model_bytes(run)  # As in synchronous runs, `clock.model_bytes` only sets times.
-    window: list[Applied] = []
-    for step, gradients in enumerate(throughput.steps(method.events, run), first + 1):
-        window += gradients
+    for step, window in checked_steps(
+        method, throughput, reporter.failures, first, config.log_every
+    ):
         sent = size * _messages(method, throughput) / throughput.gradients
         stops = session.terminated.is_set()
         if step == resumed:
@@ -150,8 +187,6 @@ def _train_asynchronous(
                 session.log.record(step, means(window, n) | {"averages_per_step": averages})
             if reporter.due.saves or reporter.due.evaluates or stops:
                 reporter.keep(_state_of_nodes(method, n, step), sent, stops)
-        if step % config.log_every == 0:
-            window = []
         if stops:
             raise TrainingInterruptedError(reporter.step)
         if reporter.is_stopped or step == config.steps:  # Later exchanges are in no result.

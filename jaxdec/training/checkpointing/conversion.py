@@ -1,5 +1,6 @@
-"""Converts a saved state for a run with other nodes, another graph or another outer optimizer."""
+"""Converts a saved state for a run with other nodes, another graph or other communication."""
 
+import collections
 import dataclasses
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -11,7 +12,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer as outers
 from jaxdec.algorithms import table
-from jaxdec.training.checkpointing import migration
+from jaxdec.training.checkpointing import migration, workdir
 from jaxdec.training.checkpointing.migration import Named, Selection
 from jaxdec.training.checkpointing.stored_arrays import place
 from jaxdec.training.configuration import factories, serialization
@@ -28,6 +29,7 @@ _REFERENCE = re.compile(r"^.*?\.link_references\.\d+")
 _ERROR = re.compile(rf"\.{migration.GRADIENT_ERRORS}(\.|$)")
 _WRAPPER = re.compile(r"\.wrapped_state(?=\.|$)")
 _SAME_STATE = {"diloco": "nesterov"}
+_SAME_FIELD = {"momentum": "trace", "steps": "count"}  # What optax calls them.
 
 
 @dataclasses.dataclass
@@ -43,6 +45,7 @@ class Conversion:
       counters: The step counters that the checkpoint lacks. They start at its step.
       notes: Messages that tell the user what was not kept.
       mismatch: Describes an array that cannot be converted, if there is one.
+      needs_mean: Whether the saved nodes differ, but those of the run must be equal.
     """
 
     run: Run
@@ -51,6 +54,7 @@ class Conversion:
     counters: set[str] = dataclasses.field(default_factory=set)
     notes: list[str] = dataclasses.field(default_factory=list)
     mismatch: str | None = None
+    needs_mean: bool = False
 
     def state(
         self, read: Reader, step: int, sources: Sequence[int] | None, like: TrainState | None = None
@@ -131,11 +135,50 @@ class _Planner:
         )
         ours, theirs = _usual(_under(new, wanted)), _usual(_under(old, self._saved))
         saved = {new + key.removeprefix(old): name for name, key in theirs.items()}
-        result.mismatch = self._match(ours, saved, self._now["algorithm"]["name"])
+        if workdir.is_switch(self._before, self._now):
+            self._match_moments(ours, saved)
+            result.needs_mean = not result.run.settings.algorithm.gossips
+        else:
+            result.mismatch = self._match(ours, saved, self._now["algorithm"]["name"])
         self._match_few_bits()
         if self._now["local_steps"] is not None:
             self._match_outer()
         return result
+
+    def _match_moments(self, keys: dict[str, str], saved: dict[str, str]) -> None:
+        """Like `_match`, but keeps only what the states of two algorithms have in common."""
+        result = self._result
+        ours = self._by_role({key: name for name, key in keys.items()}, self._wanted)
+        theirs = self._by_role(saved, self._saved)
+        if any(config["algorithm"]["optimizer"] == "lars" for config in (self._before, self._now)):
+            theirs = {}  # Its momentum sums scaled updates, not gradients.
+        for role, names in ours.items():
+            if len(theirs.get(role, ())) == len(names):
+                result.saved_names.update(zip(names, theirs[role], strict=True))
+        fields = {name: self._fields(keys[name]) for names in ours.values() for name in names}
+        counters = {name for name in fields if fields[name][-1] in ("count", "steps")}
+        new = [fields[name] for name in fields.keys() - result.saved_names.keys() - counters]
+        for name in counters:
+            if [*fields[name][:-1], "mu"] in new:  # It corrects the bias of a new moment.
+                result.saved_names.pop(name, None)
+            elif name not in result.saved_names:
+                result.counters.add(name)
+        anew = sorted({[x for x in path if not x.isdigit()][-1] for path in new})
+        method = "gossip" if result.run.settings.algorithm.gossips else "all-reduce"
+        result.notes.append(f"the run switches to {method}")
+        if anew:
+            result.notes.append(f"it resets the optimizer's {', '.join(anew)}")
+
+    def _by_role(self, names: dict[str, str], arrays: Named) -> dict[Any, list[str]]:
+        """Groups the names of arrays, given by key, that differ only in their place in a chain."""
+        groups = collections.defaultdict(list)
+        for key, name in sorted(names.items()):
+            fields = self._fields(key)
+            if "hyperparams" not in fields:
+                role = (_SAME_FIELD.get(x, x) for x in fields if not x.isdigit() and x != "inner")
+                parameter = key.removeprefix(".".join(fields))
+                groups[*role, parameter, migration.stored_shape(arrays[name])[1:]].append(name)
+        return groups
 
     def _match_few_bits(self) -> None:
         """Keeps the errors of an all-reduce, and the references of links that are still there."""

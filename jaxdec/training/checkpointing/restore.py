@@ -8,6 +8,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.data import ranges
 from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing import conversion, stored, workdir
 from jaxdec.training.checkpointing.stored import StoredState
@@ -43,7 +44,7 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
         model or algorithm.
     """
     folder, step = workdir.split_path(storage.path(config.restore, "config.restore"))
-    workdir.num_nodes_of(folder, config)
+    workdir.num_nodes_of(folder, config, may_switch=True)
     model = {"params": like.params, "statistics": like.statistics}
     saved = open_compatible(folder, f"config.restore={folder}", config, model, step)
     if saved.step >= config.steps:
@@ -51,9 +52,11 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
             f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
             "step to train further"
         )
-    skip = config.get("skip_batches")
-    is_new = skip and list(skip) != workdir.read_config(folder, str(folder))["skip_batches"]
-    if is_new and skip[0] < saved.step:
+    # Up to version 0.4.0, only the config has the ranges that were named.
+    named = ranges.parse(workdir.read_config(folder, str(folder))["skip_batches"])
+    named += ranges.parse((saved.log().get("data") or {}).get("named"))
+    new = (each for each in ranges.parse(config.get("skip_batches")) if each not in named)
+    if (skip := min(new, default=None)) and skip[0] < saved.step:
         raise ConfigError(
             f"config.skip_batches={skip} begins before step {saved.step}, where config.restore "
             f"starts; name an earlier checkpoint, as in config.restore={folder}/checkpoints/STEP"
@@ -83,6 +86,9 @@ def restored_state(source: Source, run: Run, read: conversion.Reader) -> tuple[T
     """
     sources, how = source_nodes(source.nodes, run.settings.nodes, run.settings.restore_rule)
     converting = conversion_from(source, run)
+    if converting.needs_mean:
+        sources = None
+        how = f"all nodes start from the mean state of the {source.nodes} saved nodes"
     line = "; ".join(
         [f"starting at step {source.step} from {source.folder}: {how}", *converting.notes]
     )

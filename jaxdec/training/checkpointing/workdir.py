@@ -16,7 +16,7 @@ from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.training.checkpointing import per_node
 from jaxdec.training.configuration import serialization
-from jaxdec.training.configuration.factories import differences
+from jaxdec.training.configuration.factories import ALL_REDUCING, differences
 from jaxdec.training.tasks import task
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
@@ -172,25 +172,39 @@ def check_shared(workdir: storage.Path) -> None:
         )
 
 
-def num_nodes_of(folder: storage.Path, config: ConfigDict, field: str = "config.restore") -> int:
+def num_nodes_of(
+    folder: storage.Path,
+    config: ConfigDict,
+    field: str = "config.restore",
+    *,
+    may_switch: bool = False,
+) -> int:
     """Returns the node count of a saved run, after checking that it is compatible with `config`.
 
     Args:
       folder: The workdir of the saved run.
       config: The config of the new run.
       field: The option that named the folder, for error messages.
+      may_switch: Whether one of the runs may gossip, and the other use an all-reduce.
 
     Raises:
       ConfigError: The folder holds no run, or one with a different model or algorithm.
     """
     theirs = read_config(folder, f"{field}={folder}")
-    found = differences(_shape_of(theirs), _shape_of(serialization.fields_of(config)))
-    if found:
+    ours = serialization.fields_of(config)
+    if may_switch and is_switch(theirs, ours):
+        ours["algorithm"] = theirs["algorithm"]
+    if found := differences(_shape_of(theirs), _shape_of(ours)):
         raise ConfigError(
             f"{field}={folder} has a different model or algorithm ({'; '.join(found)}); set these "
             "config fields to the saved values, which come before 'vs.'"
         )
     return theirs["nodes"]
+
+
+def is_switch(before: dict[str, Any], now: dict[str, Any]) -> bool:
+    """Returns whether one of two configs gossips, and the other uses an all-reduce."""
+    return sum(config["algorithm"]["name"] in ALL_REDUCING for config in (before, now)) == 1
 
 
 def read_config(folder: storage.Path, named: str) -> dict[str, Any]:

@@ -504,8 +504,9 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "skip_batches": (
         tuple,
-        "Two steps, such as (4000, 4200). After the first, the run continues with the batches that "
-        "would have followed the second. Use it with restore, to avoid a loss spike.",
+        "Two steps, such as (4000, 4200), or several such pairs. After the first step, the run "
+        "continues with the batches that would have followed the second. Use it with restore, to "
+        "avoid a loss spike. The steps are then those of the restored run, whose skips are kept.",
     ),
     "check_workdir": (
         True,

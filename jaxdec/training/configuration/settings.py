@@ -12,6 +12,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, errors
 from jaxdec.algorithms.local_updates import SyncSchedule
+from jaxdec.data import ranges
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
@@ -207,7 +208,7 @@ class Settings:
     deterministic: bool = False
     eval_nodes: bool | None = None
     keep_every: int | None = None
-    skip_batches: tuple[int, int] | None = None
+    skip_batches: ranges.Ranges = ()
     assigns: bool = False  # Whether the loss assigns to trained parameters.
     has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
 
@@ -361,6 +362,7 @@ def resolve(
         topology_name=config.topology.name,
         outer=resolve_outer(config),
         disable_passes=disable_passes,
+        skip_batches=ranges.parse(config.get("skip_batches")),
     )
     return _balanced(Settings(**fields))
 

@@ -38,8 +38,9 @@ from jaxdec.training.configuration.stable_graphs import instability, outer_insta
 from jaxdec.training.tasks.task import repeat_registrations
 
 
-def _is_range(x: Sequence[Any]) -> bool:
-    return len(x) == 2 and all(isinstance(i, int) for i in x) and 0 <= x[0] < x[1]
+def _is_range(x: Any) -> bool:
+    is_pair = isinstance(x, tuple | list) and len(x) == 2
+    return is_pair and all(isinstance(i, int) for i in x) and 0 <= x[0] < x[1]
 
 
 _Range = tuple[Callable[[Any], bool], str]  # A test of a value, and the valid values in words.
@@ -51,7 +52,10 @@ _RANGES: dict[str, _Range] = {
     **dict.fromkeys(("seed", "recalibrate_batches", "profile_steps"), _NOT_NEGATIVE),
     "eval_batch": (lambda x: x >= 1, "at least 1, or None"),
     "keep_every": (lambda x: x >= 1, "at least 1, or None"),
-    "skip_batches": (_is_range, "two increasing steps, such as (4000, 4200), or None"),
+    "skip_batches": (
+        lambda x: _is_range(x) or all(map(_is_range, x)),
+        "two increasing steps, such as (4000, 4200), several such pairs, or None",
+    ),
     "eval_examples": (lambda x: x >= 1, "at least 1, or None for all"),
     "data.workers": (lambda x: x >= 0, "0 or more, or None"),
     "schedule.end": (lambda x: 0 <= x <= 1, "in [0, 1]"),

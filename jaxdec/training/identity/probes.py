@@ -199,24 +199,6 @@ def _shrunk(x: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(tuple(min(n, _SIDE) for n in x.shape), x.dtype)
 
 
-def probe_skipping(algorithm: Algorithm, params: PyTree) -> Probe:
-    """Returns under "skips" whether an optimizer recovers from a gradient of NaNs."""
-    tx = _on_small_graph(algorithm)
-
-    def has_nan(params: PyTree) -> jax.Array:
-        state = tx.init(params)
-        for value in (jnp.nan, 1.0):
-            grads = optax.tree.full_like(params, value)
-            extra = {"phase": 0, "key": jax.random.key(0), **algorithm.example_args(params)}
-            extra |= {"value": jnp.float32(value)} if "value" in extra else {}
-            updates, state = tx.update(grads, state, params, **extra)
-            params = optax.apply_updates(params, updates)
-        return jnp.array([jnp.any(x != x) for x in jax.tree.leaves((params, state))])
-
-    on_nodes = jax.jit(jax.vmap(has_nan, None, axis_name="node", axis_size=_NODES))
-    return {"skips": not np.any(on_nodes(_weights(jax.tree.map(_shrunk, params))))}
-
-
 def _probe_sample(algorithm: Algorithm, params: PyTree, steps: int) -> Probe:
     """Measures all updates of one parameter array of each kind, and one update of every array.
 

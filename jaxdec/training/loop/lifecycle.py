@@ -13,7 +13,7 @@ from rich.console import Console
 from jaxdec import storage
 from jaxdec.algorithms import outer, outer_rates
 from jaxdec.data.parallel_text.translation import PairsDataset
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, print_warning, warn
 from jaxdec.models.gpt import Gpt
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import best, workdir
@@ -21,8 +21,8 @@ from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.configuration import factories, ignored, stable_graphs
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.console import screen
-from jaxdec.training.loop import idle_devices, tuning_checks
-from jaxdec.training.loop.data_order import DataOrder
+from jaxdec.training.loop import divergence, idle_devices, tuning_checks
+from jaxdec.training.loop.data_order import DataOrder, Position
 from jaxdec.training.loop.run_context import (
     RunContext,
     Trace,
@@ -96,8 +96,8 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     _, obstacle = stable_graphs.for_elastic_run(run.config, factories.topology_fields(run.config))
     if obstacle and has_graph:
         yield f"elastic: {run.topology.name} replaces the config's graph ({obstacle})"
-    if settings.skip_batches is not None:
-        yield "data: the batches between steps {} and {} are skipped".format(*settings.skip_batches)
+    for first, end in settings.skip_batches:
+        yield f"data: the batches between steps {first} and {end} are skipped"
     if sync := settings.sync:
         chosen = {} if settings.open_config is None else settings.outer.options
         yield (
@@ -153,6 +153,8 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
         _warn_if_never_exchanged(settings, settings.steps)
         _warn_if_unstable(settings)
         ignored.warn(settings)
+        if store.source is not None and position is not None:
+            _warn_if_position_is_lost(settings, position)
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
     offset = 0 if sent is None else round(sent - run.bytes_until(start))
     if isinstance(checkpoints, Checkpoints):
@@ -195,6 +197,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
             runner,
             bytes_offset=offset,
             position=position,
+            non_finite=divergence.non_finite(state),
         )
 
 
@@ -236,6 +239,17 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         best.finish(folder)
         plots.save_run(folder / "plots", settings.graphs or run.topology, log.history)
         workdir.write_json(folder / "summary.json", with_null(store.summary))
+
+
+def _warn_if_position_is_lost(settings: Settings, position: Position) -> None:
+    """Warns if asynchronous workers, whose batches follow from the step, would lose their place."""
+    is_moved = position.named or position.batch_size != settings.batch_size
+    if is_moved and not settings.traits.is_synchronous:
+        print_warning(
+            f"config.restore={settings.restore} has skipped batches or another batch_size, and "
+            f"config.engine={settings.engine!r} may train on the rows that it used or skipped; use "
+            "a synchronous engine to avoid that"
+        )
 
 
 def _warn_if_unstable(settings: Settings) -> None:

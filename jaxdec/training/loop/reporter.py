@@ -1,14 +1,17 @@
 """Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
 
+import functools
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdec.data.normalize import named_arrays
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.loop import tuning_checks
-from jaxdec.training.loop.divergence import Failures, check_parameters
+from jaxdec.training.loop.data_order import DataOrder
+from jaxdec.training.loop.divergence import Failures
 from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.reporting.metrics import Window
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
@@ -54,6 +57,17 @@ def intervals(settings: Settings) -> tuple[int, ...]:
     return settings.log_every, settings.eval_every, settings.checkpoint_every, *milestones
 
 
+def _bad_columns(session: RunContext, start: int, step: int) -> list[str]:
+    """Reads the batch of a step again if that is possible, and names its non-finite columns."""
+    run = session.run
+    if step <= start or not run.has_random_access:
+        return []
+    position = DataOrder(run, start, session.position).position(step - 1)
+    columns = named_arrays(next(DataOrder(run, step - 1, position).batches()))
+    bad = (name for name, x in columns.items() if not np.isfinite(x).all())
+    return [f"batch[{name!r}]" if name else "batch" for name in bad]
+
+
 class Reporter:
     """Logs, evaluates and checkpoints a run.
 
@@ -70,6 +84,7 @@ class Reporter:
       clock: Measures throughput. The training loop fetches its batches through it, and pauses it
         while doing other work.
       window: The training metrics that have not been logged yet.
+      failures: Checks the steps' metrics and the state.
     """
 
     def __init__(
@@ -86,7 +101,8 @@ class Reporter:
         self.due = Due(False, False, False)
         self.clock = BatchClock(run.first_steps, WorkCounter(run))
         self.window = Window(run.placement, session.window)
-        self._failures = Failures(run)
+        bad_columns = functools.partial(_bad_columns, session, self.step)
+        self.failures = Failures(run, session.non_finite, bad_columns)
         self._started: Callable[[], dict[str, np.ndarray]] | None = None
         tuning_checks.print_first_loss(session, self._evaluation)
 
@@ -99,16 +115,19 @@ class Reporter:
         self._session.log.advance(steps)
         self._session.trace.step(self.step)
 
-    def record(self, waited: float | None = None) -> None:
+    def record(self, waited: float | None = None, state: Callable[[], Any] | None = None) -> None:
         """Checks the buffered training metrics, and logs them if logging is due.
 
         `waited` is the largest `clock.waited` of all processes, and by default this one's.
+        `state` returns the current state, which is checked if a step has failed.
 
         Raises:
           TrainingDivergedError: See `Failures`.
         """
         entries = self.window.entries()
-        self._failures.check_steps(entries, self.step)
+        self.failures.check_steps(entries, self.step)
+        if state is not None and self.failures.needs_state:
+            self.failures.check_state(state(), self.step)
         if self.due.logs:
             tally, rate = self.clock.end_lap()
             if waited is not None:
@@ -126,12 +145,12 @@ class Reporter:
         that a node sends per step on average. The log records the total so far.
 
         Raises:
-          TrainingDivergedError: The parameters are not finite. They are not saved.
+          TrainingDivergedError: The state is not finite. It is not saved.
         """
-        if self.due.saves or self.due.evaluates or stops:
-            check_parameters(self._run, state.params, self.step)
         if self.due.saves or stops:
             self.save(self.step, state, self.window.entries())
+        elif self.due.evaluates:
+            self.failures.check_state(state, self.step)
         if self.due.evaluates:
             self.evaluate(self.step, state, sent * self.step * self._traffic)
             self.run_callbacks(self.step, state)
@@ -211,7 +230,15 @@ class Reporter:
         self._session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
 
     def save(self, step: int, state: TrainState, window: Entries) -> None:
-        """Saves a checkpoint of `state` and of `window`, the metrics not yet logged."""
+        """Saves a checkpoint of `state` and of `window`, the metrics not yet logged.
+
+        Raises:
+          TrainingDivergedError: The state is not finite. It is not saved.
+        """
+        self.failures.check_state(state, step)
+        self._write(step, state, window)
+
+    def _write(self, step: int, state: TrainState, window: Entries) -> None:
         self._session.log.flush()
         self._session.checkpoints.save(step, state, window, self._run.model.dtypes)
         self.saved = step

@@ -23,6 +23,7 @@ from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.checkpointing.workdir import write_whole
 from jaxdec.training.loop.data_order import Position
+from jaxdec.training.loop.divergence import NonFinite
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.reporting.throughput import Throughput
@@ -54,6 +55,7 @@ class RunContext:
         them when a process dies.
       bytes_offset: What to add to the bytes sent, if earlier steps had another graph or schedule.
       position: How much of the data the run has used, if it starts from a checkpoint.
+      non_finite: The arrays of `state` that are not finite, such as masks. They may stay so.
     """
 
     run: Run
@@ -68,6 +70,7 @@ class RunContext:
     snapshots: Any = None
     bytes_offset: float = 0.0
     position: Position | None = None
+    non_finite: NonFinite = dataclasses.field(default_factory=dict)
 
     @functools.cached_property
     def throughput(self) -> Throughput:

@@ -1,7 +1,6 @@
 """Keeps a run's checkpoints, metrics and best model, and finds the state from which it starts."""
 
 import contextlib
-import functools
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar
@@ -57,7 +56,7 @@ class Store:
     kept: best.Best | None = None
     measured: dict[str, Any] | None = None
     summary: dict[str, Any]
-    _saved_batch_size: int  # In the config of the checkpoint from which the run starts.
+    _saved_config: dict[str, Any]  # Some fields of the run whose checkpoint this one starts from.
 
     def __init__(self, run: Run, folder: storage.Path | None):
         self.run, self.folder = run, folder
@@ -73,7 +72,7 @@ class Store:
             restore.conversion_from(self.source, self.run)  # Raises before the workdir is created.
             self.run = frozen.restored(self.run, self.source.folder)
             self._warn_of_corrections(self.source.folder)
-            self._saved_batch_size = self._batch_size_in(self.source.folder)
+            self._saved_config = self._config_in(self.source.folder)
         if tokens := tuning_checks.untrained_tokens(self.run):
             has_begun = self.source is not None or self._newest() is not None
             tuning_checks.refuse_untrained(tokens, self.run, has_begun=has_begun)
@@ -93,7 +92,7 @@ class Store:
         with workdir.locked(folder) if self.is_owner else contextlib.nullcontext():
             self._check_task(folder, finished=False)
             if self.source is None:
-                self._saved_batch_size = self._batch_size_in(folder)
+                self._saved_config = self._config_in(folder)
             self.on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
             self._prepare(folder)
             self.run = frozen.restored(self.run, folder)
@@ -121,23 +120,25 @@ class Store:
             start = self._start_from(saved, state, [])
         start = start or Start(run.initial_state(), [])
         if (step := int(start.state.step)) and run.draws_in_order:
-            note(f"skipping the first {step} batches of train, which were already used")
+            count = data_order.DataOrder(run, step, start.position).index(step)
+            note(f"skipping the first {count} batches of train, which were already used")
         if self.folder is not None:
             self.checkpoints = self._writer(self.folder, step, is_saved=resumed is not None)
         return start
 
     def _start_from(self, saved: Saved, state: TrainState, window: Window) -> Start:
         log = saved.log()
-        if "data" in log:
-            position = log["data"] and data_order.Position.from_json(log["data"])
-        else:  # Versions up to 0.3.0 did not record it.
-            batch_size = self._saved_batch_size
-            position = data_order.undisturbed(self.run, saved.step, saved.nodes, batch_size)
+        # Asynchronous engines, and versions up to 0.3.0, record no position.
+        fields = log.get("data") or {"nodes": saved.nodes}
+        position = data_order.Position.from_json(fields, saved.step, self._saved_config)
         return Start(state, window, log.get("bytes_sent"), position)
 
-    def _batch_size_in(self, folder: storage.Path) -> int:
-        read = functools.partial(workdir.read_config, folder, str(folder))
-        return self.run.processes.on_first(lambda: read()["batch_size"], ConfigError)
+    def _config_in(self, folder: storage.Path) -> dict[str, Any]:
+        def read() -> dict[str, Any]:
+            config = workdir.read_config(folder, str(folder))
+            return {name: config[name] for name in ("batch_size", "skip_batches")}
+
+        return self.run.processes.on_first(read, ConfigError)
 
     def read_newest(self, read: Callable[[Saved], T], note: Note) -> T | None:
         """Calls `read` with the newest intact checkpoint. Returns None if there is no checkpoint.

@@ -14,7 +14,6 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
-from jaxdec.errors import TrainingDivergedError
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
 from jaxdec.training.console import ProgressBar
@@ -130,23 +129,6 @@ class Window:
         self._entries = []
 
 
-def finite(entries: list[dict[str, list[float]]], taken: int) -> list[dict[str, list[float]]]:
-    """Checks the metrics of consecutive steps for divergence, and returns them unchanged.
-
-    `entries` has one dict per step, and `taken` is the step number of the last entry.
-
-    Raises:
-      TrainingDivergedError: If a loss or gradient norm is not finite.
-    """
-    for step, entry in enumerate(entries, taken - len(entries) + 1):
-        for what in MUST_BE_FINITE:
-            values = entry[f"train/{what}_nodes"]
-            if not all(map(math.isfinite, values)):
-                bad = np.flatnonzero(~np.isfinite(values))
-                raise diverged(what, f"node {', '.join(map(str, bad))}", f"step {step}")
-    return entries
-
-
 def failed_nodes(entry: Mapping[str, Sequence[float]]) -> list[int]:
     """Returns the nodes whose loss or gradient norm is not finite in one step's metrics."""
     checked = [entry.get(f"train/{what}_nodes", ()) for what in MUST_BE_FINITE]
@@ -155,17 +137,10 @@ def failed_nodes(entry: Mapping[str, Sequence[float]]) -> list[int]:
     return sorted({i for values in checked for i, x in enumerate(values) if not math.isfinite(x)})
 
 
-def check_finite(metrics: Mapping[str, Any], whose: str, when: str) -> None:
-    """Checks the loss and gradient norm of one worker's step.
-
-    `whose` and `when` name the worker and the step in the error message.
-
-    Raises:
-      TrainingDivergedError: If either is not finite.
-    """
-    for what in MUST_BE_FINITE:
-        if not np.isfinite(metrics[what]):
-            raise diverged(what, whose, when)
+def not_finite(metrics: Mapping[str, Any]) -> str | None:
+    """Returns "loss" or "gradient norm" if that is not finite in one node's step."""
+    failed = (what for what in MUST_BE_FINITE if not math.isfinite(metrics.get(what, 0)))
+    return next((what.replace("_", " ") for what in failed), None)
 
 
 def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
@@ -199,8 +174,7 @@ def means_by_worker(
     found: dict[str, Any] = {}
     of = np.array(workers)
     batch_weights = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
-    checked = [[float(x.get(what, 0)) for what in MUST_BE_FINITE] for x in metrics]
-    counts = np.isfinite(checked).all(axis=1)
+    counts = np.array([not_finite(each) is None for each in metrics])
     if not counts.all():
         batch_weights = np.where(counts, batch_weights, 0)
         found["skipped_steps"] = int(np.sum(~counts))
@@ -215,17 +189,6 @@ def means_by_worker(
             for worker in range(count)
         ]
     return found
-
-
-def diverged(what: str, whose: str, when: str) -> TrainingDivergedError:
-    """Returns the error for a loss or gradient norm that is not finite.
-
-    `what` names the quantity, `whose` the node or worker, and `when` the step.
-    """
-    return TrainingDivergedError(
-        f"the {what.replace('_', ' ')} of {whose} is not finite at {when}; lower the "
-        "learning rate, or warm up for longer; earlier checkpoints are kept"
-    )
 
 
 class RunLog:
