@@ -29,7 +29,7 @@ from experiments.study import (
     read_lines,
     report,
 )
-from jaxdec.tools.simulator.run import simulate, timed
+from jaxdec.engines.simulator.run import simulate, timed
 from jaxdec.training.loop.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent

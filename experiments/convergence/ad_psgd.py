@@ -10,10 +10,10 @@ import numpy as np
 from experiments import logistic
 from jaxdec import topology as topologies
 from jaxdec.engines.asynchronous.replica import Model, Replica
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link, Network
-from jaxdec.tools.simulator.ad_psgd import AdPsgd, Cluster
-from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
+from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster
+from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.topology import pairs as graph
 
 SCALE = 0.3  # γ = SCALE · n / √K: the mean model moves by γ/n

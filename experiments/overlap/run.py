@@ -30,11 +30,11 @@ from configs import (
 )
 from experiments.overlap import own_model, plain
 from experiments.study import in_new_process, markdown, measure_or_run, read_lines, report
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Link
 from jaxdec.tools.audit import analyze, audit_run, build_for, peak_seconds, targets, with_allreduce
 from jaxdec.tools.audit.schedule import predict
 from jaxdec.tools.runtime import options
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Model, Profile
 from jaxdec.training import arguments
 from jaxdec.training.run import Run

@@ -8,7 +8,7 @@ from ml_collections import ConfigDict
 from scipy import special
 
 from configs import default
-from jaxdec.tools.runtime.compute import Compute
+from jaxdec.runtime_model.compute import Compute
 
 WARM, STEPS = 4, 12  # Warm-up steps and timed steps.
 CALIBRATED_ON = (4, 8)  # hosts

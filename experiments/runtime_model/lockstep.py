@@ -16,9 +16,9 @@ from experiments.study import markdown, read_lines
 from jaxdec import topology as topologies
 from jaxdec.distributed import hosts
 from jaxdec.distributed.hosts import Job
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.model import Work, ends
-from jaxdec.tools.runtime.network import Link, Network
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.model import Work, ends
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.training.build import build
 
 HERE, FILE = pathlib.Path(__file__).parent, "lockstep.jsonl"

@@ -9,7 +9,7 @@ import numpy as np
 
 from experiments.runtime_model.cells import Cell
 from jaxdec import topology as topologies
-from jaxdec.tools.runtime.model import step_seconds
+from jaxdec.runtime_model.model import step_seconds
 from jaxdec.tools.runtime.profile import ENGINES, Model, Profile, load
 from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories

@@ -17,9 +17,9 @@ from scipy import optimize
 
 from experiments.study import markdown, read_lines, write_lines
 from jaxdec import topology as topologies
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.model import Work, step_seconds
-from jaxdec.tools.runtime.network import Link, Network
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.model import Work, step_seconds
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.topology import Topology
 
 # The size of Transformer-base with a shared vocabulary.

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from jaxdec.tools.runtime.model import Work
-from jaxdec.tools.runtime.network import Network
+from jaxdec.runtime_model.model import Work
+from jaxdec.runtime_model.network import Network
 from jaxdec.topology import Topology
 
 
@@ -34,8 +34,8 @@ def least_seconds(work: Work, network: Network, topology: Topology, overlap: str
         computation ("step"), during the backward pass ("backward"), or after it ("none").
 
     >>> import jaxdec
-    >>> from jaxdec.tools.runtime.compute import Compute
-    >>> from jaxdec.tools.runtime.network import Link
+    >>> from jaxdec.runtime_model.compute import Compute
+    >>> from jaxdec.runtime_model.network import Link
     >>> work, network = Work(Compute(3.0), size=4.0, update=0.5), Network(Link(bandwidth=1.0))
     >>> least = [
     ...     least_seconds(work, network, jaxdec.topology.one_peer_exponential(4), overlap)

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from jaxdec.tools.runtime import compute, network
-from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
+from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
+from jaxdec.runtime_model import compute, network
 
 INFINITE = float("inf")
 IN_A_ROW = 1  # The transfers per call in `jaxdec calibrate`.

@@ -310,6 +310,7 @@ class NodeBatches:
         self._steps = steps
         self._nodes = range(len(parts)) if nodes is None else nodes
         self._all_nodes = len(parts)
+        self._offset = 0  # See `deal`.
         self._streams: dict[int, Any] = {
             node: Reshuffled(parts[node], (seed, node), in_blocks=len(self._nodes) >= _MANY)
             for node in self._nodes
@@ -329,21 +330,26 @@ class NodeBatches:
         del shape  # all batches have the same shape
         return abstract_batch(self._source.take(np.zeros(1, int)), self._batch_size)
 
+    def rows_before(self, step: int) -> tuple[int, ...]:
+        """Returns, per batch shape, the rows that all nodes take before the batch of `step`."""
+        return (self._offset + step * self._all_nodes * self._batch_size,)
+
     def deal(
         self,
         parts: Sequence[np.ndarray],
         step: int,
         rows: Sequence[int],
-        left_out: Sequence[ranges.Ranges],
+        left_out: Sequence[ranges.Ranges] = ((),),
     ) -> None:
         """From `step` on, continues the order of nodes that had `parts` and took `rows`.
 
         `rows` and the rows that are `left_out` have one entry per batch shape.
         """
-        nodes = self._all_nodes
-        offset = rows[0] - step * nodes * self._batch_size
+        self._offset += rows[0] - self.rows_before(step)[0]
         streams = [Reshuffled(part, (self._seed, i)) for i, part in enumerate(parts)]
-        self._streams = {i: Dealt(streams, offset + i, nodes, left_out[0]) for i in self._nodes}
+        self._streams = {
+            i: Dealt(streams, self._offset + i, self._all_nodes, left_out[0]) for i in self._nodes
+        }
 
     def shift(self, rows: int, left_out: ranges.Ranges) -> None:
         """Moves each node ahead in its own order, from which some rows are `left_out`."""

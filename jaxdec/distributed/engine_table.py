@@ -147,9 +147,8 @@ TABLE = {
         lower_step=_lazy("engines.peers.step:lower"),
     ),
 }
-# A run on the virtual clock has these two functions in place of its engine's.
-check_on_clock = _lazy("tools.simulator.trainer:checked")
-train_on_clock = _lazy("tools.simulator.trainer:train_run")
+# A run on the virtual clock has this check besides its engine's.
+check_on_clock = _lazy("engines.simulator.trainer:checked")
 
 
 def row(name: str) -> Engine:

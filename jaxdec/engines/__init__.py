@@ -58,5 +58,7 @@ def connected_to_hub(
 def train(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback] = ()) -> Store:
     """Trains a run to its last step, unless it has already finished, and returns its store."""
     if run.config.clock.enabled:
-        return engine_table.train_on_clock(run, folder, callbacks)
+        from jaxdec.engines.simulator import trainer
+
+        return trainer.train_run(run, folder, callbacks)
     return run.settings.traits.train(run, folder, callbacks)

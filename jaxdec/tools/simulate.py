@@ -9,8 +9,8 @@ all-reduce, synchronous gossip or a parameter server.
 
 from collections.abc import Sequence
 
+from jaxdec.engines.simulator.run import simulate
 from jaxdec.tools import command
-from jaxdec.tools.simulator.run import simulate
 from jaxdec.training.loop.run_context import keep_compiled
 
 

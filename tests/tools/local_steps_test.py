@@ -11,13 +11,13 @@ from jaxdec import topology
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.peers import pacing
 from jaxdec.peers.records import Speed
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.model import Work
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.tools.audit import audit, targets
 from jaxdec.tools.audit.report import tables
 from jaxdec.tools.compare import timing
 from jaxdec.tools.runtime import advice, local_steps, options, peers, report
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.model import Work
-from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.training.build import build
 from tests import runs
 from tests.local_steps_reference import sparse_bytes

@@ -9,11 +9,11 @@ import pytest
 
 import jaxdec
 from configs import quickstart
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Link
 from jaxdec.tools import token_cost
 from jaxdec.tools.audit import audit, targets
 from jaxdec.tools.runtime import options, report
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.plan import for_config
 from jaxdec.tools.runtime.profile import Model, Profile
 from tests import methods, runs

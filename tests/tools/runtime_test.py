@@ -20,15 +20,15 @@ from rich.console import Console
 
 from configs import quickstart
 from jaxdec import topology as topologies
+from jaxdec.engines.simulator.ad_psgd import Cluster
+from jaxdec.engines.simulator.baselines import allreduce_ends, dpsgd_ends
+from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
 from jaxdec.errors import ConfigError
+from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
+from jaxdec.runtime_model.model import OVERLAPS, Work, ends, step_seconds
+from jaxdec.runtime_model.network import Link, Network, Round
 from jaxdec.tools.runtime import calibrate, options, report, traces
-from jaxdec.tools.runtime.compute import DISTRIBUTIONS, Compute
-from jaxdec.tools.runtime.model import OVERLAPS, Work, ends, step_seconds
-from jaxdec.tools.runtime.network import Link, Network, Round
 from jaxdec.tools.runtime.profile import load
-from jaxdec.tools.simulator.ad_psgd import Cluster
-from jaxdec.tools.simulator.baselines import allreduce_ends, dpsgd_ends
-from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
 from jaxdec.training.run import TrainStep
 from tests import ROOT, runs
 

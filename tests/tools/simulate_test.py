@@ -10,15 +10,15 @@ import pytest
 
 import jaxdec
 from jaxdec.engines.asynchronous.replica import Model, Replica
+from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
+from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
+from jaxdec.engines.simulator.clock import PRESETS, Clock, GradientTimes, NicQueues
+from jaxdec.engines.simulator.run import resolved, simulate, timed
+from jaxdec.engines.simulator.statistics import Throughput, gap, mixing, odds
 from jaxdec.errors import ConfigError, TrainingDivergedError
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.tools import replay
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link, Network
-from jaxdec.tools.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
-from jaxdec.tools.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
-from jaxdec.tools.simulator.clock import PRESETS, Clock, GradientTimes, NicQueues
-from jaxdec.tools.simulator.run import resolved, simulate, timed
-from jaxdec.tools.simulator.statistics import Throughput, gap, mixing, odds
 from jaxdec.topology import pairs as graph
 from jaxdec.trainer import train_and_evaluate
 from tests import reference, runs

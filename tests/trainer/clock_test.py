@@ -8,10 +8,10 @@ import optax
 import pytest
 
 import jaxdec
+from jaxdec.engines.simulator.run import simulate
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.tools.compare import workdirs
 from jaxdec.tools.compare.comparison import Comparison
-from jaxdec.tools.simulator.run import simulate
 
 X = np.random.default_rng(0).normal(size=256).astype(np.float32)
 MODEL = np.array(3, np.float32)

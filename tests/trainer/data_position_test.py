@@ -14,7 +14,13 @@ import numpy as np
 import pytest
 
 import jaxdec
+from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
+from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
+from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.training.checkpointing import stored
+from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.configuration.variants import changed
+from jaxdec.training.loop.data_order import DataOrder
 from jaxdec.training.loop.reporter import Reporter
 from tests import seeds
 
@@ -99,6 +105,8 @@ def test_a_random_sequence_uses_each_row_once_or_skips_it(seed, tmp_path):
             skips += [each for each in plan.named if rng.random() < 0.3]
             plan, workdir = plan.restored(step, batch_size, skips), tmp_path / str(call)
             fields |= {"batch_size": batch_size, "skip_batches": tuple(skips) or None}
+            fields["optimizer"] = rng.choice(["awc_dmsgd", "allreduce"])
+            fields["algorithm"] = {"learning_rate": float(batch_size), "momentum": 0.0}
         else:
             nodes = rng.choice([n for n in SIZES if plan.batch_size % n == 0])
         if is_last:  # It takes all whole batches that are left of the epoch.
@@ -108,6 +116,32 @@ def test_a_random_sequence_uses_each_row_once_or_skips_it(seed, tmp_path):
             step += rng.choice([2, 4])
         uses = count_uses(workdir, step + rng.randint(1, 2), nodes=nodes, **fields)
         np.testing.assert_array_equal(uses, plan.uses(step), f"call {call}: {nodes=}, {fields}")
+
+
+def test_sentence_pairs_keep_their_place_and_their_skips_in_each_bucket():
+    texts = Texts.of([[5 + i] * (2 + 2 * (i % 2)) for i in range(480)])
+    pairs = SentencePairs(texts, texts, shape=(4, 4))
+    dataset = mock.Mock(PairsDataset, train=pairs)
+    dataset.batches = lambda *args: BucketedNodeBatches(pairs, *args[:4], buckets=2)
+
+    def order(start=0, saved=None, **fields):
+        settings = resolve(changed(jaxdec.default_config(), steps=20, **fields))
+        parts = jaxdec.data.split("iid", np.zeros(480), settings.nodes, seed=0)
+        run = mock.Mock(
+            settings=settings, dataset=dataset, parts=parts, batch_shapes=2, budget=None
+        )
+        run.node_batches = functools.partial(settings.batches, dataset, parts)
+        return DataOrder(run, start, saved)
+
+    old = order(nodes=4, batch_size=32, skip_batches=(7, 10))
+    new = order(5, old.position(5), nodes=3, batch_size=12)
+    old, new = ([x["labels"] for x in each.batches()] for each in (old, new))
+    for length in (2, 4):
+        expected, found = (
+            np.concatenate([x[..., 0].T.ravel() for x in batches if x.shape[-1] == length])
+            for batches in (old[5:], new)
+        )
+        np.testing.assert_array_equal(found, expected[: len(found)])
 
 
 def _own(kind):

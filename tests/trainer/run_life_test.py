@@ -58,7 +58,7 @@ SHAPES = {
     ("mask",): (8,),  # Its first entry is infinite.
 }
 DECAYED, BATCH = ("dense", "attn"), 12
-SKIPS = None, (4, 7)
+SKIPS = None, ((4, 7), (9, 10))
 ANY_GRAPH = ("ring", "complete", "one_peer_exponential", "chain", "changing", "groups")
 GRAPHS = {
     "exact_diffusion": ("ring", "chain"),

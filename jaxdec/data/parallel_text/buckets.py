@@ -99,6 +99,7 @@ class BucketedNodeBatches:
             for bound, chosen in zip(bounds, members, strict=True)
         )
         self._bucket_of = bucket
+        self._offsets = np.zeros(len(bounds), int)  # See `deal`.
         by_bucket = self._streams_of(parts)
         self._streams: Sequence[Sequence[Reshuffled | Dealt]] = by_bucket
         for bound, streams in zip(bounds, by_bucket, strict=True):
@@ -138,7 +139,7 @@ class BucketedNodeBatches:
     def rows_before(self, step: int) -> tuple[int, ...]:
         """Returns, per bucket, the rows that all nodes take before the batch of `step`."""
         per_step = [len(self._streams[0]) * shape.rows for shape in self.shapes]
-        return tuple((self._locate(step)[1] * per_step).tolist())
+        return tuple((self._offsets + self._locate(step)[1] * per_step).tolist())
 
     def deal(
         self,
@@ -149,10 +150,10 @@ class BucketedNodeBatches:
     ) -> None:
         """Like `NodeBatches.deal`."""
         nodes = len(self._streams[0])
-        offsets = np.subtract(rows, self.rows_before(step))
+        self._offsets += np.subtract(rows, self.rows_before(step))
         left_out = left_out or [()] * len(rows)
         self._streams = [
-            [Dealt(streams, offsets[b] + node, nodes, left_out[b]) for node in range(nodes)]
+            [Dealt(streams, self._offsets[b] + node, nodes, left_out[b]) for node in range(nodes)]
             for b, streams in enumerate(self._streams_of(parts))
         ]
 

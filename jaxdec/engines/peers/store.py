@@ -79,7 +79,8 @@ class PeerStore(Store):
 
             note(f"starting at step {saved.step} from the mean state in {self.source.folder}")
             converting = restore.conversion_from(self.source, run)
-            start = Start(converting.state(read, self.source.step, None, states.abstract(run)), [])
+            state = converting.state(read, self.source.step, None, states.abstract(run))
+            start = Start(state, [], position=self._position(saved))
         start = start or Start(states.initial(run), [])
         if self.folder is not None:
             self.checkpoints = Checkpoints(

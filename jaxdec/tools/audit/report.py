@@ -6,12 +6,12 @@ from typing import Any
 from matplotlib.figure import Figure
 from rich.table import Table
 
+from jaxdec.runtime_model.model import MAX_PARTS
 from jaxdec.tools.audit import Audit, Compiled
 from jaxdec.tools.audit.memory import Memory
 from jaxdec.tools.audit.schedule import Transfer
 from jaxdec.tools.audit.targets import Chip
 from jaxdec.tools.runtime import audited
-from jaxdec.tools.runtime.model import MAX_PARTS
 from jaxdec.tools.tables import titled
 from jaxdec.xla.compiler import IF_IN_GROUPS
 

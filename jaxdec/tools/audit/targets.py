@@ -212,15 +212,6 @@ def rate(field: str, text: str) -> float:
     return float(number) * UNITS.get(prefix, 1.0) / (8 if unit == "bit" else 1)
 
 
-def hint_at_unit(field: str, bytes_per_second: float) -> None:
-    """Warns of a bandwidth without a unit that is below 1 Mbit/s."""
-    if bytes_per_second < 125_000:
-        errors.print_warning(
-            f"{field}={bytes_per_second:g} has no unit, and so means bytes per second; for "
-            f"{bytes_per_second:g}Gbit/s, use {bytes_per_second * 1e9 / 8:g}"
-        )
-
-
 def find(name: str) -> Target:
     """Returns the target with the given name. Call it before JAX initializes its backends.
 

@@ -6,12 +6,12 @@ import numpy as np
 
 from jaxdec import topology
 from jaxdec.errors import ConfigError, warn
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.model import Work, step_seconds
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.tools.audit.targets import rate
 from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.tools.runtime import local_steps, pairs
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.model import Work, step_seconds
-from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.runtime.profile import ENGINES
 from jaxdec.training.configuration.settings import resolve
 

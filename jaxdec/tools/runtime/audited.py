@@ -3,10 +3,10 @@
 import math
 from typing import Any
 
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Link
 from jaxdec.tools.audit.targets import Target
 from jaxdec.tools.runtime import report
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.options import Load, load_of, options
 from jaxdec.tools.runtime.profile import Model, Profile
 from jaxdec.training.run import Run

@@ -27,11 +27,11 @@ from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
 from jaxdec.engines.host.buckets import members
 from jaxdec.errors import ConfigError
+from jaxdec.runtime_model.network import Link
 from jaxdec.tools import command
 from jaxdec.tools.audit.targets import rate
 from jaxdec.tools.runtime import fitting, host, spmd, traces
 from jaxdec.tools.runtime.fitting import Line, Point
-from jaxdec.tools.runtime.network import Link
 from jaxdec.tools.runtime.profile import Calibration, Model, Profile
 from jaxdec.training.build import build
 from jaxdec.training.configuration import variants

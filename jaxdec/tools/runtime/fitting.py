@@ -6,8 +6,8 @@ from typing import NamedTuple
 import numpy as np
 from scipy import optimize
 
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Link
 
 MOST_SAMPLES = 200
 FAR = 0.03  # points with a larger relative residual are down-weighted as outliers

@@ -3,8 +3,8 @@
 import numpy as np
 
 from jaxdec.algorithms.local_updates import SyncSchedule
-from jaxdec.tools.runtime.model import Work
-from jaxdec.tools.runtime.network import Free, Network
+from jaxdec.runtime_model.model import Work
+from jaxdec.runtime_model.network import Free, Network
 from jaxdec.topology import Topology
 
 CYCLES = 6  # passes through the topology's rounds, of which the first two are not counted

@@ -21,10 +21,10 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, feedback, references, sparse
 from jaxdec.gossip.wire import Int2, Int8, message_bytes
 from jaxdec.peers import pacing
+from jaxdec.runtime_model.model import MAX_PARTS, Work, step_seconds
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.tools import token_cost, verdict
 from jaxdec.tools.runtime import local_steps, pairs, peers
-from jaxdec.tools.runtime.model import MAX_PARTS, Work, step_seconds
-from jaxdec.tools.runtime.network import Link, Network
 from jaxdec.tools.runtime.peers import Peers
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology

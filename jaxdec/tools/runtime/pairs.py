@@ -4,11 +4,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdec.tools.runtime.model import Work
-from jaxdec.tools.runtime.network import Network
-from jaxdec.tools.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
-from jaxdec.tools.simulator.clock import GradientTimes, NicQueues
-from jaxdec.tools.simulator.statistics import gap, mixing
+from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
+from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
+from jaxdec.engines.simulator.statistics import gap, mixing
+from jaxdec.runtime_model.model import Work
+from jaxdec.runtime_model.network import Network
 from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
 
@@ -47,8 +47,8 @@ def pace(
       ValueError: the topology has odd cycles.
 
     >>> import jaxdec
-    >>> from jaxdec.tools.runtime.compute import Compute
-    >>> from jaxdec.tools.runtime.network import Link
+    >>> from jaxdec.runtime_model.compute import Compute
+    >>> from jaxdec.runtime_model.network import Link
     >>> work, network = Work(Compute(1.0), size=1.0), Network(Link(bandwidth=10.0))
     >>> round(pace(work, network, jaxdec.topology.complete_bipartite(4)).seconds, 2)
     1.0

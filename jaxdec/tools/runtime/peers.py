@@ -13,7 +13,7 @@ from jaxdec.engines.peers import fragments
 from jaxdec.peers import pacing
 from jaxdec.peers.plan import ROUND_TRIPS, Kind
 from jaxdec.peers.records import Speed
-from jaxdec.tools.runtime.network import Link
+from jaxdec.runtime_model.network import Link
 from jaxdec.tools.runtime.profile import Profile
 
 

@@ -22,10 +22,10 @@ from typing import Any
 
 from jaxdec import errors
 from jaxdec.errors import ConfigError
-from jaxdec.tools.audit.targets import hint_at_unit, rate
-from jaxdec.tools.runtime.compute import DISTRIBUTIONS, Compute
-from jaxdec.tools.runtime.model import Work
-from jaxdec.tools.runtime.network import ALL_REDUCES, Link, Network
+from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
+from jaxdec.runtime_model.model import Work
+from jaxdec.runtime_model.network import ALL_REDUCES, Link, Network, hint_at_unit
+from jaxdec.tools.audit.targets import rate
 from jaxdec.topology import text_files
 
 VERSION = 1

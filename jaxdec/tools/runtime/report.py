@@ -11,9 +11,9 @@ from rich.table import Table
 
 from jaxdec import topology as topologies
 from jaxdec.peers import pacing
+from jaxdec.runtime_model.model import step_seconds
 from jaxdec.tools import token_cost, verdict
 from jaxdec.tools.runtime import local_steps
-from jaxdec.tools.runtime.model import step_seconds
 from jaxdec.tools.runtime.options import Load, Option
 from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.tools.tables import titled

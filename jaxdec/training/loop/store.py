@@ -127,11 +127,12 @@ class Store:
         return start
 
     def _start_from(self, saved: Saved, state: TrainState, window: Window) -> Start:
-        log = saved.log()
+        return Start(state, window, saved.log().get("bytes_sent"), self._position(saved))
+
+    def _position(self, saved: Saved) -> data_order.Position:
         # Asynchronous engines, and versions up to 0.3.0, record no position.
-        fields = log.get("data") or {"nodes": saved.nodes}
-        position = data_order.Position.from_json(fields, saved.step, self._saved_config)
-        return Start(state, window, log.get("bytes_sent"), position)
+        fields = saved.log().get("data") or {"nodes": saved.nodes}
+        return data_order.Position.from_json(fields, saved.step, self._saved_config)
 
     def _config_in(self, folder: storage.Path) -> dict[str, Any]:
         def read() -> dict[str, Any]:

@@ -3,10 +3,10 @@
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms
+from jaxdec.engines.simulator import clock
 from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
-from jaxdec.tools.audit.targets import hint_at_unit
-from jaxdec.tools.simulator import clock
+from jaxdec.runtime_model.network import hint_at_unit
 from jaxdec.topology import pairs as graph
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.factories import GOSSIPED_ONCE, as_config_error, make_topology

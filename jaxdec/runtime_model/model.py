@@ -30,8 +30,8 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Free, Network, Round
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Free, Network, Round
 from jaxdec.topology import Topology
 
 OVERLAPS = ("previous", "step", "backward", "none")
@@ -110,7 +110,7 @@ def ends(
     Below, node 1 needs 5 seconds for its first gradient, which delays node 2 in the second step.
 
     >>> import jaxdec
-    >>> from jaxdec.tools.runtime.network import Link
+    >>> from jaxdec.runtime_model.network import Link
     >>> seconds = [np.array([[1.0], [5.0], [1.0], [1.0]]), np.ones((4, 1))]
     >>> work, network = Work(Compute(1.0), size=1.0), Network(Link(bandwidth=1.0))
     >>> ring = jaxdec.topology.one_peer_ring(4)  # node 1 receives from 0, and then from 2

@@ -13,9 +13,9 @@ from functools import partial
 import numpy as np
 
 from jaxdec.engines.asynchronous.replica import Replica
-from jaxdec.tools.runtime.model import made
-from jaxdec.tools.simulator.ad_psgd import Asynchronous, Cluster, Gradient, Read
-from jaxdec.tools.simulator.clock import SERVER
+from jaxdec.engines.simulator.ad_psgd import Asynchronous, Cluster, Gradient, Read
+from jaxdec.engines.simulator.clock import SERVER
+from jaxdec.runtime_model.model import made
 from jaxdec.topology import Topology
 
 
@@ -79,8 +79,8 @@ def allreduce_ends(cluster: Cluster, steps: int, bucket_bytes: float = math.inf)
     In this example, the slower of two workers needs 3 s for a gradient of 20 bytes. The all-reduce
     takes another 3 s: two rounds of 10 bytes at 10 bytes/s, each with a latency of 0.5 s.
 
-    >>> from jaxdec.tools.runtime.network import Link
-    >>> from jaxdec.tools.simulator.clock import Compute, GradientTimes, Network, NicQueues
+    >>> from jaxdec.runtime_model.network import Link
+    >>> from jaxdec.engines.simulator.clock import Compute, GradientTimes, Network, NicQueues
     >>> times = GradientTimes(2, Compute(1.0), slow_factor=3.0)
     >>> cluster = Cluster(2, times, NicQueues(2, Network(Link(10.0, 0.5))), 20.0)
     >>> list(allreduce_ends(cluster, 2))
@@ -117,8 +117,8 @@ def dpsgd_ends(
     In this example, a gradient takes 4 s on worker 0 and 1 s on the others. A message takes 2 s.
 
     >>> import jaxdec
-    >>> from jaxdec.tools.runtime.network import Link
-    >>> from jaxdec.tools.simulator.clock import Compute, GradientTimes, Network, NicQueues
+    >>> from jaxdec.runtime_model.network import Link
+    >>> from jaxdec.engines.simulator.clock import Compute, GradientTimes, Network, NicQueues
     >>> times = GradientTimes(4, Compute(1.0), slow_factor=4.0)
     >>> cluster = Cluster(4, times, NicQueues(4, Network(Link(1.0, 2.0))), 0.0)
     >>> ring = jaxdec.topology.ring(4)

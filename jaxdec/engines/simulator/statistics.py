@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec.tools.simulator.ad_psgd import Applied
+from jaxdec.engines.simulator.ad_psgd import Applied
 
 
 class Throughput:

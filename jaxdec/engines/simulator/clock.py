@@ -10,8 +10,8 @@ from functools import partial
 
 import numpy as np
 
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Network
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Network
 from jaxdec.topology import array_files
 
 METHODS = ("ad_psgd", "allreduce", "dpsgd", "parameter_server")
@@ -143,7 +143,7 @@ class NicQueues:
     Attributes:
       sent: the total number of bytes sent.
 
-    >>> from jaxdec.tools.runtime.network import Link
+    >>> from jaxdec.runtime_model.network import Link
     >>> clock = Clock()
     >>> nics = NicQueues(4, Network(Link(bandwidth=10.0, latency=1.0), devices=2))
     >>> for one, other in ((0, 2), (1, 3)):  # over the same NICs

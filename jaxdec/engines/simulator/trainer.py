@@ -14,11 +14,11 @@ from jaxdec import storage
 from jaxdec.engines import spmd
 from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.reporter import means
+from jaxdec.engines.simulator import methods
+from jaxdec.engines.simulator.ad_psgd import AdPsgd, Applied
+from jaxdec.engines.simulator.check import resolved
+from jaxdec.engines.simulator.statistics import Throughput
 from jaxdec.errors import ConfigError, TrainingInterruptedError
-from jaxdec.tools.simulator import methods
-from jaxdec.tools.simulator.ad_psgd import AdPsgd, Applied
-from jaxdec.tools.simulator.check import resolved
-from jaxdec.tools.simulator.statistics import Throughput
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import restore, stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints

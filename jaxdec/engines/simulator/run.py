@@ -10,11 +10,11 @@ from rich.console import Console
 from jaxdec import storage
 from jaxdec.engines.asynchronous import shared_data
 from jaxdec.engines.asynchronous.reporter import means
-from jaxdec.tools.simulator import methods
-from jaxdec.tools.simulator.check import resolved
-from jaxdec.tools.simulator.methods import Method
-from jaxdec.tools.simulator.statistics import Throughput
-from jaxdec.tools.simulator.trainer import checked_steps
+from jaxdec.engines.simulator import methods
+from jaxdec.engines.simulator.check import resolved
+from jaxdec.engines.simulator.methods import Method
+from jaxdec.engines.simulator.statistics import Throughput
+from jaxdec.engines.simulator.trainer import checked_steps
 from jaxdec.training.build import build
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.console import screen

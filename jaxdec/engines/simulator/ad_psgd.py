@@ -15,7 +15,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.replica import Model, Replica, Snapshot
 from jaxdec.engines.asynchronous.worker import Tickets
-from jaxdec.tools.simulator.clock import Clock, GradientTimes, NicQueues
+from jaxdec.engines.simulator.clock import Clock, GradientTimes, NicQueues
 
 # (worker, model, number of the gradient) → (metrics, gradient, batch statistics).
 Gradient = Callable[[int, Model, int], tuple[PyTree, PyTree, PyTree]]

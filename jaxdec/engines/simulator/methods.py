@@ -13,9 +13,7 @@ from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import Model, make_gradient_fn, stacked
-from jaxdec.tools.runtime.compute import Compute
-from jaxdec.tools.runtime.network import Link, Network
-from jaxdec.tools.simulator.ad_psgd import (
+from jaxdec.engines.simulator.ad_psgd import (
     AdPsgd,
     Applied,
     Asynchronous,
@@ -24,9 +22,11 @@ from jaxdec.tools.simulator.ad_psgd import (
     TimingOnlyReplica,
     no_gradient,
 )
-from jaxdec.tools.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
-from jaxdec.tools.simulator.clock import GradientTimes, NicQueues, measured
-from jaxdec.tools.simulator.statistics import gap, mixing, odds
+from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
+from jaxdec.engines.simulator.clock import GradientTimes, NicQueues, measured
+from jaxdec.engines.simulator.statistics import gap, mixing, odds
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.network import Link, Network
 from jaxdec.topology import pairs as graph
 from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration import factories
