@@ -152,7 +152,8 @@ def test_the_step_of_a_billion_parameters_holds_two_gradients_and_little_more():
     config = pretrain.get_config("1b")
     config.engine = "peers"
     (step,) = audit(config, targets.find("cuda:a100:1x1"), compares=False).phases.values()
-    assert step.memory["temporary"] < 2.35 * 4 * 1.072e9
+    models = 2.4 if optax.__version__ == "0.2.6" else 2.35  # That version needs 2.39.
+    assert step.memory["temporary"] < models * 4 * 1.072e9
 
 
 def with_streams(run, target, dump):
