@@ -98,9 +98,11 @@ def assert_local_steps_match_numpy(outcomes):
     ids=["some", "all"],
 )
 def test_consecutive_runs_of_one_job(compared, tmp_path, start):
-    names = ["host diverges", "async diverges", *compared, "resumed", "async", "weights"]
+    names = ["host diverges", "async diverges", "host freezes", "async freezes"]
+    names += [*compared, "resumed", "async", "weights"]
     found = train_over_mpi(start, tmp_path, 2, names)
     assert all("is not finite" in found[name] for name in names[:2])
+    assert all("the optimizer's state" in found[name] for name in names[2:4])
     for name in compared:
         expected = outcome(fit(nodes=2, lift="simulate", **CASES[name]))
         # Rounding differences grow over hundreds of steps, so only the first ones are compared.

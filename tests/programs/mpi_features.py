@@ -128,9 +128,12 @@ def _train(name, **fields):
         return in_few_bits(**fields, **FEW_BITS[name], wire_dtype=name)
     if name == "resumed":
         return outcome(_interrupted(**fields | CASES["local steps"]))
-    if name.endswith("diverges"):
+    if name.endswith(("diverges", "freezes")):
+        # Adam's second moment overflows, while the loss and the parameters stay finite.
+        frozen = optax.chain(optax.scale(1e25), optax.adam(0.1))
+        optimizer = frozen if name.endswith("freezes") else optax.sgd(1e30)
         try:
-            fit(**fields, engine=name.split()[0], optimizer=optax.sgd(1e30))
+            fit(**fields, engine=name.split()[0], optimizer=optimizer)
         except TrainingDivergedError as error:
             return str(error)
     if name == "async":
