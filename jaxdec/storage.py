@@ -18,7 +18,7 @@ from typing import TypeAlias, TypeVar
 
 from etils import epath
 
-from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.errors import CheckpointError, ConfigError, print_warning
 
 Path: TypeAlias = pathlib.Path | epath.Path
 PathLike: TypeAlias = str | os.PathLike[str]
@@ -104,6 +104,16 @@ def as_os_error() -> Iterator[None]:
         if type(error).__module__.partition(".")[0] not in _CLIENT_MODULES:
             raise
         raise OSError(" ".join(str(error).split())) from error
+
+
+@contextlib.contextmanager
+def deleting(what: object) -> Iterator[None]:
+    """Only warns if the block fails to delete files that a run no longer needs."""
+    try:
+        with as_os_error(), contextlib.suppress(FileNotFoundError):
+            yield
+    except (OSError, ValueError) as error:  # Orbax rejects some paths with a ValueError.
+        print_warning(f"could not delete {what} ({short_message(error)}); remove it yourself")
 
 
 def write_atomically(target: Path, content: bytes) -> None:

@@ -16,6 +16,7 @@ from jaxdec.training.configuration import elastic
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.loop.data_order import DataOrder, Position
 from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.reporting import scoring
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.run import Run
@@ -51,6 +52,9 @@ class Snapshots:
         self.position = DataOrder(run, int(context.state.step), context.position).position
         if context.folder is None:
             self.carry_over(int(context.state.step), context.log, context.callbacks)
+            if (callbacks := context.callbacks) and "nodes" in scoring.fields(run):
+                context.log.history = scoring.outdated(context.log.history)
+                callbacks.rescore_best(lambda _: callbacks.best)
         return dataclasses.replace(context, snapshots=self)
 
     def carry_over(self, step: int, log: RunLog, callbacks: CallbackRunner | None) -> None:

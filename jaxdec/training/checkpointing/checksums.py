@@ -99,7 +99,8 @@ def remove_others(workdir: storage.Path, steps: list[int]) -> None:
     """Deletes the checksum files of all checkpoints except those of `steps`."""
     for record in _own_records(workdir, "*.*.json"):
         if int(record.name.partition(".")[0]) not in steps:
-            record.unlink(missing_ok=True)
+            with storage.deleting(record):
+                record.unlink()
 
 
 def _record(workdir: storage.Path, step: int) -> storage.Path:

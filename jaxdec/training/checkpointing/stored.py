@@ -42,6 +42,8 @@ from jaxdec.training.state import push_weights
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
 
+MILESTONE = "milestone"  # An empty file in a checkpoint that became a milestone after its save.
+
 
 def steps(workdir: storage.Path) -> dict[int, list[storage.Path]]:
     """Returns {step: the folders with the nodes' saved states} for each complete checkpoint."""
@@ -60,12 +62,13 @@ def stacked_steps(workdir: storage.Path) -> list[int]:
 
 
 def is_milestone(folder: storage.Path, step: int) -> bool:
-    """Returns whether the checkpoint of `step` was saved as one that is never deleted."""
+    """Returns whether the checkpoint of `step` is one that is never deleted."""
     path = folder / "checkpoints" / str(step) / "log" / "metadata"
 
     def read() -> bool:
         try:
-            return "milestone" in json.loads(path.read_bytes())
+            is_marked = (path.parent.parent / MILESTONE).exists()
+            return is_marked or "milestone" in json.loads(path.read_bytes())
         except (FileNotFoundError, ValueError):  # It is unfinished or damaged.
             return False
 

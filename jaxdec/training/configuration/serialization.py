@@ -257,7 +257,7 @@ def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
     if data.get("synthetic"):
         return found
     if data.get("name") == conversations.NAME and data.get("files"):
-        former = bool(data.get("former_splits"))
+        former = data.get("former_splits") or False
         splits = record_files.find(data["files"], data.get("test_files"), former=former)
         found["data.files"] = splits.train
         if splits.test:

@@ -183,6 +183,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
             runner = CallbackRunner(callbacks, run, folder, log, checkpoints.steps)
             if store.source is not None:
                 runner.inherit_best(store.source.folder, start, store.read_best)
+            runner.rescore_best(store.read_best)
         yield RunContext(
             run,
             folder,

@@ -9,10 +9,17 @@ from typing import Any, NamedTuple, TypeVar
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.training.checkpointing import best, corrected_muon, frozen, restore, stored, workdir
-from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window, check_locks
+from jaxdec.training.checkpointing.checkpoint import (
+    Checkpoints,
+    InMemory,
+    Window,
+    check_locks,
+    keep_existing,
+)
 from jaxdec.training.checkpointing.stored import Saved
 from jaxdec.training.identity import fingerprint
 from jaxdec.training.loop import data_order, tuning_checks
+from jaxdec.training.reporting import scoring
 from jaxdec.training.reporting.metrics import read_records
 from jaxdec.training.results.collect import collect_result
 from jaxdec.training.results.result import Result, with_best
@@ -91,11 +98,17 @@ class Store:
             return
         self.on_each_disk(lambda: check_locks(folder), ConfigError)
         with workdir.locked(folder) if self.is_owner else contextlib.nullcontext():
-            self._check_task(folder, finished=False)
+            with scoring.watched(self.run, folder, self.on_each_disk):
+                self._check_task(folder, finished=False)
             if self.source is None:
                 self._saved_batch_size = self._batch_size_in(folder)
             self.on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
             self._prepare(folder)
+            if every := self.run.settings.keep_every:
+                exact = self.run.settings.traits.is_synchronous
+                self.on_each_disk(
+                    lambda: keep_existing(folder, every, exact=exact), CheckpointError
+                )
             self.run = frozen.restored(self.run, folder)
             yield False
 

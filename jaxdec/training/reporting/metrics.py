@@ -23,6 +23,7 @@ from jaxdec.training.reporting import events
 from jaxdec.training.tasks.objective import WEIGHT
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
+OUTDATED = "outdated"  # It is 1 in the evaluations from before a change of the scoring.
 OF_NODES = ("_nodes", "_node_mean", "_worst_tenth")  # Suffixes of the metrics of nodes' models.
 MUST_BE_FINITE = ("loss", "gradient_norm")  # Otherwise a step is skipped, or ends the run.
 SHOWN = {
@@ -385,8 +386,9 @@ class RunLog:
         self._progress.set_status(self._shown(ordered))
 
     def has_evaluation(self, step: int) -> bool:
-        """Returns whether an evaluation after `step` steps is recorded."""
-        return any(each["step"] == step and "consensus_distance" in each for each in self.history)
+        """Returns whether an evaluation after `step` steps is recorded, and not outdated."""
+        current = (each for each in self.history if not each.get(OUTDATED))
+        return any(each["step"] == step and "consensus_distance" in each for each in current)
 
     def last_evaluation(self) -> dict[str, Any]:
         """Returns the metrics of the latest evaluation."""
@@ -451,7 +453,7 @@ def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]
     history: dict[str, dict[int, Any]] = {}
     for record in records:
         for name, value in record.items():
-            if name != "step":
+            if name not in ("step", OUTDATED):
                 history.setdefault(name, {})[record["step"]] = value
     return history
 
