@@ -2,21 +2,25 @@
 
 import collections
 import contextlib
+import functools
 import glob
 import itertools
 import os
 import pathlib
 import re
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from jaxdec import storage
 from jaxdec._compat import splits as former_splits
 from jaxdec.data import record_readers, split_names
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, first_few
 
 Files = storage.PathLike | Sequence[storage.PathLike]
+Former = bool | Literal["0.4"]  # Whose rules split the files. True means version 0.3.
 
+_FORMER: tuple[Former, ...] = ("0.4", True)
+_SHOWN_FILES = 10
 _HIDDEN = re.compile(r"(^|/)(\.|__macosx/)", re.IGNORECASE)
 _METADATA = re.compile(
     r"readme([-_.].*)?|requirements\.txt|metadata\.\w+"
@@ -33,6 +37,10 @@ _MAX_NOTES_BYTES = 2**16  # More text than this beside files of records is a par
 _COPY = re.compile(r"^copy of |[-_. ]+(copy|old)( \(?\d+\)?)?(?=\.)| ?\(\d+\)(?=\.)", re.IGNORECASE)
 
 
+class DoubtfulSplitError(DataError):
+    """The names of some files do not tell whether they are held out."""
+
+
 class Found(NamedTuple):
     """The files of a dataset."""
 
@@ -43,7 +51,7 @@ class Found(NamedTuple):
 
 class _File(NamedTuple):
     path: pathlib.Path
-    split: str  # A key of `SPLITS`, "other" if its name says nothing, or "skipped".
+    split: str  # A key of `SPLITS`, "doubtful", "other" if its name says nothing, or "skipped".
     is_named: bool  # Whether the user named this file, and not a folder or pattern.
     part: Hashable = None  # See `split_names.Label`.
 
@@ -62,27 +70,32 @@ def find(
     test_files: Files | None = None,
     compressed: Collection[str] = (),
     *,
-    former: bool = False,
+    former: Former = False,
 ) -> Found:
     """Returns the training and test files among some files, folders or glob patterns.
 
     A file that `split_names` labels "test" or "validation" is trained on only if the user names it
     and nothing else. Without `test_files`, each part of the corpus gives its validation files to
-    the test set, or else its test files.
+    the test set, or else its test files. A doubtful file is trained on if two entries match it.
 
     Args:
       files: A list, or a string with commas between the entries.
       test_files: Likewise.
       compressed: Further suffixes of compressed files that the caller can read.
-      former: Whether to label the files as earlier versions did.
+      former: The earlier version whose rules apply, if any.
 
     Raises:
-      DataError: An entry matches no file, or there are only test files.
+      DataError: An entry matches no file, a name is doubtful, or there are only test files.
     """
-    listed = _formerly_listed if former else _listed
+    if former and former not in _FORMER:
+        raise DataError(f"former_splits={former!r} is unknown; use '0.4', or True for version 0.3")
+    rule = former_splits.read_folder if former else split_names.read_folder
+    listed = _formerly_listed if former is True else functools.partial(_listed, rule=rule)
     given = list(listed(files, "data.files", compressed))
     held = list(listed(test_files, "data.test_files", compressed)) if test_files is not None else []
-    train = _of(given, "train", "other") or [x.path for x in given if x.is_named]
+    if _of(given, "train", "other") or not all(x.is_named for x in given):
+        _check_doubtful(files, given, held)
+    train = _of(given, "train", "other", "doubtful") or [x.path for x in given if x.is_named]
     if not train:
         raise DataError(
             f"data.files={files} has no training split, only files such as {given[0].path}; to "
@@ -93,7 +106,12 @@ def find(
     else:
         found = [x for x in held if not x.is_named]
         test = [x.path for x in held if x.is_named]
-        test += _held_out(found) or _of(found, "train", "other")
+        if (doubtful := _of(found, "doubtful")) and _of(found, "train", "other"):
+            raise DataError(
+                f"data.test_files={test_files} has names that may or may not mark its only test "
+                f"files ({first_few(doubtful, _SHOWN_FILES)}); list the test files themselves"
+            )
+        test += _held_out(found) + doubtful or _of(found, "train", "other")
         real = {x.resolve() for x in test}
         train = [x for x in train if x.resolve() not in real] or train
     used = {x.resolve() for x in train + test}
@@ -103,14 +121,26 @@ def find(
 
 def formerly_found(
     files: Files, test_files: Files | None = None, compressed: Collection[str] = ()
-) -> Found | None:
-    """Returns the splits of earlier versions, or None if they had the same ones, or none."""
-    former = None
-    with contextlib.suppress(DataError):
-        former = find(files, test_files, compressed, former=True)
-        if former[:2] == find(files, test_files, compressed)[:2]:
-            return None
-    return former
+) -> dict[Former, Found]:
+    """Returns the splits of the earlier versions that differ from today's, or from a refusal."""
+    found: dict[Former, Found] = {}
+    for former in (False, *_FORMER):
+        with contextlib.suppress(DataError):
+            found[former] = find(files, test_files, compressed, former=former)
+    today = found.get(False, ())
+    return {former: each for former, each in found.items() if each[:2] != today[:2]}
+
+
+def _check_doubtful(files: Files, given: Sequence[_File], held: Sequence[_File]) -> None:
+    """Refuses doubtful files, unless the user has listed them again or set them apart."""
+    matches = collections.Counter(os.path.abspath(x.path) for x in (*given, *held))
+    doubtful = (x.path for x in given if x.split == "doubtful" and not (x.is_named and held))
+    if asked := [x for x in doubtful if matches[os.path.abspath(x)] == 1]:
+        raise DoubtfulSplitError(
+            f"data.files={files} has names that may or may not mark held-out data "
+            f"({first_few(asked, _SHOWN_FILES)}); to hold one out, move it into a folder named "
+            "validation; to train on it, add its path or a pattern to this list as a further entry"
+        )
 
 
 def _of(files: Sequence[_File], *splits: str) -> list[pathlib.Path]:
@@ -122,7 +152,9 @@ def _held_out(files: Sequence[_File]) -> list[pathlib.Path]:
     return [x.path for x in files if x.split == ("validation" if x.part in validated else "test")]
 
 
-def _listed(files: Files, field: str, compressed: Collection[str]) -> Iterator[_File]:
+def _listed(
+    files: Files, field: str, compressed: Collection[str], rule: split_names.Rule
+) -> Iterator[_File]:
     """Yields the files of all entries, except hidden ones and metadata."""
     entries = list(_entries(files, field, record_readers.kind))
     roots: dict[pathlib.Path, pathlib.Path] = {}
@@ -131,7 +163,7 @@ def _listed(files: Files, field: str, compressed: Collection[str]) -> Iterator[_
         if not usable:
             raise _no_records(entry)
         roots |= dict.fromkeys(usable, entry.root)
-    labels = split_names.labels(roots) if roots else {}
+    labels = split_names.labels(roots, rule) if roots else {}
     for entry in entries:
         notes = _notes([x for x in entry.paths if x in labels])
         has_train = any(labels[x].split == "train" for x in entry.paths if x in labels)

@@ -1,15 +1,15 @@
 """Tells from the names of files and folders which split each file of a corpus belongs to.
 
-A word such as "test" may also be part of a title. The rest of the name and the names beside it
-decide, so that one folder's names never affect another folder.
+A word such as "test" may also be part of a title. If neither the rest of the name nor the names
+beside it decide that, the file is labelled as doubtful.
 """
 
 import collections
 import os
 import pathlib
 import re
-from collections.abc import Hashable, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Hashable, Mapping
+from typing import NamedTuple, TypeAlias
 
 from jaxdec.data import record_readers
 
@@ -20,10 +20,11 @@ SPLITS = {
     "train": {"train", "training", "trainset"},
 }
 _GENERIC = {"data", "dataset", "set", "split", "part", "shard", "chunk", "raw", "v"}
-_WHOLE = {"all", "full", "combined", "merged"}  # These name a file that has all splits.
-_PROSE = {"a", "an", "and", "for", "in", "of", "on", "the", "to", "with"}
-# Such a name is a document's title, except for .txt files of several splits side by side.
-_HEADING = re.compile(r"[\W\d_]*([A-Z][a-z]+|testing|training|evaluation)\.(txt|md|markdown)")
+WHOLE = {"all", "full", "combined", "merged"}  # These name a file that has all splits.
+PROSE = {"a", "an", "and", "for", "in", "of", "on", "the", "to", "with"}
+# A name with one of these words is not taken for a title just because it is among documents.
+_TECHNICAL = {"valid", "validation", "eval", "testset", "devset", "small", "large", "mini", "tiny"}
+HEADING = re.compile(r"[\W\d_]*([A-Z][a-z]+|testing|training|evaluation)\.(txt|md|markdown)")
 _SHARD = re.compile(r"\d+[-_]of[-_]\d+(-[0-9a-f]{8,})?")
 _SUFFIX = re.compile(
     r"\.(txt|md|markdown|tokens|jsonl?|ndjson|[ct]sv|parquet|[gx]z|bz2|zstd?)\b.*", re.I
@@ -33,18 +34,68 @@ _SUFFIX = re.compile(
 class Label(NamedTuple):
     """What the names say about a file."""
 
-    split: str  # A key of `SPLITS`, "other" if they say nothing, or "rest" if splits exclude it.
+    # A key of `SPLITS`, "doubtful", "other" if they say nothing, or "rest" if splits exclude it.
+    split: str
     part: Hashable = None  # It is equal for the splits of one part of the corpus.
 
 
-class _Name(NamedTuple):
+class Name(NamedTuple):
+    """The name of a file or folder."""
+
+    words: list[str]
     split: str | None  # The split that one of its words may denote.
-    subject: tuple[str, ...] = ()  # Its other words.
+    subject: tuple[str, ...]  # Its other words.
     is_plain: bool = False  # Whether it cannot be a title, as in test_0 or wiki.test.
-    is_affix: bool = False  # Whether the word is only attached to the subject, as in chats_test.
+    is_affix: bool = False  # Whether the split's word is its first or last.
 
 
-def labels(roots: Mapping[pathlib.Path, pathlib.Path]) -> dict[pathlib.Path, Label]:
+# Takes a folder's names, each with whether it is a file. Returns whether one is named as training
+# data, and a function that labels a name, given whether it holds records of no known split.
+Reading: TypeAlias = tuple[bool, Callable[[str, bool], Label | None]]
+Rule: TypeAlias = Callable[[Mapping[str, bool]], Reading]
+
+
+def read_folder(is_file: Mapping[str, bool]) -> Reading:
+    """The `Rule` for new runs. docs/data.md has examples."""
+    names = {text: parsed(re.sub(r"(?i)h[eo]ld[-_ ]?out", "testset", text)) for text in is_file}
+    titles = {text for text, name in names.items() if _is_title(text, name)}
+    splits = collections.defaultdict(set)
+    for text, name in names.items():
+        if name.subject or (name.split and text not in titles):
+            splits[name.subject].add(name.split)
+    training = {x: name for x, name in names.items() if name.split == "train" and x not in titles}
+    excluded = {name.subject for x, name in names.items() if name.split == "train" and is_file[x]}
+    has_plain_train = any(name.is_plain for name in training.values())
+    has_documents = bool(titles) or any(name.split is None for name in names.values())
+    is_collection = has_documents and len({tuple(name.words) for name in names.values()}) > 2
+
+    def label(text: str, has_records: bool) -> Label | None:
+        words, split, subject, is_plain, is_affix = names[text]
+        if split is None:  # As on the Hub, a file called "train" excludes those beside it.
+            is_rest = excluded & {(), subject} or (training and WHOLE.intersection(subject))
+            return Label("rest") if has_records and is_file[text] and is_rest else None
+        if len(splits[subject]) > 1 and (subject or text not in titles):
+            return Label(split, subject)
+        if is_plain and text != "dev":  # That folder may just be where the user works.
+            return Label(split, ())
+        if split == "train":
+            return Label(split, ()) if has_records and is_file[text] else None
+        is_technical = not _TECHNICAL.isdisjoint(words)
+        if text in titles:
+            is_data = not has_plain_train if is_collection else not (training or excluded)
+        elif training and (has_plain_train or is_technical or not is_collection):
+            return Label(split, ())
+        else:
+            is_tagged = has_records and is_affix and not is_plain
+            is_data = is_collection and not (training or is_technical or is_tagged)
+        return None if is_data else Label("doubtful")
+
+    return bool(training), label
+
+
+def labels(
+    roots: Mapping[pathlib.Path, pathlib.Path], rule: Rule = read_folder
+) -> dict[pathlib.Path, Label]:
     """Labels files, given the folder in which each was looked for.
 
     Only the names below the common parent of those folders count.
@@ -55,72 +106,49 @@ def labels(roots: Mapping[pathlib.Path, pathlib.Path]) -> dict[pathlib.Path, Lab
     ['test', 'other', 'validation']
     """
     common = len(_parts(os.path.commonpath(list(map(os.path.abspath, roots.values())))))
-    folders: dict[tuple[str, ...], _Folder] = collections.defaultdict(_Folder)
+    names: dict[tuple[str, ...], dict[str, bool]] = collections.defaultdict(dict)
     for parts in map(_parts, roots):
         for depth in range(common, len(parts)):
-            folders[parts[:depth]].add(parts[depth], is_file=depth == len(parts) - 1)
+            names[parts[:depth]][parts[depth]] = depth == len(parts) - 1
+    folders = {folder: rule(each) for folder, each in names.items()}
     found = {}
     for path, root in roots.items():
         parts, label = _parts(path), Label("other")
-        for depth in range(common, len(parts) - 1):
-            folder, name = folders[parts[:depth]], parts[depth]
-            # Such a folder may just be where the user works.
-            is_doubtful = name == "dev" or depth < len(_parts(root)) - 1
-            if folder.has_train or not is_doubtful:
-                label = folder.label(name) or label
-            if folder.has_train and label.split in ("test", "validation"):
+        has_records = record_readers.kind(path) != "text"
+        for depth in range(common, len(parts)):
+            has_train, label_of = folders[parts[:depth]]
+            if depth < len(_parts(root)) - 1 and not has_train:
+                continue  # Such a folder may just be where the user works.
+            is_open = label.split == "other"
+            new = label_of(parts[depth], is_open and has_records)
+            if new and (is_open or new.split != "doubtful"):
+                label = Label(new.split, (parts[:depth], new.part))
+            if has_train and label.split in ("test", "validation"):
                 break  # Exporters call every file "train", whatever its folder.
-        else:
-            has_records = label.split == "other" and record_readers.kind(path) != "text"
-            label = folders[parts[:-1]].label(parts[-1], has_records=has_records) or label
         found[path] = label
     return found
 
 
-class _Folder:
-    """The names of the files and folders in one folder."""
-
-    def __init__(self) -> None:
-        self.has_train = False
-        self._names: dict[str, _Name] = {}
-        self._splits: dict[tuple[str, ...], set[str | None]] = collections.defaultdict(set)
-        self._training_files: set[tuple[str, ...]] = set()  # Their subjects.
-
-    def add(self, text: str, *, is_file: bool) -> None:
-        if text not in self._names:
-            name = self._names[text] = _parsed(text)
-            self._splits[name.subject].add(name.split)
-            self.has_train |= name.split == "train" and name.is_plain
-            if name.split == "train" and is_file:
-                self._training_files.add(name.subject)
-
-    def label(self, text: str, *, has_records: bool = False) -> Label | None:
-        """Returns what a name says, if anything. A file that `has_records` rarely has a title."""
-        name = self._names[text]
-        if name.split is None:  # As on the Hub, a file called "train" excludes those beside it.
-            has_splits = self.has_train or bool(self._training_files)
-            is_whole = has_splits and not _WHOLE.isdisjoint(name.subject)
-            is_rest = is_whole or self._training_files & {(), name.subject}
-            return Label("rest") if has_records and is_rest else None
-        has_counterpart = len(self._splits[name.subject]) > 1
-        if name.is_plain or has_counterpart or (name.is_affix and (has_records or self.has_train)):
-            return Label(name.split, (self, name.subject if has_counterpart else ()))
-        return None
-
-
-def _parsed(text: str) -> _Name:
+def parsed(text: str) -> Name:
+    """Finds the words of a name, without its numbers and suffixes."""
     stem, shards = _SHARD.subn("", _SUFFIX.sub("", text))
     words = [word.lower() for word in re.findall(r"[A-Z]?[^\W\d_A-Z]+|[A-Z]+", stem)]
     words = [word for word in words if word not in _GENERIC]
     for split, names in SPLITS.items():
         if not names.isdisjoint(words):
-            if heading := _HEADING.fullmatch(text):
-                return _Name(split) if heading[2] == "txt" else _Name(None, tuple(words))
             subject = tuple(word for word in words if word not in names)
             is_plain = not subject or shards > 0 or not names.isdisjoint(stem.split("."))
-            is_affix = not names.isdisjoint([words[0], words[-1]]) and _PROSE.isdisjoint(words)
-            return _Name(split, subject, is_plain, is_affix)
-    return _Name(None, tuple(words))
+            is_affix = not names.isdisjoint([words[0], words[-1]])
+            return Name(words, split, subject, is_plain and not HEADING.fullmatch(text), is_affix)
+    return Name(words, None, tuple(words))
+
+
+def _is_title(text: str, name: Name) -> bool:
+    if name.split is None or name.is_plain or text.partition("_")[0] in SPLITS[name.split]:
+        return False
+    is_phrase = len(name.words) > 2 and not PROSE.isdisjoint(name.words)
+    is_page = text.endswith((".md", ".markdown")) and "_" not in text
+    return is_phrase or is_page or "training" in name.words[1:]
 
 
 def _parts(path: str | pathlib.Path) -> tuple[str, ...]:

@@ -7,10 +7,11 @@ import shutil
 import pytest
 
 import jaxdec
+from configs import finetune
 from jaxdec.data import digests, record_files
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing import corrected_rows
-from jaxdec.training.configuration import factories
+from jaxdec.training.checkpointing import corrected_rows, former_splits
+from jaxdec.training.configuration import factories, serialization
 from tests import ROOT, runs, tiny_llama
 from tests.data.chat_template_test import template
 
@@ -84,11 +85,24 @@ def test_a_run_keeps_the_files_that_it_began_with(name, programs, tmp_path, monk
     factories._load.cache_clear()
     (other := tmp_path / "copy" / "splits" / "other").mkdir()  # It used to be left out.
     shutil.copy("sums.jsonl", other)
+    find = record_files.find
     with monkeypatch.context() as patch:
-        patch.setattr(record_files, "_listed", record_files._formerly_listed)
+        patch.setattr(record_files, "find", lambda *args, former: find(*args, former=True))
         earlier = programs[name]()
     factories._load.cache_clear()
     (tmp_path / "copy" / name / "summary.json").unlink()
     shutil.rmtree(f"{name}/checkpoints/4")
     assert programs[name]()["eval/loss"] == earlier["eval/loss"]
     assert "keeps the training and test files" in capsys.readouterr().err
+
+
+def test_a_run_of_version_0_4_keeps_files_that_are_now_doubtful(programs, tmp_path):
+    config = finetune.get_config()
+    config.model.pretrained, config.data.files = "model", "sums.jsonl"
+    config.data.test_files = shutil.copy("splits/test.jsonl", "game_dev.jsonl")
+    (tmp_path / "config.json").write_text(json.dumps(serialization.to_json(config)))
+    config.data.files, config.data.test_files = "sums.jsonl,game_dev.jsonl", None
+    with pytest.raises(jaxdec.data.DataError, match=r"former_splits='0\.4'"):
+        jaxdec.data.load("conversations", files=config.data.files, pretrained="model")
+    report = factories.make_dataset(former_splits.of_config(config, tmp_path)).train.report
+    assert "the test records are from game_dev.jsonl" in report

@@ -98,7 +98,12 @@ def test_one_document_gives_training_and_test_rows(tmp_path):
     [
         ("data/train-0.parquet", "data/test-0.parquet", "", "README.md dataset_infos.json"),
         ("train/a.csv", "valid/a.csv", "all.csv test/a.csv", ".cache/a.json train/state.json"),
-        ("latest.jsonl", "myTest.jsonl", "latest.jsonl.bak latest_old.jsonl notes.txt", "a.png"),
+        (
+            "latest.jsonl",
+            "latestTest.jsonl",
+            "latest.jsonl.bak latest_old.jsonl notes.txt",
+            "a.png",
+        ),
         ("a(1).csv b.csv", "", "b(1).csv backup/a.csv ~$b.csv", "metadata.csv __MACOSX/b.csv"),
         ("a.md training-tips.txt", "", "", "LICENSE.txt"),
         ("a/train-0.parquet b/0.parquet c/book.txt", "", "a/extra.parquet notes.txt", ""),
@@ -111,6 +116,13 @@ def test_one_document_gives_training_and_test_rows(tmp_path):
         ("Test.txt evaluation.md training.md", "", "", ""),
         ("backup-plan.txt license-to-kill.txt on-metadata.txt", "", "a_backup.txt", ""),
         ("citation_pairs.csv dev/a.csv unit-test-questions.csv", "", "", ""),
+        ("train_large.txt", "valid_small.txt", "", ""),
+        ("a.txt b.txt en_train_v2.txt", "de_valid_news.txt", "", ""),
+        ("train_large/0.csv", "dev/train-0.csv", "", ""),
+        ("training_web.md", "held-out.md test_in_domain.md", "", ""),
+        ("emma.txt test-pilots.txt the-great-train-robbery.txt", "", "", ""),
+        ("form-validation.md index.md training-loop.md", "", "", ""),
+        ("game_dev/train.csv web/train.csv", "game_dev/test.csv", "", ""),
     ],
 )
 def test_the_files_of_a_folder(train, test, skipped, ignored, tmp_path):
@@ -119,6 +131,37 @@ def test_the_files_of_a_folder(train, test, skipped, ignored, tmp_path):
         (tmp_path / name).touch()
     found = [[str(x.relative_to(tmp_path)) for x in each] for each in record_files.find(tmp_path)]
     assert found == [train.split(), test.split(), skipped.split()]
+
+
+@pytest.mark.parametrize(
+    ("others", "doubtful"),
+    [
+        ("", "game_dev.jsonl software_testing.jsonl"),
+        ("a.jsonl b.jsonl", "chats_test.jsonl"),
+        ("strength_training.jsonl", "game_dev.jsonl"),
+        ("part1.txt part2.txt", "test_news.txt"),
+        ("a.txt b.txt", "valid_small.txt"),
+        ("corpus/a.txt", "dev/a.txt"),
+        ("train.txt", "the-turing-test.txt"),
+        ("emma.txt night-train.txt", "test-pilots.txt"),
+    ],
+)
+def test_doubtful_names_are_refused_with_remedies_that_work(others, doubtful, tmp_path):
+    others, doubtful = ([tmp_path / x for x in each.split()] for each in (others, doubtful))
+    for path in others + doubtful:
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+    with pytest.raises(data.DataError) as refusal:
+        record_files.find(tmp_path)
+    assert f"({', '.join(map(str, doubtful))})" in str(refusal.value)
+    assert record_files.find([tmp_path, *doubtful]) == (sorted(others + doubtful), [], [])
+    if others:
+        assert record_files.find(tmp_path, doubtful) == (others, doubtful, [])
+        with pytest.raises(data.DataError, match="list the test files themselves"):
+            record_files.find(others, tmp_path)
+        (tmp_path / "validation").mkdir()
+        moved = [x.rename(tmp_path / "validation" / x.name) for x in doubtful]
+        assert record_files.find(tmp_path) == (others, moved, [])
 
 
 @pytest.mark.parametrize("ending", ["", "/*.csv", "/0.csv"])

@@ -147,6 +147,18 @@ def test_a_folder_keeps_the_splits_of_an_earlier_version(tmp_path, monkeypatch):
     assert prepare("train,val", "--folder=new").stderr == "test: val/a.jsonl\n"
 
 
+@pytest.mark.parametrize("name", ["train_large.txt", "corpus.txt"])
+def test_a_folder_keeps_the_splits_of_version_0_4(name, tmp_path, monkeypatch):
+    for each in (name, "valid_small.txt"):
+        (tmp_path / each).write_text(MANUAL[:5000])
+    with monkeypatch.context() as patch:
+        patch.setattr(record_files, "find", functools.partial(record_files.find, former="0.4"))
+        assert f"train and test: ./{name}, valid_small.txt" in prepare("*.txt").stdout
+    before, done = written(), prepare("*.txt")
+    assert (done.returncode, written()) == (0, before)
+    assert "keeps these splits" in done.stderr
+
+
 def test_a_folder_of_version_0_3_is_read_and_not_written_again(tmp_path):
     shutil.copytree(ROOT / "tests/workdirs/tokens_0_3", ".", dirs_exist_ok=True)
     found = data.load("tokens", folder="out", context=9)

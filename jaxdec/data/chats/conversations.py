@@ -41,7 +41,7 @@ class Arguments(NamedTuple):
     context: int | None
     columns: str | Mapping[str, str] | None
     variables: dict[str, Any]
-    former_splits: bool = False
+    former_splits: record_files.Former = False
 
 
 Split = list[list[_Record]]  # The records of each file.
@@ -59,7 +59,7 @@ def load(
     chat_template_kwargs: str | Mapping[str, Any] | None = None,
     base: storage.PathLike | None = None,
     whole_conversations: bool = False,
-    former_splits: bool = False,
+    former_splits: record_files.Former = False,
 ) -> Dataset:
     """Reads, tokenizes and packs records. docs/fine-tuning.md describes their fields.
 
@@ -80,7 +80,7 @@ def load(
       base: If `pretrained` is an adapter: its base model, if not the one that it names.
       whole_conversations: Whether a conversation is always one example. Otherwise an answer becomes
         an example of its own if the template writes it, or its prompt, differently in generation.
-      former_splits: Whether to choose the files of each split as earlier versions did.
+      former_splits: Chooses the files of each split as version "0.4" did, or 0.3 if it is True.
 
     Raises:
       DataError: A file or record is invalid, or a split would be empty.
@@ -109,7 +109,13 @@ def packed(
     If a text begins with one of the tokens `begin`, so does each of its rows.
     """
     repository, files, test_files, context, *_ = given
-    read, found = _read(reader, record_files.find(files, test_files, former=given.former_splits))
+    try:
+        found = record_files.find(files, test_files, former=given.former_splits)
+    except record_files.DoubtfulSplitError as error:  # The workdir is not known here.
+        raise DataError(
+            f"{error}; to resume an earlier run, pass data.load former_splits='0.4' (True for 0.3)"
+        ) from error
+    read, found = _read(reader, found)
     width = context or default_context(
         repository, max(x.lengths.max(initial=2) for x in read.values())
     )

@@ -148,12 +148,13 @@ def _with_former_splits(
     source: str, folder: pathlib.Path, column: str, encoder: ChatTokenizer
 ) -> token_files.Record | None:
     """Returns the record of a folder for which an earlier version split `source` differently."""
-    if token_files.read_record(folder) is None:
+    if (record := token_files.read_record(folder)) is None:
         return None
     with _as_flag("data.files", "--source"):
-        found = record_files.formerly_found(source, compressed=corpus.ZSTD)
-    with contextlib.suppress(DataError):  # The folder may have today's splits.
-        if found and (record := _finished(folder, _digest(_sources(found), column, encoder))):
+        earlier = record_files.formerly_found(source, compressed=corpus.ZSTD)
+    for found in earlier.values():
+        digest = _digest(_sources(found), column, encoder)
+        if digest == record.digest and _finished(folder, digest):
             _print_splits(found)
             print_warning(
                 f"{folder} keeps these splits, which an earlier jaxdec chose; use another "

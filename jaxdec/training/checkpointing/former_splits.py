@@ -19,19 +19,18 @@ from jaxdec.training.tasks.task import Task
 def of_config(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
     """Returns the config with `data.former_splits` set, if the workdir's run began with those."""
     data = config.get("data", {})
-    if data.get("name") != conversations.NAME or not (saved := _read(folder, "config.json")):
+    if data.get("name") != conversations.NAME or not data.get("files"):
         return config
-    if not (
-        data.get("files") and record_files.formerly_found(data["files"], data.get("test_files"))
-    ):
+    if not (saved := _read(folder, "config.json").get(serialization.RECORD)):
         return config
-    former = copy.deepcopy(config)
-    with former.unlocked():
-        former.data.former_splits = True
-    if serialization.digests(former.to_dict()) != saved.get(serialization.RECORD, {}).get("files"):
-        return config
-    _warn(folder)
-    return former
+    for version in record_files.formerly_found(data["files"], data.get("test_files")):
+        former = copy.deepcopy(config)
+        with former.unlocked(), former.data.ignore_type():  # As a flag, the field is a boolean.
+            former.data.former_splits = version
+        if serialization.digests(former.to_dict()) == saved.get("files"):
+            _warn(folder)
+            return former
+    return config
 
 
 def of_task(task: Task, folder: storage.Path | None) -> Task:
@@ -41,19 +40,20 @@ def of_task(task: Task, folder: storage.Path | None) -> Task:
         return task
     given = conversations.Arguments(*rows.arguments)
     saved = _read(folder, "fingerprint.json").get("data", {})
-    if "train" not in saved or not record_files.formerly_found(given.files, given.test_files):
+    if "train" not in saved:
         return task
-    try:
-        former = rows.load_again(former_splits=True)
-    except DataError:
-        return task
-    splits = {"train": former.train}
-    if getattr(task.test, "arguments", None) is rows.arguments:
-        splits["test"] = former.test
-    if any(digests.changes(k, saved[k], digests.describe(x), x) for k, x in splits.items()):
-        return task
-    _warn(folder)
-    return dataclasses.replace(task, **splits)
+    for version in record_files.formerly_found(given.files, given.test_files):
+        try:
+            former = rows.load_again(former_splits=version)
+        except DataError:
+            continue
+        splits = {"train": former.train}
+        if getattr(task.test, "arguments", None) is rows.arguments:
+            splits["test"] = former.test
+        if not any(digests.changes(k, saved[k], digests.describe(x), x) for k, x in splits.items()):
+            _warn(folder)
+            return dataclasses.replace(task, **splits)
+    return task
 
 
 def _read(folder: storage.Path | None, name: str) -> dict[str, Any]:
