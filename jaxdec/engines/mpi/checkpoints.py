@@ -92,7 +92,8 @@ class NodeCheckpoints(Checkpoints):
             with as_checkpoint_error(f"removing old checkpoints in {self.workdir}"):
                 for path in self.workdir.glob("[0-9]*.json"):
                     if int(path.stem) < self._saving and int(path.stem) not in self.steps():
-                        path.unlink()
+                        with storage.deleting(path):
+                            path.unlink()
             if len(self._world.members) < self._world.size:  # One may have died while it saved.
                 self._write_manifest(self._saving)
         self._world.meet()
@@ -132,9 +133,11 @@ class NodeCheckpoints(Checkpoints):
             for part in parts:
                 if part.node in used or part.step > step:
                     continue
-                if not stored.is_milestone(per_node.folder_of(self._root, part.node), part.step):
-                    _remove_part(self._root, part, manifests=False)
-                    _remove_part(self._root, part, manifests=True)
+                folder = per_node.folder_of(self._root, part.node)
+                if not stored.is_milestone(folder, part.step):
+                    with storage.deleting(folder / "checkpoints" / str(part.step)):
+                        _remove_part(self._root, part, manifests=False)
+                        _remove_part(self._root, part, manifests=True)
         for folder in (self._root / per_node.FOLDER).glob("[0-9]*"):
             if not any(folder.glob("[0-9]*.json")):
                 for empty in (folder / checksums.FOLDER, folder / "checkpoints", folder):

@@ -47,8 +47,8 @@ def write(folder: storage.Path, best: Best, checkpoints: Iterable[int] = ()) -> 
 def read(folder: storage.Path, until: float = math.inf) -> Best | None:
     """Returns the latest model that was kept in the workdir up to step `until`, or None."""
     step = _latest(_steps(folder), until)
-    best = (None if step is None else _read(_path(folder, step))) or _read(folder / FILE)
-    return best if best is not None and best.step <= until else None
+    found = _read(folder / FILE), None if step is None else _read(_path(folder, step))
+    return max((x for x in found if x and x.step <= until), key=lambda x: x.step, default=None)
 
 
 def rewind(folder: storage.Path, step: int) -> int | None:
@@ -56,7 +56,9 @@ def rewind(folder: storage.Path, step: int) -> int | None:
     if (final := _read(folder / FILE)) is not None:
         _rename(folder / FILE, _path(folder, final.step))
     steps = _steps(folder)
-    _remove(folder, [each for each in steps if each > step])
+    for path in (_path(folder, each) for each in steps if each > step):
+        with as_checkpoint_error(f"removing {path}"):  # It would pass for the best model.
+            path.unlink()
     return _latest(steps, step)
 
 
@@ -96,5 +98,5 @@ def _rename(source: storage.Path, target: storage.Path) -> None:
 
 def _remove(folder: storage.Path, steps: Iterable[int]) -> None:
     for step in steps:
-        with as_checkpoint_error(f"removing {_path(folder, step)}"):
+        with storage.deleting(_path(folder, step)):
             _path(folder, step).unlink()

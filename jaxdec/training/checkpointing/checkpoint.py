@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import math
 import os
 import tempfile
@@ -55,6 +56,21 @@ def is_saved(folder: storage.Path) -> bool:
     """
     parts = retried(f"listing {folder}", lambda: per_node.list_parts(folder))
     return any(part.is_finished for part in parts) or bool(stored.stacked_steps(folder))
+
+
+def keep_existing(workdir: storage.Path, keep_every: int, *, exact: bool) -> None:
+    """Makes milestones of this disk's checkpoints that were saved before `keep_every` was set.
+
+    These are the ones at its multiples, or unless `exact`, the first from each multiple on.
+    """
+    with as_checkpoint_error(f"marking the milestones in {workdir}"):
+        folders = workdir, *(workdir / per_node.FOLDER).glob("[0-9]*")
+        saved = {folder: stored.stacked_steps(folder) for folder in folders}
+        for previous, step in itertools.pairwise(sorted({0}.union(*saved.values()))):
+            if step // keep_every > (step - 1 if exact else previous) // keep_every:
+                for folder in folders:
+                    if step in saved[folder] and not stored.is_milestone(folder, step):
+                        (folder / "checkpoints" / str(step) / stored.MILESTONE).write_bytes(b"")
 
 
 def check_locks(folder: storage.Path) -> None:
@@ -159,8 +175,6 @@ class Checkpoints:
             async_options=ocp.AsyncOptions(
                 timeout_secs=_TIMEOUT_SECONDS, post_finalization_callback=self._warn_if_slow
             ),
-            # Otherwise the other processes would wait for the deletion, for five minutes at most.
-            enable_background_delete=jax.process_count() > 1,
             cleanup_tmp_directories=clean,
         )
 

@@ -1,11 +1,46 @@
-"""Orbax's checkpoint manager, made to report a failed write at once."""
+"""Orbax's manager, made to report failed writes at once and survive failed deletions."""
+
+import os
+from collections.abc import Sequence
+from concurrent import futures
+from typing import Any
 
 import jax
 import orbax.checkpoint as ocp
 
 from jaxdec import errors
 from jaxdec.distributed import hosts
-from jaxdec.storage import short_message
+from jaxdec.storage import Path, deleting, short_message
+
+
+class _Deleter:
+    """Wraps Orbax's deleter, which gives up at its first error."""
+
+    def __init__(self, deleter: Any, folder: Path):
+        self._deleter, self._folder = deleter, folder
+        self._thread = futures.ThreadPoolExecutor(1)
+        self._started: list[futures.Future[None]] = []
+
+    def delete(self, step: int) -> None:
+        if jax.process_index() > 0:
+            return
+        with deleting(path := self._folder / str(step)):
+            if os.path.islink(path):  # On several cores, Orbax would empty the link's target.
+                raise OSError("it is a symbolic link")
+            self._deleter.delete(step)
+
+    def delete_steps(self, steps: Sequence[int]) -> None:
+        for step in steps:
+            if jax.process_count() > 1:  # The others would wait, for five minutes at most.
+                self._started.append(self._thread.submit(self.delete, step))
+            else:
+                self.delete(step)
+
+    def close(self) -> None:
+        self._thread.shutdown()
+        for each in self._started:
+            each.result()
+        self._deleter.close()
 
 
 class Manager(ocp.CheckpointManager):
@@ -17,6 +52,14 @@ class Manager(ocp.CheckpointManager):
     """
 
     has_failed = False
+
+    def __init__(self, *args: Any, **kwargs: Any):
+        super().__init__(*args, **kwargs)
+        if deleter := getattr(self, "_checkpoint_deleter", None):
+            self._checkpoint_deleter = _Deleter(deleter, self.directory)
+        else:
+            name, consequence = "its known deleter", "a failed deletion will end the run"
+            errors.warn(errors.unsupported("orbax-checkpoint", name, consequence), RuntimeWarning)
 
     @staticmethod
     def check_hook() -> None:
