@@ -15,10 +15,14 @@ class Progress:
     Attributes:
       step: The number of completed steps.
       metrics: The latest value of every training and test metric.
-      history: Every metric as `{step: value}`, including the steps before a resume.
+      history: Every metric as `{step: value}`, including the steps before a resume. Test metrics
+        from before a change of the scoring, such as another `eval_examples`, are left out.
       stops: Whether a callback has called `stop`.
       keeps_model: Whether a callback has called `keep_model`.
+      outdated_until: The step of the last evaluation before a change of the scoring, or -1.
     """
+
+    outdated_until = -1
 
     def __init__(self, step: int, history: dict[str, dict[int, Any]], model: Callable[[], Any]):
         self.step, self.history, self._model = step, history, model
@@ -79,7 +83,9 @@ class EarlyStopping:
             raise errors.ConfigError(f"{self} needs patience >= 1 and min_delta >= 0")
 
     def __call__(self, progress: Progress) -> None:
-        count = _since_best(progress, self.metric, self.mode, self.min_delta)
+        # A kept model that was scored again may still have statistics of an earlier recalibration.
+        after = progress.outdated_until if self.metric.startswith("eval/") else -1
+        count = _since_best(progress, self.metric, self.mode, self.min_delta, after)
         if count is not None and count >= self.patience:
             progress.stop()
 
@@ -118,7 +124,7 @@ def _sign(metric: str, mode: Mode | None) -> int:
 
 
 def _since_best(
-    progress: Progress, metric: str, mode: Mode | None, min_delta: float = 0
+    progress: Progress, metric: str, mode: Mode | None, min_delta: float = 0, after: int = -1
 ) -> int | None:
     """Counts the evaluations since the metric last improved. NaN is never an improvement.
 
@@ -136,7 +142,7 @@ def _since_best(
     values, evaluations = progress.history[metric], progress.history["consensus_distance"]
     best, count, is_new = math.inf, 0, False
     value: float | None = None
-    for step in sorted({*values, *evaluations}):
+    for step in sorted(x for x in {*values, *evaluations} if x > after):
         value = _sign(metric, mode) * values[step] if step in values else value
         if step in evaluations:
             is_new = value is not None

@@ -89,6 +89,58 @@ def test_an_inherited_best_model_is_judged_on_the_new_test_data(tmp_path):
     assert result.best.summary["steps"] == 3
 
 
+def _interrupt(step, callbacks=(), **fields):
+    with pytest.raises(ZeroDivisionError):
+        _fit(callbacks=[*callbacks, lambda x: x.step == step and _fail(x)], **fields)
+
+
+@pytest.mark.slow
+def test_a_resume_with_harder_test_examples_and_milestones(tmp_path):
+    def loss(model, x):
+        return ((model["w"] - x) ** 2).mean()
+
+    fields = dict(loss=loss, test=np.float32([1, 4, 1, -2]), workdir=tmp_path, steps=6)
+    fields |= dict(eval_every=1, callbacks=[jaxdec.KeepBest(), jaxdec.EarlyStopping(patience=1)])
+    _interrupt(2, eval_examples=2, **fields)
+    _interrupt(3, keep_every=2, **fields)
+    result = _fit(**fields)
+    assert (result.summary["steps"], result.best.summary["steps"]) == (6, 6)
+    assert list(result.history["eval/loss"]) == [1, 2, 3, 4, 5, 6]
+    assert sorted(os.listdir(tmp_path / "checkpoints")) == ["2", "3", "6"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["test", "nodes"])
+def test_a_resume_with_easier_test_data_judges_the_best_model_again(change, tmp_path):
+    fields = dict(workdir=tmp_path, eval_every=1, callbacks=[jaxdec.KeepBest()], elastic=True)
+    if change == "test":
+        before = dict(test=np.full(4, -9, "f"))
+        after = dict(test=np.zeros(4, "f"), check_workdir=False)
+    else:
+        before = dict(test=jaxdec.each_node(lambda node: np.full(4, -9 * node, "f")))
+        after = before | dict(nodes=1, batch_size=2)
+    _interrupt(2, lift="simulate", **before, **fields)
+    result = _fit(lift="simulate", **after, **fields)
+    assert (result.summary["steps"], result.best.summary["steps"]) == (2, 1)
+    losses = result.best.summary["eval/loss"], result.summary["eval/loss"]
+    assert losses == pytest.approx((0.1**2 / 2, 0.19**2 / 2))
+
+
+@pytest.mark.slow
+def test_a_resume_with_less_recalibration_is_not_stopped(tmp_path):
+    def loss(model, x):
+        return (model(x) ** 2).mean()
+
+    rows = np.float32([[2], [4]] * 4)
+    fields = dict(model=nnx.BatchNorm(1, rngs=nnx.Rngs(0)), loss=loss, train=rows, test=rows)
+    fields |= dict(workdir=tmp_path, optimizer=optax.sgd(0.01), steps=4, eval_every=1)
+    fields |= dict(lift="simulate", callbacks=[jaxdec.KeepBest(), jaxdec.EarlyStopping(patience=1)])
+    _interrupt(2, recalibrate_batches=30, **fields)
+    result = _fit(recalibrate_batches=1, **fields)
+    assert (result.summary["steps"], result.best.summary["steps"]) == (4, 1)
+    assert np.isclose(result.best.summary["eval/loss"], loss(result.best.model, rows))
+
+
 def test_only_the_best_models_that_a_resume_can_need_are_kept(tmp_path):
     for step in range(1, 10):
         best.write(tmp_path, best.Best(step, {"w": np.float32([step])}), checkpoints=[4])

@@ -14,7 +14,7 @@ from jaxdec.models.sharding import shard_locally
 from jaxdec.training.callbacks import Callback, KeepBest, Progress
 from jaxdec.training.checkpointing import best, migration
 from jaxdec.training.placement import to_host
-from jaxdec.training.reporting.metrics import RunLog, history_of, read_records
+from jaxdec.training.reporting.metrics import OUTDATED, RunLog, history_of, read_records
 from jaxdec.training.run import Run
 
 
@@ -65,7 +65,8 @@ class CallbackRunner:
         def model() -> Any:
             return run.model.bind(*shard_locally(mean(), run.model_shards), run.model.frozen)
 
-        progress = Progress(step, history_of(self._log.history), model)
+        progress = Progress(step, history_of(map(_comparable, self._log.history)), model)
+        progress.outdated_until = self._outdated_until()
         try:
             for callback in self._callbacks:
                 if _is_true(callback(progress)):
@@ -90,36 +91,63 @@ class CallbackRunner:
         That run may have had other test data or another loss, so the model is evaluated again, and
         logged at its own step. `read` is `Store.read_best`. All processes must call this.
         """
-        run, log = self._run, self._log
         watched = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
         if not watched or (kept := read(source, until)) is None:
             return
-        params, statistics = migration.map_named(
-            kept.arrays.get, (run.model.params, run.model.statistics)
-        )
-        stacked = (
-            run.placement.spread(params, run.state_specs.params),
-            run.placement.spread(statistics),
-        )
-        scores = run.evaluation()(*stacked, kept.step)
+        scores = self._run.evaluation()(*self._stacked(kept), kept.step)
         if unknown := [metric for metric in watched if metric not in scores]:
             warn(
                 f"result.best starts anew at step {until}, because {unknown[0]!r} cannot be "
                 f"computed for the best model of {source}; that model stays in its workdir"
             )
             return
-        if not log.has_evaluation(kept.step):
-            history = history_of(read_records(source))
-            for name in ("consensus_distance", "bytes_sent_per_node"):
-                scores[name] = history.get(name, {}).get(kept.step, np.nan)
-            log.record(kept.step, {k: x for k, x in scores.items() if not k.endswith("_nodes")})
+        if not self._log.has_evaluation(kept.step):
+            self._record(kept.step, scores, read_records(source))
         self._keep(kept)
+
+    def rescore_best(self, read: Callable[[storage.Path | None], best.Best | None]) -> None:
+        """Evaluates the kept model again if its scores are outdated. See `inherit_best`."""
+        log, any_process = self._log, self._run.processes.any
+        if not any_process(self._outdated_until() >= 0):
+            return
+        kept = read(self._folder)
+        if kept is None or kept.step == self._run.settings.steps:  # The run evaluates that step.
+            return
+        if any_process(not log.has_evaluation(kept.step)):
+            evaluation, stacked = self._run.evaluation(), self._stacked(kept)
+            if self._run.settings.recalibrate_batches:  # The scores are those of new statistics.
+                mean = jax.tree.map(to_host, evaluation.mean_model(*stacked))
+                self._keep(best.Best(kept.step, migration.named_leaves(mean)))
+            self._record(kept.step, evaluation(*stacked, kept.step), log.history)
+
+    def _outdated_until(self) -> int:
+        return max((each["step"] for each in self._log.history if OUTDATED in each), default=-1)
+
+    def _stacked(self, kept: best.Best) -> tuple[PyTree, PyTree]:
+        run = self._run
+        params, statistics = migration.map_named(
+            kept.arrays.get, (run.model.params, run.model.statistics)
+        )
+        params = run.placement.spread(params, run.state_specs.params)
+        return params, run.placement.spread(statistics)
+
+    def _record(self, step: int, scores: dict[str, Any], earlier: list[dict[str, Any]]) -> None:
+        history = history_of(earlier)
+        for name in ("consensus_distance", "bytes_sent_per_node"):
+            scores[name] = history.get(name, {}).get(step, np.nan)
+        self._log.record(step, {k: x for k, x in scores.items() if not k.endswith("_nodes")})
 
     def _keep(self, kept: best.Best) -> None:
         if self._folder is None:
             self.best = kept
         elif not self._log.quiet:
             best.write(self._folder, kept, self._checkpoint_steps())
+
+
+def _comparable(record: dict[str, Any]) -> dict[str, Any]:
+    if OUTDATED not in record:
+        return record
+    return {name: x for name, x in record.items() if not name.startswith("eval/")}
 
 
 def _is_true(value: object) -> bool:
