@@ -1,1 +1,69 @@
-../../jaxdec/tools/launch/jobset.yaml
+# Runs one pod per host, with all of the host's GPUs. Set the image, claimName and the arguments.
+# parallelism, completions and JAXDEC_PROCESSES must be equal.
+# Usage: kubectl apply -f THIS_FILE   (needs the JobSet controller)
+apiVersion: jobset.x-k8s.io/v1alpha2
+kind: JobSet
+metadata:
+  name: jaxdec
+spec:
+  # When a pod fails (code 1), or is evicted or late (code 75), all pods restart and resume from
+  # the newest checkpoint. A config that cannot run (code 2) fails the JobSet.
+  failurePolicy:
+    maxRestarts: 100
+    rules:
+      - action: FailJobSet
+        onJobFailureReasons: [PodFailurePolicy]
+  network:
+    enableDNSHostnames: true
+    publishNotReadyAddresses: true
+  replicatedJobs:
+    - name: workers
+      replicas: 1
+      template:
+        spec:
+          completionMode: Indexed
+          parallelism: 2
+          completions: 2
+          backoffLimit: 0
+          podFailurePolicy:
+            rules:
+              - action: FailJob
+                onExitCodes:
+                  containerName: train
+                  operator: In
+                  values: [2]
+          template:
+            spec:
+              restartPolicy: Never
+              terminationGracePeriodSeconds: 120
+              containers:
+                - name: train
+                  image: REGISTRY/jaxdec:TAG
+                  command: [python, -m, jaxdec]
+                  args: ["--config=quickstart", "--config.elastic=True", "--workdir=/runs/quickstart"]
+                  env:
+                    - name: JAXDEC_PROCESSES # each pod's index is in JOB_COMPLETION_INDEX
+                      value: "2"
+                    - name: JAXDEC_JOB_TOKEN # only pods of this Job can join the run
+                      valueFrom:
+                        fieldRef:
+                          fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+                    - name: JAXDEC_NOTICE_SECONDS # the grace period; a slower save warns
+                      value: '120'
+                    - name: JAX_COORDINATOR_ADDRESS
+                      value: jaxdec-workers-0-0.jaxdec:9999
+                  resources:
+                    limits:
+                      nvidia.com/gpu: 8
+                  volumeMounts:
+                    - name: runs
+                      mountPath: /runs
+                    - name: shared-memory # for NCCL
+                      mountPath: /dev/shm
+              volumes:
+                - name: runs
+                  persistentVolumeClaim:
+                    claimName: runs # ReadWriteMany: all pods write the checkpoints
+                - name: shared-memory
+                  emptyDir:
+                    medium: Memory

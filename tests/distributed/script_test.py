@@ -82,7 +82,7 @@ def test_launch_starts_an_mpi_engine_and_saves_on_ctrl_c(cluster, tmp_path):
 @pytest.mark.oldest
 @pytest.mark.parametrize("engine", ["spmd", "host"])
 def test_sigterm_to_the_mpi_launch_script_saves(engine, cluster, tmp_path):
-    (tmp_path / "hosts").write_text("host0\nhost1\n")
+    (tmp_path / "hosts").write_text("  # from Windows\r\nhost0\r\nhost1\r\n")
     script = _script(tmp_path, engine=engine, workdir=tmp_path / "run", **ENDLESS)
     command = ROOT / "experiments" / "launch" / "mpirun.sh", tmp_path / "hosts", *script
     launch = cluster.head.start(*command, start_new_session=True)

@@ -235,6 +235,19 @@ def test_mpirun_says_where_process_0_is(tmp_path):
     assert (empty.returncode, empty.stderr.split()[0]) == (2, "usage:")
 
 
+@pytest.mark.parametrize(
+    "start",
+    ["a\r\n", "\r\nme@a slots=2\r\n", "  # me@c\n\ta\n", "a# first\n", "// c\na\n", "\ufeffa\n"],
+)
+def test_the_coordinator_is_the_first_host_of_any_host_file(start, tmp_path):
+    (tmp_path / "mpirun").write_text('#!/bin/sh\necho "$JAX_COORDINATOR_ADDRESS"; cat "$4"\n')
+    (tmp_path / "mpirun").chmod(0o755)
+    (tmp_path / "hosts").write_bytes(f"{start}b\n".encode())
+    command = [LAUNCH / "mpirun.sh", tmp_path / "hosts", "train"]
+    printed = subprocess.check_output(command, env={"PATH": f"{tmp_path}:{os.environ['PATH']}"})
+    assert printed.decode() == "a:9999\n" + (tmp_path / "hosts").read_text("utf-8-sig")
+
+
 def test_the_jobset_starts_as_many_pods_as_processes_where_they_look_for_the_first():
     jobset = yaml.safe_load((LAUNCH / "jobset.yaml").read_text())
     assert (jobset["apiVersion"], jobset["kind"]) == ("jobset.x-k8s.io/v1alpha2", "JobSet")
@@ -264,7 +277,8 @@ def test_the_jobset_starts_as_many_pods_as_processes_where_they_look_for_the_fir
 
 @pytest.mark.parametrize("kind", job_files.FILES)
 def test_printed_job_files_are_those_of_the_repository(kind):
-    expected = (LAUNCH / job_files.FILES[kind]).read_text()
+    # mpirun.sh is a link to its template, whose fields are comments to the shell.
+    expected = re.sub(r"(?m)^#\{\w+\}$", "", (LAUNCH / job_files.FILES[kind]).read_text())
     assert runs.call("launch", f"--print={kind}") == (0, expected, "")
 
 

@@ -38,6 +38,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         for flag, value in (("--processes", processes), ("--devices", devices)):
             if value is not None and value < 1:
                 raise ConfigError(f"{flag}={value} must be at least 1")
+        if program[:1] == ["sweep"]:
+            raise ConfigError(
+                "'sweep' cannot be launched; jaxdec sweep --print=slurm prints a job for each run"
+            )
         if program and program[0] not in COMMANDS and not program[0].endswith(".py"):
             raise ConfigError(
                 f"{program[0]!r} cannot be launched; name a .py script, or one of the commands "

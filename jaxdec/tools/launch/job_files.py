@@ -1,4 +1,7 @@
-"""Job files for Slurm, Kubernetes and Open MPI, filled in with a job's size and program."""
+"""Job files for Slurm, Kubernetes and Open MPI, filled in with a job's size and program.
+
+Each has a template in this folder, with fields of the form #{name}.
+"""
 
 import json
 import pathlib
@@ -11,31 +14,8 @@ from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 
 FILES = {"slurm": "slurm.sbatch", "jobset": "jobset.yaml", "mpirun": "mpirun.sh"}
-
-# These replace the srun command in Slurm's job file.
-_SRUN = re.compile(r"# When a task fails.*?\ncode=\$\?\n", re.DOTALL)
-_MPIRUN = """\
-# This engine needs mpirun. Its job script turns SIGTERM into a checkpoint.
-script=$("${PYTHON:-python}" -m jaxdec launch --print=mpirun) || exit
-hosts=$(mktemp)
-trap 'rm -f "$hosts"' EXIT
-scontrol show hostnames >"$hosts"
-PER_HOST=$SLURM_NTASKS_PER_NODE bash -c "$script" mpirun.sh "$hosts" "$@" &
-job=$!
-trap 'kill -TERM "$job"' TERM
-while kill -0 "$job" 2>/dev/null; do wait "$job"; done
-wait "$job"
-code=$?
-"""
-_PEERS = """\
-# Each task is a peer. Its index gives it a folder of its own in the workdir.
-: "${JAXDEC_HUB:?export the invitation that jaxdec hub has written}"
-export JAXDEC_MIN_PEERS=${JAXDEC_MIN_PEERS:-$SLURM_NTASKS}
-# shellcheck disable=SC2016
-srun --kill-on-bad-exit=0 --label sh -c 'JAXDEC_PROCESS=$SLURM_PROCID exec "$@"' sh \\
-  "${PYTHON:-python}" "$@"
-code=$?
-"""
+# An elastic run has one node per GPU, so it fits a JobSet of any size.
+_EXAMPLE = ("--config=quickstart", "--config.elastic=True", "--workdir=/runs/quickstart")
 
 
 class Shape(NamedTuple):
@@ -48,7 +28,7 @@ class Shape(NamedTuple):
 
 
 def render(kind: str, processes: int | None, gpus: int | None, program: Sequence[str]) -> str:
-    """Returns the text of a cluster job file. Unset arguments keep the template's defaults.
+    """Returns the text of a cluster job file. By default, it asks for two hosts with eight GPUs.
 
     Args:
       kind: "slurm", "jobset" (Kubernetes) or "mpirun".
@@ -56,20 +36,8 @@ def render(kind: str, processes: int | None, gpus: int | None, program: Sequence
       gpus: The number of GPUs to request per host. mpirun does not request any.
       program: A script or a jaxdec command, with its arguments.
     """
-    text = pathlib.Path(__file__).with_name(FILES[kind]).read_text()
-    if processes is not None:
-        sizes = r'(#SBATCH --nodes=|parallelism: |completions: |value: ")\d+'
-        text = re.sub(sizes, rf"\g<1>{processes}", text)
-    if gpus is not None:
-        text = re.sub(r"(#SBATCH --gpus-per-node=|nvidia.com/gpu: )\d+", rf"\g<1>{gpus}", text)
-    if not program:
-        return text
-    if kind != "jobset":
-        return text.replace("\ncase ", f'\nset -- {shlex.join(program)} "$@"\ncase ', 1)
-    if program[0].endswith(".py"):
-        text = text.replace("[python, -m, jaxdec]", "[python]")
-    arguments = f"args: {json.dumps(list(program), ensure_ascii=False)}\n"
-    return re.sub(r"args:\n( +- .*\n)+", lambda _: arguments, text)
+    hosts, gpus = processes or 2, 8 if gpus is None else gpus
+    return _filled(FILES[kind], program, hosts=hosts, gpus=gpus, size="")
 
 
 def render_shaped(kind: str, shape: Shape, program: Sequence[str]) -> str:
@@ -84,27 +52,19 @@ def render_shaped(kind: str, shape: Shape, program: Sequence[str]) -> str:
             f"--print={kind} cannot start config.engine={shape.engine!r}; use --print=slurm"
             + (" or --print=mpirun" if engine.uses_mpi else ", or start each peer by itself")
         )
-    text = render(kind, shape.hosts, shape.gpus, program)
-    if kind == "jobset":
-        return text
-    if kind == "mpirun":
-        needs = f"Needs {shape.hosts} hosts with {shape.gpus} GPUs each, and"
-        text = text.replace("Runs one process per host (or PER_HOST=N) with", needs, 1)
-        per_host = f"${{PER_HOST:-{shape.per_host}}}"
-        text = text.replace("${PER_HOST:-1}", per_host, 1)
-        count = f'  -n "$(({shape.hosts} * {per_host}))" \\\n'
-        return text.replace("  --tag-output", f"{count}  --tag-output", 1)
-    text = text.replace("sbatch --nodes=4 ", "sbatch ", 1)
-    if engine.uses_hub:
-        return _SRUN.sub(lambda _: _PEERS, text)
-    if not engine.uses_mpi:
-        return text
-    text = text.replace(
-        "one task per host, with all of the host's GPUs", "one MPI process per node"
-    )
-    text = text.replace("--ntasks-per-node=1", f"--ntasks-per-node={shape.per_host}", 1)
-    text = text.replace("The tasks get SIGTERM", "This script gets SIGTERM", 1)
-    text = text.replace("They save", "The processes save", 1).replace("=TERM@", "=B:TERM@", 1)
-    # The job script of mpirun adds the module and the token itself.
-    text = re.sub(r"case \$\{1:-\} in\n.*?export JAXDEC_JOB_TOKEN\n\n", "", text, flags=re.DOTALL)
-    return _SRUN.sub(lambda _: _MPIRUN, text)
+    template = FILES[kind]
+    if kind == "slurm" and not engine.is_one_program:
+        template = "slurm_peers.sbatch" if engine.uses_hub else "slurm_mpi.sbatch"
+    size = f"hosts={shape.hosts} per_host={shape.per_host} # Each host needs {shape.gpus} GPUs."
+    return _filled(template, program, size=size, **shape._asdict())
+
+
+def _filled(template: str, program: Sequence[str], **fields: object) -> str:
+    is_script = bool(program) and program[0].endswith(".py")
+    fields |= {
+        "program": f'set -- {shlex.join(program)} "$@"' if program else "",
+        "command": "[python]" if is_script else "[python, -m, jaxdec]",
+        "arguments": json.dumps(list(program or _EXAMPLE), ensure_ascii=False),
+    }
+    text = pathlib.Path(__file__).with_name(template).read_text()
+    return re.sub(r"#\{(\w+)\}", lambda field: str(fields[field[1]]), text)

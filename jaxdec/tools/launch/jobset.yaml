@@ -22,8 +22,8 @@ spec:
       template:
         spec:
           completionMode: Indexed
-          parallelism: 2
-          completions: 2
+          parallelism: #{hosts}
+          completions: #{hosts}
           backoffLimit: 0
           podFailurePolicy:
             rules:
@@ -39,14 +39,11 @@ spec:
               containers:
                 - name: train
                   image: REGISTRY/jaxdec:TAG
-                  command: [python, -m, jaxdec]
-                  args:
-                    - --config=quickstart
-                    - --config.elastic=True # one node per GPU
-                    - --workdir=/runs/quickstart
+                  command: #{command}
+                  args: #{arguments}
                   env:
                     - name: JAXDEC_PROCESSES # each pod's index is in JOB_COMPLETION_INDEX
-                      value: "2"
+                      value: "#{hosts}"
                     - name: JAXDEC_JOB_TOKEN # only pods of this Job can join the run
                       valueFrom:
                         fieldRef:
@@ -57,7 +54,7 @@ spec:
                       value: jaxdec-workers-0-0.jaxdec:9999
                   resources:
                     limits:
-                      nvidia.com/gpu: 8
+                      nvidia.com/gpu: #{gpus}
                   volumeMounts:
                     - name: runs
                       mountPath: /runs

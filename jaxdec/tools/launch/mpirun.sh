@@ -1,7 +1,12 @@
 #!/usr/bin/env bash
-# Runs one process per host (or PER_HOST=N) with Open MPI 5. Process 0 is on the first host.
+# Runs PER_HOST processes per host with Open MPI 5. Process 0 is on the first host.
 # Usage: bash THIS_FILE HOSTFILE (SCRIPT.py ... | train --config=NAME --workdir=DIR | check ...)
 set -euo pipefail
+
+hosts= # The number of hosts to use, or empty for all.
+per_host=1
+#{size}
+per_host=${PER_HOST:-$per_host}
 
 usage() {
   sed -n 's/^# Usage: /usage: /p' "$0" >&2
@@ -11,13 +16,21 @@ usage() {
 [ "$#" -ge 1 ] || usage
 hostfile=$1
 shift
+#{program}
 case ${1:-} in
 "") usage ;;
 *.py) ;;
 *) set -- -m "${MODULE:-jaxdec}" "$@" ;;
 esac
 
-first=$(awk '!/^#/ && NF { print $1; exit }' "$hostfile")
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+# Open MPI cannot parse the carriage returns and byte order marks that Windows editors write.
+if LC_ALL=C grep -q $'[\r\357]' "$hostfile"; then
+  LC_ALL=C tr -d '\r\357\273\277' <"$hostfile" >"$scratch/hosts"
+  hostfile=$scratch/hosts
+fi
+first=$(awk '{ sub(/(#|\/\/).*/, "") } NF { sub(/.*@/, "", $1); print $1; exit }' "$hostfile")
 export JAX_COORDINATOR_ADDRESS="$first:${PORT:-9999}"
 # Only processes that know this token can join the run.
 JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
@@ -25,8 +38,7 @@ export JAXDEC_JOB_TOKEN
 
 # After a network outage, mpirun waits for the unreachable hosts for about 15 minutes. The processes
 # therefore announce their exit code on stderr, and this function records it.
-verdict=$(mktemp)
-trap 'rm -f "$verdict"' EXIT
+verdict=$scratch/verdict
 copy_errors() {
   trap '' TERM INT HUP USR1
   while IFS= read -r line || [ -n "$line" ]; do
@@ -43,7 +55,8 @@ copy_errors() {
 # group and gets SIGUSR1 instead, which it forwards: the processes save and exit with 75.
 # TTY_COMPATIBLE=0 turns off the progress bar, which tagged output would print line after line.
 set -m
-mpirun --with-ft ulfm --hostfile "$hostfile" --map-by "ppr:${PER_HOST:-1}:node" --bind-to none \
+mpirun --with-ft ulfm --hostfile "$hostfile" --map-by "ppr:$per_host:node" --bind-to none \
+  ${hosts:+-n "$((hosts * per_host))"} \
   --tag-output -x TTY_COMPATIBLE=0 ${JAXDEC_SERVICE_PORT:+-x JAXDEC_SERVICE_PORT} \
   -x JAXDEC_JOB_TOKEN -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" \
   </dev/null 2> >(copy_errors) &

@@ -1,10 +1,10 @@
 #!/bin/bash
 # Runs one task per host, with all of the host's GPUs. Without GPUs, pass --gpus-per-node=0.
-# Usage: sbatch --nodes=4 THIS_FILE (SCRIPT.py ... | train --config=NAME --workdir=DIR | check ...)
+# Usage: sbatch THIS_FILE (SCRIPT.py ... | train --config=NAME --workdir=DIR | check ...)
 #SBATCH --job-name=jaxdec
-#SBATCH --nodes=2
+#SBATCH --nodes=#{hosts}
 #SBATCH --ntasks-per-node=1
-#SBATCH --gpus-per-node=8
+#SBATCH --gpus-per-node=#{gpus}
 #SBATCH --exclusive
 #SBATCH --mem=0
 #SBATCH --time=24:00:00
@@ -19,7 +19,7 @@ set -u
 # A run warns if a save takes longer than the notice above.
 JAXDEC_NOTICE_SECONDS=$(sed -n 's/^#SBATCH --signal=.*@\([0-9]*\).*/\1/p' "$0")
 export JAXDEC_NOTICE_SECONDS
-
+#{program}
 case ${1:-} in
 *.py) ;;
 *) set -- -m "${MODULE:-jaxdec}" "$@" ;;

@@ -1,0 +1,43 @@
+#!/bin/bash
+# Runs one task per host, with all of the host's GPUs. Without GPUs, pass --gpus-per-node=0.
+# Usage: sbatch THIS_FILE (SCRIPT.py ... | train --config=NAME --workdir=DIR | check ...)
+#SBATCH --job-name=jaxdec
+#SBATCH --nodes=#{hosts}
+#SBATCH --ntasks-per-node=1
+#SBATCH --gpus-per-node=#{gpus}
+#SBATCH --exclusive
+#SBATCH --mem=0
+#SBATCH --time=24:00:00
+#SBATCH --requeue
+#SBATCH --open-mode=append
+#SBATCH --output=%x-%j.out
+# The tasks get SIGTERM two minutes before the time limit. They save and exit with 75.
+#SBATCH --signal=TERM@120
+
+set -u
+
+# A run warns if a save takes longer than the notice above.
+JAXDEC_NOTICE_SECONDS=$(sed -n 's/^#SBATCH --signal=.*@\([0-9]*\).*/\1/p' "$0")
+export JAXDEC_NOTICE_SECONDS
+#{program}
+case ${1:-} in
+*.py) ;;
+*) set -- -m "${MODULE:-jaxdec}" "$@" ;;
+esac
+
+# Only processes that know this token can join the run.
+JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
+export JAXDEC_JOB_TOKEN
+
+# Each task is a peer. Its index gives it a folder of its own in the workdir.
+: "${JAXDEC_HUB:?export the invitation that jaxdec hub has written}"
+export JAXDEC_MIN_PEERS=${JAXDEC_MIN_PEERS:-$SLURM_NTASKS}
+# shellcheck disable=SC2016
+srun --kill-on-bad-exit=0 --label sh -c 'JAXDEC_PROCESS=$SLURM_PROCID exec "$@"' sh \
+  "${PYTHON:-python}" "$@"
+code=$?
+# 75: preempted, or a task was late. 143: SIGTERM arrived while Python was still starting.
+if ((code == 75 || code == 143)) && ((${SLURM_RESTART_COUNT:-0} < ${MAX_RESTARTS:-100})); then
+  scontrol requeue "$SLURM_JOB_ID"
+fi
+exit "$code"
