@@ -20,30 +20,14 @@ its warm-up at 0.1, and makes a host of eight GPUs one worker; this recipe does 
 Not confirmed: the graph, and four workers per host. bfloat16 is our choice.
 """
 
-from ml_collections import ConfigDict, FieldReference
+from ml_collections import ConfigDict
 
 import jaxdec
+from jaxdec.training.configuration import run_length
 
 IMAGES = 1_281_167
 EPOCHS = 90
 DROPS = (30, 60, 80)  # epochs
-
-
-class _Drops(FieldReference):
-    """Boundaries that follow `steps`, although a tuple cannot hold references."""
-
-    def get(self) -> tuple[int, ...]:
-        value = super().get()  # The steps, or the boundaries that a user has set.
-        if isinstance(value, tuple):
-            return value
-        return tuple(sorted({value * epoch // EPOCHS for epoch in DROPS} - {0}))
-
-
-class _Interval(FieldReference):
-    """A fraction of `steps`. If a short trial rounds it to 0, only the last step counts."""
-
-    def get(self) -> int:
-        return super().get() or EPOCHS
 
 
 def get_config() -> ConfigDict:
@@ -54,8 +38,7 @@ def get_config() -> ConfigDict:
     config.steps = EPOCHS * IMAGES // config.get_ref("batch_size")
     config.schedule.name = "steps"
     config.schedule.warmup_steps = config.get_ref("steps") * 5 // EPOCHS
-    config.schedule.boundaries = _Drops(())
-    config.schedule.get_ref("boundaries").set(config.get_ref("steps"), type_safe=False)
+    config.schedule.boundaries = run_length.boundaries(config, DROPS, of=EPOCHS)
 
     config.topology.name = "odd_hops"
     config.algorithm.name = "dmsgd"
@@ -70,10 +53,10 @@ def get_config() -> ConfigDict:
 
     config.log_every = 50
     # Evaluation on all 50,000 images is expensive, so it runs every ten epochs.
-    config.eval_every = _Interval(config.get_ref("steps") * 10 // EPOCHS).identity()
+    config.eval_every = run_length.interval(config, 10, of=EPOCHS)
     config.eval_batch = 250
     config.eval_nodes = False  # Only the mean model, for which each worker reads its share.
-    config.checkpoint_every = _Interval(config.get_ref("steps") // EPOCHS).identity()
+    config.checkpoint_every = run_length.interval(config, 1, of=EPOCHS)
     return config
 
 

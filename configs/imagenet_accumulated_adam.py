@@ -3,23 +3,35 @@
 Claim: with moments accumulated over windows, decentralized Adam is as accurate as all-reduce.
 Run: jaxdec train --config=imagenet_accumulated_adam --workdir=DIR
      data: jaxdec data prepare imagenet2012 --source=FOLDER
-Expect: not run here. Published top-1, %, 32 workers: accumulated Adam 76.54, decentralized Adam
-    75.31 (both on the alternating exponential ring), AllReduce 76.01.
-Hardware: 32 GPUs such as A100s, one per node, on 8 hosts with four each.
+Expect: not run here. Published top-1 / top-5 accuracy, %, from table 3:
+                          alternating exponential ring    complete graph
+     accumulated Adam     76.54 / 93.18                   76.34 / 93.15
+     decentralized Adam   75.31 / 92.54                   75.27 / 92.60
+     all-reduce           76.01 / 93.05
+Hardware: 32 GPUs, one per node, on 4 hosts with eight each, as in that table.
 
 Source: the authors' code, github.com/WangZesen/Decentralized-Training-Exp. The values are in
 cnn/config/train/d-resnet50.toml, AllReduce's in resnet50.toml beside it; cnn/cnn/optims.py has the
 minimum learning rate, and exempts biases and norms from the L2 penalty of 2⁻¹⁵.
 
-Their betas and ε equal our defaults. Not checked against a source: the node count, 4 nodes per
-host, and the sweep's decentralized Adam, which uses all-reduce's rate and β₁ = 0.9^(1/window).
+The table is images/resnet_generalization.png there. Their betas and ε equal our defaults. Their
+model is torchvision's, whose residual branches do not start at zero.
 
-Difference from their code: the warm-up starts at 0 instead of 1 % of the rate.
+Not checked against a source: the sweep's decentralized Adam, which uses all-reduce's rate and
+β₁ = 0.9^(1/window).
+
+Differences from their code:
+- A run reports only top-1 accuracy, and no top-5 accuracy.
+- Each node keeps its share of the images. They reshuffle across workers after each epoch.
+- The warm-up starts at 0 instead of 1 % of the rate.
+- The model computes in bfloat16 instead of float16.
 """
 
 from ml_collections import ConfigDict
 
 import jaxdec
+from jaxdec.training.checkpointing.corrected_recipes import correct
+from jaxdec.training.configuration import run_length
 
 IMAGES, EPOCHS = 1_281_167, 90
 
@@ -35,7 +47,7 @@ def get_config() -> ConfigDict:
     config.label_smoothing = 0.1
 
     config.topology.name = "alternating_exponential_ring"
-    config.topology.local = 4
+    correct(config.topology, "local", 8, formerly=4)
     config.algorithm.name = "accumulated_adamw"
     config.algorithm.window = 8
     config.algorithm.learning_rate = 1.5e-3
@@ -46,22 +58,24 @@ def get_config() -> ConfigDict:
     config.data.crop = 176  # in training; evaluation is at 224
     config.model.name = "resnet"
     config.model.depth = 50
+    correct(config.model, "zero_scale", False, formerly=None)
     config.model.dtype = "bfloat16"
 
     config.log_every = 50
     # Evaluation on all 50,000 images is expensive, so it runs every ten epochs.
-    config.eval_every = config.get_ref("steps") * 10 // EPOCHS
+    config.eval_every = run_length.interval(config, 10, of=EPOCHS)
     config.eval_batch = 250
-    config.checkpoint_every = config.get_ref("steps") // EPOCHS
+    config.checkpoint_every = run_length.interval(config, 1, of=EPOCHS)
     return config
 
 
 def sweep(add):
-    """Compares the paper's three methods, with three seeds each."""
+    """Lists the five entries of table 3, with three seeds each."""
     plain = {"algorithm.window": None, "algorithm.learning_rate": 1e-3}
     decentralized = {"algorithm.name": "decentralized_adamw", "algorithm.b1": 0.9 ** (1 / 8)}
     allreduce = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
     for seed in range(3):
-        add(seed=seed)
-        add(**plain, **decentralized, seed=seed)
+        for graph in ({}, {"topology.name": "complete", "topology.local": None}):
+            add(**graph, seed=seed)
+            add(**plain, **decentralized, **graph, seed=seed)
         add(**plain, **allreduce, seed=seed)

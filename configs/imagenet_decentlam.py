@@ -6,16 +6,22 @@ Run: jaxdec train --config=imagenet_decentlam:16k --workdir=DIR
 Expect: not run here. Published top-1, %: 76.43 (2k), 76.19 (8k), 76.73 (16k), 76.22 (32k).
 Hardware: 8 GPUs such as A100s, one per node, on one host; microbatches have at most 256 images.
 
-Not checked against the paper: epochs, warm-up, learning rate drops and momentum. The topology, the
-weight decay and the learning rate of 0.1 per 256 images are our choices.
+We could not open the paper's tables, so the published figures, epochs, warm-up, learning rate drops
+and momentum are not checked against them. The topology, the weight decay, the learning rate of 0.1
+per 256 images and the rates of LARS are our choices, and are not tuned for any method. The warm-up
+and the drops keep their share of the run if you change its steps or its batch size.
 """
 
 from ml_collections import ConfigDict
 
 import jaxdec
+from jaxdec.training.checkpointing.corrected_recipes import correct
+from jaxdec.training.configuration import run_length
 
 IMAGES = 1_281_167
 BATCHES = {"2k": 2048, "8k": 8192, "16k": 16384, "32k": 32768}
+DROPS = (30, 60, 80)  # epochs
+BASELINES = ("allreduce", "dmsgd", "da_dmsgd", "awc_dmsgd", "slowmo", "qg_dmsgd", "d2_dmsgd")
 
 
 def get_config(batch: str = "2k") -> ConfigDict:
@@ -29,11 +35,16 @@ def get_config(batch: str = "2k") -> ConfigDict:
     config.accumulate = -(-config.get_ref("batch_size") // (config.get_ref("nodes") * 256))
     epochs, warmup = (90, 5) if batch == "2k" else (120, 20)
     config.steps = epochs * IMAGES // config.get_ref("batch_size")
-    config.schedule.warmup_steps = warmup * IMAGES // config.get_ref("batch_size")
+    correct(
+        config.schedule,
+        "warmup_steps",
+        config.get_ref("steps") * warmup // epochs,
+        formerly=warmup * IMAGES // config.get_ref("batch_size"),
+    )
     if batch == "2k":
         config.schedule.name = "steps"
-        # A tuple cannot hold references, so these do not follow --config.batch_size.
-        config.schedule.boundaries = tuple(e * IMAGES // config.batch_size for e in (30, 60, 80))
+        drops = run_length.boundaries(config, DROPS, of=epochs)
+        correct(config.schedule, "boundaries", drops, formerly=(18_767, 37_534, 50_045))
     else:
         config.schedule.name = "cosine"
 
@@ -50,18 +61,20 @@ def get_config(batch: str = "2k") -> ConfigDict:
 
     config.log_every = 50
     # Evaluation on all 50,000 images is expensive, so it runs every five epochs.
-    config.eval_every = config.get_ref("steps") * 5 // epochs
+    config.eval_every = run_length.interval(config, 5, of=epochs)
     config.eval_batch = 250
-    config.checkpoint_every = config.get_ref("steps") // epochs
+    config.checkpoint_every = run_length.interval(config, 1, of=epochs)
     return config
 
 
 def sweep(add):
-    """Sweeps algorithms, batch sizes and seeds, and adds LARS for the largest batches."""
+    """Compares DecentLaM with its baselines at each batch size, with three seeds each."""
+    allreduce_lars = {"algorithm.name": "allreduce", "algorithm.optimizer": "lars"}
     for seed in range(3):
-        for batch in BATCHES:
-            for name in ("decentlam", "allreduce", "dmsgd", "qg_dmsgd"):
-                add(batch, **{"algorithm.name": name, "seed": seed})
-        for batch in ("16k", "32k"):
-            lars = {"algorithm.lars": True, "algorithm.learning_rate": 10.0}
-            add(batch, **lars, seed=seed)
+        for batch, size in BATCHES.items():
+            for name in ("decentlam", *BASELINES):
+                add(batch, **{"algorithm.name": name}, seed=seed)
+            rate = {"algorithm.learning_rate": 10.0 * min(size / BATCHES["16k"], 1)}
+            add(batch, **allreduce_lars, **rate, seed=seed)
+            if batch in ("16k", "32k"):
+                add(batch, **{"algorithm.lars": True}, **rate, seed=seed)

@@ -4,26 +4,38 @@ Claim: with moments accumulated over windows, decentralized Adam is as accurate 
      (arXiv 2410.11998).
 Run: jaxdec train --config=transformer_wmt14:base --workdir=DIR
      with base or big; data: jaxdec data prepare wmt14_en_de [--source=FOLDER]
-Expect: not run here. Published BLEU, base, 16 workers: accumulated Adam 27.71, decentralized Adam
-     27.58 (both on the alternating exponential ring), AllReduce 27.79. The paper's big model is on
-     English to French, so nothing is published for big here.
-Hardware: 16 GPUs, one per node, on 4 hosts with four each. The paper used A100s, A40s and T4s.
+Expect: not run here. Published BLEU of base, from table 2, which is not our kind of BLEU:
+                          alternating exponential ring    complete graph
+     accumulated Adam     27.71                           27.80
+     decentralized Adam   27.58                           27.60
+     all-reduce           27.79
+     The paper's big model is on English to French, so nothing is published for big here.
+Hardware: 16 GPUs, one per node, on 4 hosts with four each, as in that table.
 
 Source: the authors' code, github.com/WangZesen/Decentralized-Training-Exp, in transformer/. The
 model, 20 epochs, 25,000 tokens per step, label smoothing, learning rate, betas, ε, window and
 warm-up come from config/train/decent-transformer_base.toml, and the all-reduce and big settings
 from the same folder. Their loss curve in doc/ ends after about 113,000 steps. Their code also
-resets all nodes to the global average after each epoch, which topology.mean_every can do.
+resets all nodes to the global average after each epoch, which topology.mean_every can do. The table
+is images/transformer_generalization.png in their repository.
 
 They count real tokens, and batch_size counts padded ones. With sentence lengths like WMT14's,
 40,960 of those hold 24,000 to 26,500 real ones. A run prints its exact tokens and epochs.
 
-Not checked against a source: the topology, the node count, 4 nodes per host, and the sweep's
-decentralized Adam. Their file has a complete graph, and their job script four GPUs. The paper
-raises the window to 8 from 16 workers on; for that, add --config.algorithm.window=8.
+Not checked against a source: the sweep's decentralized Adam, and the window behind the table. Their
+file has this recipe's window of 4, but its job script has four GPUs. Their GPT-2 on 16 GPUs has a
+window of 8, and the table may too; for that, train with --config.algorithm.window=8.
 
-Differences from their code: the warm-up starts at 0 instead of 1 % of the rate, sentences have up
-to 250 tokens instead of 156, and big trains like base (theirs takes 5 epochs of a larger corpus).
+Differences from their code:
+- A run reports sacreBLEU on plain text. They score Moses-tokenized text with split hyphens, so
+  compare the methods with each other, and not with the figures above. METEOR is not computed.
+- Their model also has dropout on the attention weights and inside the MLPs, biases in attention,
+  and a final norm in the encoder and the decoder. Its embeddings start uniform in ±0.1.
+- Each node keeps its share of the sentences. They reshuffle across workers after each epoch.
+- The warm-up starts at 0 instead of 1 % of the rate.
+- Sentences have up to 250 tokens instead of 156.
+- The model computes in bfloat16 instead of float16.
+- big trains like base. Theirs takes 5 epochs of a larger corpus.
 """
 
 from ml_collections import ConfigDict
@@ -75,7 +87,7 @@ def get_config(size: str = "base") -> ConfigDict:
 
 
 def sweep(add):
-    """Compares the paper's three methods at both sizes, with three seeds each."""
+    """Lists the five rows of table 2 at both sizes, with three seeds each."""
     decentralized = {
         "algorithm.name": "decentralized_adamw",
         "algorithm.window": None,
@@ -90,6 +102,7 @@ def sweep(add):
     }
     for size in SIZES:
         for seed in range(3):
-            add(size, seed=seed)
-            add(size, **decentralized, seed=seed)
+            for graph in ({}, {"topology.name": "complete", "topology.local": None}):
+                add(size, **graph, seed=seed)
+                add(size, **decentralized, **graph, seed=seed)
             add(size, **allreduce, seed=seed)

@@ -79,7 +79,8 @@ def _commands(block):
     """Yields the arguments of each `jaxdec` command in a shell block."""
     for line in block.replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
-        words = words[: words.index(">")] if ">" in words else words
+        for end in (">", "|"):
+            words = words[: words.index(end)] if end in words else words
         if "jaxdec" in words:
             yield words[words.index("jaxdec") + 1 :]
         elif "job.sbatch" in words:

@@ -35,6 +35,7 @@ class Done(NamedTuple):
 def call(*words: str) -> Done:
     """Runs the `jaxdec` command in this process, which is faster than starting one."""
     importlib.import_module(cli.COMMANDS[words[0]].module)  # flags defined below would be lost
+    importlib.import_module("jaxdec.tools.command")  # launch and sweep import it late
     out, err = io.StringIO(), io.StringIO()
     with (
         flagsaver.flagsaver(),

@@ -82,7 +82,9 @@ ROWS = {
         {"algorithm.order": "awc"},
         "`imagenet_decentlam`, atc",
     ),
-    "`imagenet_accumulated_adam`": Row(imagenet_accumulated_adam.get_config, "a100:8x4"),
+    "`imagenet_accumulated_adam`": Row(
+        imagenet_accumulated_adam.get_config, "a100:8x4", {"topology.local": 4}
+    ),
     "`transformer_wmt14`": Row(transformer_wmt14.get_config, "a100:4x4"),
     OWN: Row(jaxdec.default_config, "a100:4x4"),
 }

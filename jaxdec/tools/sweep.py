@@ -3,6 +3,8 @@
 The config file lists the runs in a function `sweep(add)`, which calls `add` once per run. Each run
 is that of `jaxdec train`, with a workdir in DIR/runs and a line in DIR/results.jsonl. Flags such as
 --config.steps=10 apply to all runs. Repeating the command resumes the unfinished ones.
+
+On a cluster, add --print=slurm and pipe the output to sh, which submits a job per unfinished run.
 """
 
 import argparse
@@ -14,23 +16,26 @@ import hashlib
 import importlib.util
 import inspect
 import json
+import os
 import re
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures.process import BrokenProcessPool
-from typing import Any
+from typing import Any, NamedTuple
 
+import jax
 from absl import flags
 from ml_collections import ConfigDict, FieldReference
 from ml_collections.config_flags import tuple_parser
 from rich.table import Table
 
 from jaxdec import storage
-from jaxdec.distributed import engine_table
+from jaxdec.distributed import engine_table, launchers
 from jaxdec.errors import EXIT_CODES, ConfigError, exit_code, warn
 from jaxdec.tools import sweep_runs
 from jaxdec.tools.compare import rows, workdirs
+from jaxdec.training.checkpointing import corrected_recipes
 from jaxdec.training.checkpointing.workdir import locked, write_json
 from jaxdec.training.configuration import recipes, serialization, validate
 from jaxdec.training.console import screen
@@ -54,12 +59,26 @@ def read(path: str, given: Mapping[str, str] | None = None) -> list[tuple[Overri
     The file's `sweep(add)` calls `add(*arguments_of_get_config, **overrides)` for each run.
 
     Args:
-      path: The file or recipe. With ":variant", that is the argument of runs that name none.
+      path: The file or recipe. ":variant" selects the runs of that variant, and applies to runs
+        that name none.
       given: The text of each flag --config.FIELD by field. They take precedence over `add`.
 
     Raises:
       ConfigError: The file is missing, has no `sweep`, or adds an invalid run.
     """
+    return _validated((run.label, run.config) for run in _listed(path, given))
+
+
+class _Listed(NamedTuple):
+    """One call of `add`."""
+
+    arguments: tuple[str, ...]
+    overrides: Overrides
+    label: Overrides  # The arguments by name, and the overrides.
+    config: ConfigDict
+
+
+def _listed(path: str, given: Mapping[str, str] | None) -> list[_Listed]:
     try:
         path, _, variant = recipes.find(path).partition(":")
     except ValueError as error:
@@ -71,22 +90,31 @@ def read(path: str, given: Mapping[str, str] | None = None) -> list[tuple[Overri
     spec.loader.exec_module(module)
     if not hasattr(module, "sweep"):
         raise ConfigError(f"--config={path} has no sweep(add); define it next to get_config")
-    found: list[tuple[Overrides, ConfigDict]] = []
+    found: list[_Listed] = []
+    others: set[str] = set()
 
     def add(*arguments: str, **overrides: Any) -> None:
         if variant and not arguments:
             arguments = (variant,)
+        if variant and str(arguments[0]) != variant:
+            others.add(f":{arguments[0]}")
+            return
         get_config = functools.partial(module.get_config, *arguments)
         if given:
             with _rejecting(overrides):
                 config = get_config()
                 serialization.complete_file(config)
             overrides |= dict(_parsed(config, field, text) for field, text in given.items())
-        [(_, config)] = configured(get_config, [overrides], path)
+        config = _config(get_config, overrides, path)
         named = zip(inspect.signature(module.get_config).parameters, arguments, strict=False)
-        found.append((dict(named) | overrides, config))
+        found.append(_Listed(arguments, overrides, dict(named) | overrides, config))
 
     module.sweep(add)
+    if others and not found:
+        raise ConfigError(
+            f"--config={path}:{variant} selects no run of the sweep; use one of "
+            f"{', '.join(sorted(others))}, or no variant"
+        )
     if not found:
         raise ConfigError(f"sweep(add) of --config={path} adds no run; call add once per run")
     return found
@@ -125,16 +153,25 @@ def configured(
     Raises:
       ConfigError: One of the configs is invalid.
     """
-    found = []
-    for overrides in added:
-        with _rejecting(overrides):
-            config = get_config().lock()
-            shadowed = serialization.complete_file(config)
-            if path is not None:
-                task.record_file(config, path)
-            config.update_from_flattened_dict(serialization.moved(overrides, shadowed))
+    return _validated((overrides, _config(get_config, overrides, path)) for overrides in added)
+
+
+def _config(
+    get_config: Callable[[], ConfigDict], overrides: Overrides, path: str | None
+) -> ConfigDict:
+    with _rejecting(overrides):
+        config = get_config().lock()
+        shadowed = serialization.complete_file(config)
+        if path is not None:
+            task.record_file(config, path)
+        config.update_from_flattened_dict(serialization.moved(overrides, shadowed))
+    return config
+
+
+def _validated(runs: Iterable[tuple[Overrides, ConfigDict]]) -> list[tuple[Overrides, ConfigDict]]:
+    found = list(runs)
+    for _, config in found:
         validate.validate(config)
-        found.append((overrides, config))
     return found
 
 
@@ -178,11 +215,96 @@ def sweep(
     """
     if min(most, jobs) < 1:
         raise ConfigError(f"--together={most} and --jobs={jobs} must be positive; pass 1 or more")
+    if not jax.distributed.is_initialized():
+        _check_alone()
     folder = storage.path(folder)
+    runs = _as_started(runs, folder)
+    train = functools.partial(sweep_runs.train, folder=folder, most=most, jobs=jobs)
+    return _record(runs, folder, train, has_jobs=False)
+
+
+def _print_jobs(
+    path: str, given: Mapping[str, str], folder: storage.Path, hosts: int | None, gpus: int | None
+) -> list[rows.Row]:
+    """Prints the command that submits each unfinished run, and returns the rows of all runs."""
+    from jaxdec.tools import sweep_jobs  # It defines absl flags, which a user's program may too.
+
+    for flag, value in (("--processes", hosts), ("--devices", gpus)):
+        if value is not None and value < 1:
+            raise ConfigError(f"{flag}={value} must be at least 1")
+    with contextlib.redirect_stdout(sys.stderr):  # A shell executes the standard output.
+        listed = _listed(path, given)
+        runs = _as_started([(run.label, run.config) for run in listed], folder)
+        words = [
+            [*sweep_jobs.size_flags(config, hosts, gpus), *_flags(path, run)]
+            for run, (_, config) in zip(listed, runs, strict=True)
+        ]
+        with locked(folder):
+            lines = _record(runs, folder, lambda x: [sweep_jobs.ended(x, folder)], has_jobs=True)
+    unfinished = {x["workdir"]: y for x, y in zip(lines, words, strict=True) if "steps" not in x}
+    for name, own in unfinished.items():
+        print(sweep_jobs.command(own, folder / name))
+    return lines
+
+
+def _flags(path: str, run: _Listed) -> list[str]:
+    """Returns the flags with which `jaxdec train` has the config of a run."""
+    if [type(x) for x in run.arguments] not in ([], [str]):
+        raise ConfigError(
+            f"sweep adds the arguments {run.arguments}, which --config cannot pass to a job; let "
+            "get_config take one string"
+        )
+    found = [":".join([f"--config={path.partition(':')[0]}", *run.arguments])]
+    for field in run.overrides:
+        value = run.config[field]
+        if _parsed(run.config, field, str(value))[1] not in (value, "auto"):
+            raise ConfigError(
+                f"sweep adds {field}={value!r}, which no flag can pass to a job; make the field a "
+                "number, a string or a tuple"
+            )
+        found.append(f"--config.{field}={value}")
+    return found
+
+
+def _as_started(
+    runs: Sequence[tuple[Overrides, ConfigDict]], folder: storage.Path
+) -> list[tuple[Overrides, ConfigDict]]:
+    """Gives the former values to the runs that began before their recipe was corrected."""
+    done = rows.read(folder)
+
+    def has_begun(overrides: Overrides, config: ConfigDict) -> bool:
+        own = key(config)
+        path = done[own].get("workdir") if own in done else _path(overrides, own)
+        return path is None or (folder / path / "config.json").exists()
+
+    found, kept = list(runs), []
+    for i, (overrides, config) in enumerate(runs):
+        former = corrected_recipes.uncorrected(config)
+        if has_begun(overrides, former) and not has_begun(overrides, config):
+            found[i] = overrides, former
+            kept.append(overrides)
+    if kept:
+        warn(
+            f"{len(kept)} of the runs, such as {kept[0]}, began before their recipe was corrected, "
+            "and keep its former values; use another --workdir to train all with the corrected ones"
+        )
+    return found
+
+
+def _record(
+    runs: Sequence[tuple[Overrides, ConfigDict]],
+    folder: storage.Path,
+    endings: Callable[[list[sweep_runs.Request]], Iterable[Iterable[sweep_runs.Request]]],
+    *,
+    has_jobs: bool,
+) -> list[rows.Row]:
+    """Saves the rows of the runs that `endings` yields, and returns a row for every run."""
     done = rows.read(folder)
     for row in done.values():
         row.pop(rows.OUTDATED, None)
     keys, requests, doubts = _requests(runs, done)
+    for request in requests:
+        _check_trainable(request.config, has_jobs=has_jobs)
     current = done | {request.row["key"]: request.row for request in requests}
     outdated = (
         dict.fromkeys(done.keys() - keys, "the latest command did not list this run") | doubts
@@ -198,7 +320,7 @@ def sweep(
     folder.mkdir(parents=True, exist_ok=True)
     write()
     changed: dict[str, Sequence[str]] = {}
-    for ended in sweep_runs.train(requests, folder, most, jobs):
+    for ended in endings(requests):
         for request in ended:
             own = request.row["key"]
             done[own] = current[own] = request.row
@@ -214,7 +336,7 @@ def sweep(
             f"{folder / min(changed)}, so their rows may be outdated; remove their workdirs to "
             "train them again, or set config.check_workdir=False to keep them"
         )
-    return [done[key] for key in keys]
+    return [current[key] for key in keys]
 
 
 def _requests(
@@ -239,7 +361,6 @@ def _requests(
                 doubts[doubt].append(overrides)
                 reasons[old["key"]] = f"it is from an earlier jaxdec that {doubt}"
             continue
-        _check_trainable(config)
         keys.append(own := key(config))
         path = done[own]["workdir"] if own in done else _path(overrides, own)
         row = {"key": own, "overrides": overrides, "workdir": path}
@@ -253,12 +374,25 @@ def _requests(
     return keys, list(requests.values()), reasons
 
 
-def _check_trainable(config: ConfigDict) -> None:
+def _check_alone() -> None:
+    """Refuses a job of several processes, each of which would train all nodes by itself."""
+    # As with `jaxdec train`, a Kubernetes pod that is given no process count runs alone.
+    variables = {name: x for name, x in os.environ.items() if name != launchers.POD_INDEX}
+    if (variable := launchers.several_processes(variables)) or jax.process_count() > 1:
+        raise ConfigError(
+            f"a sweep trains in one process, but this job has several ({variable or 'a TPU pod'}); "
+            "get a job for each run from jaxdec sweep --print=slurm, or set "
+            f"{launchers.PROCESSES}=1 for independent sweeps"
+        )
+
+
+def _check_trainable(config: ConfigDict, *, has_jobs: bool) -> None:
     engine = engine_table.row(config.engine)
-    if engine.uses_hub or engine.is_synchronous_mpi:
+    if engine.uses_hub or (engine.is_synchronous_mpi and not has_jobs):
+        remedy = "start each run with jaxdec launch" if engine.uses_hub else "add --print=slurm"
         raise ConfigError(
             f"config.engine={config.engine!r} needs a process for each node, but a sweep trains in "
-            "one; use config.engine='spmd', or start each run with jaxdec launch"
+            f"one; use config.engine='spmd', or {remedy}"
         )
     if config.mode != "train":
         raise ConfigError(
@@ -284,12 +418,18 @@ def table(lines: Sequence[Mapping[str, Any]]) -> Table:
     """Returns a table of the runs' overrides and final metrics."""
     names = list(dict.fromkeys(name for line in lines for name in line["overrides"]))
     metrics = dict.fromkeys(name for line in lines if "diverged" not in line for name in line)
-    scores = [x for x in metrics if re.fullmatch(r"eval/(.+/)?(loss|accuracy)", x)]
+    scores = [x for x in metrics if re.fullmatch(r"eval/(.+/)?(loss|accuracy|bleu)", x)]
     scores = scores or ["train/loss"]
-    found = Table(*map(_short, names), *scores, "consensus")
+    is_wide = len(names) > 4  # With a column for each, a terminal would cut off the values.
+    found = Table(
+        *(["run"] if is_wide else map(_short, names)), *scores, "consensus", show_lines=is_wide
+    )
     for line in lines:
         values = [str(line["overrides"].get(name, "")) for name in names]
+        if is_wide:
+            values = [" ".join(f"{_short(name)}={x}" for name, x in line["overrides"].items())]
         numbers = [f"{line[x]:.4g}" if x in line else "" for x in (*scores, "consensus_distance")]
+        numbers = numbers if any(numbers) else ["unfinished"]
         found.add_row(*values, *(["diverged"] if "diverged" in line else numbers))
     return found
 
@@ -303,17 +443,32 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--together", type=int, default=8, help="the most runs to batch together")
     parser.add_argument("--jobs", type=int, default=1, help="the number of processes, on a CPU")
+    parser.add_argument(
+        "--print",
+        choices=["slurm"],
+        help="print the jobs instead of training; the table goes to stderr",
+    )
+    parser.add_argument("--processes", type=int, help="with --print, the hosts of each job")
+    parser.add_argument("--devices", type=int, help="with --print, the GPUs per host")
     words = sys.argv[1:] if argv is None else argv
     fields = dict.fromkeys(x[1] for word in words if (x := re.match(r"--config\.([\w.]+)", word)))
     for field in fields:
         parser.add_argument(f"--config.{field}", nargs="?", const="true", help=argparse.SUPPRESS)
     arguments = parser.parse_args(words)
+    given = {x: getattr(arguments, f"config.{x}") for x in fields}
+    size = arguments.processes, arguments.devices
     keep_compiled()
     try:
-        runs = read(arguments.config, {x: getattr(arguments, f"config.{x}") for x in fields})
         folder = storage.path(arguments.workdir)
-        with locked(folder):
-            lines = sweep(runs, folder, arguments.together, arguments.jobs)
+        if arguments.print:
+            lines = _print_jobs(arguments.config, given, folder, *size)
+        elif size != (None, None):
+            raise ConfigError("--processes and --devices size a job; add --print=slurm")
+        else:
+            _check_alone()
+            runs = read(arguments.config, given)
+            with locked(folder):
+                lines = sweep(runs, folder, arguments.together, arguments.jobs)
     except BrokenProcessPool:
         print(
             f"error: one of --jobs={arguments.jobs} died, possibly out of memory; run the same "
@@ -327,7 +482,8 @@ def main(argv: list[str] | None = None) -> int:
     except _REPORTED as error:
         print(f"error: {error}", file=sys.stderr)
         return exit_code(error)
-    screen().print(table(lines))
+    with contextlib.redirect_stdout(sys.stderr if arguments.print else sys.stdout):
+        screen().print(table(lines))
     return 0
 
 

@@ -13,7 +13,9 @@ firewall, also set the port of JAX's coordination service with --service_port=PO
 from collections.abc import Sequence
 
 from jaxdec import trainer
+from jaxdec.errors import TrainingDivergedError
 from jaxdec.tools import command
+from jaxdec.training.checkpointing import workdir
 from jaxdec.training.loop.run_context import keeping_compiled
 
 
@@ -27,7 +29,11 @@ def main(_: Sequence[str]) -> None:
     with command.failures():
         folder = command.workdir()
     with command.connected(config.engine) as world, keeping_compiled():
-        trainer.train_and_evaluate(config, folder, world)
+        try:
+            trainer.train_and_evaluate(config, folder, world)
+        except TrainingDivergedError as error:
+            (folder / workdir.DIVERGED).write_bytes(str(error).encode())
+            raise
 
 
 def start() -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from jaxdec.data import huggingface
 from jaxdec.errors import ConfigError
+from jaxdec.tools.compare import rows
 from jaxdec.training.reporting.metrics import read_records
 from tests import STARTUP, runs, slurm
 from tests.cluster import ROOT, Cluster, require, until
@@ -62,7 +63,7 @@ def _has_ended(cluster, number):
 
 def _finish(cluster, folder, number):
     """Waits for a job as long as it keeps printing, and returns its output."""
-    path = folder / f"jaxdec-{number}.out"
+    path = folder / f"{slurm.job(cluster, number)['JobName']}-{number}.out"
     until(path.exists)
     while not _has_ended(cluster, number):
         size = path.stat().st_size
@@ -151,3 +152,46 @@ def test_mpi_workers_are_signalled_requeued_and_resumed(cluster, tmp_path):
     assert 0 < step < 600
     assert list(_losses(tmp_path / "run")) == list(range(10, 601, 10))
     assert runs.summary(tmp_path / "run")["processes"] == 2
+
+
+SWEEP = """
+import jaxdec
+
+def get_config():
+    config = jaxdec.default_config()
+    config.update(nodes=4, steps=6, model={"hidden": ()}, topology={"name": "ring"})
+    return config
+
+def sweep(add):
+    for name in ("decentlam", "allreduce"):
+        add(**{"algorithm.name": name, "algorithm.learning_rate": 0.1})
+"""
+
+
+@pytest.mark.weekly("host")
+@pytest.mark.parametrize("engine", ["spmd", "host"])
+def test_a_sweep_gives_the_simulated_table_and_repeats_no_run(
+    engine, cluster, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text(SWEEP)
+    cluster.environment["JAX_NUM_CPU_DEVICES"] = "2" if engine == "spmd" else "1"
+    sweep = "sweep", "--config=mine.py", f"--config.engine={engine}"
+    submit = *sweep, "--workdir=w", "--print=slurm", "--processes=2"
+    jobs = cluster.head.run("sh", "-c", runs.call(*submit).stdout, cwd=tmp_path)
+    numbers = re.findall(r"Submitted batch job (\d+)", jobs)
+    assert len(numbers) == 2
+    for number in numbers:
+        _finish(cluster, tmp_path, number)
+    processes = [runs.summary(x)["processes"] for x in tmp_path.glob("w/runs/*")]
+    assert processes == [2 if engine == "spmd" else 4] * 2
+
+    again = runs.call(*submit)
+    simulated = runs.call(*sweep, "--config.engine=spmd", "--workdir=simulated")
+    print(again.stderr, simulated.stdout, sep="")
+    assert (again.returncode, again.stdout) == (0, "")
+    tables = (rows.read(tmp_path / name).values() for name in ("w", "simulated"))
+    for ours, theirs in zip(*tables, strict=True):
+        for name in ("train/loss", "eval/loss", "eval/accuracy", "consensus_distance"):
+            assert ours[name] == pytest.approx(theirs[name], rel=1e-4)
+        assert f"{ours['eval/loss']:.4g}" in again.stderr

@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import pathlib
+import shlex
 import shutil
 import signal
 import sys
@@ -13,6 +14,7 @@ import jax
 import numpy as np
 import pytest
 from hypothesis import strategies as st
+from rich.console import Console
 
 from jaxdec.errors import ConfigError
 from jaxdec.tools import sweep as sweeps
@@ -429,3 +431,110 @@ def test_a_variant_of_the_config_is_in_its_runs_name(path, tmp_path):
     (tmp_path / "config.py").write_text(text.replace('"32"', '"wide"'))
     with pytest.raises(ConfigError, match=r"sweep adds .*invalid literal"):
         sweeps.read(path)
+
+
+def test_a_variant_selects_its_runs_which_keep_their_keys():
+    source = TASK.replace("get_config():", "get_config(size='4'):").replace("=6", "=int(size)")
+    every = read([{"seed": 1}], source + "    add('5'), add('7')\n")
+    selected = sweeps.read("mine.py:7")
+    assert [(config.steps, config.seed) for _, config in selected] == [(7, 1), (7, 0)]
+    assert sweeps.key(selected[1][1]) == sweeps.key(every[2][1])
+    with pytest.raises(ConfigError, match=r":vgg selects no run .* :resnet20, :vgg16"):
+        sweeps.read("cifar10:vgg")
+
+
+@pytest.mark.parametrize(
+    "name", ["SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "JAXDEC_PROCESSES"]
+)
+def test_no_process_of_a_larger_job_trains_alone(name, monkeypatch):
+    added = read([{}])
+    monkeypatch.setenv(name, "2")
+    done = runs.call("sweep", "--config=mine.py", "--workdir=w")
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+    with pytest.raises(ConfigError, match=f"{name}=2.*--print=slurm"):
+        sweeps.sweep(added, "w")
+    assert not os.path.exists("w")
+
+
+PRINT = "sweep", "--config=mine.py", "--workdir=w", "--print=slurm"
+
+
+def jobs(*flags):
+    """Returns the job file of each printed command."""
+    done = runs.call(*PRINT, *flags)
+    assert done.returncode == 0, done.stderr
+    commands = map(shlex.split, done.stdout.splitlines())
+    return [runs.call(*words[1 : words.index("|")]).stdout for words in commands]
+
+
+def run_job(text):
+    [line] = (line for line in text.splitlines() if line.startswith("set -- "))
+    return runs.call(*shlex.split(line)[2:-1])
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the load_module")
+def test_jobs_are_printed_until_their_runs_have_finished_or_diverged():
+    source = TASK.replace("leak=0.0", "leak=0.0, note='', sizes=(1,)") + "print('no command')\n"
+    odd = {"note": "it's $x; y", "sizes": [2, 3], "wire_dtype": None, "topology.lazy": True}
+    added = read([odd, odd, {RATE: 1e30}, {"local_steps": "auto", "steps": 32}], source)
+    first, wild, last = jobs()
+    assert [run_job(job).returncode for job in (first, wild)] == [0, 1]
+    assert jobs() == [last]
+    assert run_job(last).returncode == 0
+    assert jobs() == []
+    gathered = list(rows.read(pathlib.Path("w")).values())
+    assert ["diverged" in row for row in gathered] == [False, True, False]
+    assert_same(gathered[0], sweeps.sweep(added[:1], "here")[0])
+    assert sweeps.sweep(added[:1], "w") == gathered[:1]
+
+    shutil.rmtree(pathlib.Path("w", gathered[0]["workdir"]))
+    assert jobs() == [first]
+    run_job(first.replace("set -- train", "set -- train --config.seed=1"))
+    assert "holds another run, with seed: 1 vs. 0" in runs.call(*PRINT).stderr
+
+
+@pytest.mark.filterwarnings("ignore:the load_module")
+def test_each_job_has_the_size_and_the_launcher_of_its_run():
+    added = [{"mesh.model": 16, "batch_size": 64, "lift": "mesh"}, {"engine": "host"}]
+    pathlib.Path("mine.py").write_text(TASK.replace("ADDED", repr(added)))
+    large, mpi = jobs("--devices=2")
+    assert ("--nodes=32\n" in large, "mpirun" in large) == (True, False)
+    assert ("--nodes=2\n" in mpi, "mpirun" in mpi) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("line", "flag", "message"),
+    [
+        ("add(1)", "--devices=1", "arguments (1,), which --config cannot pass"),
+        ("add(sizes=[2])", "--devices=1", "sizes=[2], which no flag can pass"),
+        ("add(steps=0)", "--devices=1", "steps=0 must be at least 1"),
+        ("", "--devices=3", "do not fit config.nodes=4"),
+        ("", "--processes=0", "must be at least 1"),
+    ],
+)
+def test_no_job_is_printed_if_one_cannot_run(line, flag, message):
+    source = TASK.replace("get_config()", "get_config(x=0)").replace("leak=", "sizes=[1], leak=")
+    pathlib.Path("mine.py").write_text(source.replace("ADDED", "[{}]") + f"    {line}\n")
+    done = runs.call(*PRINT, flag)
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
+    assert message in done.stderr
+
+
+@pytest.mark.slow
+def test_a_sweep_keeps_the_runs_from_before_a_correction(steps):
+    before = sweeps.sweep(read([], CONFIG)[-1:], "w")
+    steps.clear()
+    source = "from jaxdec.training.checkpointing.corrected_recipes import correct" + CONFIG.replace(
+        "return", "correct(config.algorithm, 'clip_norm', 0.1, formerly=None); return"
+    )
+    with pytest.warns(UserWarning, match="1 of the runs, .* keep its former values"):
+        assert sweeps.sweep(read([], source)[-1:], "w") == before
+    assert not steps
+
+
+def test_a_table_with_many_overrides_is_complete_in_80_columns(capsys):
+    overrides = dict.fromkeys("abcdefgh", "decentralized_adamw")
+    lines = [{"overrides": overrides, "eval/loss": 1.234, "eval/bleu": 27.71}, {"overrides": {}}]
+    Console(width=80).print(sweeps.table(lines))
+    assert {"h=decentralized_adamw", "27.71", "unfinished"} <= set(capsys.readouterr().out.split())

@@ -75,7 +75,7 @@ def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
 
     groups: list[tuple[Any, dict[str, Outcome]]] = []
     for folder in (each for each in found if each not in studies):
-        run = _outcome(folder)
+        run = read_run(folder)
         identity = _identity(folder, run.config)
         for other, members in groups:
             if other == identity and all(
@@ -111,7 +111,7 @@ def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
             if "row" in entry:
                 variants.setdefault(name, []).append(rows.as_outcome(entry["row"]))
             elif ((run := folder / entry.pop("folder")) / "config.json").exists():
-                variants.setdefault(name, []).append(_outcome(run, **entry))
+                variants.setdefault(name, []).append(read_run(run, **entry))
     if not variants:
         raise ConfigError(f"{folder} holds no run that has started; train one first")
     return variants
@@ -130,7 +130,8 @@ def _find(folder: storage.Path) -> list[storage.Path]:
     return found
 
 
-def _outcome(folder: storage.Path, **fields: Any) -> Outcome:
+def read_run(folder: storage.Path, **fields: Any) -> Outcome:
+    """Reads the workdir of one run. `fields` are further attributes of the result."""
     config = ConfigDict(workdir.read_config(folder, str(folder)))
     summary = _read_json(folder / "summary.json")
     return Outcome(config, history_of(read_records(folder)), summary, **fields)

@@ -1,6 +1,7 @@
 """Lets a run keep the values that its recipe had when it started, although they were corrected."""
 
 import copy
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,7 +18,7 @@ from jaxdec.training.processes import Processes
 class _Corrected(FieldReference):
     """A field that remembers its value in earlier releases, until a user overrides it."""
 
-    formerly: Any = None
+    formerly: FieldReference | None = None
 
     def set(self, value: Any, type_safe: bool = True) -> None:
         super().set(value, type_safe)
@@ -31,10 +32,10 @@ def correct(fields: ConfigDict, name: str, value: Any, *, formerly: Any) -> None
       fields: The config, or the group of it that has the field.
       name: The field's name.
       value: The value for new runs.
-      formerly: The value that the recipe had in earlier releases.
+      formerly: The value that the recipe had in earlier releases. Both may be references.
     """
     field = _Corrected(value)
-    field.formerly = formerly
+    field.formerly = FieldReference(formerly, field.get_type())
     del fields[name]
     fields[name] = field
 
@@ -53,7 +54,7 @@ def as_started(config: ConfigDict, folder: storage.Path | None, processes: Proce
         if workdir.read_if_exists(folder / "config.json") is None:
             return False
         saved = flatten_dict(workdir.read_config(folder, f"--workdir={folder}"), sep=".")
-        return former.items() <= saved.items()
+        return json.loads(json.dumps(former)).items() <= saved.items()
 
     if not processes.on_first(has_former_values, ConfigError):
         return config
@@ -63,15 +64,22 @@ def as_started(config: ConfigDict, folder: storage.Path | None, processes: Proce
         "another --workdir for the corrected recipe",
         soft_wrap=True,
     )
-    config = copy.deepcopy(config)
-    config.update_from_flattened_dict(former)
-    return config
+    return uncorrected(config)
+
+
+def uncorrected(config: ConfigDict) -> ConfigDict:
+    """Returns a copy of the config with its recipe's former values."""
+    former = copy.deepcopy(config)
+    former.update_from_flattened_dict(dict(_former_values(config)))
+    return former
 
 
 def _former_values(fields: ConfigDict, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yields the dotted name and the former value of each corrected field."""
+    """Yields the dotted name and the former value of each field that a correction changes."""
     for name, field in fields.items(preserve_field_references=True):
         if isinstance(field, ConfigDict):
             yield from _former_values(field, f"{prefix}{name}.")
-        elif isinstance(field, _Corrected) and field.formerly is not None:
-            yield prefix + name, field.formerly
+        elif (
+            isinstance(field, _Corrected) and field.formerly is not None and field != field.formerly
+        ):
+            yield prefix + name, field.formerly.get()

@@ -20,6 +20,7 @@ from jaxdec.training.configuration.factories import differences
 from jaxdec.training.tasks import task
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
+DIVERGED = "diverged.txt"  # It tells a sweep that the run's job need not be submitted again.
 
 # These fields may change when a run resumes, because they change what it learns only by rounding.
 _SCORING = ("eval_examples", "recalibrate_batches")  # These are fixed once the run has finished.

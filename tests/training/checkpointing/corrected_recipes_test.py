@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from configs import transformer_wmt14
+from configs import imagenet_accumulated_adam, imagenet_decentlam, transformer_wmt14
 from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing import corrected_recipes, workdir
 from jaxdec.training.processes import JAX_PROCESSES
@@ -90,3 +90,24 @@ def test_a_new_run_has_the_corrected_values(tmp_path, capsys):
 def test_another_run_is_still_refused(saved, given, tmp_path):
     with pytest.raises(ConfigError, match="holds another run"):
         resumed(tmp_path, "base", saved, given)
+
+
+DROPS = {"schedule.boundaries": tuple(epoch * 1_281_167 // 2048 for epoch in (30, 60, 80))}
+
+
+@pytest.mark.parametrize(
+    ("recipe", "given", "former"),
+    [
+        (imagenet_accumulated_adam, {}, {"topology.local": 4, "model.zero_scale": None}),
+        (imagenet_decentlam, {"batch_size": 1024}, DROPS),
+        (imagenet_decentlam, {"steps": 60_000}, DROPS | {"schedule.warmup_steps": 3127}),
+        (imagenet_decentlam, {}, {}),
+    ],
+)
+def test_an_old_imagenet_run_keeps_its_values(recipe, given, former, tmp_path, capsys):
+    saved, config = recipe.get_config(), recipe.get_config()
+    saved.update_from_flattened_dict(given | former)
+    config.update(given)
+    workdir.create_or_resume(tmp_path, saved)
+    assert workdir.check(tmp_path, corrected_recipes.as_started(config, tmp_path, JAX_PROCESSES))
+    assert capsys.readouterr().out.count("(now ") == len(former)

@@ -10,6 +10,7 @@ import pytest
 
 from jaxdec.data.placeholders import OUTLINES, PairsOutline
 from jaxdec.models import resnet, vgg
+from jaxdec.tools import sweep
 from tests import ROOT, runs, tiny_llama
 
 TEXT = {"model.layers": 1, "model.width": 16, "model.heads": 2}
@@ -63,8 +64,6 @@ def _small(config):
         fields |= {"topology.local": 1}
     if config.accumulate > 1:
         fields |= {"accumulate": 2}
-    if config.schedule.boundaries:
-        fields |= {"schedule.boundaries": (1,)}
     if config.local_steps:
         fields |= {
             "local_steps": 1,
@@ -72,6 +71,15 @@ def _small(config):
             "outer.delay": min(config.outer.delay, 1),
         }
     return fields
+
+
+@pytest.fixture(autouse=True)
+def shallow(monkeypatch):
+    # No field makes these models shallow, and the time to compile grows with their depth.
+    monkeypatch.setitem(resnet.STAGES, 50, (1,))
+    monkeypatch.setattr(vgg, "STAGES", ((64,),))
+    for pairs in ("trans_de_en", "wmt14_en_de"):  # Each length would be compiled separately.
+        monkeypatch.setitem(OUTLINES, pairs, PairsOutline(400, 4, 32, median=1, spread=0.1))
 
 
 def test_the_variants_are_found():
@@ -92,16 +100,12 @@ def test_the_variants_are_found():
     "imagenet_decentlam:32k",
     "imagenet_accumulated_adam",
     "adpsgd_imagenet",
+    "adpsgd_cifar10",
     "gpt2_small",
     "cifar10:vgg16",
 )
 @pytest.mark.parametrize("recipe", RECIPES)
-def test_a_recipe_trains_on_synthetic_data(recipe, tmp_path, monkeypatch):
-    # No field makes these models shallow, and the time to compile grows with their depth.
-    monkeypatch.setitem(resnet.STAGES, 50, (1,))
-    monkeypatch.setattr(vgg, "STAGES", ((64,),))
-    for pairs in ("trans_de_en", "wmt14_en_de"):  # Each length would be compiled separately.
-        monkeypatch.setitem(OUTLINES, pairs, PairsOutline(400, 4, 32, median=1, spread=0.1))
+def test_a_recipe_trains_on_synthetic_data(recipe, tmp_path):
     name, *variant = recipe.split(":")
     config = importlib.import_module(f"configs.{name}").get_config(*variant)
     fields = _small(config) | {"data.synthetic": True, "data.data_dir": tmp_path / "absent"}
@@ -116,3 +120,29 @@ def test_a_recipe_trains_on_synthetic_data(recipe, tmp_path, monkeypatch):
     summary = runs.summary(tmp_path)
     assert summary["steps"] == 2
     assert math.isfinite(summary["eval/loss"])
+
+
+@pytest.mark.slow
+@pytest.mark.weekly(reason="CI validates each run of these sweeps, and trains each algorithm")
+@pytest.mark.parametrize(
+    ("recipe", "methods"),
+    [
+        ("transformer_wmt14:base", 5),
+        ("imagenet_accumulated_adam", 5),
+        ("gpt2_small", 2),
+        ("imagenet_decentlam:16k", 10),
+        ("adpsgd_cifar10", 3),
+        ("adpsgd_imagenet", 3),
+    ],
+)
+def test_each_method_in_the_sweep_of_a_paper_takes_two_steps(recipe, methods, tmp_path):
+    name, *variant = recipe.split(":")
+    fields = _small(config := importlib.import_module(f"configs.{name}").get_config(*variant))
+    fields.pop("topology.local", None)  # The complete graph has no such field.
+    nodes = 2 * (config.topology.local or 4)
+    fields |= {"nodes": nodes, "batch_size": 4 * nodes, "lift": "simulate"}
+    fields |= {"seed": 0, "data.synthetic": True}
+    lines = sweep.sweep(sweep.read(recipe, {k: str(x) for k, x in fields.items()}), tmp_path)
+    summaries = [runs.summary(tmp_path / path) for path in {line["workdir"] for line in lines}]
+    assert [summary["steps"] for summary in summaries] == [2] * methods
+    assert all(math.isfinite(summary["eval/loss"]) for summary in summaries)

@@ -302,11 +302,30 @@ def test_a_run_says_whether_its_gossip_is_hierarchical(fields, line):
     assert line in "\n".join(lifecycle._introduction(build(config, abstract=True), None))
 
 
-def test_the_learning_rate_drops_after_the_same_epochs_with_fewer_workers():
-    config = _config("adpsgd_imagenet", nodes=16)
-    epochs = np.array(config.schedule.boundaries) * config.batch_size / 1_281_167
-    np.testing.assert_allclose(epochs, [30, 60, 80], atol=0.01)
-    assert _config("adpsgd_imagenet", **{"schedule.boundaries": (7,)}).schedule.boundaries == (7,)
+@pytest.mark.parametrize("name", ["adpsgd_imagenet", "imagenet_decentlam"])
+@pytest.mark.parametrize(
+    "fields", [{}, {"nodes": 16}, {"batch_size": 1024}, {"steps": 50}], ids=str
+)
+def test_the_warm_up_and_the_drops_follow_the_length_of_the_run(name, fields):
+    config = _config(name, **fields)
+    steps = config.schedule.warmup_steps, *config.schedule.boundaries
+    np.testing.assert_allclose(steps, np.array([5, 30, 60, 80]) / 90 * config.steps, atol=1)
+    assert min(config.eval_every, config.checkpoint_every) >= 1
+    assert _config(name, **{"schedule.boundaries": (7,)}).schedule.boundaries == (7,)
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes", "per_host", "zero_scale"),
+    [("transformer_wmt14", 16, 4, None), ("imagenet_accumulated_adam", 32, 8, False)],
+)
+def test_a_sweep_has_the_rows_of_its_published_table(name, nodes, per_host, zero_scale):
+    """These are tables 2 and 3 of arXiv 2410.11998."""
+    configs = [_config(name, *arguments, **fields) for arguments, fields in _swept(name)]
+    ring, complete = ("alternating_exponential_ring", per_host), ("complete", None)
+    gossiping = itertools.product(["accumulated_adamw", "decentralized_adamw"], [ring, complete])
+    found = {(x.algorithm.name, (x.topology.name, x.topology.local)) for x in configs}
+    assert found == {*gossiping, ("allreduce", ring)}
+    assert {(x.nodes, x.model.zero_scale) for x in configs} == {(nodes, zero_scale)}
 
 
 @pytest.mark.parametrize("size", ["base", "big"])

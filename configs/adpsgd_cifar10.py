@@ -1,0 +1,49 @@
+"""ResNet-20 on CIFAR-10 with AD-PSGD on 8 asynchronous workers (arXiv 1710.06952).
+
+Claim: progress per epoch is close to that of synchronous gossip (D-PSGD) and of all-reduce.
+Run: jaxdec train --config=adpsgd_cifar10 --workdir=DIR
+     data: jaxdec data prepare cifar10
+     as processes, with jaxdec[async]: mpirun --with-ft ulfm --bind-to none -n 8 jaxdec train ...
+Expect: not run here.
+Hardware: 8 GPUs, one per worker, or one that the workers share.
+
+We could not open the paper's tables, so this recipe quotes no result, and all its values are our
+choices. The graph is a ring, and the hyperparameters are those of cifar10:resnet20.
+"""
+
+from ml_collections import ConfigDict
+
+import jaxdec
+from jaxdec.training.configuration import run_length
+
+IMAGES, EPOCHS = 50_000, 160
+
+
+def get_config() -> ConfigDict:
+    config = jaxdec.default_config()
+    config.engine = "async"
+    config.batch_size = 512
+    config.steps = EPOCHS * IMAGES // config.get_ref("batch_size")
+    config.schedule.name = "cosine"
+    config.schedule.warmup_steps = config.get_ref("steps") * 5 // EPOCHS
+
+    config.topology.name = "ring"
+    config.algorithm.name = "dmsgd"
+    config.algorithm.momentum = 0.9
+    config.algorithm.learning_rate = config.get_ref("batch_size").to_float() * 0.1 / 128
+    config.algorithm.weight_decay = 1e-4
+
+    config.data.name = "cifar10"
+    config.model.name = "resnet20"
+
+    config.eval_every = run_length.interval(config, 10, of=EPOCHS)
+    config.checkpoint_every = config.get_oneway_ref("eval_every")
+    return config
+
+
+def sweep(add):
+    """Compares AD-PSGD with D-PSGD and all-reduce, all with momentum and three seeds."""
+    for seed in range(3):
+        add(engine="async", seed=seed)
+        add(engine="spmd", seed=seed)
+        add(engine="spmd", **{"algorithm.name": "allreduce"}, seed=seed)

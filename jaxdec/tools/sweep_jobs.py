@@ -1,0 +1,53 @@
+"""Turns the runs of a sweep into Slurm jobs, and reads the results that these leave."""
+
+import dataclasses
+import shlex
+from collections.abc import Iterator, Sequence
+
+import jax
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.tools import own_modules
+from jaxdec.tools.compare import rows, workdirs
+from jaxdec.tools.launch import job_shape
+from jaxdec.tools.sweep_runs import Request
+from jaxdec.training.checkpointing import base_model, workdir
+from jaxdec.training.configuration import automatic, validate
+from jaxdec.training.identity import consistency
+from jaxdec.training.processes import JAX_PROCESSES
+
+
+def size_flags(config: ConfigDict, hosts: int | None, gpus: int | None) -> list[str]:
+    """Validates a config for the devices of its job, and returns the flags that ask for them."""
+    shape = job_shape.of(config, hosts, gpus)
+    validate.validate(config, abstract=True, devices=jax.devices()[:1] * shape.hosts * shape.gpus)
+    return [f"--processes={shape.hosts}", f"--devices={shape.gpus}"]
+
+
+def command(flags: Sequence[str], folder: storage.Path) -> str:
+    """Returns the shell command that submits a run. It waits for earlier jobs of the same run."""
+    launch = ["jaxdec", "launch", "--print=slurm", *flags, "train", f"--workdir={folder}"]
+    return f"{shlex.join(launch)} | sbatch --job-name={folder.name} --dependency=singleton"
+
+
+def ended(requests: Sequence[Request], folder: storage.Path) -> Iterator[Request]:
+    """Yields the runs that have finished or diverged, with complete rows. No model is built.
+
+    Raises:
+      ConfigError: A workdir holds another run, as when the config changed while its job waited.
+    """
+    for request in requests:
+        path = folder / request.row["workdir"]
+        if request.config.check_workdir:
+            request.changed = own_modules.changed(path)
+        if not (path / "config.json").exists():
+            continue
+        config = consistency.with_saved_rounds(request.config, path, JAX_PROCESSES)
+        workdir.check(path, automatic.settled(base_model.pinned(config, path)))
+        outcome = workdirs.read_run(path)
+        if not outcome.summary and (error := workdir.read_if_exists(path / workdir.DIVERGED)):
+            outcome = dataclasses.replace(outcome, history={}, diverged=error.decode())
+        if outcome.summary or outcome.diverged:
+            request.row = request.row | rows.final_metrics(outcome, ["loss"])
+            yield request
