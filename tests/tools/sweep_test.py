@@ -89,6 +89,7 @@ RATE = "algorithm.learning_rate"
 def in_folder(tmp_path, monkeypatch):
     """Works in an empty folder, and on one device unless a test chooses otherwise."""
     monkeypatch.chdir(tmp_path)
+    sys.modules.pop("config_config", None)  # ml_collections leaves the last --config file here.
     with jax.default_device(jax.devices()[0]):
         yield
 
@@ -490,7 +491,7 @@ def test_jobs_are_printed_until_their_runs_have_finished_or_diverged():
 
     shutil.rmtree(pathlib.Path("w", gathered[0]["workdir"]))
     assert jobs() == [first]
-    run_job(first.replace("set -- train", "set -- train --config.seed=1"))
+    run_job(first.replace("--workdir=w/", "--config.seed=1 --workdir=w/"))
     assert "holds another run, with seed: 1 vs. 0" in runs.call(*PRINT).stderr
 
 
