@@ -47,6 +47,7 @@ def cluster(wheel, python, tmp_path):
         install(wheel, python)
         cluster.environment["PYTHONPATH"] = str(STARTUP)  # The clone would hide the wheel.
         cluster.environment["PATH"] = f"{python.parent}:{cluster.environment['PATH']}"
+        cluster.environment["PYTHON"] = str(python)  # MPI's remote ranks get another PATH.
         cluster.environment["JAX_NUM_CPU_DEVICES"] = "4"
         cluster.environment["TFDS_DATA_DIR"] = str(tmp_path / "data")
         yield cluster

@@ -60,6 +60,8 @@ def _small(config):
         fields |= {"data.vocabulary": 64}
     if config.model.kv_heads:
         fields |= {"model.kv_heads": 1, "model.mlp": 16, "mesh.model": 2}
+    if config.topology.name == "ring":
+        fields |= {"nodes": 4}
     if config.topology.local:
         fields |= {"topology.local": 1}
     if config.accumulate > 1:
