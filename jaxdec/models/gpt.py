@@ -13,7 +13,7 @@ import numpy as np
 from flax import nnx
 from jax.typing import DTypeLike
 
-from jaxdec.models import attention, blocks
+from jaxdec.models import attention, node_mesh, blocks
 from jaxdec.models.remat import remat
 from jaxdec.models.scan import LayerStack
 from jaxdec.models.tied import tied_logits
@@ -230,7 +230,7 @@ class Gpt(nnx.Module):
         For packed sequences, `segments` [B, T] has the number of each token's example. Tokens
         attend only within their example, whose positions start at 0.
         """
-        return self.logits(self.features(tokens_BxT, rngs, segments=segments))
+        return node_mesh.indexable(self.logits(self.features(tokens_BxT, rngs, segments=segments)))
 
     def features(
         self,
@@ -249,7 +249,7 @@ class Gpt(nnx.Module):
         key = attention.dropout_key(self.drop, rngs)
         keys = attention.split_key(key, self.layers + 1)
         # The lookup is in float32 so that the gradients of repeated tokens accumulate in float32.
-        x = self.embed(tokens_BxT)
+        x = node_mesh.embed(self.embed, tokens_BxT)
         if self.embedding_scale is not None:
             x *= self.embedding_scale
         positions = None if segments is None else _positions(segments)

@@ -84,6 +84,48 @@ def attend_per_device(
         )(q, k, v)
 
 
+def _cannot_index() -> bool:
+    """Returns whether XLA would abort on indexing an axis that is sharded over "model".
+
+    It does so inside the `shard_map` over nodes, if the indices are sharded over "data".
+    """
+    mesh, fsdp = _layout()
+    has_nodes = any(mesh.shape[axis] > 1 for axis in mesh.manual_axes)
+    return has_nodes and not fsdp and {"data", "model"} <= {*mesh.auto_axes}
+
+
+def embed(layer: nnx.Embed, tokens: jax.Array) -> jax.Array:
+    """Returns `layer(tokens)`, also if tensor parallelism shards the vocabulary."""
+    mesh = _layout().mesh
+    if not (_cannot_index() and _dividing(layer.num_embeddings, "model")):
+        return layer(tokens)
+
+    def own_rows(shard: jax.Array, index: jax.Array, tokens: jax.Array) -> jax.Array:
+        rows = jnp.take(shard, tokens - index[0] * len(shard), axis=0)
+        owner = jnp.clip(tokens // len(shard), 0, mesh.shape["model"] - 1)
+        return jnp.where((owner == index[0])[..., None], rows, 0)[None]
+
+    tokens, batch = tokens.astype(jnp.int32), _batch_axes(len(tokens))
+    tokens = jnp.where(tokens < 0, tokens + layer.num_embeddings, tokens)
+    table, indices = layer.embedding.astype(layer.dtype), jnp.arange(mesh.shape["model"])
+    with jax.sharding.use_abstract_mesh(mesh):
+        return jax.shard_map(
+            own_rows,
+            in_specs=(PartitionSpec("model"), PartitionSpec("model"), PartitionSpec(batch)),
+            out_specs=PartitionSpec("model", batch),
+            axis_names=set(mesh.auto_axes),
+            check_vma=False,
+        )(table, indices, tokens).sum(0)
+
+
+def indexable(logits_BxTxV: jax.Array) -> jax.Array:
+    """Returns logits in a layout in which a loss can look up its labels."""
+    if not _cannot_index():
+        return logits_BxTxV
+    spec = PartitionSpec(_dividing(len(logits_BxTxV), "data", "model"))
+    return jax.lax.with_sharding_constraint(logits_BxTxV, NamedSharding(_layout().mesh, spec))
+
+
 def sum_per_device(f: Callable[..., PyTree], weights: jax.Array, *batch: jax.Array) -> PyTree:
     """Calls `f(weights, *batch)` on each device's share of the examples, and adds the results.
 

@@ -28,6 +28,7 @@ def specs(
     devices: int,
     style: str,
     annotations: Mapping[str, Annotation] | None = None,
+    splits_embeddings: bool = True,
 ) -> PyTree:
     """Returns the PartitionSpec of each parameter over the mesh axis "model".
 
@@ -47,6 +48,7 @@ def specs(
       devices: the size of the mesh axis.
       style: "fsdp" or "tensor".
       annotations: the model's partitioning annotations, by parameter name.
+      splits_embeddings: whether "tensor" follows the annotations of Flax's `Embed` layers.
 
     Raises:
       ValueError: for "tensor", the model marks nothing to shard, or the size of a chosen axis is
@@ -81,6 +83,8 @@ def specs(
         if split_axes is not None:
             name = ".".join(name_of(path).split(".")[-3:-1])
             axes = [split_axes[name]] if name in split_axes else []
+        elif name.split(".")[-1] == "embedding" and not splits_embeddings:
+            axes = []
         if axes and x.shape[axes[0]] % devices:
             raise ValueError(
                 f"axis {axes[0]} of {name} has {x.shape[axes[0]]} entries, which do not divide "

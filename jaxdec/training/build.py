@@ -283,8 +283,11 @@ def parameter_specs(
     mesh = settings.mesh
     if not _is_sharded(settings):
         return None
+    # On a mesh with all three axes, a newer XLA aborts on a lookup in a sharded embedding.
+    has_three_axes = mesh.data > 1 and settings.nodes > 1 and not settings.is_one_node
+    splits = not has_three_axes or jax.__version_info__ < (0, 11)
     with factories.as_config_error():
-        return sharding.specs(model, params, mesh.model, mesh.model_parallel, annotations)
+        return sharding.specs(model, params, mesh.model, mesh.model_parallel, annotations, splits)
 
 
 def _task_and_data(

@@ -286,3 +286,50 @@ def test_a_process_holds_its_own_node_and_reads_the_others_alone(tmp_path):
     subprocess.run([*launch, "job.py"], cwd=tmp_path, check=True, timeout=runs.HANGS)
     exported = ocp.StandardCheckpointer().restore(tmp_path / "model")
     np.testing.assert_equal(exported, {"w": np.full((2, 2), -1.5), "scale": np.ones((2, 2))})
+
+
+class Tied(nnx.Module):
+    def __init__(self, rngs, names):
+        self.embed = nnx.Embed(64, 16, embedding_init=nnx.with_partitioning(INIT, names), rngs=rngs)
+        init = nnx.with_partitioning(INIT, (None, "model"))
+        self.up = nnx.Linear(16, 32, kernel_init=init, rngs=rngs)
+        self.down = nnx.Linear(32, 16, rngs=rngs)
+
+    def __call__(self, tokens):
+        return self.embed.attend(self.down(jnp.tanh(self.up(self.embed(tokens)))))
+
+
+def gpt(**fields):
+    return lambda rngs: jaxdec.models.Gpt(
+        (8,), 64, layers=1, width=16, heads=2, rngs=rngs, **fields
+    )
+
+
+def indexing_loss(model, batch):
+    logits = model(batch["inputs"])
+    return optax.softmax_cross_entropy_with_integer_labels(logits, batch["labels"]).mean()
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("llama", "one row", "columns")
+@pytest.mark.parametrize(
+    ("model", "loss", "batch_size"),
+    [
+        (gpt(), indexing_loss, 16),
+        (gpt(style="llama", tie_embeddings=False), jaxdec.make_loss(), 16),
+        (gpt(), indexing_loss, 4),
+        (functools.partial(Tied, names=("model", None)), indexing_loss, 16),
+        (functools.partial(Tied, names=(None, "model")), jaxdec.make_loss(), 16),
+    ],
+    ids=["gpt", "llama", "one row", "rows", "columns"],
+)
+def test_tensor_parallelism_with_a_divided_batch_matches_the_simulation(model, loss, batch_size):
+    tokens = np.random.default_rng(0).integers(64, size=(35, 9))
+    data = {"inputs": tokens[:, :-1], "labels": tokens[:, 1:]}
+    fields = dict(
+        train=data, test=data, optimizer=optax.sgd(0.1), nodes=2, steps=2, batch_size=batch_size
+    )
+    expected = jaxdec.fit(model, loss, lift="simulate", **fields)
+    found = jaxdec.fit(model, loss, mesh={"data": 2, "model": 2}, model_parallel="tensor", **fields)
+    for ours, theirs in zip(matrices(found.node(1)), matrices(expected.node(1)), strict=True):
+        np.testing.assert_allclose(ours, theirs, atol=1e-6)
