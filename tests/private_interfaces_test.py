@@ -288,3 +288,9 @@ def test_a_proxy_is_refused_instead_of_bypassed(name, monkeypatch):
 
     with pytest.raises(ConfigError, match=f"lacks {name}, so HTTPS_PROXY cannot be used"):
         asyncio.run(connect())
+
+
+def test_without_gloos_factory_the_collectives_keep_their_address(monkeypatch):
+    monkeypatch.delattr("jaxlib._jax.make_gloo_tcp_collectives")
+    with pytest.warns(RuntimeWarning, match="listen at the hostname's address"):
+        internals.bind_cpu_collectives(None, "127.0.0.1")

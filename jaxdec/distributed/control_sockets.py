@@ -249,7 +249,7 @@ def meet(
 
     This process has index `process` out of `processes`. `coordinator` is the HOST:PORT of process
     0, `token` is a secret that the job's processes share, and `service_port` is the port for JAX's
-    coordination service.
+    coordination service. If HOST is a loopback address, only loopback is used.
 
     Returns:
       The connections to monitor for heartbeats, and the address of JAX's coordination service.
@@ -272,10 +272,11 @@ def meet(
         "process": process,
         "name": f"process {process} (pid {os.getpid()} on {socket.gethostname()}",
     }
+    local = launchers.loopback(coordinator) and launchers.LOOPBACK
     with contextlib.ExitStack() as opened:
         if process == 0:
             # Reserved from the start, and released just before JAX's service takes it.
-            with _listening(f"--service_port={service_port}", service_port or 0) as reserved:
+            with _listening(f"--service_port={service_port}", local, service_port or 0) as reserved:
                 service = reserved.getsockname()[1]
                 peers = _accept_peers(coordinator, int(port), processes, token, deadline, opened)
             for peer in peers:
@@ -287,7 +288,7 @@ def meet(
         answer = _join(coordinator, peer, hello, token, deadline + ANSWER)
         peer.name = answer["name"]
         opened.pop_all()
-        return [peer], _relay((host, answer["service"]), time.monotonic() + timeout)
+        return [peer], _relay((local or host, answer["service"]), time.monotonic() + timeout)
 
 
 def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: float) -> Message:
@@ -335,7 +336,7 @@ def _accept_peers(
     found: dict[int, Peer] = {}
     hint = "check that it runs with the same --coordinator, or raise --connect_timeout"
     with (
-        _listening(f"--coordinator={coordinator}", port) as server,
+        _listening(f"--coordinator={coordinator}", launchers.loopback(coordinator), port) as server,
         contextlib.closing(handshake.accept(server, token, deadline)) as arrivals,
     ):
         while missing := sorted(set(range(1, processes)) - found.keys()):
@@ -364,11 +365,12 @@ def _accept_peers(
     return [found[process] for process in sorted(found)]
 
 
-def _listening(flag: str, port: int) -> socket.socket:
-    dual = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if dual else socket.AF_INET
+def _listening(flag: str, host: str, port: int) -> socket.socket:
+    """Listens at the address `host`, or on all interfaces if it is empty."""
+    dual = not host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if dual or ":" in host else socket.AF_INET
     try:
-        return socket.create_server(("", port), family=family, dualstack_ipv6=dual)
+        return socket.create_server((host, port), family=family, dualstack_ipv6=dual)
     except OSError as error:
         raise HostsError(
             f"process 0 cannot listen at {flag} ({error.strerror}); use another port"

@@ -16,10 +16,10 @@ from jax.experimental import multihost_utils
 
 from jaxdec.distributed import gpus
 from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet
-from jaxdec.distributed.launchers import Job, find
+from jaxdec.distributed.launchers import LOOPBACK, Job, find, loopback
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, print_warning
-from jaxdec.xla import cache
+from jaxdec.xla import cache, internals
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
@@ -83,7 +83,8 @@ def connect(
     _watch = Watch(peers, watchdog_seconds, main=main, leads=job.process == 0)
     with main.hearing():
         try:
-            _start_jax(service, job.processes, job.process, timeout)
+            bind = service if loopback(job.coordinator) else None
+            _start_jax(service, bind, job.processes, job.process, timeout)
             _prepare_backend(job.process, spans_hosts)
             try:
                 yield
@@ -106,7 +107,9 @@ def connect(
         _watch.stop()
 
 
-def _start_jax(service: str, processes: int, process: int, timeout: float) -> None:
+def _start_jax(
+    service: str, bind: str | None, processes: int, process: int, timeout: float
+) -> None:
     jax.config.update("jax_enable_preemption_service", False)  # The trainer handles SIGTERM.
     _bypass_proxy(service.rpartition(":")[0])
     try:
@@ -115,6 +118,7 @@ def _start_jax(service: str, processes: int, process: int, timeout: float) -> No
             service,
             processes,
             process,
+            coordinator_bind_address=bind,
             cluster_detection_method="deactivate",
             initialization_timeout=int(timeout) + 30,
             heartbeat_timeout_seconds=FOREVER // 1000,
@@ -144,7 +148,7 @@ def is_too_late(error: Exception) -> bool:
 
 
 def _prepare_backend(process: int, spans_hosts: bool) -> None:
-    """Selects this process's GPUs. On CPU, rejects loopback addresses in a multi-host job."""
+    """Selects this process's GPUs. CPU collectives use loopback only if the job has one host."""
     client = ocp.multihost.get_jax_distributed_client()
     own = process, gpus.view(os.environ), _own_address(), spans_hosts
     client.key_value_set(f"jaxdec/hosts/{process}", json.dumps(own))
@@ -153,6 +157,8 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
     _, seen, addresses, remote = zip(*everyone, strict=True)
     views = [gpus.View(*each) for each in seen]
     _hostnames[:] = [view.host for view in views]
+    if not any(remote) and len(set(_hostnames)) == 1:
+        internals.bind_cpu_collectives(client, LOOPBACK)
     gpus.claim(views, process)
     cache.disable_if_unsafe()
     if jax.default_backend() != "cpu":

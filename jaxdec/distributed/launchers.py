@@ -1,6 +1,7 @@
 """Reads the variables that Open MPI, Slurm and Kubernetes set for the processes of a job."""
 
 import dataclasses
+import ipaddress
 import re
 import socket
 import zlib
@@ -15,6 +16,7 @@ from jaxdec.xla import platforms
 SIZE, RANK = "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"
 SLURM_TASKS, POD_INDEX = "SLURM_STEP_NUM_TASKS", "JOB_COMPLETION_INDEX"
 # Variables that stand in for the flags, and take precedence over those of a launcher.
+LOOPBACK = "127.0.0.1"
 COORDINATOR, SERVICE_PORT = "JAX_COORDINATOR_ADDRESS", "JAXDEC_SERVICE_PORT"
 PROCESSES, PROCESS, TOKEN = "JAXDEC_PROCESSES", "JAXDEC_PROCESS", "JAXDEC_JOB_TOKEN"
 # A folder in which a child of `jaxdec launch` names the MPI engine that it needs.
@@ -77,6 +79,9 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
         return None
     detected = _open_mpi(environment) or _slurm(environment) or _kubernetes(environment) or Job()
     address = environment.get(COORDINATOR) or detected.coordinator
+    is_whole_job = given.process is None and given.processes in (None, detected.processes)
+    if address and is_whole_job and loopback(detected.coordinator or ""):
+        address = f"{LOOPBACK}:{address.rpartition(':')[2]}"  # Job files name the first host.
     job = Job(
         given.coordinator or address,
         detected.processes if given.processes is None else given.processes,
@@ -145,6 +150,21 @@ def check_kubernetes(environment: Mapping[str, str]) -> None:
         )
 
 
+def loopback(coordinator: str) -> str:
+    """Returns the loopback address that HOST:PORT spells out, or "" if it has none.
+
+    Host names are not resolved, because many hosts map their own name to a loopback address.
+
+    >>> loopback("localhost:1"), loopback("[::1]:1"), loopback("gpu07:1")
+    ('127.0.0.1', '::1', '')
+    """
+    host = coordinator.rpartition(":")[0].strip("[]")
+    try:
+        return host if ipaddress.ip_address(host).is_loopback else ""
+    except ValueError:
+        return LOOPBACK if host.lower() == "localhost" else ""
+
+
 def free_port() -> int:
     """Returns a TCP port that is free on this host."""
     with socket.socket() as probe:
@@ -189,7 +209,7 @@ def _open_mpi(environment: Mapping[str, str]) -> Job | None:
         return Job(processes=1)
     name = environment.get("PMIX_NAMESPACE", "")
     is_one_host = environment.get("OMPI_COMM_WORLD_LOCAL_SIZE") == str(size)
-    address = f"127.0.0.1:{_port(zlib.crc32(name.encode()))}" if is_one_host else None
+    address = f"{LOOPBACK}:{_port(zlib.crc32(name.encode()))}" if is_one_host else None
     return Job(address, size, number(environment, RANK), token=name)
 
 
@@ -198,8 +218,10 @@ def _slurm(environment: Mapping[str, str]) -> Job | None:
         return None
     job = number(environment, "SLURM_JOB_ID")
     step = number(environment, "SLURM_STEP_ID") if "SLURM_STEP_ID" in environment else 0
+    is_one_host = environment.get("SLURM_STEP_NUM_NODES") == "1"
+    host = LOOPBACK if is_one_host else first_host(environment.get("SLURM_STEP_NODELIST", ""))
     return Job(
-        f"{first_host(environment.get('SLURM_STEP_NODELIST', ''))}:{_port(job + 257 * step)}",
+        f"{host}:{_port(job + 257 * step)}",
         number(environment, SLURM_TASKS),
         number(environment, "SLURM_PROCID"),
         token=f"{job}.{step}",

@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend import core
+from jax.extend import backend, core
 from jax.interpreters import partial_eval
 
 from jaxdec import errors
@@ -98,6 +98,23 @@ def cudnn_attention() -> list[tuple[core.Primitive, Callable[..., Any]]]:
 
     names = (f"_dot_product_attention_{way}_p_wrapper" for way in ("fwd", "bwd"))
     return [(p := getattr(module, name), mlir._lowerings[p].rule) for name in names]
+
+
+def bind_cpu_collectives(client: Any, address: str) -> None:
+    """Makes Gloo listen at `address` instead of the hostname's, once JAX's backends start."""
+    try:
+        from jax._src.xla_bridge import make_cpu_client
+        from jaxlib._jax import make_gloo_tcp_collectives
+    except ImportError:
+        consequence = "CPU collectives listen at the hostname's address"
+        errors.warn(errors.unsupported("jax", "Gloo's factories", consequence), RuntimeWarning)
+        return
+
+    def make() -> Any:
+        return make_cpu_client(make_gloo_tcp_collectives(client, hostname=address))
+
+    if jax.config.values.get("jax_cpu_collectives_implementation") == "gloo":
+        backend.register_backend_factory("cpu", make, fail_quietly=False)
 
 
 def is_tracing() -> bool:

@@ -317,6 +317,18 @@ def _gather(*calls):
     return outcomes
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_a_coordinator_on_loopback_listens_only_there(host, monkeypatch):
+    create = socket.create_server
+
+    def checked(address, **options):
+        assert address[0] == "127.0.0.1"
+        return create(address, **options)
+
+    monkeypatch.setattr(socket, "create_server", checked)
+    assert meet(f"{host}:{_free_port()}", 1, 0, runs.HANGS)[0] == []
+
+
 @contextlib.contextmanager
 def _wires(n):
     """Yields the control connections of n processes, all emulated in this one."""
@@ -519,6 +531,9 @@ INDEX = {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "JOB_COMPLETION_INDEX": "3"}
         (Job(), SLURM | {"JAXDEC_PROCESSES": "1"}, None),
         (Job(), SLURM | {"SLURM_STEP_ID": "1"}, Job("gpu-007:61701", 4, 2)),
         (Job(), OPEN_MPI | {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, Job("127.0.0.1:61440", 2, 1)),
+        (Job(), SLURM | {"SLURM_STEP_NUM_NODES": "1"}, Job("127.0.0.1:61444", 4, 2)),
+        (Job(), SLURM | ADDRESS | {"SLURM_STEP_NUM_NODES": "1"}, Job("127.0.0.1:9999", 4, 2)),
+        (Job(None, 8, 5), SLURM | ADDRESS | {"SLURM_STEP_NUM_NODES": "1"}, Job("pod-0:9999", 8, 5)),
     ],
 )
 def test_flags_and_clusters_make_a_job(given, environment, job):

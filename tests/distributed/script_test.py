@@ -219,11 +219,35 @@ def test_a_script_with_a_late_peer_is_retried(cluster):
     assert "process 1 of 2 did not connect" in error
 
 
+LISTENERS = """
+import subprocess, jaxdec
+from jax.experimental import multihost_utils
+jaxdec.initialize()
+multihost_utils.sync_global_devices("connected")
+subprocess.run(["ss", "--listening", "--tcp", "--numeric"], check=True)
+multihost_utils.sync_global_devices("listed")
+"""
+
+
+@pytest.mark.oldest
+def test_a_job_on_one_host_listens_only_on_loopback(cluster, tmp_path):
+    (script := tmp_path / "listeners.py").write_text(LISTENERS)
+    output = cluster.hosts[0].run(
+        "python", "-m", "jaxdec", "launch", "--processes=2", "--devices=1", script
+    )
+    found = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+):(\d+)", output))
+    others = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+):(\d+)", cluster.hosts[0].run("ss", "-ltn")))
+    assert len(found - others) >= 4  # JAX's service, its relay, and each process's Gloo.
+    assert {host for host, _ in found - others} <= {"127.0.0.1", "[::ffff:127.0.0.1]"}
+
+
 def test_a_hostname_that_resolves_to_loopback_is_named(cluster):
+    """The error comes through JAX's service, so the other host has reached both ports."""
+    cluster.hosts[0].path("/run/hosts").write_text(f"127.0.1.1 host0\n{NETWORK}.3 host1\n")
     cluster.hosts[1].path("/run/hosts").write_text(f"{NETWORK}.2 host0\n127.0.1.1 host1\n")
     for pod in cluster.start_pods("python", "-c", "import jaxdec; jaxdec.initialize()", count=2):
         (error,) = _errors(pod.finish(2))
-        assert "host1 resolves to the loopback address 127.0.1.1" in error
+        assert "host0 resolves to the loopback address 127.0.1.1" in error
 
 
 def test_initializing_after_jax_has_started_is_named(cluster):
