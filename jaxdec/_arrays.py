@@ -1,4 +1,4 @@
-"""The memory of arrays: its size and its alignment."""
+"""The kind, size and alignment of arrays."""
 
 import contextlib
 import math
@@ -11,6 +11,11 @@ import numpy as np
 from jaxdec._typing import PyTree
 
 _ALIGNMENT = 64
+
+
+def is_key(x: Any) -> bool:
+    """Returns whether `x` is an array of typed PRNG keys, or the `ShapeDtypeStruct` of one."""
+    return hasattr(x, "dtype") and jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def tree_bytes(tree: PyTree) -> int:

@@ -18,6 +18,7 @@ import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdec import stacking
+from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.gossip import shared_devices
 from jaxdec.gossip.wire import sum_dtype
@@ -345,7 +346,7 @@ def mean(tree: PyTree) -> PyTree:
     """
 
     def leaf_mean(x: jax.Array) -> jax.Array:
-        if stacking.is_key(x) or x.dtype == bool:
+        if is_key(x) or x.dtype == bool:
             return x[0]
         if not jnp.issubdtype(x.dtype, jnp.integer):
             return jnp.mean(x, axis=0, dtype=sum_dtype(x.dtype)).astype(x.dtype)

@@ -18,6 +18,7 @@ from jax.tree_util import keystr
 from jax.typing import DTypeLike
 
 from jaxdec import stacking, step_arguments
+from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
 from jaxdec.gossip import stacked, wire
@@ -331,7 +332,7 @@ class Step:
         structure = jax.tree.structure(args)
         arrays, in_axes = [], list[int | None]()
         for path, x, axis in step_arguments.leaves(self._axes(args), args):
-            if axis is None and (stacking.is_raw_key(x) or stacking.is_key(x)):
+            if axis is None and (stacking.is_raw_key(x) or is_key(x)):
                 x = _divided(_copies(x, n), 0, mesh)[:, 0]
             elif axis is None:
                 stacking.warn_of_raw_keys(x)

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
 
@@ -68,11 +69,6 @@ def inner_spec(x: Any, mesh: Mesh, axes: tuple[str, ...], start: int = 0) -> Par
         return names if names and length % math.prod(sizes[name] for name in names) == 0 else None
 
     return PartitionSpec(*[*map(kept, spec, getattr(x, "shape", ()))][start:])
-
-
-def is_key(x: Any) -> bool:
-    """Returns whether `x` is an array of typed PRNG keys."""
-    return isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def has_raw_keys(x: Any) -> bool:

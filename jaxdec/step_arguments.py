@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.tree_util import KeyPath, keystr
 
 from jaxdec import stacking
+from jaxdec._arrays import is_key
 from jaxdec.errors import warn
 from jaxdec.xla import replicated
 
@@ -85,7 +86,7 @@ def _is_sharded_by_node(x: Any, axis: int, mesh: Mesh) -> bool:
 
 def _copies_differ(x: Any, mesh: Mesh) -> bool:
     """Compares checksums of the shards that should be equal. All processes must call it."""
-    x = jax.random.key_data(x) if stacking.is_key(x) else x
+    x = jax.random.key_data(x) if is_key(x) else x
     shards = {each.device: (each.index, each.data) for each in getattr(x, "addressable_shards", ())}
 
     def checksums(row: Any) -> np.ndarray:

@@ -13,7 +13,7 @@ import numpy as np
 from flax import nnx
 from jax.typing import DTypeLike
 
-from jaxdec.models import attention, node_mesh, blocks
+from jaxdec.models import attention, blocks, node_mesh
 from jaxdec.models.remat import remat
 from jaxdec.models.scan import LayerStack
 from jaxdec.models.tied import tied_logits

@@ -13,6 +13,7 @@ from jax.extend import backend, core
 from jax.interpreters import partial_eval
 
 from jaxdec import errors
+from jaxdec._arrays import is_key
 
 
 def dce_jaxpr(
@@ -58,8 +59,7 @@ def program_key(lowered: jax.stages.Lowered) -> str:
         return uuid.uuid4().hex
 
     def digest(x: Any) -> str:
-        is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
-        x = jax.random.key_data(x) if is_key else x
+        x = jax.random.key_data(x) if is_key(x) else x
         parts = [each.data for each in x.addressable_shards] if isinstance(x, jax.Array) else [x]
         return "".join(hashlib.sha256(np.asarray(part).tobytes()).hexdigest() for part in parts)
 

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from jaxdec._arrays import is_key as is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 
@@ -108,11 +109,6 @@ def trace_on_one_node(f: Callable[..., Any], *args: Any) -> Any:
 def is_array(x: Any) -> bool:
     """Returns whether `x` is an array or a ShapeDtypeStruct."""
     return isinstance(x, jax.Array | np.ndarray | jax.ShapeDtypeStruct)
-
-
-def is_key(x: Any) -> bool:
-    """Returns whether an array holds typed PRNG keys."""
-    return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def name_of(path: tuple[Any, ...]) -> str:

@@ -12,6 +12,7 @@ import jax
 import numpy as np
 
 from jaxdec import storage
+from jaxdec._arrays import is_key
 from jaxdec.data import digests, sources
 from jaxdec.errors import CheckpointError, ConfigError, first_few, warn
 from jaxdec.models.adapters.flax_linen import LinenAdapter
@@ -251,7 +252,7 @@ def _describe_model(run: Run) -> Fingerprint:
     if run.model_shards > 1:  # No single process has the initial weights.
         return {"parameters": shapes, "weights": None}
     weights = jax.tree.leaves((run.model.params, run.model.frozen))
-    numeric = (x for x in weights if not jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key))
+    numeric = (x for x in weights if not is_key(x))
     some = [np.asarray(x).flat[:: 1 + x.size // _SAMPLED_WEIGHTS].real for x in numeric]
     return {
         "parameters": shapes,

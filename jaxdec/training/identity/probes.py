@@ -24,6 +24,7 @@ import numpy as np
 import optax
 
 from jaxdec import topology
+from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.data.normalize import columns
 from jaxdec.errors import ConfigError
@@ -316,7 +317,7 @@ def _weights(like: PyTree, shards: int | Placement = 1) -> PyTree:
     rng = np.random.RandomState(0)
 
     def draw(x: Any) -> Any:
-        if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+        if is_key(x):
             return jax.random.split(jax.random.key(0), x.shape)
         values = rng.uniform(-1, 1, min(x.size, _PERIOD))
         if not jnp.issubdtype(x.dtype, jnp.inexact):
