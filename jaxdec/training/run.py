@@ -15,9 +15,10 @@ from jaxdec import algorithms, data
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import prefetch, sources
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip
 from jaxdec.models import sharding
+from jaxdec.models.adapters.base import by_name
 from jaxdec.models.gpt import Gpt, Origin
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology
@@ -123,6 +124,12 @@ class Run:
                 f"config.participation={settings.participation} would leave absent nodes behind, "
                 "because an all-reduce of gradients never averages models; use "
                 "config.local_steps=1 with the outer optimizer 'fedavg' on the topology 'complete'"
+            )
+        has_statistics = by_name(self.model.statistics).keys() - self.objective.assigned_state
+        if settings.participation < 1 and has_statistics and not settings.recalibrate_batches:
+            warn(
+                f"with participation={settings.participation}, the mean model averages outdated "
+                "batch statistics of absent nodes; set recalibrate_batches=10 to recompute them"
             )
         own = []
         if settings.weight_nodes == "examples":

@@ -17,6 +17,7 @@ from jaxdec.models.adapters.base import by_name
 from jaxdec.stacking import consensus_distance
 from jaxdec.training.evaluation import own_tests, shared_tests
 from jaxdec.training.evaluation.eval_batches import row_count
+from jaxdec.training.evaluation.recalibration import recompute
 from jaxdec.training.placement import REPLICATED, Placement
 from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Objective
@@ -39,8 +40,8 @@ class Evaluation:
       placement: The devices of the nodes.
       batches: The test batches, which must be iterable many times, or a dict with the batches
         of each named test set.
-      recalibration: Training batches without a node axis, on which the mean model updates its batch
-        statistics. If there are no batches, the nodes' statistics are only averaged.
+      recalibration: Training batches without a node axis, on which the mean model recomputes its
+        batch statistics. If there are no batches, the nodes' statistics are only averaged.
       specs: The PartitionSpecs of the parameters within a node. They also apply to the mean model.
       frozen_specs: The PartitionSpecs of the frozen parameters.
       node_metrics: What the nodes report on shared test sets: the metrics of their "own" models,
@@ -121,12 +122,16 @@ class Evaluation:
         return mean, self.recalibrate(mean, statistics)
 
     def recalibrate(self, params: PyTree, statistics: PyTree) -> PyTree:
-        """Updates one model's batch statistics by forward passes on some training batches."""
+        """Recomputes one model's batch statistics by forward passes on some training batches."""
         placement = self._placement
-        for batch in self._recalibration:
+        if not self._recalibration:
+            return statistics
+
+        def update(old: PyTree, batch: PyTree) -> PyTree:
             batch = placement.replicate(batch, placement.row_specs(batch, across_nodes=True))
-            statistics = self._recalibrate(params, statistics, self._frozen, batch)
-        return statistics
+            return self._recalibrate(params, placement.replicate(old), self._frozen, batch)
+
+        return placement.replicate(recompute(update, statistics, self._recalibration))
 
     def lower(
         self, params: PyTree, statistics: PyTree, batch: PyTree

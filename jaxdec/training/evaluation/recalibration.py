@@ -1,0 +1,67 @@
+"""Recomputes batch statistics, whatever the framework and the momentum of their layers."""
+
+import functools
+from collections.abc import Callable, Sequence
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdec._arrays import is_key
+from jaxdec._typing import PyTree
+from jaxdec.errors import warn
+from jaxdec.models.adapters.base import by_name
+
+_Named = dict[str, np.ndarray]
+_NEGLIGIBLE = 0.05  # The weight that the old statistics may keep without a warning.
+
+
+def recompute(
+    update: Callable[[PyTree, PyTree], PyTree], statistics: PyTree, batches: Sequence[PyTree]
+) -> PyTree:
+    """Returns the mean statistics of `batches`, given a forward pass `update(statistics, batch)`.
+
+    A moving average turns s into m s + (1 − m) b, where b is the batch's statistic. A pass from a
+    huge s therefore reveals the momentum m, and a pass from 0 reveals b. If any state follows
+    another rule, as with a counter for bias correction, the batches only continue the old state.
+    """
+    old = by_name(statistics)
+
+    def replaced(values: _Named) -> PyTree:
+        cast = {k: np.full(old[k].shape, x, old[k].dtype) for k, x in values.items()}
+        return jax.tree.unflatten(jax.tree.structure(statistics), (old | cast).values())
+
+    def after(values: _Named, batch: PyTree = batches[0]) -> _Named:
+        return _numbers(update(replaced(values), batch))
+
+    start, new = _numbers(statistics), after({})
+    changed = [k for k in start if not np.array_equal(start[k], new[k])]
+    floats = {
+        k: jnp.finfo(old[k].dtype) for k in changed if jnp.issubdtype(old[k].dtype, jnp.floating)
+    }
+    zeros = {k: np.zeros(()) for k in floats}
+    huge = {k: np.array(2.0 ** (info.maxexp // 3)) for k, info in floats.items()}
+    low, high = after(zeros), after(huge)
+    momenta = {k: np.median((high[k] - low[k]) / huge[k]) for k in floats}
+    momenta = {k: m for k, m in momenta.items() if 0 <= m < 1 - floats[k].eps}
+
+    def is_moving_average(k: str) -> bool:
+        error = abs(momenta[k] * start[k] + low[k] - new[k])
+        return bool(np.all(error <= 8 * float(floats[k].eps) * (abs(start[k]) + abs(low[k]))))
+
+    if all(k in momenta and is_moving_average(k) for k in changed):
+        for batch in batches[1:]:
+            low = jax.tree.map(np.add, low, after(zeros, batch))
+        return replaced({k: low[k] / len(batches) / (1 - m) for k, m in momenta.items()})
+    if (slowest := max(momenta.values(), default=0)) ** len(batches) > _NEGLIGIBLE:
+        warn(
+            f"recalibrate_batches={len(batches)} keeps {slowest ** len(batches):.0%} of the old "
+            "statistics, because the model has other state than plain moving averages; use at "
+            f"least {np.ceil(np.log(_NEGLIGIBLE) / np.log(slowest)):.0f}"
+        )
+    return functools.reduce(update, batches, statistics)
+
+
+def _numbers(tree: PyTree) -> _Named:
+    """Copies all arrays but PRNG keys to the host, in double precision."""
+    return {k: np.asarray(x) * np.float64(1) for k, x in by_name(tree).items() if not is_key(x)}
