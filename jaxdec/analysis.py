@@ -188,7 +188,7 @@ def check(
     if row.needs_tree and not trees.is_tree(topology):
         raise ValueError(f"{algorithm} needs a tree, but got {topology.name}; use binary_tree")
     if row.push_sum and topology.column_stochastic:
-        _check_connected(topology)
+        check_connected(topology)
         return
     if row.zero_gradient is None or topology.n == 1:
         return
@@ -259,7 +259,8 @@ def check_outer(
         )
 
 
-def _check_connected(topology: Topology) -> None:
+def check_connected(topology: Topology) -> None:
+    """Raises ValueError unless every node can reach every other."""
     if topology.means:
         return
     rounds = [edges(topology, phase) for phase in topology.distinct_phases]
@@ -275,18 +276,24 @@ def _check_connected(topology: Topology) -> None:
 
 def _check_mixing(algorithm: str, topology: Topology) -> None:
     """Raises ValueError unless the graph is connected and doubly stochastic."""
-    _check_connected(topology)
+    check_connected(topology)
     if topology.column_stochastic:
         raise ValueError(
             f"{topology.name} is only column-stochastic, so {algorithm} would not preserve the "
             "mean model; use the algorithm sgp, or a doubly stochastic graph"
         )
+    check_columns(algorithm, topology)
+
+
+def check_columns(algorithm: str, topology: Topology) -> None:
+    """Raises ValueError unless the columns of each mixing matrix sum to one."""
     for each in (edges(topology, t) for t in topology.distinct_phases if not topology.is_mean(t)):
         off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
         if off > GIVEN_TOLERANCE:
             raise ValueError(
                 f"{topology.name} is not doubly stochastic (a column sum is off by {off:.2g}), so "
-                f"{algorithm} would not preserve the mean model; make every column sum to one"
+                f"{algorithm} would not preserve the mean model; make every column sum to one, "
+                "as the Metropolis weights of from_networkx do"
             )
 
 

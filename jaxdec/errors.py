@@ -28,6 +28,14 @@ Factory = TypeVar("Factory", bound=Callable[..., Any])
 
 # Their frames can stand between the user's call and a warning.
 _LIBRARIES = {"jaxdec", "jax", "flax", "optax", "absl", *sys.stdlib_module_names}
+# Names from papers, whose closest spelling is another algorithm: the right one, and what it needs.
+_MEANT = {
+    "adpsgd": ("dmsgd", " with engine='async'"),
+    "dadam": ("decentralized_adamw", ""),
+    "adam": ("decentralized_adamw", ""),
+    "accumadam": ("accumulated_adamw", ""),
+    "dpsgd": ("dsgd", " with algorithm.order='awc'"),
+}
 
 
 def suggestion(name: object, choices: Iterable[str]) -> str:
@@ -37,7 +45,13 @@ def suggestion(name: object, choices: Iterable[str]) -> str:
     'did you mean ring? choices: ring, star'
     """
     choices = sorted(choices)
-    close = difflib.get_close_matches(str(name), choices, n=1)
+    letters = "".join(filter(str.isalnum, str(name).lower())).replace("adamw", "adam")
+    meant, needs = _MEANT.get(letters, (None, ""))
+    close = (
+        [f"{meant}{needs}"]
+        if meant in choices
+        else difflib.get_close_matches(str(name), choices, n=1)
+    )
     return (f"did you mean {close[0]}? " if close else "") + f"choices: {', '.join(choices)}"
 
 

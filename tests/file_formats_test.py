@@ -146,6 +146,17 @@ def test_matrices_from_matlab(tmp_path):
         from_matrices(path)
 
 
+@pytest.mark.parametrize("kind", [str, float])
+def test_numbers_from_an_edge_list_are_not_silently_renumbered(kind):
+    ring = nx.parse_edgelist(nx.generate_edgelist(nx.cycle_graph(12)), nodetype=kind)
+    with pytest.warns(UserWarning, match=r"labelled 11\S* becomes node 2.*key=float"):
+        from_networkx(ring)
+    ordered = from_networkx(ring, nodelist=sorted(ring, key=float))
+    assert np.flatnonzero(ordered.matrix(0)[0]).tolist() == [0, 1, 11]
+    from_networkx(nx.path_graph(map(kind, range(12))))
+    from_networkx(nx.path_graph("cab"))
+
+
 def test_nodelist_orders_the_nodes_of_a_graph():
     star = nx.Graph([(2, 0), (2, 1)])
     assert from_networkx(star, nodelist=sorted(star)).matrix(0)[2].all()

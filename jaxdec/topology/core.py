@@ -343,7 +343,7 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
         if off > GIVEN_TOLERANCE and off > _rounding(matrix):
             raise ValueError(
                 f"matrix {phase} is not stochastic: row {row} sums to {sums[row]}, not 1; "
-                "divide each row by its sum"
+                "make rows and columns sum to one, as the Metropolis weights of from_networkx do"
             )
         rounds.append(exchanges_of(_repaired(matrix)))
     return tuple(rounds)

@@ -1,6 +1,6 @@
 """Graphs that stay the same at every step."""
 
-import numbers
+import re
 import reprlib
 from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING
@@ -373,7 +373,8 @@ def from_networkx(graph: "networkx.Graph", nodelist: Iterable[Hashable] | None =
     Args:
       graph: A connected graph. Edge weights are ignored.
       nodelist: The graph's labels in the order of nodes 0, 1, .... The default is the order of
-        `graph.nodes`, with a warning if the labels are integers that differ from their positions.
+        `graph.nodes`, with a warning if the labels are whole numbers, or strings of them, that
+        differ from their positions.
 
     Returns:
       A static, symmetric topology with Metropolis weights.
@@ -400,11 +401,12 @@ def from_networkx(graph: "networkx.Graph", nodelist: Iterable[Hashable] | None =
             f"from_networkx: nodelist={reprlib.repr(labels)} must list each of the graph's "
             f"{len(graph.nodes)} nodes once; use sorted(graph), for example"
         )
-    moved = [label for label, i in index.items() if label != i]
-    if nodelist is None and moved and all(isinstance(x, numbers.Integral) for x in labels):
+    are_numbers = all(re.fullmatch(r"\s*[+-]?\d+(\.0*)?\s*", str(label)) for label in labels)
+    moved = [label for label, i in index.items() if are_numbers and float(str(label)) != i]
+    if nodelist is None and moved:
         warn(
             f"from_networkx: the node labelled {moved[0]} becomes node {index[moved[0]]}, its "
-            "position in graph.nodes; pass nodelist=sorted(graph) to order nodes by label"
+            "position in graph.nodes; pass nodelist=sorted(graph, key=float) to order by label"
         )
     adjacency = np.zeros((len(index), len(index)), bool)
     for a, b in graph.edges():

@@ -276,3 +276,31 @@ def test_mistakes_are_refused_before_a_workdir_is_made(fields, message, tmp_path
     with pytest.raises(ConfigError, match=message):
         fit(**fields, workdir=tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+def test_a_matrix_is_checked_for_the_users_optimizer():
+    links = nx.to_numpy_array(nx.star_graph(N - 1)) + np.eye(N)
+    by_rows = links / links.sum(1, keepdims=True)
+    for fields in ({}, {"local_steps": 2, "outer": optax.sgd(1.0)}):
+        with pytest.raises(ConfigError, match=r"not doubly stochastic.*Metropolis"):
+            fit(topology=by_rows, **fields)
+    # Warnings are errors here, so these runs end before they compile.
+    with pytest.raises(UserWarning, match="not doubly stochastic"):
+        fit(topology=by_rows, optimizer=lambda gossip: jaxdec.algorithms.dsgd(gossip, RATE))
+    with pytest.raises(UserWarning, match="not connected"):
+        fit(topology=np.kron(np.eye(N // 2), np.full((2, 2), 0.5)))
+    fit(topology=by_rows, allow_unstable=True, steps=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [
+        ("ad_psgd", "dmsgd with engine='async'"),
+        ("AD-PSGD", "dmsgd with engine='async'"),
+        ("dadam", "decentralized_adamw"),
+        ("AccumAdamW", "accumulated_adamw"),
+    ],
+)
+def test_a_papers_name_leads_to_its_algorithm(name, meant):
+    with pytest.raises(ConfigError, match=f"did you mean {meant}"):
+        fit(optimizer=name)

@@ -16,7 +16,7 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms, data, errors, models
+from jaxdec import algorithms, analysis, data, errors, models
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
@@ -24,7 +24,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import references
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
-from jaxdec.topology.core import check_neighbours
+from jaxdec.topology.core import MAX_DENSE_NODES, check_neighbours
 from jaxdec.training.configuration import communication, factories, sharing
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import (
@@ -603,7 +603,7 @@ def _check_processes(settings: Settings) -> None:
 
 def _check_stability(config: ConfigDict, settings: Settings) -> None:
     fields = config.algorithm if settings.sync is None else config.outer
-    if config.allow_unstable or fields.name in factories.CUSTOM_ALGORITHMS:
+    if config.allow_unstable or fields.name == factories.ALLREDUCED:
         return
     if settings.graphs is not None:  # Its graphs need not repeat, and are checked one by one.
         if fields.name in algorithms.having(needs_static_symmetric=True):
@@ -612,6 +612,27 @@ def _check_stability(config: ConfigDict, settings: Settings) -> None:
                 "one symmetric matrix, or use gradient_tracking"
             )
         return
+    if fields.name in factories.CUSTOM_ALGORITHMS:
+        _check_own_graph(fields.name, settings)
+        return
     explain = instability if settings.sync is None else outer_instability
     if problem := explain(fields, settings.topology):
         raise ConfigError(f"config: {problem}; or set config.allow_unstable=True to run it anyway")
+
+
+def _check_own_graph(optimizer: str, settings: Settings) -> None:
+    """Checks the user's graph for the user's optimizer, and only warns of what may be intended."""
+    topology, allow = settings.topology, "or set config.allow_unstable=True if that is intended"
+    is_own = settings.topology_name in (factories.CUSTOM, "from_matrices")
+    if not (is_own and any(topology.rounds)) or topology.n > MAX_DENSE_NODES:
+        return
+    try:
+        analysis.check_columns("gossip", topology)
+    except ValueError as error:
+        if optimizer == factories.DECENTRALIZED:
+            raise ConfigError(f"config.topology={error}; {allow}") from None
+        errors.warn(f"config.topology={error}; {allow}")  # A method may correct for the weights.
+    try:
+        analysis.check_connected(topology)
+    except ValueError as error:
+        errors.warn(f"config.topology={error}; {allow}")

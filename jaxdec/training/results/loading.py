@@ -75,7 +75,8 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
         pure = _split_as_saved(folder, config, saved, model)
     else:
         announce_stored_code(config, folder / "config.json")
-        config.lift, config.wire_compression = "simulate", False  # No node will train or send.
+        # No node will train or send.
+        config.update(lift="simulate", wire_compression=False, allow_unstable=True)
         run = frozen.restored(build(config, lazy=True), folder)
         pure = run.model
     arrays = stored_models(folder, saved, pure)
