@@ -176,8 +176,7 @@ def on_mesh(
             )
         return in_place.joined(result, changed)
 
-    if streams.are_separate(platform, _node_count(mesh), mesh.size, disabled):
-        lifted = streams.separated(lifted, exchanges=2)  # The graph is not known here.
+    lifted = streams.choose(platform, _node_count(mesh), mesh.size, disabled).apply(lifted)
     options = compiler.SCHEDULER.get(platform, {}) | (compiler_options or {})
     return Lifted(lifted, donate_argnums, out_shardings, options, disabled)
 
@@ -237,14 +236,8 @@ def xla_options(mesh: Mesh, *, waits_for_gradient: bool = False) -> dict[str, An
       >>> float(jax.jit(jnp.sum, compiler_options=options)(jnp.ones(3)))
       3.0
     """
-    is_sharded = "model" in mesh.axis_names
-    return compiler.options(
-        mesh.devices.flat[0].platform,
-        waits=waits_for_gradient,
-        many=True,  # The number of neighbours is not known here.
-        chained="local" in mesh.axis_names and not is_sharded,
-        sharded=is_sharded,
-    )
+    platform = mesh.devices.flat[0].platform
+    return compiler.for_mesh(platform, mesh.axis_names, waits=waits_for_gradient, many=True)
 
 
 def make_mesh(

@@ -24,6 +24,7 @@ from jaxdec.errors import warn
 from jaxdec.gossip import stacked, wire
 from jaxdec.nodes import mean, xla_options
 from jaxdec.topology import Topology
+from jaxdec.topology.core import most_exchanges
 from jaxdec.xla import (
     cudnn,
     in_place,
@@ -184,7 +185,6 @@ class Step:
         disabled: Collection[str],
     ):
         self.nodes = nodes
-        self.options = xla_options(nodes.mesh, waits_for_gradient=params is None)
         self.sent: list[jax.ShapeDtypeStruct] = []
         self.kind: stacked.Kind = "plain"
         self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
@@ -192,14 +192,12 @@ class Step:
         self._axes = functools.partial(step_arguments.prefix, batch_axes, train_step)
         self._programs: dict[Any, Any] = {}
         self._checked: set[Any] = set()
-        self._traced: Callable[..., Any] = self._all_nodes
-        platform = nodes.mesh.devices.flat[0].platform
-        if streams.are_separate(platform, nodes.n, nodes.mesh.size, disabled):
-            graph = nodes.gossip.topology
-            rounds = [graph.rounds[t] for t in graph.distinct_phases if not graph.is_mean(t)]
-            exchanges = max(map(len, rounds), default=0)
-            self.options |= streams.options(exchanges)
-            self._traced = streams.separated(self._all_nodes, exchanges)
+        mesh, exchanges = nodes.mesh, most_exchanges(nodes.gossip.topology)
+        chosen = streams.choose(
+            mesh.devices.flat[0].platform, nodes.n, mesh.size, disabled, exchanges
+        )
+        self.options = xla_options(mesh, waits_for_gradient=params is None) | chosen.options
+        self._traced = chosen.apply(self._all_nodes)
 
     def __call__(self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any) -> Any:
         program, (state, arguments, seed) = self._prepare(state, (args, kwargs), phase)

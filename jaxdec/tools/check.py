@@ -267,7 +267,7 @@ def check(
     else:
         checks.problems += _check_links(run, sizes, repeats, slow, console)
     train_step = run.train_step()  # All parts use it, so that it is compiled once.
-    if communication.has_second_stream(run.settings, run.placement.platform):
+    if communication.streams_of(run.settings, run.placement.platform).are_separate:
         console.print("trying two streams; --config.disable_passes=second_stream uses one")
         check_steps.try_second_stream(run, train_step)
     console.print("measuring training steps", style="dim")

@@ -278,6 +278,12 @@ def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -
     return (Exchange(tuple(source), weight),)
 
 
+def most_exchanges(topology: Topology) -> int:
+    """Returns the largest number of exchanges in a round that is not a global average."""
+    rounds = enumerate(topology.rounds)
+    return max((len(each) for phase, each in rounds if not topology.is_mean(phase)), default=0)
+
+
 def metropolis(adjacency: np.ndarray) -> np.ndarray:
     """Returns the Metropolis weights 1 / (1 + max(degree_i, degree_j)) of an undirected graph."""
     _check_sparse(adjacency != 0)

@@ -42,7 +42,7 @@ from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import Overlapped, make_node_step
 from jaxdec.training.tasks.objective import MeshObjective, Objective
 from jaxdec.training.tasks.task import Task
-from jaxdec.xla import compiler, overlap, streams
+from jaxdec.xla import compiler, overlap
 from jaxdec.xla.dispatch import Lifted
 from jaxdec.xla.per_node import Simulated
 
@@ -196,8 +196,7 @@ class Run:
         step = (
             make(self.tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
         )
-        if communication.has_second_stream(self.settings, platform):
-            step = streams.separated(step, communication.max_exchanges(self.settings))
+        step = communication.streams_of(self.settings, platform).apply(step)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares
         if has_stages and "overlap" not in self.settings.disable_passes:

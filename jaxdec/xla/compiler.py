@@ -4,7 +4,7 @@
 """
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 Options = dict[str, Any]
@@ -224,6 +224,15 @@ def options(
         if applies:
             found |= more.get(platform, {})
     return found | parse(overrides)
+
+
+def for_mesh(
+    platform: str, axes: Collection[str], overrides: str | None = None, **traffic: bool
+) -> Options:
+    """Returns `options` for a mesh with these axes, which decide `chained` and `sharded`."""
+    sharded = "model" in axes
+    chained = "local" in axes and not sharded
+    return options(platform, overrides, chained=chained, sharded=sharded, **traffic)
 
 
 def parse(overrides: str | None) -> Options:

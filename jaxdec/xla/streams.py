@@ -9,7 +9,7 @@ rounds with several neighbours annotate each transfer instead, as all rounds do 
 import contextlib
 import functools
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jaxlib.version
@@ -20,30 +20,35 @@ from jaxdec.xla.compiler import Options
 _IS_ANNOTATING = jax.make_user_context(False)
 
 
-def are_separate(platform: str, nodes: int, devices: int, disabled: Collection[str]) -> bool:
-    """Returns whether the nodes of a mesh of `devices` gossip on a CUDA stream of their own."""
-    return platform == "gpu" and 1 < nodes < devices and "second_stream" not in disabled
+class Streams(NamedTuple):
+    """How a step gets a second stream: by XLA's `options`, or else by annotations."""
+
+    are_separate: bool
+    options: Options
+
+    def apply(self, step: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a step that uses these streams if it is compiled with `options`."""
+
+        @functools.wraps(step)
+        def annotated(*args: Any, **kwargs: Any) -> Any:
+            with _IS_ANNOTATING(True):
+                return step(*args, **kwargs)
+
+        return annotated if self.are_separate and not self.options else step
 
 
-def options(exchanges: int) -> Options:
-    """Returns the XLA options for a step from `separated`."""
-    if jaxlib.version.__version_info__ < (0, 12, 1) or exchanges > 1:
-        return {}
-    return {"xla_gpu_collective_domain_assignment": "scale_up_fabric"}
+def choose(
+    platform: str, nodes: int, devices: int, disabled: Collection[str], exchanges: int | None = None
+) -> Streams:
+    """Chooses the streams for the nodes of a mesh of `devices`.
 
-
-def separated(step: Callable[..., Any], exchanges: int) -> Callable[..., Any]:
-    """Returns a step that uses two streams if it is compiled for GPUs with `options(exchanges)`.
-
-    `exchanges` is the largest number of `ppermute`s with which a round sends one array.
+    `exchanges` is the largest number of `ppermute`s with which a round sends one array, if known.
     """
-
-    @functools.wraps(step)
-    def annotated(*args: Any, **kwargs: Any) -> Any:
-        with _IS_ANNOTATING(True):
-            return step(*args, **kwargs)
-
-    return step if options(exchanges) else annotated
+    if platform != "gpu" or not 1 < nodes < devices or "second_stream" in disabled:
+        return Streams(False, {})
+    if jaxlib.version.__version_info__ < (0, 12, 1) or exchanges is None or exchanges > 1:
+        return Streams(True, {})
+    return Streams(True, {"xla_gpu_collective_domain_assignment": "scale_up_fabric"})
 
 
 def between_nodes() -> contextlib.AbstractContextManager[Any]:

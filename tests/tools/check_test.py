@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from jaxdec.tools.runtime import spmd
-from jaxdec.training.configuration import communication
 from jaxdec.training.run import TrainStep
 from jaxdec.xla import late_gather, streams
 from tests import runs
@@ -88,8 +87,7 @@ def test_a_step_that_hangs_on_two_streams_names_the_switch(monkeypatch):
         call(*args, **kwargs)
         sys.exit(codes.get(timeout=runs.HANGS))
 
-    monkeypatch.setattr(communication, "has_second_stream", lambda *_: True)
-    monkeypatch.setattr(streams, "options", lambda _: {})
+    monkeypatch.setattr(streams, "choose", lambda *_: streams.Streams(True, {}))
     monkeypatch.setattr(TrainStep, "__call__", hanging)
     monkeypatch.setattr(os, "_exit", codes.put)
     done = runs.call(*CHECK, *QUICK, "--config.nodes=2", "--config.watchdog_seconds=1")

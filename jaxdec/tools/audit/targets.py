@@ -126,9 +126,15 @@ def _gpu(name: str, memory: float, memory_rate: float, link: float, network: flo
     gpu.update(
         threads=threads, cache=cache << 20, shared_memory=shared << 10, block_memory=block << 10
     )
+    return dataclasses.replace(
+        _chip(name, memory, memory_rate, link), network_rate=network, gpu=gpu
+    )
+
+
+def _chip(name: str, memory: float, memory_rate: float, link: float) -> Chip:
     peak = flops.peak(name, "bfloat16")
     assert peak is not None
-    return Chip(peak, memory_rate, link, network, gpu=gpu, memory=int(memory))
+    return Chip(peak, memory_rate, link, None, memory=int(memory))
 
 
 CHIPS = {
@@ -142,19 +148,9 @@ CHIPS = {
         "t4": _gpu("Tesla T4", 16e9, 320e9, link=PCIE_4 / 2, network=ETHERNET),
     },
     "tpu": {
-        "v5e": Chip(
-            flops=197e12, memory=16 * 10**9, memory_rate=819e9, link_rate=50e9, network_rate=None
-        ),
-        "v5p": Chip(
-            flops=459e12,
-            memory=95 * 10**9,
-            memory_rate=2.765e12,
-            link_rate=100e9,
-            network_rate=None,
-        ),
-        "v6e": Chip(
-            flops=918e12, memory=32 * 10**9, memory_rate=1.64e12, link_rate=100e9, network_rate=None
-        ),
+        "v5e": _chip("TPU v5e", 16e9, 819e9, link=50e9),
+        "v5p": _chip("TPU v5p", 95e9, 2.765e12, link=100e9),
+        "v6e": _chip("TPU v6e", 32e9, 1.64e12, link=100e9),
     },
 }
 # Nominal values, not measured ones. Only fractions and ratios are meaningful for a CPU target.

@@ -9,6 +9,7 @@ import math
 from jaxdec._typing import PyTree
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology
+from jaxdec.topology.core import most_exchanges
 from jaxdec.training.configuration.factories import (
     MAX_UNROLLED_MICROBATCHES,
     OVERLAPPING,
@@ -94,30 +95,28 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
     )
 
 
-def has_second_stream(settings: Settings, platform: str) -> bool:
-    """Returns whether transfers between nodes and within a node get separate CUDA streams."""
+def streams_of(settings: Settings, platform: str) -> streams.Streams:
+    """Returns the CUDA streams of a run's transfers."""
     devices = settings.mesh.devices if settings.lift == "mesh" else 1
-    return streams.are_separate(platform, settings.nodes, devices, settings.disable_passes)
+    exchanges = max_exchanges(settings)
+    return streams.choose(platform, settings.nodes, devices, settings.disable_passes, exchanges)
 
 
 def compiler_options(settings: Settings, platform: str = "") -> compiler.Options:
     """Returns the XLA options for a mesh on `platform`, including those that the user set."""
     mesh, gossips = settings.mesh, settings.algorithm.gossips
-    options = _deterministic(settings, platform)
-    if has_second_stream(settings, platform):
-        options = options | streams.options(max_exchanges(settings))
+    options = _deterministic(settings, platform) | streams_of(settings, platform).options
     with as_config_error():
-        return options | compiler.options(
+        return options | compiler.for_mesh(
             platform,
+            [axis for axis, size in mesh.sizes.items() if size > 1],
             settings.compiler_options,
             waits=settings.algorithm.sends_after_gradient,
             many=max_exchanges(settings) > 2 or mesh.devices != settings.nodes,
-            chained=mesh.local > 1 and mesh.model == 1,
             grouped=platform in compiler.IF_IN_GROUPS
             and gossips
             and mesh.devices == mesh.node == settings.nodes
             and _is_grouped(settings.topology),
-            sharded=mesh.model > 1,
         )
 
 
@@ -159,8 +158,7 @@ def max_exchanges(settings: Settings) -> int:
     topology = settings.topology
     if settings.mesh.local > 1 and topology.outer is not None:
         topology = topology.outer
-    rounds = enumerate(topology.rounds)
-    return max((len(each) for phase, each in rounds if not topology.is_mean(phase)), default=0)
+    return most_exchanges(topology)
 
 
 def _is_grouped(topology: Topology) -> bool:
