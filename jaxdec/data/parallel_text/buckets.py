@@ -8,6 +8,7 @@ import numpy as np
 
 from jaxdec.data.dataset import Batch, Dealt, Reshuffled, abstract_batch
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs
+from jaxdec.data.ranges import Ranges
 
 
 class Shape(NamedTuple):
@@ -140,13 +141,20 @@ class BucketedNodeBatches:
         per_step = [len(self._streams[0]) * shape.rows for shape in self.shapes]
         return tuple((self._offsets + self._locate(step)[1] * per_step).tolist())
 
-    def deal(self, parts: Sequence[np.ndarray], step: int, rows: Sequence[int]) -> None:
-        """From `step` on, continues the order of other nodes that had `parts` and took `rows`."""
+    def deal(
+        self,
+        parts: Sequence[np.ndarray],
+        step: int,
+        rows: Sequence[int],
+        left_out: Sequence[Ranges] = (),
+    ) -> None:
+        """Like `NodeBatches.deal`."""
         nodes = len(self._streams[0])
         self._offsets += np.subtract(rows, self.rows_before(step))
+        left_out = left_out or [()] * len(rows)
         self._streams = [
-            [Dealt(streams, offset + node, nodes) for node in range(nodes)]
-            for streams, offset in zip(self._streams_of(parts), self._offsets, strict=True)
+            [Dealt(streams, self._offsets[b] + node, nodes, left_out[b]) for node in range(nodes)]
+            for b, streams in enumerate(self._streams_of(parts))
         ]
 
     def _streams_of(self, parts: Sequence[np.ndarray]) -> list[list[Reshuffled]]:
