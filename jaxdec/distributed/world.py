@@ -399,6 +399,8 @@ def connect(
         "config.engine='async' or 'host' under mpirun needs mpi4py: pip install 'jaxdec[async]'"
     )
     os.environ.update(TCP | os.environ)
+    if environment.get("OMPI_COMM_WORLD_LOCAL_SIZE") == str(size):
+        os.environ.setdefault("OMPI_MCA_btl", "self,sm")  # TCP would listen on all interfaces.
     _start_mpi(size, timeout)
     from mpi4py import MPI
 

@@ -241,6 +241,17 @@ def test_a_job_on_one_host_listens_only_on_loopback(cluster, tmp_path):
     assert {host for host, _ in found - others} <= {"127.0.0.1", "[::ffff:127.0.0.1]"}
 
 
+@pytest.mark.weekly(reason="repeats the test above for the MPI engines")
+def test_mpi_workers_on_one_host_open_no_port(cluster, tmp_path):
+    script, _ = _script(
+        tmp_path, "import os, jaxdec; jaxdec.initialize(engine='host'); os.system('ss -ltnp')"
+    )
+    launch = "python", "-m", "jaxdec", "launch", "--processes=2", "--engine=host"
+    output = cluster.hosts[0].run(*launch, script)
+    assert "prterun" in output
+    assert '"python' not in output
+
+
 def test_a_hostname_that_resolves_to_loopback_is_named(cluster):
     """The error comes through JAX's service, so the other host has reached both ports."""
     cluster.hosts[0].path("/run/hosts").write_text(f"127.0.1.1 host0\n{NETWORK}.3 host1\n")
