@@ -13,7 +13,7 @@ from jaxdec.gossip import Gossip
 class DataParallelState(NamedTuple):
     """The state of `data_parallel` in "int4"."""
 
-    wrapped_state: optax.OptState  # That of the optimizer.
+    wrapped_state: optax.OptState  # The state of the wrapped optimizer.
     feedback: FeedbackState
 
 

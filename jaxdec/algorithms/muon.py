@@ -22,7 +22,7 @@ from jaxdec.gossip import Gossip
 EMBEDDINGS_AND_HEADS = r"embed|(^|[._])(positions|wte|wpe|head|classifier|logits)(\.|$)"
 
 _ITERATIONS = 5
-_RMS = 0.2  # Of an update, as is typical of Adam.
+_RMS = 0.2  # The root mean square of an update, as is typical of Adam.
 # The products of matrices with at most this many rows or columns, such as LoRA's factors, are too
 # small to fill a device, so all layers of a stack are multiplied at once.
 _THIN = 64

@@ -40,7 +40,7 @@ FOREVER = 10**9  # Milliseconds. The control sockets end a wait for a lost proce
 
 
 _watch: Watch | None = None  # Global, like the state of jax.distributed.
-_hostnames: list[str] = []  # Of each process, once they are connected.
+_hostnames: list[str] = []  # Each process's hostname, once all are connected.
 _collectives = itertools.count()  # Numbers the collectives, which all processes call in order.
 
 

@@ -34,7 +34,7 @@ class Round:
     key: jax.Array | None  # For a randomized wire format.
     layout: list[tuple[tuple[int, ...], PartitionSpec]]  # Of each array of the stacked state.
     sent: list[jax.ShapeDtypeStruct] = dataclasses.field(default_factory=list)  # In the first call.
-    kind: Kind = "plain"  # Of that call.
+    kind: Kind = "plain"  # The kind of that call.
 
     def note(self, arrays: Arrays) -> None:
         """Records one node's arrays in a call of gossip."""

@@ -23,7 +23,7 @@ from jaxdec.peers.nats_session import NatsDialer
 
 FORMAT = 1
 FIRST_MEMBER = "default"
-BUDGET_SHARE = 0.75  # Of the space that is free or holds the hub's runs.
+BUDGET_SHARE = 0.75  # The hub's share of the space that is free or holds the hub's runs.
 # The peers keep to the budget. The server gets no limit, because at its limit it would refuse
 # records too, and because version 2.9 counts purged messages towards it.
 SERVER_LIMIT = 2**60

@@ -52,7 +52,7 @@ WORK_SECONDS = 10.0  # A peer records its work this often, for the time after it
 START_SECONDS = 30.0  # A peer that starts tries this long to reach the hub.
 STUCK_SECONDS = 60.0  # A loop is stuck if it is silent for longer than this,
 STUCK_STEPS = 10  # and than this many of its steps.
-UPDATES_SHARE = 0.25  # Of the space that a run can use, for the updates of past rounds.
+UPDATES_SHARE = 0.25  # The share of a run's space that holds the updates of past rounds.
 
 
 class Report(TypedDict, total=False):

@@ -21,7 +21,7 @@ _MAGIC = b"jaxdec"
 FORMAT = 1
 _HEADER = struct.Struct("<6sHQd")  # The magic, the format and the fields of `Header`.
 _REQUEST = struct.Struct("<H?QQQ")
-ALIGNMENT = 64  # Of each array, so that XLA can use the mapped file without a copy.
+ALIGNMENT = 64  # Arrays are aligned so that XLA can use the mapped file without a copy.
 REQUEST_BYTES = _REQUEST.size
 
 

@@ -7,7 +7,7 @@ from typing import Literal
 
 from jaxdec.peers.records import LAG, Timing, Tuning
 
-MAX_ENTRIES = 1000  # Of a run's history, which every joiner reads.
+MAX_ENTRIES = 1000  # The length limit of a run's history, which every joiner reads.
 MIN_ROUNDS = 20  # With local_steps="auto", a run exchanges its whole model at least this often.
 PATIENCE_SECONDS = 10.0  # The shortest wait for a peer that is alive but has not finished a round.
 ROUND_TRIPS = 8  # To the hub, from asking for the next round until all peers know of it.

@@ -17,7 +17,7 @@ LEASE_SECONDS = 15.0
 LAG = 2  # A peer whose model is more than this many rounds old must catch up.
 MAX_NODES = 10_000
 MAX_TEXT = 2000
-NAME = r"[A-Za-z0-9_-]{1,32}"  # Of a run or a member. Both become parts of NATS subjects.
+NAME = r"[A-Za-z0-9_-]{1,32}"  # The names of runs and members become parts of NATS subjects.
 
 PeerId = Annotated[str, re.compile(rf"{NAME}\.[0-9a-f]{{8}}")]  # The member, and a random part.
 FileName = Annotated[str, re.compile(NAME)]
@@ -37,8 +37,8 @@ class MessageError(ValueError):
 class Speed:
     """What a peer has measured for `local_steps="auto"`. Its link's fields are 0 until then."""
 
-    step_seconds: float  # Or 0 for a later peer, whose training shows it.
-    exchange_seconds: float  # For which an exchange of the whole model blocks the steps.
+    step_seconds: float  # A peer that joins later reports 0, and times its real steps instead.
+    exchange_seconds: float  # How long an exchange of the whole model blocks the steps.
     uplink: float = 0.0  # Bytes per second.
     downlink: float = 0.0
     round_trip: float = 0.0
@@ -129,12 +129,12 @@ class Lease:
     phase: Phase = "joining"
     generation: Count = 0
     round: Count = 0
-    metrics: dict[str, float] = dataclasses.field(default_factory=dict)  # Of its latest steps.
+    metrics: dict[str, float] = dataclasses.field(default_factory=dict)  # The peer's latest metrics.
     examples_per_second: float = 0.0
     waiting: float = 0.0  # The fraction of its time that it has waited for others or for the hub.
     sent: Count = 0  # Bytes of models and checkpoints.
     received: Count = 0
-    route: Literal["hub", "direct"] | None = None  # Of its latest fetch.
+    route: Literal["hub", "direct"] | None = None  # The route of the peer's latest fetch.
     step: Count = 0  # The run's step at which its model was last current.
     usual_update: float = 0.0  # See `outliers.Sizes`.
     largest_update: float = 0.0
@@ -146,7 +146,7 @@ class Lease:
     examples: Count = 0  # The size of its dataset, or 0 if that is unknown.
     needs_from: Count = 0  # The oldest round that it has yet to apply, or 0 if there is none.
     is_checked: bool = True  # Whether its updates may be left out for their size.
-    late: tuple[Late, ...] = ()  # Its late updates that are not yet read.
+    late: tuple[Late, ...] = ()  # The peer's late updates that are not yet read.
 
     @property
     def speed_at_work(self) -> float:

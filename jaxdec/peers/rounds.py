@@ -134,7 +134,7 @@ class Rounds:
 
         self._round = _Round(number=0, first_step=0, opened_at=0, entered=peer.now())
         self._position = step  # The run's step, as far as this peer knows.
-        self._entries = 0  # Of the run's history, which the observer has received.
+        self._entries = 0  # The entries of the run's history that the observer has received.
         self._fresh_after: int | None = None  # The steps before the inner optimizer began afresh.
         self._stops = False  # Whether the observer has asked to end the run.
 

@@ -52,7 +52,7 @@ class _Source:
     peer: str
     number: int
     pace: Pace
-    rate: float = 0.0  # Of its latest share, in bytes per second.
+    rate: float = 0.0  # The speed of the latest share, in bytes per second.
 
 
 class StateCopy:

@@ -19,8 +19,8 @@ class Findings(NamedTuple):
     """The results of `read`, as indices into the arrays of the state."""
 
     unchanged: set[int]  # The step returns these as they were, apart from gossip.
-    repeated: set[int]  # It updates these parameters several times.
-    gossiped: set[int]  # Its optimizer sends these before any change.
+    repeated: set[int]  # The step updates these parameters several times.
+    gossiped: set[int]  # The optimizer sends these parameters before any change.
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

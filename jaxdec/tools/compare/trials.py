@@ -256,7 +256,8 @@ class _Device:
     def __init__(self, device: jax.Device | None):
         self._device = device
         self._programs: dict[Hashable, batched.Programs | None] = {}
-        self._copies: dict[int, tuple[jax.Array, jax.Array]] = {}  # The original keeps its id.
+        # Frozen arrays and their copies, by id. Holding an array keeps its id from being reused.
+        self._copies: dict[int, tuple[jax.Array, jax.Array]] = {}
 
     @contextlib.contextmanager
     def scope(self, family: Family) -> Iterator[None]:

@@ -10,7 +10,7 @@ from jaxdec import topology as topologies
 from jaxdec.distributed import engine_table
 from jaxdec.topology import Topology, pairs
 
-Fields = dict[str, Any]  # Those of `config.topology`.
+Fields = dict[str, Any]  # The fields of `config.topology`.
 
 _OF_ANY_GRAPH = ("lazy", "mean_every", "drop_probability")
 

@@ -68,7 +68,7 @@ class SmallEvaluation(evaluate.Evaluation):
         if not self._merges(params, statistics):
             return functools.partial(super().__call__, params, statistics, step, weights)
         models = params, statistics, self._frozen
-        rows = collections.defaultdict(list)  # Of each batch, by test set.
+        rows = collections.defaultdict(list)  # The size of each batch, by test set.
         calls = collections.defaultdict(list)
         latest: Callable[[], Any] = tuple
         for name, batches in self.test_sets.items():
