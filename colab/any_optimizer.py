@@ -124,6 +124,11 @@ if not (is_installed and importlib.util.find_spec("jaxdec")):
 core = ("jax", "jaxlib", "flax", "optax", "numpy", "scipy", "matplotlib")
 check_not_replaced({name: sys.modules[name].__version__ for name in core if name in sys.modules})
 
+# %% [markdown]
+# The next cell asks for eight CPU devices, which JAX allows only before its first computation. If
+# JAX has already started, the cell raises a `RuntimeError`. Then restart the session (in Colab:
+# Runtime > Restart session), and run this notebook's cells before any other code.
+
 # %%
 import functools
 

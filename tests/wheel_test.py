@@ -67,7 +67,9 @@ def options(python, tmp_path):
 @pytest.mark.parametrize("notebook", NOTEBOOKS, ids=lambda path: path.stem)
 def test_a_notebook_installs_an_uploaded_wheel_and_runs(notebook, wheel, python, options):
     shutil.copy(wheel, options["cwd"])
-    copy = shutil.copy(notebook, options["cwd"])
+    copy = options["cwd"] / notebook.name
+    copy.write_text(notebook.read_text().replace(r'SETTING = \"cpu\"', r'SETTING = \"trial\"'))
+    options["env"]["TFDS_DATA_DIR"] = str(options["cwd"] / "data")
     _run(python, "-m", "pytest", "--nbmake", f"--nbmake-timeout={runs.HANGS}", copy, **options)
     assert _run(python, "-c", IMPORTED, **options).startswith(str(python.parent.parent))
 

@@ -129,7 +129,7 @@ class Lease:
     phase: Phase = "joining"
     generation: Count = 0
     round: Count = 0
-    metrics: dict[str, float] = dataclasses.field(default_factory=dict)  # The peer's latest metrics.
+    metrics: dict[str, float] = dataclasses.field(default_factory=dict)  # The latest metrics.
     examples_per_second: float = 0.0
     waiting: float = 0.0  # The fraction of its time that it has waited for others or for the hub.
     sent: Count = 0  # Bytes of models and checkpoints.

@@ -1,0 +1,275 @@
+# ---
+# jupyter:
+#   jupytext:
+#     formats: ipynb,py:percent
+#     text_representation:
+#       extension: .py
+#       format_name: percent
+#       format_version: '1.3'
+#       jupytext_version: 1.19.6
+#   kernelspec:
+#     display_name: Python 3
+#     language: python
+#     name: python3
+# ---
+
+# %% [markdown]
+# # Three papers in three plots
+#
+# Each section compares one paper's method with its baselines on a small problem:
+#
+# 1. **Decentralized Adam** ([arXiv 2410.11998](https://arxiv.org/abs/2410.11998)) on small batches.
+# 2. **DecentLaM** ([arXiv 2104.11981](https://arxiv.org/abs/2104.11981)) on non-IID data.
+# 3. **AD-PSGD** ([arXiv 1710.06952](https://arxiv.org/abs/1710.06952)) with a slow worker.
+
+# %% [markdown]
+# The next cell installs jaxdec, which is not on PyPI. It uses the clone that holds this notebook,
+# or a wheel in its folder, and otherwise asks for the wheel that `pip wheel --no-deps .` builds in
+# a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
+
+# %%
+# @title Install jaxdec { display-mode: "form" }
+SOURCE = ""  # @param {type:"string"}
+import glob
+import importlib.metadata
+import importlib.util
+import os
+import pathlib
+import shutil
+import subprocess
+import sys
+import tempfile
+
+
+def ask_for_source():
+    try:
+        from google.colab import files
+    except ImportError:
+        return input("The path of jaxdec's wheel or clone, or a git+https:// URL: ").strip()
+    print("Choose jaxdec's wheel. `pip wheel --no-deps .` builds it in a clone.")
+    return next((name for name in files.upload() if name.endswith(".whl")), "")
+
+
+def source_url():
+    here = pathlib.Path.cwd()
+    clones = [x for x in (here, *here.parents) if (x / "jaxdec" / "__init__.py").exists()]
+    clones = [x for x in clones if (x / "pyproject.toml").exists()]
+    wheels = sorted(here.glob("jaxdec-*.whl"), key=os.path.getmtime, reverse=True)
+    source = SOURCE or str(next(iter(clones + wheels), "")) or ask_for_source()
+    if "://" in source:
+        return source
+    path = pathlib.Path(source).expanduser()
+    if source and (path.is_file() or (path / "pyproject.toml").exists()):
+        return path.resolve().as_uri()
+    raise FileNotFoundError(
+        f"{source!r} is no clone or wheel of jaxdec; upload a wheel to {here}, or set SOURCE to "
+        "the path of a clone or wheel, or to a git+https:// URL"
+    )
+
+
+def accelerator_extra():
+    if shutil.which("nvidia-smi"):
+        return "[cuda13]" if importlib.util.find_spec("jax_cuda13_plugin") else "[cuda12]"
+    has_tpu = "TPU_ACCELERATOR_TYPE" in os.environ or glob.glob("/dev/accel[0-9]*")
+    return "[tpu]" if has_tpu or glob.glob("/dev/vfio/[0-9]*") else ""
+
+
+def imported_versions():
+    modules = [name.replace(".", "/") for name in list(sys.modules)]
+    files = {name + ending for name in modules for ending in (".py", "/__init__.py")}
+    versions = {}
+    for package in importlib.metadata.distributions():
+        record = (package.read_text("RECORD") or "").splitlines()
+        if any(line.partition(",")[0] in files for line in record):
+            versions[package.name] = importlib.metadata.version(package.name)
+    return versions
+
+
+def check_not_replaced(versions):
+    for package, imported in versions.items():
+        if imported != (installed := importlib.metadata.version(package)):
+            raise RuntimeError(
+                f"{package} {installed} is installed, but {imported} is already imported; restart "
+                "the session (in Colab: Runtime > Restart session) and run all cells again"
+            )
+
+
+def install(*requirements):
+    print("Installing", *requirements)
+    pip = [sys.executable, "-m", "pip", "install"]
+    imported = imported_versions()
+    # Replacing an imported package, such as NumPy, costs a restart, so pip first tries to keep all.
+    with tempfile.TemporaryDirectory() as folder:
+        keep = pathlib.Path(folder, "imported.txt")
+        keep.write_text("".join(f"{name}=={version}\n" for name, version in imported.items()))
+        done = subprocess.run([*pip, "-c", keep, *requirements], capture_output=True, text=True)
+    if done.returncode:
+        done = subprocess.run([*pip, *requirements], capture_output=True, text=True)
+    if done.returncode:
+        raise RuntimeError(f"pip could not install {' '.join(requirements)}:\n{done.stderr}")
+    importlib.invalidate_caches()
+    check_not_replaced(imported)
+
+
+# A clone in the current folder can be imported, but has neither dependencies nor a command.
+is_installed = any(importlib.metadata.distributions(name="jaxdec"))
+if not (is_installed and importlib.util.find_spec("jaxdec")):
+    install(f"jaxdec{accelerator_extra()} @ {source_url()}")
+
+# They may also have been replaced before this run of the cell.
+core = ("jax", "jaxlib", "flax", "optax", "numpy", "scipy", "matplotlib")
+check_not_replaced({name: sys.modules[name].__version__ for name in core if name in sys.modules})
+
+# %% [markdown]
+# ## The setting
+#
+# One device simulates all nodes, in float32, and nothing is downloaded. With `"cpu"`, the notebook
+# takes a few minutes. `"gpu"` has more nodes, wider models, longer runs and more seeds, and
+# `"trial"` only checks that the cells run. The text describes the results of `"cpu"`. In each plot,
+# a band is one standard error over the seeds.
+
+# %%
+SETTING = "cpu"  # @param ["cpu", "gpu", "trial"]
+NODES, WIDTH, STEPS, SEEDS = {
+    "cpu": (8, 32, 400, 3),
+    "gpu": (16, 256, 2000, 5),
+    "trial": (4, 8, 2, 1),
+}[SETTING]
+
+# %%
+import optax
+from flax import nnx
+from IPython.display import display
+
+import jaxdec
+
+
+def compare(model, loss, dataset, variants, steps=STEPS, **options):
+    """Trains each variant with each seed, and prints the final test metrics of the mean models."""
+    options |= dict(train=dataset.train, test=dataset.test, nodes=NODES, seeds=SEEDS, steps=steps)
+    options |= dict(eval_every=max(steps // 20, 5), eval_nodes=False, lift="simulate")
+    study = jaxdec.compare(model, loss, variants=variants, verbose=False, **options)
+    print(study)
+    return study
+
+
+# %% [markdown]
+# ## Decentralized Adam, with and without accumulation
+#
+# Each node runs Adam on its own small batch, so its second moment is noisier than under all-reduce.
+# The accumulated variant updates its moments from the mean gradient of a window of steps. Here a
+# model predicts the next character of Python's standard library, with two examples per node.
+
+# %%
+prepare = [sys.executable, "-m", "jaxdec", "data", "prepare", "stdlib"]
+subprocess.run(prepare, check=True, stdout=subprocess.DEVNULL)
+
+
+def character_model(rngs):
+    return nnx.Sequential(
+        nnx.Embed(256, 8, embedding_init=nnx.initializers.normal(1), rngs=rngs),
+        lambda x: x.reshape(len(x), -1),
+        nnx.Linear(4 * 8, WIDTH, rngs=rngs),
+        nnx.relu,
+        nnx.Linear(WIDTH, 256, rngs=rngs),
+    )
+
+
+def next_character(model, batch):
+    logits, following = model(batch["inputs"]), batch["labels"][:, -1]
+    return optax.softmax_cross_entropy_with_integer_labels(logits, following).mean()
+
+
+adam = dict(learning_rate=0.016, b2=0.98)
+study = compare(
+    character_model,
+    next_character,
+    jaxdec.data.load("stdlib", context=4),
+    {
+        "all-reduce Adam": dict(algorithm=dict(name="allreduce", optimizer="adamw", **adam)),
+        "decentralized Adam": dict(algorithm=dict(name="decentralized_adamw", **adam)),
+        "with accumulation": dict(algorithm=dict(name="accumulated_adamw", window=4, **adam)),
+    },
+    steps=5 * STEPS,
+    batch_size=2 * NODES,
+    schedule=dict(name="cosine", warmup_steps=STEPS // 2, end=0.1),
+    eval_examples=10_000,
+    eval_batch=2_000,
+)
+figure = study.plot()
+figure.axes[0].set(title="Adam on small local batches", ylim=(None, 3))
+display(figure)
+
+# %% [markdown]
+# Accumulation closes most of the gap to all-reduce. The gap is this large because `b2=0.98`
+# averages over few examples. With `b2=0.999`, accumulation matters much less.
+#
+# ## DecentLaM on non-IID data
+#
+# Now the nodes form a ring, and each has only a few of the ten digits. Momentum amplifies the
+# pull of a node's own data, but not the gossip that holds the nodes together. DecentLaM applies
+# momentum to both. The batches are large, so that this bias outweighs the gradients' noise.
+
+# %%
+digits = jaxdec.data.load("digits")
+
+
+def classifier(rngs):
+    return jaxdec.models.Mlp((8, 8, 1), 10, hidden=(WIDTH,), rngs=rngs)
+
+
+study = compare(
+    classifier,
+    jaxdec.make_loss(),
+    digits,
+    {
+        "all-reduce": dict(optimizer="allreduce"),
+        "decentralized momentum SGD": dict(optimizer="dmsgd", topology="ring"),
+        "DecentLaM": dict(optimizer="decentlam", topology="ring"),
+    },
+    algorithm=dict(learning_rate=0.1, momentum=0.9),
+    data=dict(partition="by_class"),
+    batch_size=64 * NODES,
+)
+figure = study.plot()
+figure.axes[0].set(title="Momentum on non-IID data", ylim=(None, 1))
+display(figure)
+
+# %% [markdown]
+# DecentLaM catches up with all-reduce, and sends the same bytes as decentralized momentum SGD. The
+# notebook `momentum_bias` explains why.
+#
+# ## AD-PSGD with a straggler
+#
+# One worker is ten times slower than the others. All-reduce waits for it in every step, and so does
+# synchronous gossip (D-PSGD), because its neighbours do. In AD-PSGD, workers average in pairs and
+# never wait for each other's gradients. The time comes from a virtual clock, on which a gradient
+# normally takes 0.1 seconds. All methods compute the same number of gradients.
+
+# %%
+study = compare(
+    classifier,
+    jaxdec.make_loss(),
+    digits,
+    {
+        "all-reduce": dict(algorithm="allreduce"),
+        "D-PSGD": dict(topology="ring"),
+        "AD-PSGD": dict(engine="async", topology="ring"),
+    },
+    steps=STEPS // 2,
+    optimizer=optax.sgd(0.1),
+    batch_size=16 * NODES,
+    clock=dict(seconds=0.1),
+    asynchronous=dict(slow_factor=10.0),
+)
+figure = study.plot(x="seconds")
+figure.axes[0].set(title="One worker is ten times slower")
+display(figure)
+
+# %% [markdown]
+# AD-PSGD reaches a similar loss in a fraction of the time, because the fast workers compute most
+# of the gradients. That suits IID data. Otherwise, the slow worker's data would count less.
+#
+# These runs are small, and the methods in each plot share one learning rate. To tune it for each
+# method, pass `learning_rates` to `jaxdec.compare`. In the repository, `experiments/CLAIMS.md`
+# compares the papers' claims with our studies.
