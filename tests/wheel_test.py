@@ -68,7 +68,11 @@ def options(python, tmp_path):
 def test_a_notebook_installs_an_uploaded_wheel_and_runs(notebook, wheel, python, options):
     shutil.copy(wheel, options["cwd"])
     copy = options["cwd"] / notebook.name
-    copy.write_text(notebook.read_text().replace(r'SETTING = \"cpu\"', r'SETTING = \"trial\"'))
+    text = notebook.read_text()
+    if notebook.stem == "three_papers":  # A few steps of each paper's method, without baselines.
+        text = text.replace(r"SETTING = \"cpu\"", r"SETTING = \"trial\"")
+        text = text.replace("variants=variants", "variants=dict([variants.popitem()])")
+    copy.write_text(text)
     options["env"]["TFDS_DATA_DIR"] = str(options["cwd"] / "data")
     _run(python, "-m", "pytest", "--nbmake", f"--nbmake-timeout={runs.HANGS}", copy, **options)
     assert _run(python, "-c", IMPORTED, **options).startswith(str(python.parent.parent))
