@@ -287,6 +287,8 @@ def _check_mixing(algorithm: str, topology: Topology) -> None:
 
 def check_columns(algorithm: str, topology: Topology) -> None:
     """Raises ValueError unless the columns of each mixing matrix sum to one."""
+    if topology.column_stochastic:
+        return
     for each in (edges(topology, t) for t in topology.distinct_phases if not topology.is_mean(t)):
         off = np.abs(np.bincount(each.source, each.weight, topology.n) - 1).max()
         if off > GIVEN_TOLERANCE:

@@ -290,6 +290,8 @@ def test_a_matrix_is_checked_for_the_users_optimizer():
     with pytest.raises(UserWarning, match="not connected"):
         fit(topology=np.kron(np.eye(N // 2), np.full((2, 2), 0.5)))
     fit(topology=by_rows, allow_unstable=True, steps=1)
+    push_sum = functools.partial(jaxdec.algorithms.sgp, learning_rate=RATE)
+    fit(topology=topology.column_stochastic(by_rows.T), optimizer=push_sum, steps=1)
 
 
 @pytest.mark.parametrize(
