@@ -18,6 +18,7 @@ import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdec import stacking
+from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.gossip import shared_devices
 from jaxdec.gossip.wire import sum_dtype
@@ -175,8 +176,7 @@ def on_mesh(
             )
         return in_place.joined(result, changed)
 
-    if streams.are_separate(platform, _node_count(mesh), mesh.size, disabled):
-        lifted = streams.separated(lifted, exchanges=2)  # The graph is not known here.
+    lifted = streams.choose(platform, _node_count(mesh), mesh.size, disabled).apply(lifted)
     options = compiler.SCHEDULER.get(platform, {}) | (compiler_options or {})
     return Lifted(lifted, donate_argnums, out_shardings, options, disabled)
 
@@ -236,14 +236,8 @@ def xla_options(mesh: Mesh, *, waits_for_gradient: bool = False) -> dict[str, An
       >>> float(jax.jit(jnp.sum, compiler_options=options)(jnp.ones(3)))
       3.0
     """
-    is_sharded = "model" in mesh.axis_names
-    return compiler.options(
-        mesh.devices.flat[0].platform,
-        waits=waits_for_gradient,
-        many=True,  # The number of neighbours is not known here.
-        chained="local" in mesh.axis_names and not is_sharded,
-        sharded=is_sharded,
-    )
+    platform = mesh.devices.flat[0].platform
+    return compiler.for_mesh(platform, mesh.axis_names, waits=waits_for_gradient, many=True)
 
 
 def make_mesh(
@@ -345,7 +339,7 @@ def mean(tree: PyTree) -> PyTree:
     """
 
     def leaf_mean(x: jax.Array) -> jax.Array:
-        if stacking.is_key(x) or x.dtype == bool:
+        if is_key(x) or x.dtype == bool:
             return x[0]
         if not jnp.issubdtype(x.dtype, jnp.integer):
             return jnp.mean(x, axis=0, dtype=sum_dtype(x.dtype)).astype(x.dtype)

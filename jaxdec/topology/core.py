@@ -278,6 +278,12 @@ def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -
     return (Exchange(tuple(source), weight),)
 
 
+def most_exchanges(topology: Topology) -> int:
+    """Returns the largest number of exchanges in a round that is not a global average."""
+    rounds = enumerate(topology.rounds)
+    return max((len(each) for phase, each in rounds if not topology.is_mean(phase)), default=0)
+
+
 def metropolis(adjacency: np.ndarray) -> np.ndarray:
     """Returns the Metropolis weights 1 / (1 + max(degree_i, degree_j)) of an undirected graph."""
     _check_sparse(adjacency != 0)
@@ -343,7 +349,7 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
         if off > GIVEN_TOLERANCE and off > _rounding(matrix):
             raise ValueError(
                 f"matrix {phase} is not stochastic: row {row} sums to {sums[row]}, not 1; "
-                "divide each row by its sum"
+                "make rows and columns sum to one, as the Metropolis weights of from_networkx do"
             )
         rounds.append(exchanges_of(_repaired(matrix)))
     return tuple(rounds)

@@ -15,9 +15,10 @@ from jaxdec import algorithms, data
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import prefetch, sources
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip
 from jaxdec.models import sharding
+from jaxdec.models.adapters.base import by_name
 from jaxdec.models.gpt import Gpt, Origin
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology
@@ -41,7 +42,7 @@ from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import Overlapped, make_node_step
 from jaxdec.training.tasks.objective import MeshObjective, Objective
 from jaxdec.training.tasks.task import Task
-from jaxdec.xla import compiler, overlap, streams
+from jaxdec.xla import compiler, overlap
 from jaxdec.xla.dispatch import Lifted
 from jaxdec.xla.per_node import Simulated
 
@@ -124,6 +125,12 @@ class Run:
                 "because an all-reduce of gradients never averages models; use "
                 "config.local_steps=1 with the outer optimizer 'fedavg' on the topology 'complete'"
             )
+        has_statistics = by_name(self.model.statistics).keys() - self.objective.assigned_state
+        if settings.participation < 1 and has_statistics and not settings.recalibrate_batches:
+            warn(
+                f"with participation={settings.participation}, the mean model averages outdated "
+                "batch statistics of absent nodes; set recalibrate_batches=10 to recompute them"
+            )
         own = []
         if settings.weight_nodes == "examples":
             own = sources.sizes(self.dataset, self.parts, self.own_nodes, settings.node_batch_size)
@@ -189,8 +196,7 @@ class Run:
         step = (
             make(self.tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
         )
-        if communication.has_second_stream(self.settings, platform):
-            step = streams.separated(step, communication.max_exchanges(self.settings))
+        step = communication.streams_of(self.settings, platform).apply(step)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares
         if has_stages and "overlap" not in self.settings.disable_passes:

@@ -9,10 +9,11 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend import core
+from jax.extend import backend, core
 from jax.interpreters import partial_eval
 
 from jaxdec import errors
+from jaxdec._arrays import is_key
 
 
 def dce_jaxpr(
@@ -58,8 +59,7 @@ def program_key(lowered: jax.stages.Lowered) -> str:
         return uuid.uuid4().hex
 
     def digest(x: Any) -> str:
-        is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
-        x = jax.random.key_data(x) if is_key else x
+        x = jax.random.key_data(x) if is_key(x) else x
         parts = [each.data for each in x.addressable_shards] if isinstance(x, jax.Array) else [x]
         return "".join(hashlib.sha256(np.asarray(part).tobytes()).hexdigest() for part in parts)
 
@@ -98,6 +98,23 @@ def cudnn_attention() -> list[tuple[core.Primitive, Callable[..., Any]]]:
 
     names = (f"_dot_product_attention_{way}_p_wrapper" for way in ("fwd", "bwd"))
     return [(p := getattr(module, name), mlir._lowerings[p].rule) for name in names]
+
+
+def bind_cpu_collectives(client: Any, address: str) -> None:
+    """Makes Gloo listen at `address` instead of the hostname's, once JAX's backends start."""
+    try:
+        from jax._src.xla_bridge import make_cpu_client
+        from jaxlib._jax import make_gloo_tcp_collectives
+    except ImportError:
+        consequence = "CPU collectives listen at the hostname's address"
+        errors.warn(errors.unsupported("jax", "Gloo's factories", consequence), RuntimeWarning)
+        return
+
+    def make() -> Any:
+        return make_cpu_client(make_gloo_tcp_collectives(client, hostname=address))
+
+    if jax.config.values.get("jax_cpu_collectives_implementation") == "gloo":
+        backend.register_backend_factory("cpu", make, fail_quietly=False)
 
 
 def is_tracing() -> bool:
