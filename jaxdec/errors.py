@@ -149,13 +149,15 @@ class TrainingDivergedError(RuntimeError):
 class TrainingInterruptedError(RuntimeError):
     """Training stopped on SIGTERM, after saving a checkpoint if the run has a workdir."""
 
-    def __init__(self, step: int, is_saved: bool = True):
-        self.step = step
+    def __init__(self, step: int, is_saved: bool = True, *, is_on_hub: bool = False):
+        self.step, self.is_on_hub = step, is_on_hub
         outcome = (
             "the state is saved; run the same command to resume"
             if is_saved
             else "nothing is saved, because the run has no workdir; pass one to be able to resume"
         )
+        if is_on_hub:
+            outcome = "the hub or other peers keep the run; run the same command to rejoin it"
         super().__init__(f"SIGTERM at step {step}; {outcome}")
 
 

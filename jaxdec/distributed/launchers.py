@@ -15,8 +15,8 @@ from jaxdec.xla import platforms
 # Variables of Open MPI, Slurm and Kubernetes.
 SIZE, RANK = "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"
 SLURM_TASKS, POD_INDEX = "SLURM_STEP_NUM_TASKS", "JOB_COMPLETION_INDEX"
-# Variables that stand in for the flags, and take precedence over those of a launcher.
 LOOPBACK = "127.0.0.1"
+# Variables that stand in for the flags, and take precedence over those of a launcher.
 COORDINATOR, SERVICE_PORT = "JAX_COORDINATOR_ADDRESS", "JAXDEC_SERVICE_PORT"
 PROCESSES, PROCESS, TOKEN = "JAXDEC_PROCESSES", "JAXDEC_PROCESS", "JAXDEC_JOB_TOKEN"
 # A folder in which a child of `jaxdec launch` names the MPI engine that it needs.

@@ -756,3 +756,12 @@ def test_schedules_follow_the_step_of_the_run(make, step):
         state = schedules.at_step(state, jnp.int32(37 + taken), jnp.int32(taken))
         update, state = tx.update(one, state, one)
     assert update == -step
+
+
+@pytest.mark.slow
+def test_a_stopped_peer_without_a_workdir_says_that_the_hub_keeps_the_run(hub, monkeypatch):
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+    options = dict(nodes=1, steps=60, eval_every=30)
+    with pytest.raises(TrainingInterruptedError, match="the hub or other peers keep the run"):
+        program.fit(callbacks=[lambda _: signal.raise_signal(signal.SIGTERM)], **options)
+    assert program.fit(**options).summary["local_steps_taken"] < 60

@@ -261,7 +261,7 @@ class Worker:
     def _compute(self, tickets: Counter) -> None:
         batches = self.batches(self.first)
         previous = None
-        reported = 0  # The averages in earlier records.
+        reported = 0  # How many of this worker's averages earlier records have counted.
         for number, ticket in enumerate(tickets, self.first):
             try:
                 tally, before, outcome = self._compute_gradient(batches, number, tickets)

@@ -118,7 +118,8 @@ def _take_part(
             with contextlib.suppress(CheckpointError, ConfigError, HostsError):
                 rounds.leave()
         if isinstance(error, LeavingError):
-            raise TrainingInterruptedError(rounds.step) from None
+            is_on_hub = peer.own_hub is None and store.folder is None
+            raise TrainingInterruptedError(rounds.step, is_on_hub=is_on_hub) from None
         raise
     seconds, waited = rounds.seconds
     shares = {f"{name} (node {node})": x.weight for (node, name), x in rounds.shares().items()}

@@ -256,7 +256,7 @@ def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Ter
             stop_if(run.processes.any(terminated.is_set()))
         stop_if(terminated.is_set())
     except TrainingInterruptedError as error:
-        if is_saved:
+        if is_saved or error.is_on_hub:
             raise
         raise TrainingInterruptedError(error.step, is_saved=False) from None
 
