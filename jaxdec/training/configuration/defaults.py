@@ -490,7 +490,7 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "recalibrate_batches": (
         0,
-        "Number of global training batches on which the mean model recomputes its batch statistics. "
+        "Global training batches on which the mean model recomputes its batch statistics. "
         "With 0, it uses the mean of the nodes' statistics.",
     ),
     "checkpoint_every": (
