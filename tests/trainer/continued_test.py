@@ -135,8 +135,8 @@ def test_a_resume_with_less_recalibration_is_not_stopped(tmp_path):
     fields = dict(model=nnx.BatchNorm(1, rngs=nnx.Rngs(0)), loss=loss, train=rows, test=rows)
     fields |= dict(workdir=tmp_path, optimizer=optax.sgd(0.01), steps=4, eval_every=1)
     fields |= dict(lift="simulate", callbacks=[jaxdec.KeepBest(), jaxdec.EarlyStopping(patience=1)])
-    _interrupt(2, recalibrate_batches=30, **fields)
-    result = _fit(recalibrate_batches=1, **fields)
+    _interrupt(2, recalibrate_batches=2, **fields)
+    result = _fit(recalibrate_batches=0, **fields)
     assert (result.summary["steps"], result.best.summary["steps"]) == (4, 1)
     assert np.isclose(result.best.summary["eval/loss"], loss(result.best.model, rows))
 
