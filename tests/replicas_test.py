@@ -115,6 +115,7 @@ def former_pmap(nodes):
     return train_step, put(nodes, ROWS), same
 
 
+@pytest.mark.weekly("linen", "equinox")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "trainer", [linen, nnx_objects, equinox, scanned_tensor_parallel, former_pmap]
@@ -226,6 +227,7 @@ def test_an_optimizer_on_the_gossip_of_nodes_follows_its_recursion(method):
     np.testing.assert_allclose(state[0], expected[-1], atol=1e-5)
 
 
+@pytest.mark.weekly("AxisType.Auto-False", "AxisType.Explicit-True")
 @pytest.mark.slow
 @pytest.mark.parametrize("in_shard_map", [False, True])
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
@@ -291,6 +293,7 @@ def test_each_round_is_compiled_once_and_rounds_with_a_new_key(caplog):
     assert "Compiling" not in caplog.text
 
 
+@pytest.mark.weekly("key-AxisType.Explicit", "PRNGKey-AxisType.Auto")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize("key", [jax.random.key, jax.random.PRNGKey])
@@ -369,6 +372,7 @@ def in_few_bits(nodes):
     return optax.chain(algorithms.mean_gradients(nodes.gossip), optax.sgd(0.25))
 
 
+@pytest.mark.weekly("int2-replicated", "int2-shard_map", "int4-explicit")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "spec", "in_shard_map"),

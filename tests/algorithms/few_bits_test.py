@@ -56,6 +56,7 @@ def without_updates(tx, X, steps):
     return jax.device_get(jax.jit(jax.vmap(run, axis_name="node"))(X))
 
 
+@pytest.mark.weekly("base_k(3, k=1)-int4-simulate-2", "complete(3)-int2-simulate-2")
 @pytest.mark.parametrize(
     ("graph", "wire_dtype", "mode", "references"),
     [
@@ -77,6 +78,7 @@ def test_gossip_follows_numpy(graph, wire_dtype, mode, references):
     ] * references
 
 
+@pytest.mark.weekly("3-simulate")
 @pytest.mark.parametrize(("n", "mode"), [(4, "mesh"), (3, "simulate")])
 def test_the_all_reduce_follows_numpy_and_keeps_the_nodes_equal(n, mode, monkeypatch):
     monkeypatch.setattr(feedback, "_BUCKET", 500)
@@ -130,7 +132,9 @@ def test_nodes_that_start_apart_share_their_references_under_any_vmap():
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("accumulated_adamw", "awc_dmsgd", "dsgd", "muon")
+@pytest.mark.weekly(
+    "accumulated_adamw", "awc_dmsgd", "dsgd", "muon", "decentralized_adamw", "dmsgd"
+)
 @pytest.mark.parametrize("name", algorithms.having(has_references=True))
 def test_an_algorithm_stays_near_its_exact_version_and_sends_the_counted_bytes(name):
     """Rounding whole models, whose entries are near 100, would cause errors of several units."""

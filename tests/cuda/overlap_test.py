@@ -60,6 +60,7 @@ def default_mlp(gpu, **fields):
     return audit(config, targets.find(f"cuda:{gpu}:2x4"), [0], compares=False)
 
 
+@pytest.mark.weekly("b200", "a40", "l4", "t4")
 @pytest.mark.parametrize("gpu", targets.CHIPS["cuda"])
 def test_gossip_overlaps_on_every_gpu(gpu):
     found = default_mlp(gpu)
@@ -72,6 +73,7 @@ def test_a_user_can_turn_the_scheduler_off():
     assert overlap(found.phases[0].schedule) < 0.5
 
 
+@pytest.mark.weekly("h100")
 @pytest.mark.parametrize("gpu", ["a100", "h100"])
 def test_fit_sends_one_model_per_host_during_the_gradient(gpu):
     target = targets.find(f"cuda:{gpu}:2x4")
@@ -92,6 +94,7 @@ def test_all_reduce_overlaps_with_the_last_backward_pass(accumulate, least):
     [({"wire_dtype": "int2"}, 0.95), ({"wire_dtype": "int4", "algorithm": "allreduce"}, 0.1)],
     ids=["int2", "int4"],
 )
+@pytest.mark.weekly("int4")
 def test_a_host_sends_few_bits_once_and_while_it_computes(options, least):
     target = targets.find("cuda:a100:2x4")
     found = audit_run(built(target, nodes=2, mesh={"data": 4}, **options), target)

@@ -70,6 +70,7 @@ def test_a_host_sends_one_model_while_it_computes(layout):
     assert found["peak_memory_bytes"] - alone["peak_memory_bytes"] <= 3.01 * MODEL / shards
 
 
+@pytest.mark.weekly("replicated")
 @pytest.mark.parametrize("layout", ["replicated", "scanned"])
 def test_gossip_in_int2_overlaps_too(layout):
     def build(devices):

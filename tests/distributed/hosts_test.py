@@ -201,6 +201,7 @@ def test_two_processes_fall_back_from_a_damaged_checkpoint(alone, together, tmp_
     _assert_same_end(folder, alone)
 
 
+@pytest.mark.weekly(reason="script_test.py resumes a job on more and on fewer hosts")
 @pytest.mark.hosts
 @pytest.mark.usefixtures("single_steps")
 def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatch):

@@ -129,6 +129,7 @@ def test_an_elastic_job_resumes_on_more_and_then_fewer_hosts(cluster, tmp_path):
     assert {step: len(losses) for step, losses in history.items()} == {10: 4, 20: 6, 30: 2}
 
 
+@pytest.mark.weekly(reason="mpi_test.py also finishes a run without a killed worker")
 def test_survivors_of_an_asynchronous_run_get_the_result(cluster, tmp_path):
     workdir = tmp_path / "run"
     fields = dict(engine="async", topology="complete_bipartite", nodes=4, steps=400)
@@ -142,6 +143,7 @@ def test_survivors_of_an_asynchronous_run_get_the_result(cluster, tmp_path):
     assert launch.output().count(f"result 4 4 {loss}") == 3, launch.output()
 
 
+@pytest.mark.weekly("sys.exit()-its program ended while")
 @pytest.mark.parametrize(
     ("statement", "reason"),
     [("1 / 0", "division by zero"), ("sys.exit()", "its program ended while")],

@@ -65,6 +65,7 @@ def _replay(folder, capsys):
     return code, capsys.readouterr()
 
 
+@pytest.mark.weekly("dmsgd-bfloat16")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "entry"),

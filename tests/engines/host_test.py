@@ -60,6 +60,7 @@ def trainer(folder, *flags):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="mpi_features_test.py compares the two engines on smaller models")
 def test_host_matches_spmd(tmp_path, start):
     """The models are so large that they are sent, evaluated and saved in several chunks."""
     program = "tests.programs.small_messages", "tests.programs.host_runs"
@@ -123,6 +124,7 @@ def test_buckets_arrive_and_sums_are_equal_bitwise(tmp_path, start):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="mpi_features_test.py stops and resumes a run too")
 def test_a_run_is_stopped_and_continues_as_if_it_had_not_been(tmp_path, start):
     flags = ("--config.steps=400", "--config.eval_every=100")
     stopped = start(2, *trainer(tmp_path / "a", *flags))
@@ -217,7 +219,7 @@ ALGORITHMS = {
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("Adam on a star*", "SGD in matchings*")
+@pytest.mark.weekly("Adam on a star*", "SGD in matchings*", "accumulated Adam")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_algorithm_matches_simulated_nodes(name, monkeypatch):
     monkeypatch.setattr(buckets, "members", lambda leaves, least: [(0,), (1, 2, 3), (4, 5)])

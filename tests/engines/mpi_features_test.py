@@ -35,14 +35,19 @@ def assert_close(found, expected, name):
     jax.tree.map_with_path(check, found, expected)
 
 
-def test_four_nodes_match_spmd_on_two_devices_each_and_numpy_with_local_steps(tmp_path, start):
-    sharded = ["FSDP", "data parallel"]
-    found = train_over_mpi(
-        start, tmp_path, 4, [*sharded, *REFERENCED, *FEW_BITS, "periodic methods"]
-    )
+@pytest.mark.weekly("all")
+@pytest.mark.parametrize(
+    ("sharded", "outers"),
+    [(["data parallel"], ["nesterov"]), (["FSDP", "data parallel"], REFERENCED)],
+    ids=["some", "all"],
+)
+def test_four_nodes_match_spmd_on_two_devices_each_and_numpy_with_local_steps(
+    sharded, outers, tmp_path, start
+):
+    found = train_over_mpi(start, tmp_path, 4, [*sharded, *outers, *FEW_BITS, "periodic methods"])
     for name in sharded:
         assert_close(found[name], outcome(fit(nodes=4, **CASES[name])), name)
-    assert_local_steps_match_numpy({name: found[name] for name in REFERENCED})
+    assert_local_steps_match_numpy({name: found[name] for name in outers})
     assert_a_users_periodic_methods_match_numpy(tmp_path / "periodic methods")
     pairs = topology.one_peer_exponential(4, symmetric=True).matrix
     for name, matrix in ("int2", pairs), ("int4", None):

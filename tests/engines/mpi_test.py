@@ -90,6 +90,7 @@ def wait_for_records(folder, count, seconds=runs.HANGS):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="asynchronous_run_test.py stops, resumes and replays such workers")
 def test_processes_of_two_devices_are_stopped_continue_and_replay(tmp_path, capsys, start):
     flags = ("--config.nodes=2", "--config.steps=1000", "--config.eval_every=200")
     flags += ("--config.mesh.data=2",)

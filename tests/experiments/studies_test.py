@@ -85,7 +85,7 @@ def test_a_study_recognizes_its_finished_runs(name):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("accumulated_adam", "fashion_mnist", "stdlib_gpt", "trans_de_en")
+@pytest.mark.weekly("accumulated_adam", "fashion_mnist", "stdlib_gpt", "trans_de_en", "large_batch")
 @pytest.mark.parametrize("name", TUNED)
 def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
     """Runs the last cell on digits with a small model."""

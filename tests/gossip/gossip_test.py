@@ -253,6 +253,7 @@ def test_local_axis_equals_the_flat_topology(graph, local, by_permutes, lift):
             np.testing.assert_allclose(delta[name], expected, rtol=0, atol=2e-6)
 
 
+@pytest.mark.weekly("ring-None-3-simulate", "ring-int8-1-simulate")
 @pytest.mark.slow
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize(

@@ -29,6 +29,7 @@ def _run(f, mode, *args):
     return jax.device_get(execution_modes.lift(f, mode, N)(*execution_modes.placed(args, mode, N)))
 
 
+@pytest.mark.weekly("float16", "int4")
 @pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", ERRORS)
 def test_models_are_averaged_and_keep_their_mean(wire_dtype):
@@ -82,7 +83,7 @@ def test_diloco_s_rounding_errors_do_not_add_up(wire_dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("data parallel", "int4")
+@pytest.mark.weekly("data parallel", "int4", "simulated")
 @pytest.mark.parametrize(
     ("fields", "bytes_"),
     [

@@ -105,6 +105,7 @@ def tuned_briefly(model):
     )  # fmt: skip
 
 
+@pytest.mark.weekly("qwen2-{'lora_rank': 3}", "mistral-{'lora_rank': 3}", "gemma3-{'lora_rank': 3}")
 @pytest.mark.parametrize(
     ("family", "options"),
     [
@@ -133,6 +134,7 @@ def test_logits_match_before_training_and_after_export(family, options, tmp_path
         assert_same_logits(result.model, adapted)
 
 
+@pytest.mark.weekly("grouped")
 @pytest.mark.parametrize(
     "options",
     [
@@ -192,6 +194,7 @@ def test_the_layers_of_gemma_3_are_read_as_transformers_4_wrote_them(tmp_path):
     assert_same_logits(from_pretrained(tmp_path), load(tmp_path))
 
 
+@pytest.mark.weekly("qwen2-settings2-2")
 @pytest.mark.parametrize(
     ("family", "settings", "rank"),
     [
@@ -232,6 +235,7 @@ def test_the_export_of_a_quantized_model_is_the_model_that_was_trained(tmp_path)
 
 
 # The logits of distilgpt2 reach 100, where float32 resolves only 8e-6.
+@pytest.mark.weekly("HuggingFaceTB/SmolLM2-135M-Instruct-0")
 @pytest.mark.parametrize(("name", "rtol"), [(SMOL, 0), ("distilbert/distilgpt2", 2e-6)])
 def test_a_model_from_the_hub_matches(name, rtol):
     text = "Each node keeps a copy of the model.\n\n1. It averages   with 12 neighbours."

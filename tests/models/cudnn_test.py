@@ -69,6 +69,7 @@ def trained(implementation, placement, frozen):
     return changes, result.summary["eval/loss"]
 
 
+@pytest.mark.weekly("mesh-True", "data-False", "tensor-False")
 @pytest.mark.slow
 @pytest.mark.parametrize(("placement", "frozen"), covering(PLACEMENTS, [True, False]))
 def test_own_cudnn_attention_trains_like_xla(placement, frozen):

@@ -89,6 +89,7 @@ def _unstacked(stacked, like):
     return nnx.merge(nnx.graphdef(like), nnx.map_state(pick, nnx.state(like)))
 
 
+@pytest.mark.weekly("fields0")
 @pytest.mark.slow
 @pytest.mark.parametrize("fields", [LLAMA | {"remat": True}, {"dropout": 0.2}])
 def test_scanned_layers_match_unrolled_layers(fields):
@@ -141,7 +142,7 @@ def test_gpt2_stores_neither_logits_nor_attention_scores():
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("None-*", "fsdp-False-*")
+@pytest.mark.weekly("None-*", "fsdp-False-*", "tensor-True-per_device3")
 @pytest.mark.parametrize(
     ("style", "scan", "per_device"),
     [

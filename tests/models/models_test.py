@@ -143,6 +143,13 @@ def flat(tree):
     return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
 
 
+@pytest.mark.weekly(
+    "ResNet20-853018",
+    "ResNet-21797672",
+    "MobileNetV2-1968680",
+    "EfficientNetB0-7794184",
+    "Gpt-354823168",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("factory", "shape", "classes", "fields", "parameters", "millions"),
@@ -200,7 +207,7 @@ def test_bfloat16_is_near_float32(name):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("vgg16")
+@pytest.mark.weekly("vgg16", "resnet50", "efficientnet")
 @pytest.mark.parametrize("name", SMALL)
 def test_a_step_reaches_every_parameter_and_statistic(name):
     model = build(name)
@@ -261,7 +268,7 @@ def test_batch_norm_follows_the_batch():
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("llama-*")
+@pytest.mark.weekly("llama-*", "resnet20-fields0-0.0001")
 @pytest.mark.parametrize(
     ("name", "fields", "tolerance"),
     [
@@ -298,7 +305,7 @@ def test_both_execution_modes_give_the_same_step(name, fields, tolerance):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("vgg16", "mobilenet", "efficientnet")
+@pytest.mark.weekly("vgg16", "mobilenet", "efficientnet", "resnet50", "gpt2")
 @pytest.mark.parametrize("name", SMALL)
 def test_parameters_may_be_cast_before_layers_do(name):
     apply, params, statistics, dtypes = models.functional(build(name, dtype="bfloat16"))

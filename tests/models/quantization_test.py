@@ -44,6 +44,7 @@ def test_entries_move_to_the_nearest_level(format, bits):
     np.testing.assert_allclose(found, expected, rtol=2**-6)
 
 
+@pytest.mark.weekly("int8-False")
 @pytest.mark.slow
 @pytest.mark.parametrize(("format", "scans"), [("int8", False), ("nf4", True)])
 def test_a_model_computes_with_the_restored_matrices(format, scans, tmp_path):

@@ -352,7 +352,22 @@ async def test_older_peers_must_stop_before_their_run_continues(protocol):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("*-always-2-*", "*-midway-3-*", "*-at the end-2-*", "opens rounds-always-3-*")
+@pytest.mark.weekly(
+    "*-always-2-*",
+    "*-midway-3-*",
+    "*-at the end-2-*",
+    "opens rounds-always-3-*",
+    "opens rounds-midway-2-sparse",
+    "opens rounds-midway-2-exact",
+    "opens rounds-at the end-3-gossip",
+    "opens rounds-at the end-3-exact",
+    "follows-always-3-gossip",
+    "follows-always-3-sparse",
+    "follows-midway-2-gossip",
+    "follows-midway-2-exact",
+    "follows-at the end-3-sparse",
+    "follows-at the end-3-exact",
+)
 @kinds
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("step", [0, 60, 137], ids=["always", "midway", "at the end"])

@@ -108,6 +108,7 @@ FROZEN_BY_SEED = dict(
 )
 
 
+@pytest.mark.weekly("mesh")
 @pytest.mark.parametrize(
     "options",
     [dict(lift="mesh"), dict(vmapped=False), FROZEN_BY_SEED, dict(steps=None, epochs=1)],
@@ -129,6 +130,7 @@ def scheduled(rate):  # This schedule cannot take a traced rate.
     return optax.sgd(optax.warmup_cosine_decay_schedule(0, rate, 1, 50))
 
 
+@pytest.mark.weekly("scheduled-best1", "dsgd-best3")
 @pytest.mark.parametrize(
     ("optimizer", "best"),
     [

@@ -56,6 +56,7 @@ def planned(config, profile):
     ],
     ids=str,
 )
+@pytest.mark.weekly("*: 2}-4")
 def test_the_planned_traffic_is_that_of_the_compiled_step(fields, devices):
     config = config_of(fields)
     target = targets.find("cpu:8")

@@ -304,6 +304,7 @@ def test_the_mean_mixing_matrix_and_its_gap():
     assert gap(W) == pytest.approx(0.25, abs=0.01)
 
 
+@pytest.mark.weekly("allreduce")
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_a_run_writes_its_outputs_and_is_reproducible(method, tmp_path, plots):

@@ -25,7 +25,7 @@ def fit(**fields):
     return jaxdec.fit(np.zeros((2, 2), "f"), lambda w, x: w.sum() * x.mean(), train=train, **fields)
 
 
-@pytest.mark.weekly("exact_diffusion", "momentum_tracking")
+@pytest.mark.weekly("exact_diffusion", "momentum_tracking", "relay_sgd", "dsgd_ac")
 @pytest.mark.parametrize("name", GRAPHS)
 def test_a_sharded_run_resumes_bitwise_and_its_step_is_audited(name, tmp_path):
     fields = {

@@ -61,6 +61,7 @@ def assert_matches_loop(result, model, history, scores):
         close(result.summary[f"eval/{name}"], score)
 
 
+@pytest.mark.weekly("nnx-lstm", "linen-vit", "linen-experts", "equinox-vae")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_one_node_matches_the_plain_loop(family):
     make, loss, loop = FAMILIES[family]
@@ -75,7 +76,15 @@ def simulated(family):
     return fit(make(), loss, nodes=2, lift="simulate")
 
 
-@pytest.mark.weekly("nnx-[ls]*-{}", "linen-[ve]*", "equinox-vae-*", "pytree-ctc-{}")
+@pytest.mark.weekly(
+    "nnx-[ls]*-{}",
+    "linen-[ve]*",
+    "equinox-vae-*",
+    "pytree-ctc-{}",
+    "linen-resnet-{}",
+    "equinox-resnet-{}",
+    "pytree-ctc-{'data': 2, 'model': 2}",
+)
 @pytest.mark.parametrize(
     ("family", "mesh"),
     [

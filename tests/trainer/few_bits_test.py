@@ -11,7 +11,6 @@ from jaxdec.training import device_memory
 from jaxdec.xla import compiler
 from tests import few_bits_reference as reference
 
-pytestmark = pytest.mark.oldest
 
 SHAPES = {"bias": (5,), "kernel": (64, 32)}
 START = {name: np.linspace(-1, 1, np.prod(x), dtype="f").reshape(x) for name, x in SHAPES.items()}
@@ -37,6 +36,7 @@ def stacked(result, name="kernel"):
     return np.array([result.node(i)[name] for i in range(result.summary["nodes"])])
 
 
+@pytest.mark.weekly("gossip-data", "all-reduce-data")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "place",
@@ -48,6 +48,7 @@ def stacked(result, name="kernel"):
     ids=["simulated", "data", "FSDP"],
 )
 @pytest.mark.parametrize("method", [GOSSIP, ALL_REDUCE], ids=["gossip", "all-reduce"])
+@pytest.mark.oldest
 def test_a_run_follows_numpy(method, place):
     result = fit(**method, **place)
     matrix = topology.one_peer_exponential(4, symmetric=True).matrix if method is GOSSIP else None

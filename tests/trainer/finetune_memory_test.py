@@ -93,7 +93,7 @@ def test_a_quantized_run_resumes_to_the_bit_and_is_exported(run, fields, tmp_pat
         np.testing.assert_allclose(logits(exported), trained, atol=1e-4)
 
 
-@pytest.mark.weekly("tensor")
+@pytest.mark.weekly("tensor", reason="finetune_test.py compares a sharded run with the simulation")
 @pytest.mark.parametrize("style", ["fsdp", "tensor"])
 def test_a_sharded_quantized_run_matches_simulation(style, run, fields, tmp_path):
     sharded = {"lift": "mesh", "mesh.model": 2, "model_parallel": style}

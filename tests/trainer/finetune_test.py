@@ -169,6 +169,7 @@ def test_the_host_engine_matches_simulation(run, files, tmp_path, start):
     assert_close(exported(tmp_path / "mpi", tmp_path / "a"), exported(run, tmp_path / "b"))
 
 
+@pytest.mark.weekly(reason="it repeats the fine-tuning of the other engines")
 def test_a_peer_learns(files, tmp_path, hub, monkeypatch):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
     monkeypatch.setattr(device_memory, "limit", lambda: 10**9)  # So that it checks its memory.
@@ -178,6 +179,7 @@ def test_a_peer_learns(files, tmp_path, hub, monkeypatch):
     assert exported(tmp_path / "run", tmp_path / "out").keys() == tiny_llama.weights().keys()
 
 
+@pytest.mark.weekly(reason="it repeats the fine-tuning of the other engines")
 def test_asynchronous_workers_learn_in_bfloat16(files, tmp_path, monkeypatch):
     monkeypatch.setattr(device_memory, "limit", lambda: 10**9)  # So that they check their memory.
     fields = {

@@ -176,7 +176,7 @@ def test_a_part_of_a_model_trains_alone_and_the_rest_is_held_once(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("nnx")
+@pytest.mark.weekly("nnx", "linen")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_same_call_resumes_after_a_stop_and_load_gives_its_result(tmp_path, kind):
     make, loss = KINDS[kind]

@@ -638,7 +638,7 @@ def _forget_programs():
         jax.clear_caches()
 
 
-@pytest.mark.weekly("diloco", "sparseloco")
+@pytest.mark.weekly("diloco", "sparseloco", "absent")
 @pytest.mark.parametrize(
     "life",
     [
@@ -722,6 +722,7 @@ def test_a_run_keeps_its_meaning(seed, tmp_path):
     check_life(*_first_decided(lambda: _draw_life(rng, Model.draw(rng)), _predict), tmp_path)
 
 
+@pytest.mark.weekly(reason="finetune_test.py resumes, restores and exports such runs")
 @pytest.mark.slow
 @seeds(1)
 def test_a_fine_tuning_keeps_its_meaning(seed, tmp_path):

@@ -106,7 +106,7 @@ def test_invalid_builders_and_missing_annotations_are_errors():
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("container", "linen")
+@pytest.mark.weekly("container", "linen", "equinox", "own mesh")
 @pytest.mark.parametrize(
     ("make", "fields"),
     [
@@ -187,6 +187,7 @@ class ScannedLinen(nn.Module):
         return nn.scan(nn.remat(Residual), length=LAYERS, **axes)()(x)[0]
 
 
+@pytest.mark.weekly("linen")
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [ScannedNnx, ScannedLinen()], ids=["nnx", "linen"])
 def test_fsdp_gathers_one_layer_of_a_users_scan_at_a_time(model):
@@ -217,7 +218,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("lbfgs", "adafactor")
+@pytest.mark.weekly("lbfgs", "adafactor", "muon")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_any_optimizer_state_is_sharded(name):
     states = []
@@ -311,7 +312,7 @@ def indexing_loss(model, batch):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("llama", "one row", "columns")
+@pytest.mark.weekly("llama", "one row", "columns", "rows")
 @pytest.mark.parametrize(
     ("model", "loss", "batch_size"),
     [

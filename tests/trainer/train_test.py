@@ -166,7 +166,15 @@ def test_gossip_teaches_more_than_isolation(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("alternating_exponential_ring-2", "base_k-5-50")
+@pytest.mark.weekly(
+    "alternating_exponential_ring-2",
+    "base_k-5-50",
+    "allreduce-lamb",
+    "slowmo",
+    "d2_dmsgd-ring-True-int8",
+    "5-bfloat16",
+    "1-16-complete",
+)
 @pytest.mark.parametrize(
     "fields",
     [
@@ -258,6 +266,7 @@ class Dropping(nnx.Module):
         return self.linear(self.dropout(batch.reshape(len(batch), -1), rngs=rngs))
 
 
+@pytest.mark.weekly("devices that share matrices", "devices that share a batch")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "mesh"),
@@ -351,6 +360,8 @@ MIXED = {
     "devices that share a batch-5",
     "pairs-2",
     "more neighbours-5",
+    "exact means-2",
+    "devices that share parameters-1",
 )
 @pytest.mark.parametrize(
     ("name", "accumulate"),

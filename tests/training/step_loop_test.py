@@ -50,6 +50,7 @@ def counts(monkeypatch):
     return found
 
 
+@pytest.mark.weekly("own-options1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "options"),
@@ -71,7 +72,9 @@ def test_a_loop_computes_what_single_steps_do(source, options, counts):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("*dmsgd", "*adamw", "dsgd*", "m*", "deep_squeeze")
+@pytest.mark.weekly(
+    "*dmsgd", "*adamw", "dsgd*", "m*", "deep_squeeze", "gradient_tracking", "slowmo"
+)
 @pytest.mark.parametrize("name", GOSSIPING)
 def test_each_algorithm_follows_the_topology_in_a_loop(name, counts):
     options = dict(optimizer=name, algorithm={"learning_rate": 0.01} | NEEDED.get(name, {}))

@@ -100,6 +100,10 @@ def temporary_models(compiled):
     "applied twice",
     "sliced",
     "regularized",
+    "checkpointed layers",
+    "quantized and masked",
+    "parallel heads",
+    "recurrent model",
 )
 @pytest.mark.parametrize("name", MODELS)
 def test_a_device_needs_less_temporary_memory_than_one_model(name):

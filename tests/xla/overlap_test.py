@@ -93,6 +93,7 @@ def _shares_before(equations):
     return {name: sorted(found / len(total) for found in each) for name, each in shares.items()}
 
 
+@pytest.mark.weekly("awc-None-1", "awc-0.03-0", "atc-None-0")
 @pytest.mark.slow
 @pytest.mark.parametrize("phase", range(TOPOLOGY.period))
 @pytest.mark.parametrize(("order", "edge"), [("awc", None), ("awc", 0.03), ("atc", None)])

@@ -106,6 +106,7 @@ def cluster():
 
 
 @pytest.mark.hosts
+@pytest.mark.weekly(reason="other tests here use a bucket, and hosts_test.py kills processes")
 def test_hosts_without_a_shared_disk_are_killed_resume_bitwise_and_export(cluster):
     def start(name):
         flags = ("--config=/tmp/lora.py", f"--workdir=gs://bucket/{name}")

@@ -102,6 +102,7 @@ def _at_step(step, monkeypatch, do):
     monkeypatch.setattr(RunLog, "advance", advance_or_do)
 
 
+@pytest.mark.weekly("3", "57")
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [3, 26, 57])
 def test_a_run_killed_anywhere_ends_the_same(at, uninterrupted, tmp_path, monkeypatch):

@@ -91,8 +91,8 @@ def test_the_variants_are_found():
 @pytest.mark.slow
 @pytest.mark.weekly(
     "llama:7b",
-    "pretrain*",  # from_scratch_test trains it.
-    "finetune*",  # finetune_test and finetune_memory_test train them.
+    "pretrain*",
+    "finetune*",
     "slow_links:sparse",
     "slow_links:streaming",
     "slow_links:short",
@@ -105,6 +105,15 @@ def test_the_variants_are_found():
     "adpsgd_cifar10",
     "gpt2_small",
     "cifar10:vgg16",
+    "adpsgd_fashion_mnist",
+    "cifar10:resnet20",
+    "default",
+    "fashion_mnist",
+    "quickstart",
+    "slow_links:gossip",
+    "small_batches",
+    "stdlib_gpt",
+    "trans_de_en",
 )
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_recipe_trains_on_synthetic_data(recipe, tmp_path):

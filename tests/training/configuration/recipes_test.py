@@ -172,7 +172,13 @@ def test_a_config_builds_without_its_data_and_model(case):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("gpt2_small", "imagenet_accumulated_adam", "transformer_wmt14:*")
+@pytest.mark.weekly(
+    "gpt2_small",
+    "imagenet_accumulated_adam",
+    "transformer_wmt14:*",
+    "imagenet_decentlam:2k",
+    "llama:7b",
+)
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("case", LARGE, ids=":".join)
 def test_its_step_lowers_without_its_data_and_model(case):
@@ -183,6 +189,7 @@ def test_its_step_lowers_without_its_data_and_model(case):
     assert metrics["train/loss_nodes"].shape == (config.nodes,)
 
 
+@pytest.mark.weekly("simulate-model1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [{}, {"model.name": "resnet20", "model.width": 4, "model.count": 1}]
