@@ -11,7 +11,6 @@ from jaxdec.training import device_memory
 from jaxdec.xla import compiler
 from tests import few_bits_reference as reference
 
-
 SHAPES = {"bias": (5,), "kernel": (64, 32)}
 START = {name: np.linspace(-1, 1, np.prod(x), dtype="f").reshape(x) for name, x in SHAPES.items()}
 TARGETS = np.random.default_rng(0).standard_normal((8, *SHAPES["kernel"]), np.float32)
