@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from typing import Any
 
+import cloudpickle
 from ml_collections import ConfigDict
 from rich.progress import track
 
@@ -102,13 +103,15 @@ def train(
     shares = context.SimpleQueue()
     for job in range(jobs):
         shares.put(cores[job::jobs] or cores)
+    # References between a config's fields may hold lambdas, which the pool cannot pickle.
+    batches = [cloudpickle.dumps(alike) for alike in _grouped(requests, most)]
     with ProcessPoolExecutor(jobs, context, _start_job, (shares,)) as pool:
-        started = [pool.submit(_job, alike, folder) for alike in _grouped(requests, most)]
+        started = [pool.submit(_job, batch, folder) for batch in batches]
         try:
             for future in track(
                 as_completed(started), "batches of runs", len(started), transient=True
             ):
-                yield future.result()
+                yield cloudpickle.loads(future.result())
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             raise
@@ -119,9 +122,12 @@ def _start_job(shares: Any) -> None:
     keep_compiled()
 
 
-def _job(requests: list[Request], folder: storage.Path) -> list[Request]:
+def _job(batch: bytes, folder: storage.Path) -> bytes:
+    """Trains a pickled list of requests, and returns them pickled, with complete rows."""
+    requests = cloudpickle.loads(batch)
     with silenced():
-        return [x for ended in _train_here(requests, folder, len(requests)) for x in ended]
+        done = [x for ended in _train_here(requests, folder, len(requests)) for x in ended]
+    return cloudpickle.dumps(done)
 
 
 def _grouped(requests: Sequence[Request], most: int) -> list[list[Request]]:

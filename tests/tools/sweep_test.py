@@ -350,6 +350,8 @@ def test_the_former_class_trains_the_same_runs():
 @pytest.mark.slow
 def test_jobs_are_the_same_runs(path, tmp_path):
     added = sweeps.read(path)[3:]
+    for _, config in added:  # As in several recipes, this reference holds a lambda.
+        config.algorithm.learning_rate = config.get_ref("batch_size").to_float() * 1e-5
     together = sweeps.sweep(added, tmp_path / "one")
     apart = sweeps.sweep(added, tmp_path / "two", jobs=2)
     for ours, theirs in zip(together, apart, strict=True):
@@ -502,6 +504,15 @@ def test_each_job_has_the_size_and_the_launcher_of_its_run():
     large, mpi = jobs("--devices=2")
     assert ("--nodes=32\n" in large, "mpirun" in large) == (True, False)
     assert ("--nodes=2\n" in mpi, "mpirun" in mpi) == (True, True)
+
+
+@pytest.mark.filterwarnings("ignore:the load_module")
+@pytest.mark.parametrize("engine", ["spmd", "host", "async"])
+def test_a_node_of_a_job_may_have_more_devices_than_the_login_host(engine):
+    added = [{"engine": engine, "mesh.data": 16, "batch_size": 64}]
+    pathlib.Path("mine.py").write_text(TASK.replace("ADDED", repr(added)))
+    [job] = jobs("--devices=16")
+    assert "--nodes=4\n" in job
 
 
 @pytest.mark.parametrize(

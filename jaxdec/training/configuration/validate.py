@@ -283,6 +283,11 @@ def _check_devices(config: ConfigDict, settings: Settings, count: int, abstract:
     if jax.process_count() > 1:
         _check_processes(settings)
     mesh = settings.mesh
+    if settings.traits.has_workers and mesh.data > count:
+        raise ConfigError(
+            f"config.mesh.data={mesh.data} needs {mesh.data} devices per worker, but found "
+            f"{count}; set it to {count} or fewer, or on CPU set JAX_NUM_CPU_DEVICES={mesh.data}"
+        )
     needed = mesh.devices
     each = _product(mesh)
     asks_for_mesh = config.lift == "mesh" or (
@@ -478,12 +483,6 @@ def check_spmd(config: ConfigDict, settings: Settings) -> None:
 def check_asynchronous(config: ConfigDict, settings: Settings) -> None:
     """Raises a `ConfigError` unless the nodes can be workers that average in pairs."""
     _check_mpi(settings)
-    shared, here = settings.mesh.data, jax.local_device_count()
-    if shared > here:
-        raise ConfigError(
-            f"config.mesh.data={shared} needs {shared} devices per worker, but found {here}; set "
-            f"it to {here} or fewer, or on CPU set JAX_NUM_CPU_DEVICES={shared}"
-        )
     with factories.as_config_error():
         graph.pairs(settings.topology)
     if not config.asynchronous.slow_factor >= 1:
