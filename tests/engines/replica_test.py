@@ -33,6 +33,7 @@ from jaxdec.training.build import build, model_of
 from jaxdec.training.checkpointing import streaming
 from jaxdec.training.tasks.task import Task
 from tests import runs
+from tests.cluster import until
 
 RATE, MOMENTUM = 0.8, 0.5
 ROWS = {"x": np.linspace(1, 2, 16, dtype="f")}
@@ -237,12 +238,17 @@ def test_the_device_holds_one_model_throughout(outer, tmp_path, monkeypatch):
     def count():
         seen.append(len(live()) / 4)
 
-    def counted(function):
-        return lambda *arguments, **keywords: (function(*arguments, **keywords), count())[0]
+    def count_after_update():
+        until(lambda: len(live()) <= 4)  # XLA may release an input after the result is ready.
+        count()
 
-    for owner, name in [(trainer.Outputs, "journal"), (store.PeerStore, "start")]:
-        monkeypatch.setattr(owner, name, counted(getattr(owner, name)))
-    monkeypatch.setattr(store.Checkpoints, "save", counted(store.Checkpoints.save))
+    def follow(owner, name, then):
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *x, **named: (method(*x, **named), then())[0])
+
+    follow(trainer.Outputs, "journal", count_after_update)
+    follow(store.PeerStore, "start", count)
+    follow(store.Checkpoints, "save", count)
 
     def fit(**options):
         gc.collect()  # The error that has stopped a run refers to its state.
