@@ -207,7 +207,7 @@ def check(
         return
     radius = spectral_radius(algorithm, topology, momentum, mu=mu, nesterov=nesterov)
     if iterates and radius < 1 - TOLERANCE:  # The iterative estimate may be too low.
-        radius = stability.exact_radius(map_, spectrum.disagreement(topology))
+        radius = iteration.exact_radius(map_, spectrum.disagreement(topology))
     if radius >= 1 - TOLERANCE:
         raise ValueError(
             f"{algorithm} with momentum={momentum:g} is unstable on {topology.name}: the spectral "

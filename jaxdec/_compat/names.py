@@ -6,6 +6,7 @@ Paths are relative to the package `jaxdec`.
 # Old module: current module, or several if it was split. An entry also covers submodules, so a new
 # package cannot reuse the name of a module that has moved.
 MOVED: dict[str, str] = {
+    "algorithms.few_bits": "gossip.buffers",
     "asynchronous": "engines.asynchronous",
     "asynchronous.course": "engines.asynchronous.reporter",
     "asynchronous.graph": "topology.pairs",
@@ -190,6 +191,7 @@ MOVED: dict[str, str] = {
 
 # Old name: its current name in the same module, or the full path of its current definition.
 RENAMED: dict[str, str] = {
+    "algorithms.stability.exact_radius": "topology.iteration.exact_radius",
     "algorithms.blocks.together": "gradient_barrier",
     "asynchronous.build.Taker": "GradientFn",
     "asynchronous.build.pairing": "pairwise_average",

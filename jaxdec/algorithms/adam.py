@@ -2,7 +2,7 @@
 
 import optax
 
-from jaxdec.algorithms import blocks
+from jaxdec.algorithms import blocks, scaling
 from jaxdec.algorithms.accumulated import AccumulatedAdamState as AccumulatedAdamState
 from jaxdec.algorithms.accumulated import scale_by_accumulated_adam
 from jaxdec.algorithms.blocks import Decay
@@ -21,6 +21,9 @@ def decentralized_adamw(
     decay: Decay = "all",
     clip_norm: float | None = None,
     l2: float = 0.0,
+    *,
+    scale_to_nodes: bool = False,
+    gossip_momentum: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Creates decentralized AdamW, in which each node keeps its own moments (arXiv 2410.11998).
 
@@ -42,6 +45,11 @@ def decentralized_adamw(
       decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
       clip_norm: If set, each node's gradient is clipped to this global norm.
       l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
+      scale_to_nodes: Whether the given settings are all-reduce's, for the same global batch. Each
+        of n nodes then uses √n γ, λ / √n, √n times the clipping norm, and (1 − β₂) / n up to a β₂
+        of 0.999. The factor on γ and λ grows from 1 to √n over the first 1,000 steps. The rule is
+        for pretraining on IID data with a warm-up.
+      gossip_momentum: A momentum on gossip, such as 0.95. See `decentralize`.
 
     Returns:
       An optax transform, whose `update` must be called inside a per-node function.
@@ -63,7 +71,12 @@ def decentralized_adamw(
     blocks.check_momentum(b1=b1, b2=b2)
     blocks.check_not_negative(eps=eps)
     direction = optax.scale_by_adam(b1, b2, eps)
-    return _adamw(direction, gossip, learning_rate, order, weight_decay, decay, clip_norm, l2)
+    if scale_to_nodes:
+        direction = scaling.scale_by_node_adam(gossip.topology.n, b1, b2, eps)
+        clip_norm = scaling.for_nodes(gossip.topology.n, b2, clip_norm).clip_norm
+    return _adamw(
+        direction, gossip, learning_rate, order, weight_decay, decay, clip_norm, l2, gossip_momentum
+    )
 
 
 def accumulated_adamw(
@@ -129,6 +142,7 @@ def _adamw(
     decay: Decay,
     clip_norm: float | None,
     l2: float,
+    gossip_momentum: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     blocks.check_not_negative(weight_decay=weight_decay, l2=l2)
     inner = optax.chain(
@@ -136,4 +150,5 @@ def _adamw(
         optax.add_decayed_weights(weight_decay, blocks.decay_mask(decay)),
         optax.scale_by_learning_rate(learning_rate),
     )
-    return blocks.prepared(decentralize(inner, gossip, order), l2, clip_norm, decay)
+    core = decentralize(inner, gossip, order, gossip_momentum=gossip_momentum)
+    return blocks.prepared(core, l2, clip_norm, decay)

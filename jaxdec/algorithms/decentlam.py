@@ -10,9 +10,9 @@ from typing import NamedTuple
 import jax
 import optax
 
-from jaxdec.algorithms import blocks, few_bits, linear, stability
+from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.errors import warn
-from jaxdec.gossip import Gossip
+from jaxdec.gossip import Gossip, buffers
 
 
 class DecentlamState(NamedTuple):
@@ -93,7 +93,7 @@ def decentlam(
         return DecentlamState(blocks.zeros_like(params))
 
     def step_fn(
-        exchange: few_bits.Exchange,
+        exchange: buffers.Exchange,
         updates: optax.Updates,
         state: DecentlamState,
         params: optax.Params,
@@ -113,11 +113,11 @@ def decentlam(
             moved = blocks.subtract(step, blocks.scale(momentum, velocity))
         return moved, DecentlamState(velocity)
 
-    def transform(exchange: few_bits.Exchange) -> optax.GradientTransformationExtraArgs:
+    def transform(exchange: buffers.Exchange) -> optax.GradientTransformationExtraArgs:
         step = functools.partial(step_fn, exchange)
         return blocks.stepped("decentlam", init_fn, step, learning_rate, gossip=gossip)
 
-    core = few_bits.with_references(gossip, transform)
+    core = buffers.with_references(gossip, transform)
     if lars:
         core = optax.with_extra_args_support(
             optax.chain(optax.scale_by_trust_ratio(trust_coefficient=0.001), core)

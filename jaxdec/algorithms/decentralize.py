@@ -6,13 +6,17 @@ from typing import Any
 import jax
 import optax
 
-from jaxdec.algorithms import blocks, copies, few_bits
+from jaxdec.algorithms import blocks, copies
 from jaxdec.algorithms.rounds import round_of
-from jaxdec.gossip import Gossip
+from jaxdec.gossip import Gossip, buffers
 
 
 def decentralize(
-    inner: optax.GradientTransformation, gossip: Gossip, order: blocks.Order = "awc"
+    inner: optax.GradientTransformation,
+    gossip: Gossip,
+    order: blocks.Order = "awc",
+    *,
+    gossip_momentum: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Makes an optax optimizer decentralized.
 
@@ -38,17 +42,21 @@ def decentralize(
 
     Args:
       inner: An optax optimizer. Its state stays local to each node, except that evolving copies of
-        the parameters, as in `optax.contrib.schedule_free`, are averaged too, which "int2" and
-        "int4" refuse.
+        the parameters, as in `optax.contrib.schedule_free`, are averaged too, which "int2",
+        "int4" and `gossip_momentum` refuse.
       gossip: The gossip operator.
       order: "awc" or "atc".
+      gossip_momentum: A momentum β on gossip, such as 0.95, which keeps the nodes closer together.
+        W X becomes W X + β C, and C ← β C + 0.2 (W X − X). It needs the order "awc", and costs one
+        copy of the parameters in bfloat16.
 
     Returns:
       An optax transform with the same state as `inner`. In "int2" and "int4", that state is the
-      field `wrapped_state`, beside `link_references`.
+      field `wrapped_state`, beside `link_references`. Momentum wraps it likewise.
 
     Raises:
-      ValueError: If `order` is unknown, or "int2" or "int4" is used on a directed graph.
+      ValueError: If `order` is unknown, "int2" or "int4" is used on a directed graph, or
+        `gossip_momentum` is unstable on the graph or has the order "atc".
 
     Examples:
       >>> import jax, jax.numpy as jnp, optax, jaxdec
@@ -61,14 +69,22 @@ def decentralize(
       >>> jax.vmap(step, axis_name="node")(jnp.array([1.0, 3.0]))
       Array([ 1., -1.], dtype=float32)
     """
-    return few_bits.with_references(gossip, functools.partial(combined, inner, gossip, order))
+    algorithm: buffers.Algorithm = functools.partial(combined, inner, gossip, order)
+    if gossip_momentum is not None:
+        if order == "atc":
+            raise ValueError(
+                f"gossip_momentum={gossip_momentum} cannot be combined with order='atc'; use "
+                "order='awc', or set it to None"
+            )
+        algorithm = buffers.with_momentum(gossip, algorithm, gossip_momentum)
+    return buffers.with_references(gossip, algorithm)
 
 
 def combined(
     inner: optax.GradientTransformation,
     gossip: Gossip,
     order: blocks.Order,
-    exchange: few_bits.Exchange,
+    exchange: buffers.Exchange,
 ) -> optax.GradientTransformationExtraArgs:
     """Implements `decentralize`. `exchange` gossips the parameters, and may be `gossip` itself."""
     blocks.check_order(order)
@@ -87,10 +103,12 @@ def combined(
         phase = round_of(gossip, phase, state)
         param_copies = copies.find(inner_, updates, state, params, **extra)
         if param_copies and exchange is not gossip:
+            named, remedy = "gossip_momentum", "gossip_momentum=None"
+            if gossip.few_bits:
+                named, remedy = f"wire_dtype={gossip.wire_dtype!r}", "wire_dtype='bfloat16'"
             raise ValueError(
-                f"wire_dtype={gossip.wire_dtype!r} sends one model per step, but the optimizer has "
-                "a second copy of the parameters, as schedule_free does; use another optimizer, "
-                "or wire_dtype='bfloat16'"
+                f"{named} sends one model per step, but the optimizer has a second copy of the "
+                f"parameters, as schedule_free does; use another optimizer, or {remedy}"
             )
         if order == "awc":
             delta = exchange(params, phase, key)

@@ -1,15 +1,12 @@
 """Computes whether differences between nodes grow under an algorithm's transition matrices."""
 
-import functools
-from collections.abc import Callable, Sequence
-
-import numpy as np
+from collections.abc import Callable
 
 from jaxdec.algorithms.blocks import is_traced
 from jaxdec.algorithms.linear import Step
 from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
-from jaxdec.topology import Topology, blocks, iteration, spectrum
+from jaxdec.topology import Topology, blocks, iteration
 from jaxdec.topology.core import TOLERANCE
 
 # A radius of exactly one, as on a disconnected graph, is computed with an error below this margin.
@@ -64,34 +61,8 @@ def radii(step: Step, topology: Topology, mu: float | None) -> Callable[[float],
     `step(W, beta, mu)` returns the algorithm's transition matrix for a mixing matrix W and momentum
     `beta`. `mu` is the decay rate of quasi-global momentum, and defaults to `beta`.
     """
-    modes = functools.cache(lambda: spectrum.disagreement(topology))
-    iterates = iteration.is_faster(topology)
-
-    def radius(beta: float) -> float:
-        map_ = bind_momentum(step, beta, mu)
-        found = iteration.radius(topology, map_) if iterates else None
-        return exact_radius(map_, modes()) if found is None else found
-
-    return radius
-
-
-def exact_radius(step: iteration.Step, modes: Sequence[np.ndarray]) -> float:
-    """Returns the factor by which an algorithm scales differences between nodes per step.
-
-    This is the spectral radius per step. `step` maps mixing matrices to the algorithm's transition
-    matrices.
-
-    `modes` comes from `spectrum.disagreement`, which restricts the mixing matrices to vectors with
-    zero mean over nodes, and then block-diagonalizes them. Each array in `modes` holds blocks of
-    one size b, and has the shape [blocks, steps, b, b].
-    """
-    largest = 0.0
-    for matrices in modes:
-        product = spectrum.product(step(matrices))
-        if product.size:
-            found = float(np.abs(np.linalg.eigvals(product)).max())
-            largest = max(largest, found ** (1 / matrices.shape[1]))
-    return largest
+    radius = iteration.radii(topology)
+    return lambda beta: radius(bind_momentum(step, beta, mu))
 
 
 def largest_stable(radius: Callable[[float], float]) -> float:

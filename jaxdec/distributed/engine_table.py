@@ -29,6 +29,7 @@ class Feature(enum.Enum):
     OWN_STARTS = "initial weights for each node"
     SKIPPED_BATCHES = "`skip_batches`"
     FEW_BITS = "gossip in `int2` or `int4` at every step"
+    GOSSIP_MOMENTUM = "`gossip_momentum`"
 
 
 def _lazy(path: str) -> Callable[..., Any]:

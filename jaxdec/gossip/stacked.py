@@ -87,6 +87,11 @@ class Stacked(Gossip):
         """The first step with the mixing matrix of the step that is being traced."""
         return _round().phase or 0
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the step that is being traced sends nothing."""
+        return _round().phase is None
+
     def __call__(
         self,
         tree: PyTree,

@@ -1,7 +1,7 @@
-"""Iterative stability analysis for graphs that are too large for a dense eigendecomposition."""
+"""Stability analysis, which iterates on graphs too large for a dense eigendecomposition."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -26,6 +26,37 @@ def is_faster(topology: Topology) -> bool:
     if topology.n <= MANY or blocks.width(topology) <= MANY:
         return False
     return len(topology.distinct_phases) > 1 or not spectrum.is_symmetric(topology)
+
+
+def radii(topology: Topology) -> Callable[[Step], float]:
+    """Returns a function that computes `radius` or `exact_radius`, whichever is faster."""
+    modes = functools.cache(lambda: spectrum.disagreement(topology))
+    iterates = is_faster(topology)
+
+    def of_step(step: Step) -> float:
+        found = radius(topology, step) if iterates else None
+        return exact_radius(step, modes()) if found is None else found
+
+    return of_step
+
+
+def exact_radius(step: Step, modes: Sequence[np.ndarray]) -> float:
+    """Returns the factor by which an algorithm scales differences between nodes per step.
+
+    This is the spectral radius per step. `step` maps mixing matrices to the algorithm's transition
+    matrices.
+
+    `modes` comes from `spectrum.disagreement`, which restricts the mixing matrices to vectors with
+    zero mean over nodes, and then block-diagonalizes them. Each array in `modes` holds blocks of
+    one size b, and has the shape [blocks, steps, b, b].
+    """
+    largest = 0.0
+    for matrices in modes:
+        product = spectrum.product(step(matrices))
+        if product.size:
+            found = float(np.abs(np.linalg.eigvals(product)).max())
+            largest = max(largest, found ** (1 / matrices.shape[1]))
+    return largest
 
 
 def on_disagreement(topology: Topology, step: Step) -> Period:

@@ -120,6 +120,7 @@ def check(
             remedies.append(
                 f"a graph with fewer than {count} neighbours (each costs a copy of the model)"
             )
+        remedies += ["gossip_momentum=None"] * (run.settings.gossip_momentum is not None)
         if run.settings.model_name in ("gpt", "transformer"):
             remedies += ["config.model.remat=True"] * (not run.config.model.remat)
         if engine_table.Feature.SHARDED_MODEL in run.settings.traits.features:

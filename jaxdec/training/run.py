@@ -177,6 +177,7 @@ class Run:
         overlapped, unrolled_ends = None, False
         if communication.overlaps_gradient(self.settings, platform):
             replaces_params = self.settings.algorithm.name in algorithms.ON_MIXED
+            replaces_params &= self.settings.gossip_momentum is None  # It needs W x − x.
             overlapped = Overlapped(self.gossip, self.algorithm, replaces_params, interleave)
         elif self.placement.mesh is not None:
             # XLA cannot start or finish an outside transfer in the middle of a loop.
@@ -227,6 +228,8 @@ class Run:
         is given if those batches together hold fewer than `FEW` prediction targets, such as one
         class label per image or one token per text position.
         """
+        if self.settings.scaled is not None:
+            return None
         b2, nodes = self.settings.algorithm.options.get("b2"), self.settings.nodes
         if self.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
             return None

@@ -99,7 +99,7 @@ class GossipStepper:
         # caller keeps its arrays, and no two buckets share one.
         self._leaves = [jax.tree.leaves(jax.tree.map(jnp.copy, part)) for part in parts]
         self._settings, self._algorithm = run.settings, run.algorithm
-        clip = run.settings.algorithm.clip_norm
+        clip = (run.settings.scaled or run.settings.algorithm).clip_norm
         self._clip = None if clip is None else _clipping(clip)
         if clip is not None:  # Keeps the state's structure, without clipping each bucket again.
             named = run.settings.algorithm

@@ -89,6 +89,7 @@ def check_clock(config: ConfigDict) -> None:
     for field, value in (
         ("topology.mean_every", config.topology.mean_every),
         ("wire_dtype", None if has_format else config.wire_dtype),
+        ("gossip_momentum", None if fields.method == "dpsgd" else config.get("gossip_momentum")),
     ):
         if value is not None:
             raise ConfigError(

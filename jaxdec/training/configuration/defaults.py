@@ -71,6 +71,11 @@ FIELDS: dict[str, tuple[object, str]] = {
         "updates of diloco. allreduce takes 'bfloat16' or 'int4'. "
         "None keeps the dtype of the parameters.",
     ),
+    "gossip_momentum": (
+        float,
+        "Momentum on gossip, such as 0.95, which keeps the nodes closer together "
+        "(decentralized_adamw, or an optax transform). It costs a copy of the model in bfloat16.",
+    ),
     "wire_compression": (
         False,
         "Compress messages losslessly, for slow links with engine 'host'. Saves about 15 % (31 % "
@@ -258,6 +263,11 @@ FIELDS: dict[str, tuple[object, str]] = {
     "algorithm.b1": (float, "Decay β₁ of the first moment (Adam variants)."),
     "algorithm.b2": (float, "Decay β₂ of the second moment (Adam variants)."),
     "algorithm.eps": (float, "Constant ε added to the denominator (Adam variants)."),
+    "algorithm.scale_to_nodes": (
+        bool,
+        "Take learning_rate, weight_decay, clip_norm and b2 to be all-reduce's, and convert them "
+        "for the number of nodes (decentralized_adamw).",
+    ),
     "algorithm.consensus_rate": (
         float,
         "Gossip step size α in (0, 1], required by choco and deep_squeeze. Use 0.3 for choco with "

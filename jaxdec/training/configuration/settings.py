@@ -11,12 +11,13 @@ import optax
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms, data, errors
+from jaxdec.algorithms import scaling
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.data import ranges
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip
+from jaxdec.gossip import Gossip, momentum
 from jaxdec.topology import Topology, changing
 from jaxdec.training.configuration import automatic, factories
 from jaxdec.xla import passes
@@ -109,11 +110,13 @@ class AlgorithmSettings:
         return self.waits_for_gradient or not self.gossips
 
     def make(
-        self, gossip: Gossip, schedule: optax.Schedule
+        self, gossip: Gossip, schedule: optax.Schedule, **more: Any
     ) -> optax.GradientTransformationExtraArgs:
-        """Creates the built-in or registered algorithm of this name."""
+        """Creates the built-in or registered algorithm of this name, with `more` options."""
         with factories.as_config_error():
-            return algorithms.by_name(self.name, gossip, learning_rate=schedule, **self.options)
+            return algorithms.by_name(
+                self.name, gossip, learning_rate=schedule, **{**self.options, **more}
+            )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -202,6 +205,7 @@ class Settings:
     # The graphs of a topology function. If `graph_is_data`, `topology` only stands in for them.
     graphs: changing.Changing | None = None
     open_config: ConfigDict | None = None  # The config as given, if it has local_steps="auto".
+    gossip_momentum: float | None = None  # It is 0 while an elastic run does without it.
     nodes_per_device: int = 1  # On a mesh. Above 1, `mesh.node` counts devices.
     is_one_node: bool = False  # Whether this process holds only its own node.
     disable_passes: frozenset[str] = frozenset()
@@ -232,7 +236,7 @@ class Settings:
         name = self.algorithm.name
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
         is_plain = self.sync is None and self.mesh.devices_per_node == 1 and not self.assigns
-        is_plain &= not self.has_references
+        is_plain &= not self.has_references and self.gossip_momentum is None
         sums = name == "allreduce" and self.wire_dtype is None
         return self.traits.is_synchronous_mpi and is_plain and (overlaps or sums)
 
@@ -240,6 +244,15 @@ class Settings:
     def has_references(self) -> bool:
         """Whether the nodes gossip in 2 or 4 bits at every step. See `gossip.references`."""
         return factories.has_references(self.config)
+
+    @property
+    def scaled(self) -> scaling.NodeSettings | None:
+        """What `scale_to_nodes` makes of the algorithm's settings, or None without it."""
+        name, options = self.algorithm.name, self.algorithm.options
+        if name != "decentralized_adamw" or not options.get("scale_to_nodes"):
+            return None
+        b2 = options.get("b2", algorithms.default_of(name, "b2"))
+        return scaling.for_nodes(self.nodes, b2, self.algorithm.clip_norm)
 
     @property
     def has_masses(self) -> bool:
@@ -350,6 +363,7 @@ def resolve(
         lift=_execution_mode(config, mesh),
         mesh=mesh,
         topology=topology,
+        gossip_momentum=_gossip_momentum(config, topology),
         algorithm=AlgorithmSettings(algorithm.name, _options(algorithm, "learning_rate")),
         schedule=schedule,
         asynchronous=AsyncSettings(workers.mode, workers.schedule, workers.slow_factor),
@@ -365,6 +379,17 @@ def resolve(
         skip_batches=ranges.parse(config.get("skip_batches")),
     )
     return _balanced(Settings(**fields))
+
+
+def _gossip_momentum(config: ConfigDict, topology: Topology) -> float | None:
+    """Returns the config's momentum on gossip, or 0 if it would harm an elastic run.
+
+    Unlike None, 0 keeps the structure of the state, so that the next resize can turn it on again.
+    """
+    if not (beta := config.get("gossip_momentum")):
+        return None
+    may_drop = config.elastic and not config.allow_unstable
+    return 0.0 if may_drop and momentum.harms(topology, beta) else beta
 
 
 def _balanced(settings: Settings) -> Settings:

@@ -21,7 +21,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import references
+from jaxdec.gossip import momentum, references
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
 from jaxdec.topology.core import MAX_DENSE_NODES, check_neighbours
@@ -62,10 +62,21 @@ _RANGES: dict[str, _Range] = {
     "algorithm.learning_rate": (lambda x: 0 <= x < math.inf, "0 or more, and finite"),
     "label_smoothing": (lambda x: 0 <= x < 1, "in [0, 1)"),
     "participation": (lambda x: 0 < x <= 1, "a fraction of the nodes in (0, 1]"),
+    "gossip_momentum": (
+        lambda x: 0 <= x <= momentum.LARGEST,
+        f"in [0, {momentum.LARGEST}], or None",
+    ),
     "watchdog_seconds": (lambda x: x > 0, "above 0"),
 }
 # These may be None.
-_OPTIONAL = ("eval_batch", "eval_examples", "data.workers", "keep_every", "skip_batches")
+_OPTIONAL = (
+    "eval_batch",
+    "eval_examples",
+    "data.workers",
+    "keep_every",
+    "skip_batches",
+    "gossip_momentum",
+)
 
 
 @contextmanager
@@ -177,6 +188,7 @@ def validate(
     settings = resolve(config, graphs)
     _check_masses(settings)
     _check_coarse_formats(settings)
+    check_gossip_momentum(settings)
     _check_features(config, settings)
     settings.traits.validate(config, settings)
     _check_mesh(config, settings)
@@ -326,14 +338,52 @@ def check_references(settings: Settings) -> None:
             f"{named} is too coarse for config.algorithm.name={algorithm.name!r}; use 'int8', an "
             f"optax transform, or one of {', '.join(usable)}"
         )
-    for conflicts, what in (
-        (settings.has_masses, "participation or weight_nodes"),
-        (settings.elastic and settings.traits.uses_mpi, "elastic=True on the host engine"),
-    ):
+    for conflicts, what in _conflicts_of_buffers(settings):
         if conflicts:
             raise ConfigError(f"{named} cannot be combined with {what}; use 'int8' or 'bfloat16'")
     with factories.as_config_error():
         references.check(communication.make_gossip(settings))
+
+
+def check_gossip_momentum(settings: Settings) -> None:
+    """Raises a `ConfigError` if the run cannot have its momentum on gossip."""
+    if settings.gossip_momentum is None:
+        return
+    config, algorithm = settings.config, settings.algorithm
+    named, remedy = f"config.gossip_momentum={config.gossip_momentum}", "set it to None"
+    engine_table.require(settings.engine, Feature.GOSSIP_MOMENTUM, named, remedy)
+    if algorithm.is_method:
+        raise ConfigError(
+            f"{named} cannot reach an optimizer that is your own function of gossip; {remedy}, "
+            "and pass it to algorithms.decentralize there"
+        )
+    if algorithm.name not in ("decentralized_adamw", factories.DECENTRALIZED):
+        raise ConfigError(
+            f"{named} does not apply to config.algorithm.name={algorithm.name!r}; {remedy}, or "
+            "gossip with decentralized_adamw or an optax transform"
+        )
+    for conflicts, what in (
+        (algorithm.order == "atc", "order='atc'"),
+        (settings.sync is not None, "local_steps"),
+        (settings.graphs is not None, "a function as topology"),
+        *_conflicts_of_buffers(settings),
+    ):
+        if conflicts:
+            raise ConfigError(f"{named} cannot be combined with {what}; {remedy}")
+    if settings.gossip_momentum == 0:
+        errors.warn(
+            f"elastic: gossip_momentum={config.gossip_momentum} is unstable or slow on "
+            f"{settings.topology.name}, so it is off until the run has another number of nodes"
+        )
+    elif not config.allow_unstable:
+        with factories.as_config_error():
+            momentum.check(settings.topology, settings.gossip_momentum)
+
+
+def _conflicts_of_buffers(settings: Settings) -> Iterator[tuple[bool, str]]:
+    """Yields the features that references and momentum rule out, and whether the run has each."""
+    yield settings.has_masses, "participation or weight_nodes"
+    yield settings.elastic and settings.traits.uses_mpi, "elastic=True on the host engine"
 
 
 def _check_masses(settings: Settings) -> None:
@@ -388,6 +438,11 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
             f"{named} needs an inner optimizer that works without communication to take the local "
             f"steps, but config.algorithm.name={settings.algorithm.name!r} communicates; use a "
             f"plain optax transform, or one of {', '.join(algorithms.LOCAL)}"
+        )
+    if settings.scaled is not None:
+        raise ConfigError(
+            f"config.algorithm.scale_to_nodes=True is for gossip at every step, but {named}; set "
+            "one of them to None"
         )
     is_weighted = outer.name in ("diloco", "sparseloco")
     if outer.weights not in (None, *(("work", "equal", "examples") if is_weighted else ())):

@@ -186,6 +186,9 @@ def probe_optimizer(
     learning-rate schedule. `shards` is the number of local devices that share the weights.
     `may_sample` allows a cheaper probe of a model with many arrays, which has the flag "sampled".
     """
+    # The config records the momentum on gossip, and a resize may turn it off.
+    settings = dataclasses.replace(algorithm.settings, gossip_momentum=None)
+    algorithm = dataclasses.replace(algorithm, settings=settings)
     small = _weights(jax.tree.map(_shrunk, params))
     if may_sample and len(jax.tree.leaves(params)) > _SAMPLED:
         with contextlib.suppress(Exception):  # It needs all arrays, or their real shapes.

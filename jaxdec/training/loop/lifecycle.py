@@ -11,7 +11,7 @@ import jax
 from rich.console import Console
 
 from jaxdec import storage
-from jaxdec.algorithms import outer, outer_rates
+from jaxdec.algorithms import outer, outer_rates, scaling
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.errors import ConfigError, print_warning, warn
 from jaxdec.models.gpt import Gpt
@@ -92,7 +92,9 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
         f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
         + ("" if folder is None else f" → {folder}")
     )
-    yield from filter(None, (idle_devices.note(settings), _hierarchy_note(run)))
+    yield from filter(
+        None, (idle_devices.note(settings), _hierarchy_note(run), _scaling_note(settings))
+    )
     _, obstacle = stable_graphs.for_elastic_run(run.config, factories.topology_fields(run.config))
     if obstacle and has_graph:
         yield f"elastic: {run.topology.name} replaces the config's graph ({obstacle})"
@@ -126,6 +128,19 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
         yield "attention: XLA (packed rows)" if is_packed else run.task.model.describe_attention()
     if hint := run.hint:
         yield hint
+
+
+def _scaling_note(settings: Settings) -> str | None:
+    """Says what `scale_to_nodes` has made of the given settings."""
+    if (own := settings.scaled) is None:
+        return None
+    given = settings.config.algorithm
+    clipping = "" if own.clip_norm is None else f", clip_norm={own.clip_norm:.4g}"
+    return (
+        f"scale_to_nodes: each node uses learning_rate={given.learning_rate * own.factor:.4g}, "
+        f"weight_decay={(given.weight_decay or 0) / own.factor:.4g}, b2={own.b2:.6g}{clipping}; "
+        f"the first two start at the given values, and change over {scaling.RAMP_STEPS:,} steps"
+    )
 
 
 def _hierarchy_note(run: Run) -> str | None:

@@ -147,11 +147,15 @@ class Algorithm:
         self, gossip: Gossip, schedule: optax.Schedule | None
     ) -> optax.GradientTransformationExtraArgs:
         named, schedule = self.settings.algorithm, schedule or self.settings.schedule
+        beta = self.settings.gossip_momentum
+        more = {} if beta is None else {"gossip_momentum": beta}
         if self.own is None and not named.is_method:
-            return named.make(gossip, schedule)
+            return named.make(gossip, schedule, **more)
         if self.layout is not None and gossip.specs is not None:
             gossip = dataclasses.replace(gossip, specs=self.layout.show(gossip.specs))
-        tx = keywords.tolerant(self.own(gossip) if self.own else named.make(gossip, schedule))
+        tx = keywords.tolerant(
+            self.own(gossip, **more) if self.own else named.make(gossip, schedule)
+        )
         if NODE in self.extra_args:
             only_optax = self.settings.algorithm.name == factories.OWN
             tx = optimizer_noise.independent(tx, only_optax=only_optax)
