@@ -62,7 +62,7 @@ class Row:
 
 
 _FAST = functools.partial(gpt2_small.get_config, "fast")
-_INT2 = {"wire_dtype": "int2"}
+_INT2 = {"wire_dtype": "int2", "algorithm.scale_to_nodes": True, "gossip_momentum": 0.95}
 _INT4 = {"wire_dtype": "int4", "algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
 ROWS = {
     "`gpt2_small`": Row(gpt2_small.get_config, "a100:4x4"),
@@ -75,6 +75,10 @@ ROWS = {
     ),
     "`llama:1b`, int2": Row(llama.get_config, "h100:4x8", _INT2, "`llama:1b`"),
     "`llama:1b`, all-reduce in int4": Row(llama.get_config, "h100:4x8", _INT4, "`llama:1b`"),
+    "`llama:1b`, 16 hosts, int2": Row(llama.get_config, "h100:16x8", _INT2 | {"nodes": 16}),
+    "`llama:1b`, 16 hosts, all-reduce in int4": Row(
+        llama.get_config, "h100:16x8", _INT4 | {"nodes": 16}, "`llama:1b`, 16 hosts, int2"
+    ),
     "`imagenet_decentlam`, atc": Row(imagenet_decentlam.get_config, "a100:8x1"),
     "`imagenet_decentlam`, awc": Row(
         imagenet_decentlam.get_config,
