@@ -413,3 +413,21 @@ def test_few_bits_need_their_state_on_every_node(wire_dtype):
     tx = optax.apply_if_finite(in_few_bits(nodes), 5)
     with pytest.raises(ValueError, match="apply_if_finite around gossip"):
         nodes.jit(descent(tx)).lower(start(nodes, tx), ROWS.ravel(), phase=0)
+
+
+@pytest.mark.slow
+def test_the_momentum_of_gossip_rests_in_steps_that_send_nothing():
+    nodes = make(PAIRS, AxisType.Auto)
+    tx = algorithms.decentralize(optax.sgd(0.25), nodes.gossip, gossip_momentum=0.95)
+    targets = np.random.default_rng(0).standard_normal((4, 16), "f")
+    x = put(nodes, np.ones(16, np.float32))
+    state, step = nodes.stack((x, tx.init(x))), nodes.jit(descent(tx))
+    X, c = np.ones((4, 16)), 0
+    for phase in (None, 0, None, 1, None, 2):
+        state = step(state, put(nodes, targets.ravel(), "node"), phase=phase)
+        update = 0.25 * (targets - X)
+        if phase is not None:
+            delta = PAIRS.matrix(phase) @ X - X
+            X, c = X + delta + 0.95 * c, 0.95 * c + 0.2 * delta
+        X = X + update
+    np.testing.assert_allclose(state[0], X, atol=3e-3)

@@ -53,6 +53,17 @@ def _periodic(s, t, X, G, W, lr, *, momentum):
     return W[0] @ (X - s["m"])
 
 
+def _scaled_adam(s, t, X, G, W, lr, *, b1, b2, eps, scale_to_nodes):
+    """AdamW with the rule for n nodes. A resize converts the second moment."""
+    n, before, t = len(X), s["n"], s["count"]
+    own = 1 - (1 - b2) / n
+    if before:
+        s["v"] = s["v"] * n / before * (1 - own**t) / (1 - (1 - (1 - b2) / before) ** t)
+    s.update(m=b1 * s["m"] + (1 - b1) * G, v=own * s["v"] + (1 - own) * G**2, n=n, count=t + 1)
+    u = s["m"] / (1 - b1 ** (t + 1)) / (np.sqrt(s["v"] / (1 - own ** (t + 1))) + eps)
+    return W @ X - lr * np.interp(t, [0, 1000], [1, n**0.5]) * u
+
+
 # For each algorithm: its reference step, the models that it sends, and its hyperparameters.
 ALGORITHMS = {
     "optax": (reference._awc_dmsgd, 1, {"momentum": MOMENTUM}),
@@ -65,6 +76,7 @@ ALGORITHMS = {
     "relay_sgd": (_relay_sgd, 1, {"momentum": MOMENTUM}),
     "sgp": (reference._sgp, 1, {"momentum": MOMENTUM}),
     "choco": (reference._choco, 1, {"consensus_rate": CONSENSUS_RATE, "order": "atc"}),
+    "decentralized_adamw": (_scaled_adam, 1, dict(b1=0.5, b2=0.9, eps=0.1, scale_to_nodes=True)),
 }
 
 
@@ -86,6 +98,7 @@ class Setting:
     checkpoint_every: int
     participation: float = 1.0
     wire_dtype: str | None = None
+    gossip_momentum: float | None = None
 
     @property
     def rounds_updates(self):
@@ -177,6 +190,8 @@ class State:
         if n != old.nodes:
             state.inner.update(Y=0.0, G=0.0, c=0.0)
         is_new_graph = (n, new.graph) != (old.nodes, old.graph)
+        if is_new_graph or new.has_few_bits != old.has_few_bits or not new.gossip_momentum:
+            state.inner.pop("pull", None)
         if is_new_graph and "X_hat" in self.inner:
             state.inner["X_hat"] = mean(self.inner["X_hat"])
         if n != old.nodes or (is_new_graph and self.problem.algorithm in ("sgp", "relay_sgd")):
@@ -211,6 +226,11 @@ class State:
         W = [self._mixing(due.get(k, np.eye(setting.nodes))) for k in periods]
         W = W if is_periodic else W[0]
         self.x = step(self.inner, t - self.restarted, self.x, gradient, W, rate, **options)
+        if beta := setting.gossip_momentum:
+            self.x += beta * self.inner["pull"]
+            self.inner["pull"] = beta * self.inner["pull"] + 0.2 * (W @ x - x)
+            rounding = 2**-8 * (abs(self.inner["pull"]).max() + self.drift) / (1 - beta)
+            self.drift, self.mean_drift = self.drift + rounding, self.mean_drift + rounding
         for used in due.values():
             self._send(used, [*self.problem.sizes().values()] * models + [1] * is_directed)
         if setting.local_steps:
@@ -221,6 +241,7 @@ class State:
                 new.update({name: np.where(absent, old[name], new[name]) for name in new})
         is_sparse = setting.local_steps and setting.outer == "sparseloco"
         moves_mean = is_directed or is_sparse or self.problem.algorithm == "allreduce"
+        moves_mean = moves_mean or "v" in self.inner  # Adam is not linear.
         if absent.any() or moves_mean or not self.problem.is_quadratic:
             self.mean_drift = self.drift
         self.step += 1

@@ -19,6 +19,8 @@ from jaxdec.gossip import (
     stacked,
 )
 
+MOMENTUM = 0.9  # The default for "momentum" and "lars".
+
 
 class FeedbackState(NamedTuple):
     """The state of `mean_gradients` in "int4"."""
@@ -209,7 +211,7 @@ def allreduce(
             f"it takes: {', '.join(sorted(takes[optimizer]))}"
         )
     blocks.check_not_negative(weight_decay=weight_decay, l2=l2, eps=given.get("eps", 0.0))
-    beta = given.pop("momentum", 0.9)
+    beta = given.pop("momentum", MOMENTUM)
     blocks.check_momentum(momentum=beta)
     coupled_decay = l2
     mask = blocks.decay_mask(decay)

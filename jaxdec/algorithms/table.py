@@ -1,7 +1,7 @@
 """The registry of algorithms and their properties."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -10,7 +10,7 @@ import optax
 from jaxdec import errors
 from jaxdec.algorithms import linear
 from jaxdec.algorithms.adam import accumulated_adamw, decentralized_adamw
-from jaxdec.algorithms.allreduce import allreduce, bytes_reduced
+from jaxdec.algorithms.allreduce import MOMENTUM, allreduce, bytes_reduced
 from jaxdec.algorithms.choco import choco
 from jaxdec.algorithms.d2_dmsgd import d2_dmsgd, exact_diffusion
 from jaxdec.algorithms.da_dmsgd import da_dmsgd
@@ -57,6 +57,8 @@ class Row(NamedTuple):
       graph_state: The fields that are reset when the graph or the number of nodes changes.
       averaged_state: The fields that are replaced by their mean over the nodes in that case.
       has_references: Whether it gossips in "int2" or "int4" against references, as `decentralize`.
+      counterpart: The `optimizer` of `allreduce` that takes steps of the same size with the same
+        settings, or None if there is none.
     """
 
     factory: Callable[..., optax.GradientTransformationExtraArgs]
@@ -76,6 +78,7 @@ class Row(NamedTuple):
     graph_state: tuple[str, ...] = ()
     averaged_state: tuple[str, ...] = ()
     has_references: bool = False
+    counterpart: str | None = None
 
 
 TABLE: dict[str, Row] = {
@@ -86,9 +89,12 @@ TABLE: dict[str, Row] = {
         is_local=True,
         uses_only_mixed=True,
         has_references=True,
+        counterpart="adamw",
     ),
-    "allreduce": Row(allreduce, None, models_sent=0),
-    "awc_dmsgd": Row(awc_dmsgd, linear.awc_momentum, overlaps=True, has_references=True),
+    "allreduce": Row(allreduce, None, models_sent=0, counterpart="momentum"),
+    "awc_dmsgd": Row(
+        awc_dmsgd, linear.awc_momentum, overlaps=True, has_references=True, counterpart="momentum"
+    ),
     "choco": Row(
         choco,
         linear.gossip_only,
@@ -97,6 +103,7 @@ TABLE: dict[str, Row] = {
         depends_on_members=True,
         graph_state=("mixing",),
         averaged_state=("copy",),
+        counterpart="momentum",
     ),
     "d2_dmsgd": Row(
         d2_dmsgd,
@@ -104,14 +111,16 @@ TABLE: dict[str, Row] = {
         needs_static_symmetric=True,
         depends_on_members=True,
         member_state=("correction",),
+        counterpart="momentum",
     ),
-    "da_dmsgd": Row(da_dmsgd, linear.averaged_momentum, models_sent=2),
+    "da_dmsgd": Row(da_dmsgd, linear.averaged_momentum, models_sent=2, counterpart="momentum"),
     "decentlam": Row(
         decentlam,
         linear.decentlam,
         overlaps=True,
         nesterov=linear.decentlam_nesterov,
         has_references=True,
+        counterpart="momentum",
     ),
     "decentralized_adamw": Row(
         decentralized_adamw,
@@ -120,17 +129,28 @@ TABLE: dict[str, Row] = {
         is_local=True,
         uses_only_mixed=True,
         has_references=True,
+        counterpart="adamw",
     ),
-    "deep_squeeze": Row(deep_squeeze, linear.gossip_only, compresses=True),
-    "dmsgd": Row(dmsgd, linear.local_momentum, is_local=True, has_references=True),
-    "dsgd": Row(dsgd, linear.gossip_only, overlaps=True, is_local=True, has_references=True),
-    "dsgd_ac": Row(dsgd_ac, linear.awc_momentum, overlaps=True),
+    "deep_squeeze": Row(deep_squeeze, linear.gossip_only, compresses=True, counterpart="momentum"),
+    "dmsgd": Row(
+        dmsgd, linear.local_momentum, is_local=True, has_references=True, counterpart="momentum"
+    ),
+    "dsgd": Row(
+        dsgd,
+        linear.gossip_only,
+        overlaps=True,
+        is_local=True,
+        has_references=True,
+        counterpart="momentum",
+    ),
+    "dsgd_ac": Row(dsgd_ac, linear.awc_momentum, overlaps=True, counterpart="momentum"),
     "exact_diffusion": Row(
         exact_diffusion,
         linear.exact_diffusion,
         needs_static_symmetric=True,
         depends_on_members=True,
         member_state=("correction",),
+        counterpart="momentum",
     ),
     "gradient_tracking": Row(
         gradient_tracking,
@@ -138,6 +158,7 @@ TABLE: dict[str, Row] = {
         models_sent=2,
         depends_on_members=True,
         member_state=("tracker", "gradient"),
+        counterpart="momentum",
     ),
     "momentum_tracking": Row(
         momentum_tracking,
@@ -145,14 +166,26 @@ TABLE: dict[str, Row] = {
         models_sent=2,
         depends_on_members=True,
         member_state=("correction",),
+        counterpart="momentum",
     ),
     "muon": Row(muon, linear.gossip_only, is_local=True, has_references=True),
     "muon_adamw": Row(muon_adamw, linear.gossip_only, is_local=True, has_references=True),
-    "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global),
+    "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global, counterpart="momentum"),
     "relay_sgd": Row(
-        relay_sgd, None, needs_tree=True, depends_on_members=True, graph_state=("received",)
+        relay_sgd,
+        None,
+        needs_tree=True,
+        depends_on_members=True,
+        graph_state=("received",),
+        counterpart="momentum",
     ),
-    "sgp": Row(sgp, linear.local_momentum, push_sum=True, graph_state=("push_weight",)),
+    "sgp": Row(
+        sgp,
+        linear.local_momentum,
+        push_sum=True,
+        graph_state=("push_weight",),
+        counterpart="momentum",
+    ),
     "slowmo": Row(slowmo, linear.local_momentum, has_exact_means=True),
 }
 
@@ -275,6 +308,28 @@ def default_of(name: str, field: str) -> Any:
     """
     parameter = inspect.signature(NAMES[name]).parameters.get(field)
     return None if parameter is None else parameter.default
+
+
+def counterpart(name: str, options: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns the arguments of `allreduce` that select an algorithm's optimizer, if it has that.
+
+    Args:
+      name: The algorithm's name.
+      options: Its hyperparameters. Those that are missing or None have their defaults.
+
+    Examples:
+      >>> counterpart("dsgd", {}), counterpart("muon", {})
+      ({'optimizer': 'momentum', 'momentum': 0.0}, None)
+    """
+    if name not in TABLE or TABLE[name].counterpart is None:
+        return None
+    optimizer = options.get("optimizer") or TABLE[name].counterpart
+    if optimizer in ("adamw", "lamb"):
+        return {"optimizer": optimizer}
+    momentum = options.get("momentum")
+    if momentum is None:
+        momentum = MOMENTUM if name == "allreduce" else default_of(name, "momentum") or 0.0
+    return {"optimizer": "lars" if options.get("lars") else optimizer, "momentum": momentum}
 
 
 def waits_for_gradient(name: str, order: str | None = None) -> bool:

@@ -206,7 +206,7 @@ class Check:
         methods = []
         for variant in [
             *(variants.with_allreduce(config, x) for x in ("bfloat16", "int4")),
-            *gossip,
+            *map(variants.with_scaling, gossip),
         ]:
             kind = "all-reduce" if variant.algorithm.name == "allreduce" else "gossip"
             name = f"{kind} in {variant.wire_dtype}"
@@ -219,7 +219,8 @@ class Check:
             console.print(f"a step of {name} takes {1e3 * seconds:.2f} ms")
             always_sends = all(size for _, size in run.bytes_by_step)
             tokens = token_cost.of(variant, run.topology) if always_sends else None
-            methods.append(verdict.Method(name, seconds, tokens, variants.flags(config, variant)))
+            advice = variants.flags(config, variant), variants.caveat(config, variant)
+            methods.append(verdict.Method(name, seconds, tokens, *advice))
         return verdict.text(methods) if any(x.tokens for x in methods) else "no verdict"
 
 

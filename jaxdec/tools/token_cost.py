@@ -5,20 +5,22 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms
 from jaxdec.topology import Topology
-from jaxdec.training.configuration import factories
+from jaxdec.training.configuration import factories, variants
 
 # By the number of nodes, the tokens of one-peer gossip as a multiple of all-reduce's.
 # experiments/token_cost measures them.
-MEASURED = {1: 1.0, 4: 1.16, 16: 1.685}
+MEASURED = {1: 1.0, 4: 1.16, 16: 1.685}  # With a tuned learning rate.
 GOSSIP_IN_FEW_BITS = 1.01  # A further factor.
+SCALED = {1: 1.0, 4: 1.06, 16: 1.28}  # With `scale_to_nodes`, in int2.
+WITH_MOMENTUM = {1: 1.0, 4: 1.05, 16: 1.2}  # With `gossip_momentum` too.
 ALL_REDUCE_IN_INT4 = 1.04
 # These costs are applied to no graph on which a step leaves more of the consensus distance.
 MAX_LEFT = 0.85
 
 
-def measured(nodes: int) -> float:
+def measured(nodes: int, costs: dict[int, float] = MEASURED) -> float:
     """Returns the cost in tokens, interpolated in log(nodes), and constant beyond the last one."""
-    return float(np.interp(np.log(nodes), np.log(list(MEASURED)), list(MEASURED.values())))
+    return float(np.interp(np.log(nodes), np.log(list(costs)), list(costs.values())))
 
 
 def of(config: ConfigDict, graph: Topology) -> float | None:
@@ -33,4 +35,6 @@ def of(config: ConfigDict, graph: Topology) -> float | None:
     left = np.linalg.norm(np.linalg.multi_dot(rounds) - 1 / graph.n, 2) ** (1 / len(rounds))
     if compresses or pauses or left > MAX_LEFT:
         return None
+    if config.algorithm.scale_to_nodes and variants.suits_scaling(config):
+        return measured(graph.n, WITH_MOMENTUM if config.gossip_momentum else SCALED)
     return measured(graph.n) * (GOSSIP_IN_FEW_BITS if factories.has_references(config) else 1)

@@ -14,6 +14,7 @@ class Method(NamedTuple):
     seconds: float  # Per step.
     tokens: float | None  # For the same loss, relative to an exact all-reduce. None if unknown.
     flags: tuple[str, ...]  # They turn the config into this method.
+    caveat: str | None = None  # What to know before using the flags.
 
     @property
     def cost(self) -> float:
@@ -33,6 +34,7 @@ def text(methods: Sequence[Method]) -> str:
     winner = best(methods)
     lines = [f"Verdict: to reach a loss first, use {winner.name}."]
     lines.append(f"Flags: {' '.join(winner.flags) or 'none; the config does this already'}")
+    lines += filter(None, [winner.caveat])
     for tokens in sorted({each.tokens for each in methods}, key=lambda x: x or math.inf):
         alike = (x for x in methods if x.tokens == tokens)
         each = min(alike, key=lambda x: (x != winner, x.seconds))
@@ -43,7 +45,8 @@ def text(methods: Sequence[Method]) -> str:
         elif each.seconds < (1 - TIE) * min(x.seconds for x in methods if x.tokens):
             lines.append(f"{step}, but it mixes less, at an unknown cost in tokens")
     lines.append(
-        "The tokens for the same loss were measured on a tiny GPT with 4 and 16 nodes and tuned "
-        "learning rates. Other models and more nodes can need more."
+        "The tokens for the same loss were measured on tiny GPTs with 4 and 16 nodes. Without "
+        "scale_to_nodes, gossip had a tuned learning rate. Other models, short runs and more nodes "
+        "can need more."
     )
     return "\n".join(lines)

@@ -92,7 +92,7 @@ def _losses(workdir):
 
 def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(cluster, tmp_path):
     block = re.search(r"## Train on a cluster.*?```sh\n(.*?)```", README, re.DOTALL)[1]
-    prepare, launch, check, train = (x for x in block.splitlines() if not x.startswith("#"))
+    prepare, launch, check, train = re.sub(r"#.*|\\\n", "", block).strip().splitlines()
     (tmp_path / "corpus").mkdir()
     manual = list(pydoc_data.topics.topics.values())
     for i in range(2):

@@ -97,7 +97,7 @@ def assert_local_steps_match_numpy(outcomes):
 @pytest.mark.parametrize(
     "compared",
     [
-        ["callbacks", "local steps"],
+        ["callbacks", "local steps", "scaled", "gossip momentum"],
         [name for name in CASES if name not in ("FSDP", "data parallel")],
     ],
     ids=["some", "all"],

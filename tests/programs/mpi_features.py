@@ -34,7 +34,11 @@ def _stop_at_8(progress):
 
 
 LOCAL = dict(local_steps=4, delay=3, fragments=2)
+SCALED = dict(optimizer="decentralized_adamw")
+SCALED["algorithm"] = dict(learning_rate=0.03, eps=0.01, clip_norm=0.1, scale_to_nodes=True)
 CASES = {
+    "scaled": SCALED,
+    "gossip momentum": SCALED | dict(gossip_momentum=0.95),
     "own test sets": dict(
         optimizer=optax.sgd(0.1),
         topology=lambda step: np.array([[3, 1], [1, 3]]) / 4 if step % 2 else np.full((2, 2), 0.5),

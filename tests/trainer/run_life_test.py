@@ -80,6 +80,7 @@ CHOICES = {
     "checkpoint_every": (2, 3, 5),
     "participation": (0.7, 1.0),
     "wire_dtype": (None, None, None, "bfloat16", "float16", "int8", "int4", "int2"),
+    "gossip_momentum": (None, 0.5),
 }
 
 
@@ -286,6 +287,9 @@ def _allowed(setting, algorithm):
             setting = dataclasses.replace(setting, wire_dtype="int4")
     elif setting.wire_dtype in ("int4", "int2") and outer != "diloco":
         setting = dataclasses.replace(setting, wire_dtype="int8")
+    is_plain = not outer and setting.participation == 1 and setting.graph != "changing"
+    if not (is_plain and algorithm in ("optax", "injected")):
+        setting = dataclasses.replace(setting, gossip_momentum=None)
     return setting
 
 
@@ -307,7 +311,7 @@ def _draw_life(rng, model):
         restores = index > 0 and (calls[-1].interruption is None or flip())
         if restores:
             fields = ["nodes", "graph", "rate", "lift", "wire_dtype"]
-            fields += ["rate_decays", "local_steps"] if is_optax else []
+            fields += ["rate_decays", "local_steps", "gossip_momentum"] if is_optax else []
             fields += ["participation"] if len(choices["participation"]) > 1 else []
             fields += ["outer", "outer", "delay", "fragments"] if setting.local_steps else []
         else:  # A mesh takes its size from the devices, and a matrix has a fixed one.
@@ -474,6 +478,7 @@ def _fit(life, call, at, **fields):
             train=train,
             test=np.full(4, reference.TEST_TARGET, np.float32),
             wire_dtype=setting.wire_dtype,
+            gossip_momentum=setting.gossip_momentum,
             topology=_topology(setting),
             batch_size=BATCH,
             elastic=setting.lift == "simulate",
@@ -621,6 +626,21 @@ def _life_in_few_bits(wire_dtype):
     return Life(model, "optax", False, False, False, False, calls, spread=0.1)
 
 
+def _scaled_life():
+    """Is killed, resumes with fewer nodes, and is restored without momentum on gossip."""
+    first = Setting(6, "chain", 0.1, False, None, "", 0, 1, "nearest", "simulate", 2, 3)
+    first = dataclasses.replace(first, gossip_momentum=0.5)
+    fewer = dataclasses.replace(first, nodes=3)
+    calls = [
+        Call(False, first, 9, "kill", 7, 0.0, {}),
+        Call(False, fewer, 9, None, 1, 0.0, {}),
+        Call(True, dataclasses.replace(fewer, gossip_momentum=None), 5, None, 1, 0.0, {}),
+    ]
+    life = _life_in_few_bits(None)
+    model = life.model._replace(counts=False)
+    return life._replace(model=model, algorithm="decentralized_adamw", calls=calls)
+
+
 def seeds(count):
     count = int(os.environ.get("JAXDEC_SEQUENCES", count))
     cases = [
@@ -647,8 +667,9 @@ def _forget_programs():
         _global_life("sparseloco", "nearest"),
         _global_life("diloco", "mean", "int8"),
         _life_in_few_bits("int2"),
+        _scaled_life(),
     ],
-    ids=["absent", "periodic", "sparseloco", "diloco", "int2"],
+    ids=["absent", "periodic", "sparseloco", "diloco", "int2", "scaled"],
 )
 def test_a_chosen_run_keeps_its_meaning(life, tmp_path):
     check_life(life, _predict(life), tmp_path)

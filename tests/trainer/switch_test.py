@@ -80,6 +80,16 @@ def test_the_wire_format_and_the_nodes_may_change_too(tmp_path, capsys):
     np.testing.assert_allclose(result.model["w"], expected, atol=0.02)
     assert "resets" not in capsys.readouterr().out
     fit("gossip, adam", optimizer="accumulated_adamw", steps=7, restore=b, nodes=1)
-    assert "switches to gossip; it resets the optimizer's window_mean\n" in capsys.readouterr().out
+    assert "switches to gossip; it resets the optimizer's window_mean;" in capsys.readouterr().out
     with pytest.raises(ConfigError, match="different model or algorithm"):
         fit("gossip, momentum", steps=6, restore=a)
+
+
+@pytest.mark.slow
+def test_adam_moves_by_its_rate_after_a_switch_from_or_to_accumulated_moments(tmp_path):
+    accumulated = dict(optimizer="accumulated_adamw", algorithm=ADAM | {"window": 8, "b2": 0.99})
+    fields = dict(train=np.ones(2, "f"), nodes=2, batch_size=2, lift="simulate")
+    for i, method in enumerate([accumulated, METHODS["all-reduce, adam"], accumulated], 1):
+        fields |= method | dict(restore=fields.get("workdir"), workdir=tmp_path / str(i))
+        result = jaxdec.fit(np.zeros((), "f"), lambda w, x: -w * x.mean(), steps=16 * i, **fields)
+        assert result.model == pytest.approx(16 * i * RATE, rel=1e-3)

@@ -18,7 +18,7 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.distributed import engine_table
 from jaxdec.engines.peers import kinds
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip, feedback, references, sparse
+from jaxdec.gossip import Gossip, feedback, momentum, references, sparse
 from jaxdec.gossip.wire import Int2, Int8, message_bytes
 from jaxdec.peers import pacing
 from jaxdec.runtime_model.model import MAX_PARTS, Work, step_seconds
@@ -75,6 +75,7 @@ class Option:
       local_steps: the number of training steps per gossip step.
       tokens: its cost in tokens, or None if that is unknown. See `token_cost`.
       flags: the flags that turn the config into this candidate.
+      caveat: what to know before using these flags, or None.
     """
 
     name: str
@@ -87,13 +88,16 @@ class Option:
     local_steps: int = 1
     tokens: float | None = None
     flags: tuple[str, ...] = ()
+    caveat: str | None = None
 
     @property
     def method(self) -> verdict.Method:
         """The candidate as the verdict sees it."""
         name = f"gossip on {self.name}" if self.tokens else self.name
         sums = {ALL_REDUCE: "all-reduce in bfloat16", ROUNDED_ALL_REDUCE: ROUNDED_ALL_REDUCE}
-        return verdict.Method(sums.get(self.name, name), self.seconds, self.tokens, self.flags)
+        return verdict.Method(
+            sums.get(self.name, name), self.seconds, self.tokens, self.flags, self.caveat
+        )
 
 
 class Load(NamedTuple):
@@ -425,11 +429,14 @@ def options(
             every,
             None if problem or load.mean_models < 1 else token_cost.of(variant, graph),
             variants.flags(given, variant),
+            variants.caveat(given, variant),
         )
 
     def gossip(variant: ConfigDict, graph: Topology, suffix: str = "") -> Option:
         placed = load.placed(graph, network, variant.wire_dtype)
         problem = instability(config.algorithm, graph)
+        if variant.gossip_momentum and momentum.harms(graph, variant.gossip_momentum):
+            problem = f"gossip_momentum={variant.gossip_momentum} is unstable or slow on this graph"
         wire = dict(load.formats)[variant.wire_dtype] if suffix else load.wire
         name = _name(placed, network) + suffix
         return option(name, placed, overlap, variant, problem, variant is config and not sums, wire)
@@ -480,8 +487,8 @@ def options(
     found.append(all_reduce(ROUNDED_ALL_REDUCE, direct, "int4", 2 * load.rounded / nodes, hops))
     one_peer = variants.with_one_peer(config)
     for base in [config, one_peer] if variants.flags(config, one_peer) else [config]:
-        for variant in variants.in_fewer_bits(base):
-            if variant.wire_dtype != config.wire_dtype:
+        for variant in map(variants.with_scaling, variants.in_fewer_bits(base)):
+            if variants.flags(base, variant):
                 found.append(gossip(variant, _graph(variant, load), f" in {variant.wire_dtype}"))
     if load.name in algorithms.LOCAL and not factories.has_references(config):
         work = dataclasses.replace(step, wire=load.wire)

@@ -12,7 +12,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer as outers
 from jaxdec.algorithms import table
-from jaxdec.training.checkpointing import migration, workdir
+from jaxdec.training.checkpointing import migration, moments, workdir
 from jaxdec.training.checkpointing.migration import Named, Selection
 from jaxdec.training.checkpointing.stored_arrays import place
 from jaxdec.training.configuration import factories, serialization
@@ -24,8 +24,9 @@ from jaxdec.training.state import TrainState
 Reader = Callable[[Selection, Sequence[int] | None], Named]
 
 _FRAGMENT = re.compile(r"^opt_state\.fragments\.\d+\.")
-# What the state of an optimizer in int2 or int4 has beside and around its usual one.
+# What the state of an optimizer has beside and around its usual one, in few bits or with momentum.
 _REFERENCE = re.compile(r"^.*?\.link_references\.\d+")
+_VELOCITY = re.compile(r"\.gossip_velocity(\.|$)")
 _ERROR = re.compile(rf"\.{migration.GRADIENT_ERRORS}(\.|$)")
 _WRAPPER = re.compile(r"\.wrapped_state(?=\.|$)")
 _SAME_STATE = {"diloco": "nesterov"}
@@ -46,6 +47,7 @@ class Conversion:
       notes: Messages that tell the user what was not kept.
       mismatch: Describes an array that cannot be converted, if there is one.
       needs_mean: Whether the saved nodes differ, but those of the run must be equal.
+      factors: What some of the saved arrays are multiplied by.
     """
 
     run: Run
@@ -55,6 +57,7 @@ class Conversion:
     notes: list[str] = dataclasses.field(default_factory=list)
     mismatch: str | None = None
     needs_mean: bool = False
+    factors: dict[str, float] = dataclasses.field(default_factory=dict)
 
     def state(
         self, read: Reader, step: int, sources: Sequence[int] | None, like: TrainState | None = None
@@ -77,6 +80,8 @@ class Conversion:
                 found = read(selection, None if is_mean else sources)
                 arrays |= {name: found[saved] for saved, name in batch.items()}
                 names = [name for name in names if name not in arrays]
+        for name in sorted(self.factors.keys() & wanted.keys()):
+            arrays[name] = (self.factors[name] * arrays[name]).astype(wanted[name].dtype)
         if self.run.objective.has_infinite:  # Some anchors may be copies of the parameters.
             for name in self.averaged & wanted.keys():
                 arrays[name] = infinite_entries.zeroed(arrays[name])
@@ -108,12 +113,13 @@ def for_resume(run: Run, nodes: int, names: Collection[str] | None = None) -> Co
     before = serialization.fields_of(run.config) | {"nodes": nodes}
     like = run.abstract_state()
     saved = migration.named_leaves(like if names is None else migration.as_saved(like, set(names)))
-    return _Planner(run, before, saved, is_same_optimizer=run.settings.check_workdir).plan()
+    return _Planner(run, before, saved, is_same_optimizer=run.settings.check_workdir).plan({})
 
 
-def for_restore(run: Run, before: dict[str, Any], saved: Named) -> Conversion:
+def for_restore(run: Run, before: dict[str, Any], saved: Named, step: int = 0) -> Conversion:
     """Returns the conversion of the arrays `saved` of another run, whose config was `before`."""
-    return _Planner(run, before, saved, is_same_optimizer=False).plan()
+    factors = moments.factors(before, serialization.fields_of(run.config), step)
+    return _Planner(run, before, saved, is_same_optimizer=False).plan(factors)
 
 
 class _Planner:
@@ -125,7 +131,8 @@ class _Planner:
         self._saved, self._wanted = saved, migration.named_leaves(run.abstract_state())
         self._suffixes = {name.removeprefix("params") for name in _under("params", self._wanted)}
 
-    def plan(self) -> Conversion:
+    def plan(self, factors: dict[str, float]) -> Conversion:
+        """Returns the conversion, which multiplies fields of the optimizer by their `factors`."""
         result, wanted = self._result, self._wanted
         for name in (*_under("params", wanted), *_under("statistics", wanted)):
             result.saved_names[name] = name
@@ -140,7 +147,12 @@ class _Planner:
             result.needs_mean = not result.run.settings.algorithm.gossips
         else:
             result.mismatch = self._match(ours, saved, self._now["algorithm"]["name"])
-        self._match_few_bits()
+        for name in ours.keys() & result.saved_names.keys():
+            if (field := self._fields(name)[-1]) in factors:
+                result.factors[name] = factors[field]
+        if result.factors:
+            result.notes.append("Adam's moments are rescaled for the new settings")
+        self._match_buffers()
         if self._now["local_steps"] is not None:
             self._match_outer()
         return result
@@ -150,8 +162,8 @@ class _Planner:
         result = self._result
         ours = self._by_role({key: name for name, key in keys.items()}, self._wanted)
         theirs = self._by_role(saved, self._saved)
-        if any(config["algorithm"]["optimizer"] == "lars" for config in (self._before, self._now)):
-            theirs = {}  # Its momentum sums scaled updates, not gradients.
+        if not (_sums_gradients(self._before) and _sums_gradients(self._now)):
+            theirs = {}
         for role, names in ours.items():
             if len(theirs.get(role, ())) == len(names):
                 result.saved_names.update(zip(names, theirs[role], strict=True))
@@ -180,8 +192,8 @@ class _Planner:
                 groups[*role, parameter, migration.stored_shape(arrays[name])[1:]].append(name)
         return groups
 
-    def _match_few_bits(self) -> None:
-        """Keeps the errors of an all-reduce, and the references of links that are still there."""
+    def _match_buffers(self) -> None:
+        """Keeps the errors of an all-reduce, and the buffers of gossip on unchanged links."""
         result, before, now = self._result, self._before, self._now
         for name in filter(_ERROR.search, self._wanted.keys() & self._saved.keys()):
             result.saved_names[name] = name
@@ -199,6 +211,11 @@ class _Planner:
                 result.averaged.add(name)
         if ours and not is_same:
             result.notes.append("the references of gossip start from the mean model")
+        velocities = {*filter(_VELOCITY.search, self._wanted)}
+        if is_same and velocities <= self._saved.keys():
+            result.saved_names.update({name: name for name in sorted(velocities)})
+        elif velocities:
+            result.notes.append("the momentum of gossip starts from zero")
 
     def _match_outer(self) -> None:
         """Keeps the outer optimizer's state if it fits, however it was split into fragments."""
@@ -311,9 +328,20 @@ class _Planner:
 
 
 def _usual(names: Iterable[str]) -> dict[str, str]:
-    """Maps the names of an optimizer's arrays to those that they have in other wire formats."""
-    kept = (name for name in names if not (_REFERENCE.match(name) or _ERROR.search(name)))
+    """Maps the names of an optimizer's arrays to those that they have without any buffer."""
+    kept = (
+        name for name in names if not any(x.search(name) for x in (_REFERENCE, _VELOCITY, _ERROR))
+    )
     return {name: _WRAPPER.sub("", name) for name in kept}
+
+
+def _sums_gradients(config: dict[str, Any]) -> bool:
+    """Returns whether the moments of a config's optimizer mean what they do in optax."""
+    algorithm = config["algorithm"]
+    if algorithm["name"] not in table.BUILTIN:
+        return True
+    counterpart = table.counterpart(algorithm["name"], algorithm)
+    return counterpart is not None and counterpart["optimizer"] != "lars"  # It sums scaled updates.
 
 
 def _graph(config: dict[str, Any]) -> tuple[Any, int]:

@@ -73,7 +73,7 @@ def conversion_from(source: Source, run: Run) -> conversion.Conversion:
     named = f"config.restore={source.folder}"
     before = workdir.read_config(source.folder, named) | {"nodes": source.nodes}
     arrays = StoredState(source.folder, source.step).arrays(run.abstract_state())
-    converting = conversion.for_restore(run, before, arrays)
+    converting = conversion.for_restore(run, before, arrays, source.step)
     if converting.mismatch:
         raise _mismatch(named, converting.mismatch, before, run.config)
     return converting

@@ -1,5 +1,6 @@
 """Derives from a config those that train the same model with other communication, or none."""
 
+import contextlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -7,13 +8,16 @@ from flax.traverse_util import flatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms
+from jaxdec.algorithms import scaling, table
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
+from jaxdec.gossip import momentum
 from jaxdec.training.configuration import communication, validate
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import resolve
 
 _COMMON = ("learning_rate", "weight_decay", "l2", "decay", "clip_norm")
+GOSSIP_MOMENTUM = 0.95
 
 
 def changed(config: ConfigDict, **fields: Any) -> ConfigDict:
@@ -43,13 +47,16 @@ def without_local_steps(config: ConfigDict) -> ConfigDict:
 def with_allreduce(config: ConfigDict, wire_dtype: str = "bfloat16") -> ConfigDict:
     """Returns the config with an all-reduce, and the most similar optimizer that it offers."""
     config = changed(without_local_steps(config), wire_dtype=wire_dtype, participation=1.0)
+    config.gossip_momentum = None
     if not engine_table.row(config.engine).is_synchronous:
         config.engine = engine_table.DEFAULT
     if config.algorithm.name != "allreduce":
-        is_adam = "adam" in config.algorithm.name
-        kept = _COMMON + (("b1", "b2", "eps") if is_adam else ("momentum",))
+        optimizer = _counterpart(config) or _substitute(config)
+        kept = _COMMON + (
+            ("b1", "b2", "eps") if optimizer["optimizer"] == "adamw" else ("momentum",)
+        )
         config.algorithm.update({field: None for field in config.algorithm if field not in kept})
-        config.algorithm.update(name="allreduce", optimizer="adamw" if is_adam else "momentum")
+        config.algorithm.update(name="allreduce", **optimizer)
     is_one_program = engine_table.row(config.engine).is_one_program
     if wire_dtype == "bfloat16" and is_one_program and config.mesh.data > 1:
         # One all-reduce over all devices overlaps better than two in a row.
@@ -57,6 +64,17 @@ def with_allreduce(config: ConfigDict, wire_dtype: str = "bfloat16") -> ConfigDi
         config = changed(config, nodes=config.nodes * config.mesh.data, mesh=mesh)
         return on_graph(config, name="complete")
     return config
+
+
+def _counterpart(config: ConfigDict) -> dict[str, Any] | None:
+    return table.counterpart(config.algorithm.name, config.algorithm.to_dict())
+
+
+def _substitute(config: ConfigDict) -> dict[str, Any]:
+    """Chooses an optimizer of `allreduce` with as many moments as one that it does not offer."""
+    name = config.algorithm.name
+    has_two = name in algorithms.NAMES and algorithms.default_of(name, "b2") is not None
+    return {"optimizer": "adamw" if has_two else "momentum"}
 
 
 def with_gossip(config: ConfigDict) -> ConfigDict:
@@ -74,6 +92,28 @@ def with_gossip(config: ConfigDict) -> ConfigDict:
 def with_one_peer(config: ConfigDict) -> ConfigDict:
     """Returns the config on the graph whose cost in tokens was measured."""
     return on_graph(changed(config, mesh={"node": None, "local": 1}), name="one_peer_exponential")
+
+
+def suits_scaling(config: ConfigDict) -> bool:
+    """Returns whether a run is like those in which `scale_to_nodes` did best."""
+    is_long = config.steps >= 4 * scaling.RAMP_STEPS and config.schedule.warmup_steps > 0
+    pretrains = config.model.pretrained is None and config.data.partition == "iid"
+    return is_long and pretrains and _counterpart(config) == {"optimizer": "adamw"}
+
+
+def with_scaling(config: ConfigDict) -> ConfigDict:
+    """Returns a config that gossips with `scale_to_nodes` and momentum, as far as they suit it."""
+    if not suits_scaling(config):
+        return config
+    algorithm = {"name": "decentralized_adamw", "window": None, "scale_to_nodes": True}
+    scaled = changed(config, algorithm=algorithm)
+    both = changed(scaled, gossip_momentum=config.gossip_momentum or GOSSIP_MOMENTUM)
+    settings = resolve(changed(both, lift="mesh"))
+    if not momentum.harms(settings.topology, both.gossip_momentum):
+        with contextlib.suppress(ConfigError):
+            validate.check_gossip_momentum(settings)
+            return both
+    return changed(scaled, gossip_momentum=None)
 
 
 def in_fewer_bits(config: ConfigDict) -> Iterator[ConfigDict]:
@@ -109,6 +149,25 @@ def only_computing(config: ConfigDict, nodes: int) -> ConfigDict:
     config.update(engine=engine_table.DEFAULT, lift="auto", elastic=False, participation=1.0)
     config.update(wire_dtype=None, wire_compression=False)
     return config
+
+
+def caveat(config: ConfigDict, variant: ConfigDict) -> str | None:
+    """Says what a user must know before training with `variant` in place of `config`."""
+    old, new = config.algorithm, variant.algorithm
+    if old.name != new.name and (old.nesterov or _counterpart(config) != _counterpart(variant)):
+        return (
+            f"The flags change the optimizer from {old.optimizer or old.name} to "
+            f"{new.optimizer or new.name}, so tune its learning rate again."
+        )
+    had, has = (x.name == "allreduce" or x.scale_to_nodes for x in (old, new))
+    if has and not had:
+        return (
+            "This assumes that the config's learning rate and other settings are all-reduce's. If "
+            "you have tuned them for gossip, pass all-reduce's instead."
+        )
+    if had and not has:
+        return "This assumes that you tune the learning rate again for gossip."
+    return None
 
 
 def flags(config: ConfigDict, variant: ConfigDict) -> tuple[str, ...]:
