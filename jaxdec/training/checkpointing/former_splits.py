@@ -2,7 +2,6 @@
 
 import copy
 import dataclasses
-import json
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -57,10 +56,11 @@ def of_task(task: Task, folder: storage.Path | None) -> Task:
 
 
 def _read(folder: storage.Path | None, name: str) -> dict[str, Any]:
-    try:
-        return dict(json.loads((folder and workdir.read_if_exists(folder / name)) or "{}"))
-    except (TypeError, ValueError):  # The check of the workdir reports a damaged file.
+    """Reads a file of an old workdir. One that records its version began with today's rules."""
+    if folder is None:
         return {}
+    record = workdir.read_or_empty(folder / "config.json").get(serialization.RECORD, {})
+    return {} if "version" in record else workdir.read_or_empty(folder / name)
 
 
 def _warn(folder: storage.Path | None) -> None:

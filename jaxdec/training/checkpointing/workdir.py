@@ -151,6 +151,14 @@ def read_summary(workdir: storage.Path) -> dict[str, Any] | None:
     return None if content is None else json.loads(content)
 
 
+def read_or_empty(path: storage.Path) -> dict[str, Any]:
+    """Returns a file's JSON object, if any. The check of the workdir reports an invalid file."""
+    try:
+        return dict(json.loads(read_if_exists(path) or "{}"))
+    except (TypeError, ValueError):
+        return {}
+
+
 def read_if_exists(path: storage.Path) -> bytes | None:
     """Returns the content of a file, or None if it does not exist. Failed reads are retried.
 

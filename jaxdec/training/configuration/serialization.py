@@ -3,8 +3,10 @@
 The file holds every config field, and metadata under the key "jaxdec":
 
     {"mode": "train", "seed": 0, ...,
-     "jaxdec": {"format": 2, "own_fields": ["epochs"], "files": {"topology.matrices": "3f…"}}}
+     "jaxdec": {"format": 2, "version": "0.6.0", "own_fields": ["epochs"],
+                "files": {"topology.matrices": "3f…"}}}
 
+"version" is the version of jaxdec that began the run. Versions up to 0.5.0 did not record it.
 "own_fields" lists the fields that the user added, and "files" has digests of the files that the
 config refers to. Format 1 has no metadata. Adding a field does not need a new format. If a file
 lacks a field, the value comes from `BEFORE`, the table of values that preserve earlier behaviour.
@@ -22,6 +24,7 @@ from typing import Any
 from flax.traverse_util import flatten_dict, unflatten_dict
 from ml_collections import ConfigDict
 
+import jaxdec
 from jaxdec._compat import rows
 from jaxdec.data import prepared, record_files
 from jaxdec.data.chats import conversations
@@ -88,7 +91,8 @@ def to_json(config: ConfigDict) -> Fields:
     """
     fields = json.loads(config.to_json())
     own = sorted(_flat(fields).keys() - _before().keys())
-    return fields | {RECORD: {"format": FORMAT, "own_fields": own, "files": digests(fields)}}
+    writer = {"format": FORMAT, "version": jaxdec.__version__}
+    return fields | {RECORD: writer | {"own_fields": own, "files": digests(fields)}}
 
 
 def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
