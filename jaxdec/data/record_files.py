@@ -37,16 +37,13 @@ _MAX_NOTES_BYTES = 2**16  # More text than this beside files of records is a par
 _COPY = re.compile(r"^copy of |[-_. ]+(copy|old)( \(?\d+\)?)?(?=\.)| ?\(\d+\)(?=\.)", re.IGNORECASE)
 
 
-class DoubtfulSplitError(DataError):
-    """The names of some files do not tell whether they are held out."""
-
-
 class Found(NamedTuple):
     """The files of a dataset."""
 
     train: list[pathlib.Path]
     test: list[pathlib.Path]
     skipped: list[pathlib.Path]  # Files that may hold records, but belong to neither split.
+    warning: str = ""  # For the user, if some names do not tell whether their files are held out.
 
 
 class _File(NamedTuple):
@@ -77,6 +74,7 @@ def find(
     A file that `split_names` labels "test" or "validation" is trained on only if the user names it
     and nothing else. Without `test_files`, each part of the corpus gives its validation files to
     the test set, or else its test files. A doubtful file is trained on if two entries match it.
+    If nothing decides about it, it gets the label of version 0.4, and the result has a warning.
 
     Args:
       files: A list, or a string with commas between the entries.
@@ -85,17 +83,19 @@ def find(
       former: The earlier version whose rules apply, if any.
 
     Raises:
-      DataError: An entry matches no file, a name is doubtful, or there are only test files.
+      DataError: An entry matches no file, or there are only test files.
     """
     if former and former not in _FORMER:
         raise DataError(f"former_splits={former!r} is unknown; use '0.4', or True for version 0.3")
-    rule = former_splits.read_folder if former else split_names.read_folder
-    listed = _formerly_listed if former is True else functools.partial(_listed, rule=rule)
-    given = list(listed(files, "data.files", compressed))
-    held = list(listed(test_files, "data.test_files", compressed)) if test_files is not None else []
-    if _of(given, "train", "other") or not all(x.is_named for x in given):
-        _check_doubtful(files, given, held)
+    given, held = _both_listed(files, test_files, compressed, former)
+    if undecided := _undecided(given, held):
+        old_given, old_held = _both_listed(files, test_files, compressed, "0.4")
+        given = _relabelled(given, old_given, undecided)
+        held = _relabelled(held, old_held, undecided)
     train = _of(given, "train", "other", "doubtful") or [x.path for x in given if x.is_named]
+    if not train and not former:  # Version 0.4 held out less, such as no folder named dev.
+        old = find(files, test_files, compressed, former="0.4")
+        return old._replace(warning=_warning(old.train, old.train, old.test))
     if not train:
         raise DataError(
             f"data.files={files} has no training split, only files such as {given[0].path}; to "
@@ -106,17 +106,13 @@ def find(
     else:
         found = [x for x in held if not x.is_named]
         test = [x.path for x in held if x.is_named]
-        if (doubtful := _of(found, "doubtful")) and _of(found, "train", "other"):
-            raise DataError(
-                f"data.test_files={test_files} has names that may or may not mark its only test "
-                f"files ({first_few(doubtful, _SHOWN_FILES)}); list the test files themselves"
-            )
-        test += _held_out(found) + doubtful or _of(found, "train", "other")
+        test += _held_out(found) + _of(found, "doubtful") or _of(found, "train", "other")
         real = {x.resolve() for x in test}
         train = [x for x in train if x.resolve() not in real] or train
     used = {x.resolve() for x in train + test}
     skipped = [x.path for x in given + held if x.path.resolve() not in used]
-    return Found(*(list(dict.fromkeys(each)) for each in (train, test, skipped)))
+    train, test, skipped = (list(dict.fromkeys(each)) for each in (train, test, skipped))
+    return Found(train, test, skipped, _warning(undecided, train, test) if undecided else "")
 
 
 def formerly_found(
@@ -131,16 +127,35 @@ def formerly_found(
     return {former: each for former, each in found.items() if each[:2] != today[:2]}
 
 
-def _check_doubtful(files: Files, given: Sequence[_File], held: Sequence[_File]) -> None:
-    """Refuses doubtful files, unless the user has listed them again or set them apart."""
-    matches = collections.Counter(os.path.abspath(x.path) for x in (*given, *held))
-    doubtful = (x.path for x in given if x.split == "doubtful" and not (x.is_named and held))
-    if asked := [x for x in doubtful if matches[os.path.abspath(x)] == 1]:
-        raise DoubtfulSplitError(
-            f"data.files={files} has names that may or may not mark held-out data "
-            f"({first_few(asked, _SHOWN_FILES)}); to hold one out, move it into a folder named "
-            "validation; to train on it, add its path or a pattern to this list as a further entry"
-        )
+def _undecided(given: Sequence[_File], held: Sequence[_File]) -> set[pathlib.Path]:
+    """Returns the doubtful files that the user has neither listed again nor set apart."""
+    undecided = set()
+    if _of(given, "train", "other") or not all(x.is_named for x in given):
+        matches = collections.Counter(os.path.abspath(x.path) for x in (*given, *held))
+        doubtful = (x.path for x in given if x.split == "doubtful" and not (x.is_named and held))
+        undecided = {x for x in doubtful if matches[os.path.abspath(x)] == 1}
+    found = [x for x in held if not x.is_named]
+    if _of(found, "train", "other"):
+        undecided.update(_of(found, "doubtful"))
+    return undecided
+
+
+def _relabelled(
+    files: Sequence[_File], former: Sequence[_File], paths: Collection[pathlib.Path]
+) -> list[_File]:
+    return [old if x.path in paths else x for x, old in zip(files, former, strict=True)]
+
+
+def _warning(
+    undecided: Collection[pathlib.Path], train: Sequence[pathlib.Path], test: Sequence[pathlib.Path]
+) -> str:
+    uses = dict.fromkeys(test, "held out") | dict.fromkeys(train, "trained on")
+    choices = [f"{x} is {uses.get(x, 'not read')}" for x in sorted(undecided)]
+    return (
+        f"some names may or may not mark held-out data ({first_few(choices, _SHOWN_FILES)}); to "
+        "hold a file out, move it into a folder named validation; to train on it, add its path or "
+        "a pattern to the training files as a further entry"
+    )
 
 
 def _of(files: Sequence[_File], *splits: str) -> list[pathlib.Path]:
@@ -150,6 +165,16 @@ def _of(files: Sequence[_File], *splits: str) -> list[pathlib.Path]:
 def _held_out(files: Sequence[_File]) -> list[pathlib.Path]:
     validated = {x.part for x in files if x.split == "validation"}
     return [x.path for x in files if x.split == ("validation" if x.part in validated else "test")]
+
+
+def _both_listed(
+    files: Files, test_files: Files | None, compressed: Collection[str], former: Former
+) -> tuple[list[_File], list[_File]]:
+    rule = former_splits.read_folder if former else split_names.read_folder
+    listed = _formerly_listed if former is True else functools.partial(_listed, rule=rule)
+    given = list(listed(files, "data.files", compressed))
+    held = list(listed(test_files, "data.test_files", compressed)) if test_files is not None else []
+    return given, held
 
 
 def _listed(

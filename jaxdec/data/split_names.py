@@ -2,6 +2,8 @@
 
 A word such as "test" may also be part of a title. If neither the rest of the name nor the names
 beside it decide that, the file is labelled as doubtful.
+
+These rules are final, because a change would move files between the splits of existing programs.
 """
 
 import collections

@@ -10,7 +10,7 @@ import jaxdec
 from configs import finetune
 from jaxdec.data import digests, record_files
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing import corrected_rows, former_splits
+from jaxdec.training.checkpointing import corrected_rows
 from jaxdec.training.configuration import factories, serialization
 from tests import ROOT, runs, tiny_llama
 from tests.data.chat_template_test import template
@@ -92,17 +92,22 @@ def test_a_run_keeps_the_files_that_it_began_with(name, programs, tmp_path, monk
     factories._load.cache_clear()
     (tmp_path / "copy" / name / "summary.json").unlink()
     shutil.rmtree(f"{name}/checkpoints/4")
+    with pytest.raises(ConfigError, match="changed"):  # Its version has no other rules.
+        programs[name]()
+    saved = json.loads((path := tmp_path / "copy" / name / "config.json").read_text())
+    assert saved["jaxdec"].pop("version") == jaxdec.__version__
+    path.write_text(json.dumps(saved))
     assert programs[name]()["eval/loss"] == earlier["eval/loss"]
     assert "keeps the training and test files" in capsys.readouterr().err
 
 
-def test_a_run_of_version_0_4_keeps_files_that_are_now_doubtful(programs, tmp_path):
+def test_a_run_of_version_0_4_keeps_files_that_are_now_doubtful(programs):
     config = finetune.get_config()
     config.model.pretrained, config.data.files = "model", "sums.jsonl"
     config.data.test_files = shutil.copy("splits/test.jsonl", "game_dev.jsonl")
-    (tmp_path / "config.json").write_text(json.dumps(serialization.to_json(config)))
+    saved = serialization.to_json(config)
     config.data.files, config.data.test_files = "sums.jsonl,game_dev.jsonl", None
-    with pytest.raises(jaxdec.data.DataError, match=r"former_splits='0\.4'"):
-        jaxdec.data.load("conversations", files=config.data.files, pretrained="model")
-    report = factories.make_dataset(former_splits.of_config(config, tmp_path)).train.report
+    assert not serialization.changed_files(saved, config)
+    with pytest.warns(UserWarning, match=r"game_dev\.jsonl is held out"):
+        report = factories.make_dataset(config).train.report
     assert "the test records are from game_dev.jsonl" in report

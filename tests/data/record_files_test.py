@@ -129,39 +129,67 @@ def test_the_files_of_a_folder(train, test, skipped, ignored, tmp_path):
     for name in f"{train} {test} {skipped} {ignored}".split():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
-    found = [[str(x.relative_to(tmp_path)) for x in each] for each in record_files.find(tmp_path)]
+    *splits, warning = record_files.find(tmp_path)
+    found = [[str(x.relative_to(tmp_path)) for x in each] for each in splits]
     assert found == [train.split(), test.split(), skipped.split()]
+    assert not warning
+
+
+def touched(folder, names):
+    paths = [folder / x for x in names.split()]
+    for path in paths:
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+    return paths
 
 
 @pytest.mark.parametrize(
-    ("others", "doubtful"),
+    ("others", "doubtful", "use"),
     [
-        ("", "game_dev.jsonl software_testing.jsonl"),
-        ("a.jsonl b.jsonl", "chats_test.jsonl"),
-        ("strength_training.jsonl", "game_dev.jsonl"),
-        ("part1.txt part2.txt", "test_news.txt"),
-        ("a.txt b.txt", "valid_small.txt"),
-        ("corpus/a.txt", "dev/a.txt"),
-        ("train.txt", "the-turing-test.txt"),
-        ("emma.txt night-train.txt", "test-pilots.txt"),
+        ("a.jsonl b.jsonl", "chats_test.jsonl", "held out"),
+        ("strength_training.jsonl", "game_dev.jsonl", "held out"),
+        ("install.txt routing.txt", "form-validation.txt", "trained on"),
+        ("part1.txt part2.txt", "test_news.txt", "trained on"),
+        ("a.txt b.txt", "valid_small.txt", "trained on"),
+        ("corpus/a.txt", "dev/a.txt", "trained on"),
+        ("train.txt", "the-turing-test.txt", "trained on"),
+        ("emma.txt night-train.txt", "test-pilots.txt", "trained on"),
     ],
 )
-def test_doubtful_names_are_refused_with_remedies_that_work(others, doubtful, tmp_path):
-    others, doubtful = ([tmp_path / x for x in each.split()] for each in (others, doubtful))
-    for path in others + doubtful:
-        path.parent.mkdir(exist_ok=True)
-        path.touch()
-    with pytest.raises(data.DataError) as refusal:
+def test_a_doubtful_file_is_used_as_in_0_4_with_remedies_that_work(others, doubtful, use, tmp_path):
+    others, doubtful = touched(tmp_path, others), touched(tmp_path, doubtful)
+    every, find = sorted(others + doubtful), record_files.find
+    found, as_test_files = find(tmp_path), find(others, tmp_path)
+    assert found[:2] == ((others, doubtful) if use == "held out" else (every, []))
+    assert f"({doubtful[0]} is {use})" in found.warning
+    assert as_test_files.test == (doubtful if use == "held out" else every)
+    assert f"({doubtful[0]} is held out)" in as_test_files.warning
+    assert find([tmp_path, *doubtful]) == (every, [], [], "")
+    assert find(tmp_path, doubtful) == (others, doubtful, [], "")
+    (tmp_path / "validation").mkdir()
+    moved = [x.rename(tmp_path / "validation" / x.name) for x in doubtful]
+    assert find(tmp_path) == (others, moved, [], "")
+
+
+def test_a_doubtful_file_does_not_change_the_split_of_others(tmp_path):
+    """Version 0.4 trained on valid_small.txt."""
+    train = touched(tmp_path, "a/train_large.txt b/game_dev.jsonl b/web.jsonl")
+    test = touched(tmp_path, "a/valid_small.txt b/chats_test.jsonl")
+    assert record_files.find([tmp_path, train[1]])[:2] == (train, test)
+
+
+def test_the_only_training_files_of_version_0_4_are_not_held_out(tmp_path):
+    train, test = touched(tmp_path, "dev/a.jsonl test.jsonl")
+    found = record_files.find(tmp_path)
+    assert found[:2] == ([train], [test])
+    assert f"{train} is trained on" in found.warning
+
+
+def test_only_doubtful_records_are_trained_on_if_they_are_named(tmp_path):
+    paths = touched(tmp_path, "game_dev.jsonl software_testing.jsonl")
+    with pytest.raises(data.DataError, match="name it itself"):
         record_files.find(tmp_path)
-    assert f"({', '.join(map(str, doubtful))})" in str(refusal.value)
-    assert record_files.find([tmp_path, *doubtful]) == (sorted(others + doubtful), [], [])
-    if others:
-        assert record_files.find(tmp_path, doubtful) == (others, doubtful, [])
-        with pytest.raises(data.DataError, match="list the test files themselves"):
-            record_files.find(others, tmp_path)
-        (tmp_path / "validation").mkdir()
-        moved = [x.rename(tmp_path / "validation" / x.name) for x in doubtful]
-        assert record_files.find(tmp_path) == (others, moved, [])
+    assert record_files.find(paths) == (paths, [], [], "")
 
 
 @pytest.mark.parametrize("ending", ["", "/*.csv", "/0.csv"])

@@ -147,8 +147,16 @@ def test_a_folder_keeps_the_splits_of_an_earlier_version(tmp_path, monkeypatch):
     assert prepare("train,val", "--folder=new").stderr == "test: val/a.jsonl\n"
 
 
-@pytest.mark.parametrize("name", ["train_large.txt", "corpus.txt"])
-def test_a_folder_keeps_the_splits_of_version_0_4(name, tmp_path, monkeypatch):
+def test_a_doubtful_name_gets_a_warning(tmp_path):
+    for name in ("web.jsonl", "chats_test.jsonl"):
+        (tmp_path / name).write_text(LINES)
+    done = prepare("*.jsonl")
+    assert done.returncode == 0
+    assert "(chats_test.jsonl is held out)" in done.stderr
+
+
+def test_a_folder_keeps_the_splits_of_version_0_4(tmp_path, monkeypatch):
+    name = "train_large.txt"
     for each in (name, "valid_small.txt"):
         (tmp_path / each).write_text(MANUAL[:5000])
     with monkeypatch.context() as patch:

@@ -16,7 +16,7 @@ from jaxdec.data.chats import packing, tokenized
 from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Tokens
 from jaxdec.data.chats.record_forms import Forms
 from jaxdec.data.dataset import Dataset
-from jaxdec.errors import DataError, first_few
+from jaxdec.errors import DataError, first_few, warn
 
 NAME = "conversations"
 NEEDS = "data.files in JSON, Parquet, CSV or text, and model.pretrained; jaxdec[huggingface]"
@@ -109,12 +109,9 @@ def packed(
     If a text begins with one of the tokens `begin`, so does each of its rows.
     """
     repository, files, test_files, context, *_ = given
-    try:
-        found = record_files.find(files, test_files, former=given.former_splits)
-    except record_files.DoubtfulSplitError as error:  # The workdir is not known here.
-        raise DataError(
-            f"{error}; to resume an earlier run, pass data.load former_splits='0.4' (True for 0.3)"
-        ) from error
+    found = record_files.find(files, test_files, former=given.former_splits)
+    if found.warning:
+        warn(found.warning)
     read, found = _read(reader, found)
     width = context or default_context(
         repository, max(x.lengths.max(initial=2) for x in read.values())

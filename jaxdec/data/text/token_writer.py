@@ -69,6 +69,8 @@ def prepare(source: str, tokenizer: str, folder: pathlib.Path, column: str) -> t
     with _as_flag("data.files", "--source"):
         found = record_files.find(source, compressed=corpus.ZSTD)
     _print_splits(found)
+    if found.warning:
+        print_warning(found.warning)
     sources = _sources(found)
     digest = _digest(sources, column, encoder)
     if finished := _finished(folder, digest):
