@@ -282,8 +282,8 @@ def test_a_matrix_is_checked_for_the_users_optimizer():
     links = nx.to_numpy_array(nx.star_graph(N - 1)) + np.eye(N)
     by_rows = links / links.sum(1, keepdims=True)
     for fields in ({}, {"local_steps": 2, "outer": optax.sgd(1.0)}):
-        with pytest.raises(ConfigError, match=r"not doubly stochastic.*Metropolis"):
-            fit(topology=by_rows, **fields)
+        with pytest.warns(UserWarning, match=r"not doubly stochastic.*Metropolis"):
+            run_of(topology=by_rows, **fields)
     # Warnings are errors here, so these runs end before they compile.
     with pytest.raises(UserWarning, match="not doubly stochastic"):
         fit(topology=by_rows, optimizer=lambda gossip: jaxdec.algorithms.dsgd(gossip, RATE))
@@ -292,6 +292,31 @@ def test_a_matrix_is_checked_for_the_users_optimizer():
     fit(topology=by_rows, allow_unstable=True, steps=1)
     push_sum = functools.partial(jaxdec.algorithms.sgp, learning_rate=RATE)
     fit(topology=topology.column_stochastic(by_rows.T), optimizer=push_sum, steps=1)
+
+
+SHIFT = np.roll(np.eye(N), 1, 0)
+HOLLOW_RING = (SHIFT + SHIFT.T) / 2
+STAR = nx.to_numpy_array(nx.star_graph(N - 1))
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize(
+    "matrices",
+    [
+        [HOLLOW_RING],
+        [SHIFT],
+        [SHIFT, HOLLOW_RING],
+        [(SHIFT + SHIFT @ SHIFT) / 2],
+        [np.float32(STAR / STAR.sum(1, keepdims=True))],
+    ],
+    ids=["even ring", "permutation", "two rounds", "aperiodic", "star"],
+)
+def test_matrices_get_a_warning_if_nodes_never_agree(matrices, is_lazy, recwarn):
+    matrices = [(W + np.eye(N)) / 2 if is_lazy else W for W in matrices]
+    X = functools.reduce(lambda X, W: W @ X, matrices * 1000, TARGET)
+    run_of(topology=topology.from_matrices(matrices))
+    is_warned = any("never reaches consensus" in str(x.message) for x in recwarn)
+    assert is_warned == (X.std(0).max() > 1e-3)
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,8 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import references
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
-from jaxdec.topology.core import MAX_DENSE_NODES, check_neighbours
+from jaxdec.topology.core import GIVEN_TOLERANCE, MAX_DENSE_NODES, check_neighbours
+from jaxdec.topology.spectrum import DENSE
 from jaxdec.training.configuration import communication, factories, sharing
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import (
@@ -616,14 +617,14 @@ def _check_stability(config: ConfigDict, settings: Settings) -> None:
             )
         return
     if fields.name in factories.CUSTOM_ALGORITHMS:
-        _check_own_graph(fields.name, settings)
+        _check_own_graph(settings)
         return
     explain = instability if settings.sync is None else outer_instability
     if problem := explain(fields, settings.topology):
         raise ConfigError(f"config: {problem}; or set config.allow_unstable=True to run it anyway")
 
 
-def _check_own_graph(optimizer: str, settings: Settings) -> None:
+def _check_own_graph(settings: Settings) -> None:
     """Checks the user's graph for the user's optimizer, and only warns of what may be intended."""
     topology, allow = settings.topology, "or set config.allow_unstable=True if that is intended"
     is_own = settings.topology_name in (factories.CUSTOM, "from_matrices")
@@ -632,10 +633,16 @@ def _check_own_graph(optimizer: str, settings: Settings) -> None:
     try:
         analysis.check_columns("gossip", topology)
     except ValueError as error:
-        if optimizer == factories.DECENTRALIZED:
-            raise ConfigError(f"config.topology={error}; {allow}") from None
-        errors.warn(f"config.topology={error}; {allow}")  # A method may correct for the weights.
+        errors.warn(f"config.topology={error}; {allow}")  # With IID data, it does no harm.
     try:
         analysis.check_connected(topology)
     except ValueError as error:
         errors.warn(f"config.topology={error}; {allow}")
+        return
+    # Without momentum, sgp is plain gossip, and it also covers column-stochastic graphs.
+    if topology.n <= DENSE and analysis.spectral_radius("sgp", topology, 0) > 1 - GIVEN_TOLERANCE:
+        errors.warn(
+            f"config.topology={topology.name} never reaches consensus, because gossip does not "
+            "shrink some differences between nodes; put positive weights on the diagonal, as "
+            f"(W + I) / 2 does; {allow}"
+        )
