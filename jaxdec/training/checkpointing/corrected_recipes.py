@@ -43,25 +43,31 @@ def correct(fields: ConfigDict, name: str, value: Any, *, formerly: Any) -> None
 def as_started(config: ConfigDict, folder: storage.Path | None, processes: Processes) -> ConfigDict:
     """Returns the config with its recipe's former values, if the workdir's run has all of them.
 
+    A new run also gets them if it restores the recipe's former model, which it could not otherwise.
     The first process then prints which values the run keeps. Fields that the user has overridden
     stay as they are. All processes must call this function.
     """
     former = dict(_former_values(config))
-    if folder is None or not former:
+    if not former:
         return config
 
-    def has_former_values() -> bool:
-        if workdir.read_if_exists(folder / "config.json") is None:
-            return False
-        saved = flatten_dict(workdir.read_config(folder, f"--workdir={folder}"), sep=".")
-        return json.loads(json.dumps(former)).items() <= saved.items()
+    def find_earlier_run() -> str | None:
+        if folder is not None and _holds_run(folder):
+            return str(folder) if _has_values(folder, "--workdir", former) else None
+        of_model = {name: x for name, x in former.items() if name.startswith("model.")}
+        if config.restore is None or not of_model:
+            return None
+        source, _ = workdir.split_path(storage.path(config.restore, "config.restore"))
+        is_earlier = _holds_run(source) and _has_values(source, "config.restore", of_model)
+        return str(source) if is_earlier else None
 
-    if not processes.on_first(has_former_values, ConfigError):
+    if not (earlier := processes.on_first(find_earlier_run, ConfigError)):
         return config
     kept = ", ".join(f"{name}={value} (now {config[name]})" for name, value in former.items())
     screen(quiet=not processes.is_first).print(
-        f"the run in {folder} was started before its recipe was corrected, and keeps {kept}; use "
-        "another --workdir for the corrected recipe",
+        f"the run in {earlier} was started before its recipe was corrected, and keeps {kept}; use "
+        f"another --workdir{' without config.restore' * bool(config.restore)} for the "
+        "corrected recipe",
         soft_wrap=True,
     )
     return uncorrected(config)
@@ -72,6 +78,15 @@ def uncorrected(config: ConfigDict) -> ConfigDict:
     former = copy.deepcopy(config)
     former.update_from_flattened_dict(dict(_former_values(config)))
     return former
+
+
+def _holds_run(folder: storage.Path) -> bool:
+    return workdir.read_if_exists(folder / "config.json") is not None
+
+
+def _has_values(folder: storage.Path, field: str, values: dict[str, Any]) -> bool:
+    saved = flatten_dict(workdir.read_config(folder, f"{field}={folder}"), sep=".")
+    return json.loads(json.dumps(values)).items() <= saved.items()
 
 
 def _former_values(fields: ConfigDict, prefix: str = "") -> Iterator[tuple[str, Any]]:

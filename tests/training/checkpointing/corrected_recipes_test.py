@@ -6,6 +6,7 @@ import pytest
 
 from configs import imagenet_accumulated_adam, imagenet_decentlam, transformer_wmt14
 from jaxdec.errors import ConfigError
+from jaxdec.tools import sweep_jobs, sweep_runs
 from jaxdec.training.checkpointing import corrected_recipes, workdir
 from jaxdec.training.processes import JAX_PROCESSES
 from tests import runs
@@ -111,3 +112,24 @@ def test_an_old_imagenet_run_keeps_its_values(recipe, given, former, tmp_path, c
     workdir.create_or_resume(tmp_path, saved)
     assert workdir.check(tmp_path, corrected_recipes.as_started(config, tmp_path, JAX_PROCESSES))
     assert capsys.readouterr().out.count("(now ") == len(former)
+
+
+@pytest.mark.parametrize("checkpoint", ["", "checkpoints/40"])
+@pytest.mark.parametrize(("local", "zero_scale"), [(4, None), (8, False)])
+def test_a_restored_model_keeps_its_recipe(local, zero_scale, checkpoint, tmp_path):
+    saved, config = (imagenet_accumulated_adam.get_config() for _ in range(2))
+    saved.topology.local, saved.model.zero_scale = local, zero_scale
+    workdir.create_or_resume(tmp_path / "old", saved)
+    config.restore = str(tmp_path / "old" / checkpoint)
+    started = corrected_recipes.as_started(config, tmp_path / "new", JAX_PROCESSES)
+    assert workdir.num_nodes_of(tmp_path / "old", started) == 32
+    assert started.topology.local == local
+    workdir.create_or_resume(tmp_path / "new", started)
+    (tmp_path / "old" / "config.json").unlink()
+    assert not list(sweep_jobs.ended([sweep_runs.Request(config, {"workdir": "new"})], tmp_path))
+
+
+def test_a_restore_gets_the_corrections_if_they_leave_the_model_alone(tmp_path):
+    workdir.create_or_resume(tmp_path / "old", wmt("base", FORMER["base"]))
+    config = wmt("base", {"restore": str(tmp_path / "old")})
+    assert corrected_recipes.as_started(config, tmp_path / "new", JAX_PROCESSES).steps == 113_000
