@@ -213,11 +213,16 @@ def sweep(
     Raises:
       ConfigError: A run cannot be trained in one process, or its code or data have changed.
     """
+    folder = storage.path(folder)
+    with locked(folder) if _has_unconnected_processes() else contextlib.nullcontext():
+        return _train(runs, folder, most, jobs)
+
+
+def _train(
+    runs: Sequence[tuple[Overrides, ConfigDict]], folder: storage.Path, most: int, jobs: int
+) -> list[rows.Row]:
     if min(most, jobs) < 1:
         raise ConfigError(f"--together={most} and --jobs={jobs} must be positive; pass 1 or more")
-    if not jax.distributed.is_initialized():
-        _check_alone()
-    folder = storage.path(folder)
     runs = _as_started(runs, folder)
     train = functools.partial(sweep_runs.train, folder=folder, most=most, jobs=jobs)
     return _record(runs, folder, train, has_jobs=False)
@@ -374,16 +379,11 @@ def _requests(
     return keys, list(requests.values()), reasons
 
 
-def _check_alone() -> None:
-    """Refuses a job of several processes, each of which would train all nodes by itself."""
+def _has_unconnected_processes() -> bool:
+    """Returns whether each process of this job trains alone, and so needs its own folder."""
     # As with `jaxdec train`, a Kubernetes pod that is given no process count runs alone.
     variables = {name: x for name, x in os.environ.items() if name != launchers.POD_INDEX}
-    if (variable := launchers.several_processes(variables)) or jax.process_count() > 1:
-        raise ConfigError(
-            f"a sweep trains in one process, but this job has several ({variable or 'a TPU pod'}); "
-            "get a job for each run from jaxdec sweep --print=slurm, or set "
-            f"{launchers.PROCESSES}=1 for independent sweeps"
-        )
+    return bool(launchers.several_processes(variables)) and not jax.distributed.is_initialized()
 
 
 def _check_trainable(config: ConfigDict, *, has_jobs: bool) -> None:
@@ -465,10 +465,9 @@ def main(argv: list[str] | None = None) -> int:
         elif size != (None, None):
             raise ConfigError("--processes and --devices size a job; add --print=slurm")
         else:
-            _check_alone()
             runs = read(arguments.config, given)
             with locked(folder):
-                lines = sweep(runs, folder, arguments.together, arguments.jobs)
+                lines = _train(runs, folder, arguments.together, arguments.jobs)
     except BrokenProcessPool:
         print(
             f"error: one of --jobs={arguments.jobs} died, possibly out of memory; run the same "

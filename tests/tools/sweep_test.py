@@ -21,6 +21,7 @@ from jaxdec.tools import sweep as sweeps
 from jaxdec.tools import sweep_runs
 from jaxdec.tools.compare import rows, together
 from jaxdec.trainer import train_and_evaluate
+from jaxdec.training.checkpointing.workdir import locked
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.loop import idle_devices
 from tests import ROOT, runs
@@ -449,14 +450,25 @@ def test_a_variant_selects_its_runs_which_keep_their_keys():
 @pytest.mark.parametrize(
     "name", ["SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "JAXDEC_PROCESSES"]
 )
-def test_no_process_of_a_larger_job_trains_alone(name, monkeypatch):
+def test_the_processes_of_a_job_cannot_share_a_sweep(name, tmp_path, monkeypatch):
     added = read([{}])
     monkeypatch.setenv(name, "2")
-    done = runs.call("sweep", "--config=mine.py", "--workdir=w")
-    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
-    with pytest.raises(ConfigError, match=f"{name}=2.*--print=slurm"):
-        sweeps.sweep(added, "w")
-    assert not os.path.exists("w")
+    with locked(tmp_path / "w"):
+        done = runs.call("sweep", "--config=mine.py", "--workdir=w")
+        assert (done.returncode, "is in use" in done.stderr) == (2, True)
+        with pytest.raises(ConfigError, match="is in use"):
+            sweeps.sweep(added, "w")
+    assert os.listdir("w") == ["lock"]
+
+
+@pytest.mark.slow
+def test_each_task_of_a_job_can_have_its_own_sweep(tmp_path, monkeypatch):
+    (alone,) = sweeps.sweep(read([{}]), "alone")
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
+    monkeypatch.setenv("SLURM_PROCID", "1")
+    with locked(tmp_path / "0"), pytest.warns(RuntimeWarning, match="TRAINS ALONE"):
+        assert runs.call("sweep", "--config=mine.py", "--workdir=1").returncode == 0
+    assert [x["eval/loss"] for x in rows.read(tmp_path / "1").values()] == [alone["eval/loss"]]
 
 
 PRINT = "sweep", "--config=mine.py", "--workdir=w", "--print=slurm"
