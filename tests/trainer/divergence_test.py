@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import re
 
 import jax
 import numpy as np
@@ -83,6 +84,30 @@ def test_the_column_with_a_missing_value_is_named():
     table["height"][3] = np.nan
     with pytest.raises(TrainingDivergedError, match=r"in that step's batch\['height'\]; earlier"):
         fit("dsgd", train=table)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mask", "first", "second", "remedy"),
+    [
+        (-np.inf, 1e30, 1, "lower the learning rate"),
+        (np.nan, 1, 1e30, "lower the learning rate"),
+        (-np.inf, 1, -np.inf, r"that step's batch\['x'\]"),
+    ],
+)
+def test_a_mask_is_not_blamed(mask, first, second, remedy):
+    def loss(w, batch):
+        return ((w * batch["x"] * ~jax.numpy.isfinite(batch["mask"])) ** 2).mean()
+
+    def failure(values):
+        table = {"x": np.float32(values), "mask": np.full(2, mask, "f")}
+        with pytest.raises(TrainingDivergedError) as raised:
+            jaxdec.fit(np.ones((), "f"), loss, train=table, nodes=1, batch_size=1, steps=2)
+        return str(raised.value)
+
+    messages = map(failure, [(first, second), (second, first)])  # The rows are shuffled.
+    message = next(x for x in messages if f"at step {2 if first == 1 else 1};" in x)
+    assert re.search(f"{remedy}; earlier", message)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "complex64"])

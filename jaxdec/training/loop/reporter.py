@@ -58,13 +58,22 @@ def intervals(settings: Settings) -> tuple[int, ...]:
 
 
 def _bad_columns(session: RunContext, start: int, step: int) -> list[str]:
-    """Reads the batch of a step again if that is possible, and names its non-finite columns."""
+    """Reads the batch of a step again if that is possible, and names its non-finite columns.
+
+    A value that the column also had in the previous step did no harm, as in a mask. Without a
+    previous step, that is assumed of −∞.
+    """
     run = session.run
     if step <= start or not run.has_random_access:
         return []
-    position = DataOrder(run, start, session.position).position(step - 1)
-    columns = named_arrays(next(DataOrder(run, step - 1, position).batches()))
-    bad = (name for name, x in columns.items() if not np.isfinite(x).all())
+
+    def non_finite(step: int) -> dict[str, set[str]]:
+        position = DataOrder(run, start, session.position).position(step - 1)
+        columns = named_arrays(next(DataOrder(run, step - 1, position).batches()))
+        return {name: set(map(str, np.unique(x[~np.isfinite(x)]))) for name, x in columns.items()}
+
+    harmless = non_finite(step - 1) if step - 1 > start else {}
+    bad = (name for name, x in non_finite(step).items() if x - harmless.get(name, {"-inf"}))
     return [f"batch[{name!r}]" if name else "batch" for name in bad]
 
 
