@@ -15,7 +15,8 @@ from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table
-from jaxdec.errors import ConfigError
+from jaxdec.errors import CheckpointError, ConfigError, warn
+from jaxdec.training.checkpointing import stored, workdir
 from jaxdec.training.checkpointing.base_model import pinned
 from jaxdec.training.checkpointing.former_splits import of_config
 from jaxdec.training.configuration import factories
@@ -63,7 +64,7 @@ def steps_for(
         total = sum(map(len, train.rows.values()))
     else:
         total = count(train, batch_size)
-    return _steps(epochs, total, batch_size)
+    return _steps(epochs, total, batch_size, config.restore)
 
 
 def steps_of_config(text: str, config: ConfigDict, folder: storage.Path | None) -> int:
@@ -85,11 +86,41 @@ def steps_of_config(text: str, config: ConfigDict, folder: storage.Path | None) 
             f"--config.epochs={text} needs a built-in dataset whose batch_size counts examples; "
             "pass --config.steps instead"
         )
-    return _steps(epochs, len(dataset.train), config.batch_size)
+    return _steps(epochs, len(dataset.train), config.batch_size, config.restore)
 
 
-def _steps(epochs: float, examples: float, batch_size: int) -> int:
-    return math.ceil(round(epochs * examples / max(batch_size, 1), 9))
+def _steps(epochs: float, examples: float, batch_size: int, restore: str | None) -> int:
+    """Counts all steps at `batch_size`, and warns if the restored ones had another size."""
+
+    def batches(rows: float) -> int:
+        return math.ceil(round(rows / max(batch_size, 1), 9))
+
+    steps = batches(epochs * examples)
+    start, used = (0, 0) if restore is None else _progress(restore)
+    needed = start + batches(epochs * examples - used)
+    if examples and needed != steps:
+        made = (used + max(steps - start, 0) * batch_size) / examples
+        warn(
+            f"epochs={epochs:g} ends after {made:.3g} passes over the data, because "
+            f"restore={restore} took steps with another batch_size than {batch_size}; pass "
+            f"{f'steps={needed}' if needed > start else 'steps'} instead of epochs"
+        )
+    return steps
+
+
+def _progress(restore: str) -> tuple[int, int]:
+    """Returns the steps of a checkpoint, and the number of rows that they trained on."""
+    try:
+        folder, step = workdir.split_path(storage.path(restore))
+        saved = stored.latest(folder, step=step)
+        position = saved.log().get("data") or {}  # See `data_order.Position`.
+        size = position.get("batch_size") or workdir.read_config(folder, restore)["batch_size"]
+    except (ConfigError, CheckpointError):  # A run reports this later, if it needs its source.
+        return 0, 0
+    skipped = position.get("skipped", 0) * size
+    rows = sum(position.get("rows", ())) or saved.step * size + skipped
+    # Without named ranges, "skipped" only converts an iterator's position to another batch size.
+    return saved.step, rows if position.get("named") == [] else rows - skipped
 
 
 def _own_nodes(config: ConfigDict, processes: Processes) -> Sequence[int]:
