@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 
 import flax.linen as nn
 import jax
@@ -124,6 +125,37 @@ def test_a_resume_with_easier_test_data_judges_the_best_model_again(change, tmp_
     assert (result.summary["steps"], result.best.summary["steps"]) == (2, 1)
     losses = result.best.summary["eval/loss"], result.summary["eval/loss"]
     assert losses == pytest.approx((0.1**2 / 2, 0.19**2 / 2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("factor", "last"), [(1 + 1e-6, 4), (2, 6)], ids=["rounding", "loss"])
+def test_an_unchecked_resize_keeps_its_patience_unless_the_loss_changes(factor, last, tmp_path):
+    """The test loss rises with every step."""
+    fields = dict(train=np.float32(range(9, 17)), test=np.zeros(4, "f"), workdir=tmp_path)
+    fields |= dict(eval_every=1, callbacks=[jaxdec.EarlyStopping(patience=3)], lift="simulate")
+    fields |= dict(steps=8, elastic=True, check_workdir=False)
+    _interrupt(2, **fields)
+    result = _fit(loss=lambda *x: factor * _loss(*x), nodes=4, **fields)
+    assert result.summary["steps"] == last
+
+
+@pytest.mark.slow
+def test_epochs_warn_if_the_restored_steps_had_another_batch_size(tmp_path):
+    def passes(name, source=None, **fields):
+        """Each weight counts how often its row was trained on."""
+        usual = dict(train=np.arange(16, dtype="i4"), optimizer=optax.sgd(2.0), lift="simulate")
+        usual |= dict(workdir=tmp_path / name, restore=source and tmp_path / source, steps=None)
+        return _fit(np.zeros(16, "f"), lambda w, x: -w[x].sum(), **usual | fields).model.mean()
+
+    assert passes("a", epochs=2, skip_batches=(1, 2)) == 2
+    assert passes("b", "a", epochs=5) == 5
+    with pytest.warns(UserWarning, match="epochs=5 ends after 3 passes.* steps=14 "):
+        assert passes("c", "a", epochs=5, batch_size=8) == 3
+    assert passes("d", "a", steps=14, batch_size=8) == 5
+    with pytest.warns(UserWarning, match="epochs=8 ends after"):
+        assert passes("e", "d", epochs=8, batch_size=8) == 6
+    shutil.rmtree(tmp_path / "a")
+    assert passes("c", "a", epochs=5, batch_size=8) == 3
 
 
 @pytest.mark.slow

@@ -84,7 +84,8 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
         now["linen"] = isinstance(run.model.adapter, LinenAdapter)  # For `jaxdec export`.
         if before is None:  # The quantiles of a node's own data must not reach other disks.
             is_private = has_many_disks and "train" not in local
-            return probes.synthetic_batch(run) if is_private else _describe_batch(run, train)
+            batch = probes.synthetic_batch(run) if is_private else _describe_batch(run, train)
+            return batch if run.settings.check_workdir else _comparable_batch(batch, folder)
         is_upgraded = _has_parameters_turned_state(run, before, now)
         _refuse(folder, changes + ([] if is_upgraded else _model_changes(before, now)))
         return before["batch"]
@@ -121,6 +122,20 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
         )
 
     _write(folder, store, processes.on_first(decide, ConfigError))
+
+
+def scores_differ(before: Fingerprint, now: Fingerprint) -> bool:
+    """Returns whether the test data or the loss have changed by more than rounding."""
+    if "data" not in before or before == now:
+        return False
+    old, new = ({k: x for k, x in f["data"].items() if k.startswith("test")} for f in (before, now))
+    if old.keys() != new.keys() or any(digests.changes(k, old[k], new[k], None) for k in old):
+        return True
+    old, new = before["probes"][probes.LOSS], now["probes"][probes.LOSS]
+    if "error" in old or "error" in new:
+        return old != new
+    moved = any(before[part] != now[part] for part in ("software", "hardware"))
+    return bool(probes.differing(old, new, moved))
 
 
 def _check_optimizers(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> None:
@@ -276,6 +291,13 @@ def _describe_batch(run: Run, train: Any) -> dict[str, Any]:
     """Describes a synthetic batch that imitates one device's microbatch of the dataset `train`."""
     rows = {name: x["shape"][0] for name, x in probes.synthetic_batch(run).items()}
     return probes.describe_batch(digests.sample(train, _SAMPLED_EXAMPLES), rows)
+
+
+def _comparable_batch(batch: dict[str, Any], folder: storage.Path) -> dict[str, Any]:
+    """Prefers the saved run's synthetic batch, on which an unchanged loss gives the same probe."""
+    saved = workdir.read_or_empty(folder / FILE).get("batch", {})
+    old, new = ({name: x["shape"][1:] for name, x in each.items()} for each in (saved, batch))
+    return saved if old == new else batch
 
 
 def _probe_loss(

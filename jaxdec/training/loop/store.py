@@ -97,8 +97,7 @@ class Store:
             return
         self.on_each_disk(lambda: check_locks(folder), ConfigError)
         with workdir.locked(folder) if self.is_owner else contextlib.nullcontext():
-            with scoring.watched(self.run, folder, self.on_each_disk):
-                self._check_task(folder, finished=False)
+            self._check_task_and_scoring(folder)
             if self.source is None:
                 self._saved_config = self._config_in(folder)
             self.on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
@@ -222,6 +221,18 @@ class Store:
         fingerprint.check(self.run, folder, self, finished=finished)
         if not finished:
             self._warn_of_corrections(folder)
+
+    def _check_task_and_scoring(self, folder: storage.Path) -> None:
+        """Updates fingerprint.json, and marks outdated scores. It needs the former config.json."""
+        path, before = folder / fingerprint.FILE, {}
+        self.on_each_disk(lambda: before.update(workdir.read_or_empty(path)), CheckpointError)
+        self._check_task(folder, finished=False)
+
+        def mark() -> None:
+            differs = fingerprint.scores_differ(before, workdir.read_or_empty(path))
+            scoring.mark(self.run, folder, has_other_task=differs)
+
+        self.on_each_disk(mark, CheckpointError)
 
     def _warn_of_corrections(self, folder: storage.Path) -> None:
         corrected_muon.warn_if_changed(self.run.algorithm, self.run.model.params, folder)
