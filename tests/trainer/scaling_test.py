@@ -123,6 +123,14 @@ def test_the_check_of_memory_counts_the_momentum(monkeypatch):
     assert sizes[1] - sizes[0] >= 2 * START["kernel"].size
 
 
+@pytest.mark.slow
+def test_asynchronous_workers_follow_the_rule():
+    """Within the first steps, it changes little but the clipping norm and β₂."""
+    fields = dict(gossip_momentum=None, topology="ring", clock={"method": "ad_psgd"}, steps=3)
+    by_hand = fit(**fields, algorithm=reference.SETTINGS | {"clip_norm": 4.0, "b2": 0.975})
+    np.testing.assert_allclose(stacked(fit(**fields)), stacked(by_hand), atol=5e-4)
+
+
 REFUSED = {
     r"gossip_momentum=0.95 is unstable on base_k\(35": dict(nodes=35, wire_dtype="int2"),
     "gossip_momentum=1.0 must be in": dict(gossip_momentum=1.0),

@@ -88,7 +88,7 @@ def test_the_wire_format_and_the_nodes_may_change_too(tmp_path, capsys):
 @pytest.mark.slow
 def test_adam_moves_by_its_rate_after_a_switch_from_or_to_accumulated_moments(tmp_path):
     accumulated = dict(optimizer="accumulated_adamw", algorithm=ADAM | {"window": 8, "b2": 0.99})
-    fields = dict(train=np.ones(2, "f"), nodes=2, batch_size=2, lift="simulate")
+    fields = dict(train=np.ones(2, "f"), nodes=2, batch_size=2, lift="mesh")
     for i, method in enumerate([accumulated, METHODS["all-reduce, adam"], accumulated], 1):
         fields |= method | dict(restore=fields.get("workdir"), workdir=tmp_path / str(i))
         result = jaxdec.fit(np.zeros((), "f"), lambda w, x: -w * x.mean(), steps=16 * i, **fields)
