@@ -90,6 +90,15 @@ def test_a_reader_skips_only_at_the_start_of_its_span(monkeypatch):
     assert sum(skipped) <= 256
 
 
+def test_readers_that_share_a_batch_read_each_image_once(monkeypatch):
+    monkeypatch.setattr(os, "cpu_count", lambda: 16)
+    examples, read = photographs(64), []
+    take = examples._source.take
+    examples._source.take = lambda indices: read.extend(indices) or take(indices)
+    list(data.prefetched(batches_of(examples, 1, rows=64, steps=1), 0, Budget(0)))
+    assert sorted(read[1:]) == list(range(64))  # The first read finds the size of an example.
+
+
 def test_grain_pipelines_keep_their_random_numbers():
     pipeline = grain.MapDataset.range(12).random_map(lambda i, rng: (i, rng.random()), seed=1)
     batches = batches_of(indexed.Indexed(pipeline, "train"))

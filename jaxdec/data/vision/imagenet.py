@@ -59,16 +59,17 @@ class Photographs:
         return self.read(indices, rng)
 
     def read(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
-        augment_rng = rng if self._augment else None
-        found = self._source.take(indices)
-        pixels = [_cropped(record["image"], self._size, augment_rng) for record in found]
+        rngs: list[np.random.Generator | None] = [None] * len(indices)
+        if self._augment and rng is not None:
+            # The number of a crop's draws depends on the image, so each gets its own generator.
+            rngs = list(map(np.random.default_rng, rng.bit_generator.random_raw(len(indices))))
+        found = zip(self._source.take(indices), rngs, strict=True)
+        pixels = [_cropped(record["image"], self._size, each) for record, each in found]
         return {"inputs": np.stack(pixels), "labels": self.groups[indices]}
 
     def skip(self, indices: np.ndarray, rng: np.random.Generator) -> None:
-        """Draws what `read` would draw. That depends on the images' sizes, but not their pixels."""
-        for index in indices if self._augment else ():
-            [record] = self._source.take([index])
-            _random_crop(*images.size_of(record["image"]), rng)
+        """Draws from `rng` what reading these images with augmentation would."""
+        rng.bit_generator.random_raw(len(indices))
 
     def checked(self, batch: Batch) -> Batch:
         return batch
@@ -95,13 +96,8 @@ def _cropped(encoded: bytes, size: int, rng: np.random.Generator | None) -> np.n
     image = images.decode(encoded)
     if rng is None:
         return images.cropped(image, images.central_box(image.height, image.width, CENTRE), size)
-    box, is_flipped = _random_crop(image.height, image.width, rng)
-    pixels = images.cropped(image, box, size)
-    return pixels[:, ::-1] if is_flipped else pixels
-
-
-def _random_crop(height: int, width: int, rng: np.random.Generator) -> tuple[images.Box, bool]:
-    return images.inception_box(height, width, rng), rng.random() < 0.5
+    pixels = images.cropped(image, images.inception_box(image.height, image.width, rng), size)
+    return pixels[:, ::-1] if rng.random() < 0.5 else pixels
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:

@@ -92,12 +92,9 @@ class ImageExamples:
 
 def decode(encoded: bytes) -> "Image.Image":
     """Decodes a JPEG or PNG to an RGB image."""
-    return Image.open(io.BytesIO(encoded)).convert("RGB")
-
-
-def size_of(encoded: bytes) -> tuple[int, int]:
-    """Returns the height and width of a JPEG or PNG, without decoding its pixels."""
-    return Image.open(io.BytesIO(encoded)).size[::-1]
+    image = Image.open(io.BytesIO(encoded))
+    image.load()
+    return image if image.mode == "RGB" else image.convert("RGB")  # `convert` always copies.
 
 
 def cropped(image: "Image.Image", box: Box, size: int) -> np.ndarray:
