@@ -1,8 +1,10 @@
 """Exceptions, their exit codes, and helpers for error messages and warnings."""
 
 import difflib
+import errno
 import importlib.metadata
 import inspect
+import os
 import sys
 import traceback
 import warnings
@@ -76,6 +78,26 @@ def warn(message: str, category: type[Warning] = UserWarning) -> None:
 def print_warning(text: str) -> None:
     """Reports an event of a running job. Unlike `warn`, it is never filtered or raised."""
     print(f"warning: {text}", file=sys.stderr, flush=True)
+
+
+def system_errno(error: object) -> int | None:
+    """Returns the code of the operating system's error that caused `error`, if there is one.
+
+    Libraries in C++ pass on only its text.
+
+    >>> system_errno(RuntimeError("open() failed: Permission denied")) == errno.EACCES
+    True
+    """
+    if not isinstance(error, BaseException):
+        return None
+    if isinstance(error, OSError) and error.errno:
+        return error.errno
+    if isinstance(error, MemoryError):
+        return errno.ENOMEM
+    if "can't start new thread" in str(error):
+        return errno.EAGAIN
+    named = (code for code in sorted(errno.errorcode) if os.strerror(code) in str(error))
+    return next(named, None) or system_errno(error.__cause__)
 
 
 def unsupported(package: str, name: str, consequence: str) -> str:

@@ -1,6 +1,7 @@
 """Locates prepared datasets, writes them atomically, and reports missing or damaged ones."""
 
 import contextlib
+import errno
 import os
 import pathlib
 import shlex
@@ -8,7 +9,15 @@ import tempfile
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, system_errno
+
+_REMEDIES = {
+    errno.EACCES: "ask its owner for permission to read it",
+    errno.EAGAIN: "raise the limit of processes (ulimit -u), or lower data.workers",
+    errno.EMFILE: "raise the hard limit of open files (ulimit -Hn)",
+    errno.ENOENT: "restore that file, or prepare the dataset in another --data_dir",
+    errno.ENOMEM: "free some memory, or lower data.workers",
+}
 
 
 class Split(NamedTuple):
@@ -48,9 +57,17 @@ def missing(name: str, data_dir: pathlib.Path) -> DataError:
 
 
 def damaged(name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: object) -> DataError:
-    """Returns the error for a dataset whose files are corrupt or incomplete."""
+    """Returns the error for a dataset that could not be read.
+
+    If `reason` is an error of the operating system, the data may be intact, so the message does not
+    advise deleting it.
+    """
+    text = " ".join(str(reason).split()) or repr(reason)
+    if code := system_errno(reason):
+        remedy = _REMEDIES.get(code, "check the file system, and try again")
+        return DataError(f"data.name={name!r} in {folder} cannot be read ({text}); {remedy}")
     return DataError(
-        f"data.name={name!r} in {folder} is damaged ({' '.join(str(reason).split())}); prepare it "
+        f"data.name={name!r} in {folder} is damaged ({text}); prepare it "
         f"again: rm -r {shlex.quote(str(folder))} && {command(name, data_dir)}"
     )
 

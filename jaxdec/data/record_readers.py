@@ -138,6 +138,8 @@ def _parquet(path: pathlib.Path) -> Iterator[Record]:
             rows = (row for batch in file.iter_batches(1024) for row in batch.to_pylist())
             for number, row in enumerate(rows, 1):
                 yield Record(f"row {number}", _unpadded(row), number / count)
+    except MemoryError:  # That of pyarrow is also an ArrowException.
+        raise
     except pyarrow.ArrowException as error:
         raise ValueError(f"{path} is truncated or corrupt ({error}); copy it again") from error
 

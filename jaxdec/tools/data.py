@@ -105,8 +105,8 @@ def listed(data_dir: pathlib.Path) -> Table:
         try:
             splits = module.splits(data_dir)
             size = "no" if splits is None else decimal(sum(split.bytes for split in splits))
-        except DataError:
-            size = "damaged"
+        except (DataError, OSError) as error:
+            size = "unreadable" if errors.system_errno(error) else "damaged"
         table.add_row(name, size, module.NEEDS)
     for name, needs in _READ_IN_PLACE.items():
         table.add_row(name, "–", needs)

@@ -234,6 +234,8 @@ def _parquet(path: pathlib.Path, column: str) -> Iterator[Record]:
             texts = itertools.chain.from_iterable(x.column(0).to_pylist() for x in batches)
             for number, text in enumerate(texts, 1):
                 yield Record(f"row {number}", {column: text}, number / count)
+    except MemoryError:  # That of pyarrow is also an ArrowException.
+        raise
     except pyarrow.ArrowException as error:
         raise ValueError(f"{path} is truncated or corrupt ({error}); copy it again") from error
 

@@ -40,8 +40,10 @@ def read_idx(path: pathlib.Path) -> np.ndarray:
             content = gzip.decompress(content)
     except FileNotFoundError as error:
         raise DataError(f"{path} does not exist; the dataset needs {NEEDS}") from error
-    except (EOFError, OSError, zlib.error) as error:
-        raise DataError(f"{path} is truncated or corrupt ({error}); fetch it again") from (error)
+    except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+        raise DataError(f"{path} is truncated or corrupt ({error}); fetch it again") from error
+    except OSError as error:
+        raise DataError(f"{path} cannot be read ({error.strerror}); check --source") from error
     if hashlib.sha256(content).hexdigest() != SHA256[path.stem]:
         raise DataError(
             f"{path} does not match Fashion-MNIST's checksum; fetch it again from {URL}"

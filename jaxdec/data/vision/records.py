@@ -7,6 +7,7 @@ import functools
 import importlib.util
 import pathlib
 import re
+import resource
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,6 +15,8 @@ import numpy as np
 
 from jaxdec.data import prepared
 from jaxdec.errors import DataError
+
+_OPEN_FILES = 65_536
 
 
 def newest(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
@@ -62,6 +65,7 @@ class Records:
             split=split, deserialize_method=tfds.decode.DeserializeMethod.RAW_BYTES
         )
         lengths = np.array(info.splits[split].shard_lengths)
+        _allow_open_files(len(lengths))
         firsts = np.cumsum(lengths) - lengths
         self.take(firsts[lengths > 0])  # detects missing or truncated shards early
 
@@ -77,6 +81,13 @@ class Records:
             return [_parsed(record, tf_example_pb2.Example) for record in records]
         except Exception as error:  # RuntimeError of array_record, DecodeError of protobuf, ...
             raise self._damaged(error) from error
+
+
+def _allow_open_files(shards: int) -> None:
+    """Raises the soft limit of open files if the shards, which stay open, would use much of it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < min(8 * shards, _OPEN_FILES):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, _OPEN_FILES), hard))
 
 
 def _parsed(record: bytes, example_type: Any) -> dict[str, Any]:

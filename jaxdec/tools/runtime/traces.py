@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, system_errno
 from jaxdec.topology import text_files
 from jaxdec.xla.hlo import COLLECTIVES
 
@@ -40,6 +40,10 @@ def step_seconds(folder: pathlib.Path) -> np.ndarray:
             raise ValueError("a timestamp in the profiler trace is not finite")
     except (AttributeError, KeyError, OSError, OverflowError, TypeError, ValueError) as error:
         reason = " ".join(str(error).split())
+        if system_errno(error):
+            raise ConfigError(
+                f"--trace={folder} cannot be read ({reason}); check its permissions and its disk"
+            ) from error
         raise ConfigError(
             f"--trace={folder}: {traces[-1].name} is damaged ({reason}); trace again"
         ) from error
