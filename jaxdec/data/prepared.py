@@ -73,14 +73,17 @@ def damaged(name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: obj
 
 
 @contextlib.contextmanager
-def atomic_folder(folder: pathlib.Path) -> Iterator[pathlib.Path]:
+def atomic_folder(
+    folder: pathlib.Path, within: pathlib.Path | None = None
+) -> Iterator[pathlib.Path]:
     """Yields a temporary folder, and renames it to `folder` when the block succeeds.
 
-    An interrupted write therefore never looks like a prepared dataset.
+    An interrupted write therefore never looks like a prepared dataset. The temporary folder is
+    below `within`, by default the parent of `folder`.
     """
     folder = folder.expanduser()
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="incomplete.", dir=folder.parent) as parent:
+    with tempfile.TemporaryDirectory(prefix="incomplete.", dir=within or folder.parent) as parent:
         partial = pathlib.Path(parent, folder.name)
         partial.mkdir()
         yield partial

@@ -1,31 +1,63 @@
 """CIFAR-10: 50,000 training and 10,000 test images, 32 × 32 in colour, in ten classes.
 
-TensorFlow Datasets (TFDS) downloads and prepares the data.
+The data comes from its archive, or TensorFlow Datasets (TFDS) downloads it.
 
 Source: Krizhevsky, "Learning multiple layers of features from tiny images", 2009.
 """
 
+import hashlib
+import io
 import pathlib
+from typing import Any
 
 import numpy as np
 
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
-from jaxdec.data.vision import records
+from jaxdec.data.vision import cifar10_archive, record_writer, records
 from jaxdec.data.vision.images import Augment, ImageExamples, crop_and_flip, decode
 from jaxdec.errors import DataError
 
-NEEDS = "a network and TensorFlow: pip install 'jaxdec[tf]'; training needs neither"
+NEEDS = f"--source={cifar10_archive.NAMES}; or a network and TensorFlow: pip install 'jaxdec[tf]'"
 MEAN, DEVIATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)  # of the training images
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Downloads the dataset with TFDS and writes it to `data_dir`. `source` must be None."""
-    if source is not None:
-        raise DataError(
-            "cifar10 is downloaded by TFDS and cannot be read from a folder; remove --source"
-        )
-    records.prepare("cifar10", data_dir)
+    """Writes the dataset to `data_dir` from the archive `source`, or else downloads it."""
+    if source is None:
+        try:
+            records.prepare("cifar10", data_dir)
+        except DataError as error:
+            raise DataError(f"{error}; or pass --source={cifar10_archive.NAMES}") from error
+        return
+    rows = cifar10_archive.read(source)
+    digest = hashlib.sha256(b"".join(x.tobytes() for x in rows.values())).hexdigest()
+    if existing := records.newest("cifar10", data_dir):
+        record_writer.check_source(existing, source, lambda: digest)
+    else:
+        _write(data_dir.expanduser() / "cifar10" / "3.0.2", rows, digest)
+
+
+def _write(folder: pathlib.Path, rows: dict[str, np.ndarray], digest: str) -> None:
+    import tensorflow_datasets as tfds
+    from PIL import Image
+
+    def read(key: tuple[str, int]) -> dict[str, Any]:
+        split, index = key
+        row = rows[split][index]
+        png = io.BytesIO()
+        Image.fromarray(row[1:].reshape(3, 32, 32).transpose(1, 2, 0)).save(png, "PNG")
+        return {"id": f"{split}_{index:05}", "image": png.getvalue(), "label": int(row[0])}
+
+    features = {
+        "id": tfds.features.Text(),
+        "image": tfds.features.Image(shape=(32, 32, 3)),
+        "label": tfds.features.ClassLabel(num_classes=10),
+    }
+    keys = {split: [(split, index) for index in range(len(rows[split]))] for split in rows}
+    for each in keys.values():
+        each.sort(key=lambda key: record_writer.position(*key))
+    record_writer.write(folder, features, keys, read, digest)
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:

@@ -1,24 +1,22 @@
 """ImageNet 2012: 1.28 million training and 50,000 validation photographs, in 1000 classes.
 
-TFDS prepares the dataset. Images are decoded on demand, to 224 × 224 by default.
+It is stored as a TFDS dataset. Images are decoded on demand, to 224 × 224 by default.
 Source: Russakovsky et al., arXiv 1409.0575; crops as in Szegedy et al., arXiv 1409.4842.
 """
 
 import pathlib
 import shutil
+from typing import Any
 
 import numpy as np
-from rich.progress import track
 
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Batch, Dataset
-from jaxdec.data.vision import images, records
+from jaxdec.data.progress import Progress
+from jaxdec.data.vision import imagenet_files, images, record_writer, records
 from jaxdec.errors import DataError
 
-NEEDS = (
-    "TensorFlow: pip install 'jaxdec[tf]'; --source=FOLDER containing ILSVRC2012_img_train.tar and "
-    "ILSVRC2012_img_val.tar; training needs no TensorFlow"
-)
+NEEDS = imagenet_files.NEEDS
 NAME = "imagenet2012"
 SPLITS = {"train": "train", "test": "validation"}  # the real test labels are not public
 LABELS = "jaxdec_imagenet2012"  # labels are stored separately, since partitioning needs them all
@@ -101,23 +99,60 @@ def _cropped(encoded: bytes, size: int, rng: np.random.Generator | None) -> np.n
 
 
 def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
-    """Writes the dataset to `data_dir` with TFDS, if necessary, and extracts its labels."""
+    """Writes the dataset to `data_dir`, if necessary, and extracts its labels.
+
+    `source` holds class folders or the two archives. It may be None if TFDS has prepared the data.
+    """
     data_dir = data_dir.expanduser()
+    existing = records.newest(NAME, data_dir)
+    if not existing and not source:
+        raise DataError(
+            f"imagenet2012 cannot be downloaded automatically; preparing it needs {NEEDS}"
+        )
+    if existing and source:
+        record_writer.check_source(
+            existing, source, lambda: imagenet_files.digest(imagenet_files.find(source))
+        )
+        if splits(data_dir):
+            return
     shutil.rmtree(data_dir / LABELS, ignore_errors=True)  # they may be stale
-    if records.newest(NAME, data_dir) is None:
-        if source is None:
-            raise DataError(
-                f"imagenet2012 cannot be downloaded automatically; preparing it needs {NEEDS}"
-            )
-        records.prepare(NAME, data_dir, manual_dir=source)
+    if source and not existing:
+        labels = _write(data_dir, source)
+    else:
+        labels = {split: _stored_labels(data_dir, split) for split in SPLITS.values()}
     with prepared.atomic_folder(data_dir / LABELS) as folder:
-        for split in SPLITS.values():
-            found = records.Records(NAME, NAME, data_dir, split)
-            labels = [
-                found.take([index])[0]["label"]
-                for index in track(range(len(found)), f"labels of {split}")
-            ]
-            np.save(folder / f"{split}.npy", np.array(labels, np.int32))
+        for split, values in labels.items():
+            np.save(folder / f"{split}.npy", np.array(values, np.int32))
+
+
+def _write(data_dir: pathlib.Path, source: pathlib.Path) -> dict[str, list[int]]:
+    """Copies the images into records, and returns the labels of each split."""
+    import tensorflow_datasets as tfds
+
+    found = imagenet_files.find(source)
+    labels = imagenet_files.labels(source, found)
+    features = {
+        "file_name": tfds.features.Text(),
+        "image": tfds.features.Image(encoding_format="jpeg"),
+        "label": tfds.features.ClassLabel(names=list(labels)),
+    }
+
+    def read(file: imagenet_files.File) -> dict[str, Any]:
+        return {"file_name": file.name, "image": file.read(), "label": labels[file.synset]}
+
+    digest = imagenet_files.digest(found)
+    record_writer.write(data_dir / NAME / "5.1.0", features, found, read, digest)
+    return {split: [labels[file.synset] for file in files] for split, files in found.items()}
+
+
+def _stored_labels(data_dir: pathlib.Path, split: str) -> list[int]:
+    found = records.Records(NAME, NAME, data_dir, split)
+    labels = []
+    with Progress(f"labels of {split}").showing() as show:
+        for index in range(len(found)):
+            show(index / len(found))
+            labels.append(found.take([index])[0]["label"])
+    return labels
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
@@ -144,7 +179,7 @@ def load(data_dir: pathlib.Path, augment: bool = True, crop: int = SIZE) -> Data
         train=_examples(data_dir, "train", augment, crop),
         test=_examples(data_dir, "test", augment=False),
         input_shape=(SIZE, SIZE, 3),
-        classes=1000,
+        classes=imagenet_files.CLASSES,
     )
 
 

@@ -1,0 +1,86 @@
+"""Writes datasets of the TFDS catalog from local files, without TensorFlow.
+
+TFDS's builders need TensorFlow to shuffle more than a gigabyte, and a temporary copy of the data.
+"""
+
+import hashlib
+import pathlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from jaxdec.data import prepared
+from jaxdec.data.progress import Progress
+from jaxdec.errors import DataError, print_warning
+
+Item = TypeVar("Item")
+
+SHARD_EXAMPLES = 10_000
+_SOURCE = "jaxdec_source.txt"  # Holds the digest of the source.
+
+
+def position(split: str, key: str | int) -> bytes:
+    """Returns the value by which TFDS's builders sort the example with this key."""
+    return hashlib.md5(f"{split}{key}".encode(), usedforsecurity=False).digest()
+
+
+def write(
+    folder: pathlib.Path,
+    features: Mapping[str, Any],
+    splits: Mapping[str, Sequence[Item]],
+    read: Callable[[Item], dict[str, Any]],
+    digest: str,
+) -> None:
+    """Writes a dataset of labelled images atomically, in ArrayRecord format.
+
+    Args:
+      folder: DATA_DIR/NAME/VERSION.
+      features: the TFDS feature of each field of an example.
+      splits: the items of each split, in order.
+      read: returns the example of an item.
+      digest: identifies the source, for `check_source`.
+    """
+    import tensorflow_datasets as tfds
+
+    name = folder.parent.name
+    data_dir = folder.parent.parent
+
+    def examples(split: str, show: Callable[[float], None]) -> Iterator[dict[str, Any]]:
+        for done, item in enumerate(splits[split]):
+            show(done / len(splits[split]))
+            yield read(item)
+
+    for other in data_dir.glob(f"incomplete.*/{folder.name}"):
+        print_warning(f"{other.parent} is from another preparation; remove it if that has ended")
+    # A workdir identifies its data by all JSON files below NAME, so a kill must leave none there.
+    with prepared.atomic_folder(folder, within=data_dir) as partial:
+        info = tfds.core.DatasetInfo(
+            builder=tfds.core.DatasetIdentity(name, tfds.core.Version(folder.name), partial, ""),
+            features=tfds.features.FeaturesDict(features),
+            supervised_keys=("image", "label"),
+        )
+        writer = tfds.core.SequentialWriter(info, SHARD_EXAMPLES, file_format="array_record")
+        writer.initialize_splits(list(splits))
+        try:
+            for split in splits:
+                with Progress(f"writing {split}").showing() as show:
+                    writer.add_examples({split: examples(split, show)})
+            writer.close_all()
+        except RuntimeError as error:  # array_record raises no OSError.
+            raise DataError(
+                f"{folder} cannot be written ({error}); choose a --data_dir with more free space"
+            ) from error
+        (partial / _SOURCE).write_text(digest)
+
+
+def check_source(folder: pathlib.Path, source: pathlib.Path, digest: Callable[[], str]) -> None:
+    """Raises DataError if `folder` was written from other data, and warns if that is unknown."""
+    if not (folder / _SOURCE).exists():
+        print_warning(
+            f"--source={source} is not read, because {folder} already holds the dataset, from an "
+            "unknown source; to read it, use another --data_dir"
+        )
+    elif (folder / _SOURCE).read_text() != digest():
+        raise DataError(
+            f"--source={source}: {folder} was prepared from other images; remove that folder, or "
+            "use another --data_dir"
+        )
