@@ -59,9 +59,7 @@ def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> T
         raise DataError(f"--source={source} does not exist; check the path")
     module = PREPARABLE[name]
     storage.local_path(data_dir, "--data_dir")
-    if name == "stdlib" and source is not None:
-        stdlib.check_source(data_dir, source)
-    if module.splits(data_dir) is None:
+    if module.splits(data_dir) is None or source is not None:  # It compares an earlier result.
         module.prepare(data_dir, source)
     table = Table(name, "contents", "size")
     for split in module.splits(data_dir) or ():
@@ -119,7 +117,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("command", choices=["prepare", "list"])
     parser.add_argument("name", nargs="?", help="the dataset to prepare")
     parser.add_argument("--data_dir", help="default: $TFDS_DATA_DIR, or ~/tensorflow_datasets")
-    parser.add_argument("--source", help="folder of the raw files; for tokens also files or globs")
+    parser.add_argument("--source", help="the raw data's folder or file; for tokens also globs")
     tokens = parser.add_argument_group("options of tokens")
     tokens.add_argument("--tokenizer", help="a model on the Hugging Face Hub, or a tokenizer.json")
     tokens.add_argument("--folder", help="where to write; like data.folder, relative to data_dir")

@@ -4,12 +4,14 @@ The corpus depends on the Python version; metadata.json records that version and
 each split.
 """
 
+import hashlib
 import itertools
 import json
 import pathlib
 import platform
 import sysconfig
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 import numpy as np
 from rich.progress import track
@@ -17,7 +19,7 @@ from rich.progress import track
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.text import texts, tokens
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, print_warning
 
 NEEDS = (
     "nothing: Python's own source files; or --source=FOLDER containing .txt, .jsonl or .py files"
@@ -94,6 +96,7 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     """
     prose = texts.find(source) if source else {}
     source = source or pathlib.Path(sysconfig.get_path("stdlib"))
+    check_source(data_dir, source)
     code = source_paths(source)
     paths = max(code, prose, key=lambda found: sum(p.stat().st_size for p in found.values()))
     read = _contents if paths is code else texts.sections
@@ -104,23 +107,42 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
             f"files, too few to hold out {TEST_SHARE:.0%} of the text as a test set; set --source "
             "to a folder with more text"
         )
+    files = {
+        split: track(itertools.compress(read(paths), chosen), split, int(chosen.sum()))
+        for split, chosen in (("train", ~test), ("test", test))
+    }
+    if splits(data_dir) is not None:
+        if not all(_is_stored(data_dir, split, files[split]) for split in files):
+            print_warning(
+                f"--source={source} now gives other text than {data_dir / FOLDER} holds, which is "
+                "kept; to read the new text, remove that folder or use another --data_dir"
+            )
+        return
     with prepared.atomic_folder(data_dir / FOLDER) as folder:
         tokens.write(
             folder,
-            {
-                split: track(itertools.compress(read(paths), chosen), split, int(chosen.sum()))
-                for split, chosen in (("train", ~test), ("test", test))
-            },
+            files,
             python=platform.python_version(),
             source=str(source.expanduser().absolute()),
         )
+
+
+def _metadata(data_dir: pathlib.Path) -> dict[str, Any]:
+    return json.loads((data_dir.expanduser() / FOLDER / tokens.METADATA).read_text())
+
+
+def _is_stored(data_dir: pathlib.Path, split: str, files: Iterable[tuple[str, np.ndarray]]) -> bool:
+    digest = hashlib.sha256()
+    for _, content in files:
+        digest.update(content.tobytes())
+    return digest.hexdigest() == _metadata(data_dir)["splits"][split]["sha256"]
 
 
 def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
     """Raises DataError if `data_dir` already holds a corpus from another source."""
     if splits(data_dir) is None:
         return
-    before = json.loads((data_dir / FOLDER / tokens.METADATA).read_text())["source"]
+    before = _metadata(data_dir)["source"]
     if pathlib.Path(before).expanduser().resolve() != source.expanduser().resolve():
         raise DataError(
             f"--source={source}: {data_dir / FOLDER} already holds the corpus of another source, "
