@@ -20,7 +20,7 @@ from jaxdec.data.dataset import (
     NodeBatches,
     prefetched,
 )
-from jaxdec.data.parallel_text import trans_de_en, wmt14
+from jaxdec.data.parallel_text import trans_de_en, wmt14, wmt14_en_fr
 from jaxdec.data.parallel_text.translation import Translation
 from jaxdec.data.partition import split
 from jaxdec.data.placeholders import OUTLINES
@@ -39,6 +39,7 @@ NAMES: dict[str, Callable[..., Any]] = {
     "trans_de_en": trans_de_en.load,
     "tokens": token_files.load,
     "wmt14_en_de": wmt14.load,
+    "wmt14_en_fr": wmt14_en_fr.load,
 }
 
 

@@ -92,6 +92,7 @@ OUTLINES: dict[str, Outline | PairsOutline | PackedOutline] = {
     "tokens": Outline(1_000_000, 1_000, 1, (1024,), vocabulary=0),
     "trans_de_en": PairsOutline(15_672, 1_000, vocabulary=1_000, median=17, spread=0.44),
     "wmt14_en_de": PairsOutline(4_500_000, 3_003, vocabulary=37_000, median=24, spread=0.7),
+    "wmt14_en_fr": PairsOutline(40_000_000, 3_003, vocabulary=32_000, median=24, spread=0.7),
 }
 
 

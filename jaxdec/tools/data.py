@@ -18,7 +18,7 @@ from rich.table import Table
 from jaxdec import errors, storage
 from jaxdec.data import prepared
 from jaxdec.data.chats import conversations
-from jaxdec.data.parallel_text import trans_de_en, wmt14
+from jaxdec.data.parallel_text import trans_de_en, wmt14, wmt14_en_fr
 from jaxdec.data.text import stdlib, token_files, token_writer
 from jaxdec.data.vision import cifar10, fashion_mnist, imagenet
 from jaxdec.errors import DataError
@@ -41,6 +41,7 @@ PREPARABLE: dict[str, Preparable] = {
     "stdlib": stdlib,
     "trans_de_en": trans_de_en,
     "wmt14_en_de": wmt14,
+    "wmt14_en_fr": wmt14_en_fr,
 }
 _READ_IN_PLACE = {each.NAME: each.NEEDS for each in (conversations, token_files)}
 

@@ -26,6 +26,7 @@ def config_of(name, **fields):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("wmt14_en_fr")
 @pytest.mark.parametrize("name", data.NAMES)
 def test_each_dataset_has_small_random_data_of_its_shapes(name, tmp_path):
     (tmp_path / "config.json").write_text('{"vocab_size": 300, "max_position_embeddings": 64}')

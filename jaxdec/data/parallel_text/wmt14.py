@@ -47,12 +47,13 @@ class RecordPairs:
     """Iterates over the sentence pairs of a TFDS split."""
 
     records: records.Records
+    languages: tuple[str, str] = LANGUAGES
 
     def __iter__(self) -> Iterator[tuple[str, str]]:
         for first in range(0, len(self.records), _CHUNK):
             last = min(first + _CHUNK, len(self.records))
             for record in self.records.take(range(first, last)):
-                source, target = (record[language].decode().strip() for language in LANGUAGES)
+                source, target = (record[each].decode().strip() for each in self.languages)
                 yield source, target
 
 
@@ -65,21 +66,41 @@ def prepare(
       DataError: a file is missing or empty, the English and German files differ in line count, or
         TFDS or `translation.write` fails.
     """
-    about, pairs = _from_tfds(data_dir) if source is None else _from_files(source)
-    return translation.write(NAME, data_dir, LANGUAGES, pairs, vocabulary, about)
+    return write(NAME, LANGUAGES, TFDS_NAME, data_dir, source, vocabulary)
 
 
-def _from_files(folder: pathlib.Path) -> tuple[dict[str, Any], dict[str, FilePairs]]:
+def write(
+    name: str,
+    languages: tuple[str, str],
+    tfds_name: str,
+    data_dir: pathlib.Path,
+    source: pathlib.Path | None,
+    vocabulary: int,
+) -> pathlib.Path:
+    """Like `prepare`, from English to any language of WMT14."""
+    about, pairs = (
+        _from_files(source, languages)
+        if source
+        else _from_tfds(name, languages, tfds_name, data_dir)
+    )
+    return translation.write(name, data_dir, languages, pairs, vocabulary, about)
+
+
+def _from_files(
+    folder: pathlib.Path, languages: tuple[str, str]
+) -> tuple[dict[str, Any], dict[str, FilePairs]]:
     """Checks the parallel text files, and returns their hashes and the pairs of each split."""
     folder = folder.expanduser()
     paths = {
-        split: [folder / f"{split}.{language}" for language in LANGUAGES]
+        split: [folder / f"{split}.{language}" for language in languages]
         for split in translation.SPLITS
     }
     for path in itertools.chain(*paths.values()):
         if not path.is_file() or path.stat().st_size == 0:
             what = "is empty" if path.is_file() else "is missing"
-            raise DataError(f"{path} {what}; --source needs {FILES}, with one sentence per line")
+            raise DataError(
+                f"{path} {what}; --source needs {_files(languages)}, with one sentence per line"
+            )
     for source, target in paths.values():
         counts = _count(source), _count(target)
         if counts[0] != counts[1]:
@@ -89,6 +110,10 @@ def _from_files(folder: pathlib.Path) -> tuple[dict[str, Any], dict[str, FilePai
             )
     digests = {path.name: _sha256(path) for path in itertools.chain(*paths.values())}
     return {"source_sha256": digests}, {split: FilePairs(*paths[split]) for split in paths}
+
+
+def _files(languages: tuple[str, str]) -> str:
+    return FILES.replace(".de", f".{languages[1]}")
 
 
 def _count(path: pathlib.Path) -> int:
@@ -103,20 +128,24 @@ def _sha256(path: pathlib.Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _from_tfds(data_dir: pathlib.Path) -> tuple[dict[str, Any], dict[str, RecordPairs]]:
+def _from_tfds(
+    name: str, languages: tuple[str, str], tfds_name: str, data_dir: pathlib.Path
+) -> tuple[dict[str, Any], dict[str, RecordPairs]]:
     """Returns the TFDS version and the pairs of each split, downloading them if necessary."""
-    if records.newest(TFDS_NAME, data_dir) is None:
+    if records.newest(tfds_name, data_dir) is None:
         importlib.import_module("tensorflow_datasets.translate.wmt14")  # registers the builder
         try:
-            records.prepare(TFDS_NAME, data_dir)
+            records.prepare(tfds_name, data_dir)
         except DataError as error:
-            raise DataError(f"{error}; or pass --source=FOLDER containing {FILES}") from error
-    version = records.newest(TFDS_NAME, data_dir)
+            raise DataError(
+                f"{error}; or pass --source=FOLDER containing {_files(languages)}"
+            ) from error
+    version = records.newest(tfds_name, data_dir)
     pairs = {
-        split: RecordPairs(records.Records(NAME, TFDS_NAME, data_dir, theirs))
+        split: RecordPairs(records.Records(name, tfds_name, data_dir, theirs), languages)
         for split, theirs in TFDS_SPLITS.items()
     }
-    return {"tfds": f"{TFDS_NAME}/{version.name if version else None}"}, pairs
+    return {"tfds": f"{tfds_name}/{version.name if version else None}"}, pairs
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:

@@ -25,7 +25,7 @@ from ml_collections import ConfigDict
 from jaxdec._compat import rows
 from jaxdec.data import prepared, record_files
 from jaxdec.data.chats import conversations
-from jaxdec.data.parallel_text import trans_de_en, wmt14
+from jaxdec.data.parallel_text import trans_de_en, wmt14, wmt14_en_fr
 from jaxdec.data.text import stdlib, token_files
 from jaxdec.data.vision import fashion_mnist, imagenet
 from jaxdec.errors import ConfigError, warn
@@ -77,6 +77,7 @@ _FOLDERS = {
     "stdlib": stdlib.FOLDER,
     "trans_de_en": trans_de_en.NAME,
     "wmt14_en_de": wmt14.NAME,
+    "wmt14_en_fr": wmt14_en_fr.NAME,
 }
 
 
