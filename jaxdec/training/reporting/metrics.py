@@ -14,12 +14,14 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
+from jaxdec.errors import CheckpointError, print_warning
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
 from jaxdec.training.console import ProgressBar
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting import events
 from jaxdec.training.tasks.objective import WEIGHT
+from jaxdec.training.tasks.task import Lines
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
 OUTDATED = "outdated"  # It is 1 in the evaluations from before a change of the scoring.
@@ -321,7 +323,7 @@ class RunLog:
 
     def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs the evaluation at `step`. Each metric is a scalar or has one value per node."""
-        self.record(step, metrics)
+        self.record(step, save_lines(None if self.quiet else self._folder, step, metrics))
         if not (self.quiet or self._progress.is_shown):
             self._console.print(
                 f"step {step}  {self._shown(self._latest)}", soft_wrap=True, markup=False
@@ -387,6 +389,18 @@ def with_null(record: Mapping[str, Any]) -> dict[str, Any]:
 def with_nan(record: Mapping[str, Any]) -> dict[str, Any]:
     """Replaces None by NaN in a dict of metrics that was read from JSON, which has no NaN."""
     return {name: np.nan if x is None else x for name, x in record.items()}
+
+
+def save_lines(folder: storage.Path | None, step: int, scores: Mapping[str, Any]) -> dict[str, Any]:
+    """Writes each `Lines` among `scores` to NAME_STEP.txt in `folder`, and returns the others."""
+    for name, value in scores.items():
+        if folder is not None and isinstance(value, Lines):
+            path = folder / f"{name.removeprefix('eval/')}_{step}.txt"
+            try:
+                write_whole(path, "".join(f"{line}\n" for line in value))
+            except CheckpointError as error:  # A read-only workdir can still be evaluated.
+                print_warning(str(error))
+    return {name: value for name, value in scores.items() if not isinstance(value, Lines)}
 
 
 def read_records(folder: storage.Path) -> list[dict[str, Any]]:

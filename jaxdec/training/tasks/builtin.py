@@ -11,10 +11,11 @@ from ml_collections import ConfigDict
 
 from jaxdec import data
 from jaxdec.data.vision import imagenet, images
+from jaxdec.models.pure import outputs
 from jaxdec.training.configuration import factories
 from jaxdec.training.tasks import decoding
-from jaxdec.training.tasks.classification import make_loss
-from jaxdec.training.tasks.task import Task
+from jaxdec.training.tasks.classification import make_loss, scores_with_top5
+from jaxdec.training.tasks.task import Lines, Task
 
 
 def make_task(
@@ -32,15 +33,15 @@ def make_task(
     loss = make_loss(config.label_smoothing)
     return Task(
         model=builder if lazy and config.model.pretrained is None else builder(abstract=abstract),
-        loss=_standardizing(loss) if config.data.name == imagenet.NAME else loss,
+        loss=_for_imagenet(loss) if config.data.name == imagenet.NAME else loss,
         train=dataset,
         test=dataset.test,
         scores=_bleu(dataset) if isinstance(dataset, data.Translation) else None,
     )
 
 
-def _standardizing(loss: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns a loss that also accepts ImageNet's images as uint8, and converts them itself."""
+def _for_imagenet(loss: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a loss that also accepts images as uint8, and evaluates the top-5 accuracy too."""
 
     @functools.wraps(loss)
     def of_pixels(model: Any, batch: data.Batch, key: jax.Array, train: bool) -> Any:
@@ -48,16 +49,19 @@ def _standardizing(loss: Callable[..., Any]) -> Callable[..., Any]:
         if inputs.dtype == np.uint8:
             with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):
                 inputs = images.standardize(inputs, imagenet.MEAN, imagenet.DEVIATION)
-        return loss(model, batch | {"inputs": inputs}, key, train)
+        if train:
+            return loss(model, batch | {"inputs": inputs}, key, train)
+        return scores_with_top5(outputs(model, inputs, None), batch["labels"])
 
     return of_pixels
 
 
 def _bleu(dataset: data.Translation) -> Any:
-    """Returns a `Task.scores` function that computes the BLEU score of a model's translations."""
+    """Returns a `Task.scores` function that gives a model's translations and their BLEU score."""
 
-    def scores(model: Any) -> dict[str, float]:
+    def scores(model: Any) -> dict[str, Any]:
         params = nnx.state(model, nnx.Param)
-        return {"bleu": decoding.evaluate(dataset, decoding.searcher(model), params)}
+        lines = Lines(decoding.translations(dataset, decoding.searcher(model), params))
+        return {"bleu": decoding.bleu(lines, dataset.references["test"]), "translations": lines}
 
     return scores

@@ -99,6 +99,15 @@ def scores(
     return _means(_sums(logits, labels, label_smoothing), labels)
 
 
+def scores_with_top5(
+    logits: jax.Array, labels: jax.Array
+) -> tuple[jax.Array, dict[str, jax.Array]]:
+    """Like `scores` without smoothing. Adds the share of labels among the five largest logits."""
+    _, best = jax.lax.top_k(logits, min(5, logits.shape[-1]))
+    correct = jnp.sum(best == labels[..., jnp.newaxis])
+    return _means(_sums(logits, labels, 0.0) | {"top5_accuracy": correct}, labels)
+
+
 def _sums(logits: jax.Array, labels: jax.Array, label_smoothing: float) -> dict[str, jax.Array]:
     """Returns a dict with the summed cross-entropy and the number of correct predictions.
 

@@ -185,9 +185,13 @@ def translate(search: Search, params: Any, sources: Texts, rows: int = 64) -> li
 
 def evaluate(data: Translation, search: Search, params: Any, split: str = "test") -> float:
     """Returns a model's BLEU score on the "valid" or "test" split."""
+    return bleu(translations(data, search, params, split), data.references[split])
+
+
+def translations(data: Translation, search: Search, params: Any, split: str = "test") -> list[str]:
+    """Returns a model's translations of the "valid" or "test" split, as text."""
     sources = {"valid": data.valid, "test": data.test}[split].sources
-    answers = translate(search, params, sources)
-    return bleu([data.text(answer) for answer in answers], data.references[split])
+    return [data.text(answer) for answer in translate(search, params, sources)]
 
 
 def bleu(hypotheses: Sequence[str], references: Sequence[str]) -> float:

@@ -29,6 +29,10 @@ SHADOWED = "shadowed_fields"
 _UNNAMED = "config.py"  # The name of a stored config file that defines no task.
 
 
+class Lines(list[str]):
+    """A value of `Task.scores` that is saved as a text file in the workdir, and is not logged."""
+
+
 class Indexable(Protocol):
     """A dataset with a length and random access, such as an array or a PyTorch or Grain dataset."""
 
