@@ -241,10 +241,10 @@ plt.show()
 # ## When to use it
 #
 # Use DecentLaM for momentum SGD with large batches or non-IID data. With small batches, gradient
-# noise dominates the bias. DecentLaM is stable only on some graphs, such as `ring` and
-# `symmetric_exponential` at β = 0.9. `jaxdec.fit` rejects unstable graphs and names an
-# alternative. To use it, call `jaxdec.fit(..., optimizer="decentlam", topology="ring",
-# algorithm={"learning_rate": 0.1})`.
+# noise dominates the bias. DecentLaM is stable only on some graphs, such as `ring`,
+# `symmetric_exponential` and, up to 16 nodes, lazy pairs at β = 0.9. `jaxdec.fit` rejects unstable
+# graphs and names alternatives. To use it, call `jaxdec.fit(..., optimizer="decentlam",
+# topology="ring", algorithm={"learning_rate": 0.1})`.
 
 # %%
 for topology in (ring, jaxdec.topology.one_peer_exponential(8)):

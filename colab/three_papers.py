@@ -159,6 +159,9 @@ def compare(model, loss, dataset, variants, steps=STEPS, **options):
 # Each node runs Adam on its own small batch, so its second moment is noisier than under all-reduce.
 # The accumulated variant updates its moments from the mean gradient of a window of steps. Here a
 # model predicts the next character of Python's standard library, with two examples per node.
+#
+# A virtual clock gives the time on a slow link: each node has 1 Gbit/s, a gradient takes 0.5
+# seconds, and the model counts as 100 MB.
 
 # %%
 prepare = [sys.executable, "-m", "jaxdec", "data", "prepare", "stdlib"]
@@ -195,23 +198,35 @@ study = compare(
     schedule=dict(name="cosine", warmup_steps=STEPS // 2, end=0.1),
     eval_examples=10_000,
     eval_batch=2_000,
+    clock=dict(seconds=0.5, bandwidth=1e9 / 8, model_bytes=100e6),
 )
-figure = study.plot()
-figure.axes[0].set(title="Adam on small local batches", ylim=(None, 3))
+figure = study.plot(x="steps")
+grid = figure.add_gridspec(1, 2)
+left = figure.axes[0]
+left.set(title="Adam on small local batches", ylim=(None, 3), subplotspec=grid[0])
+right = figure.add_subplot(grid[1], sharey=left, title="At 1 Gbit/s", xlabel="virtual seconds")
+for line in study.plot(x="seconds").axes[0].lines:
+    right.plot(*line.get_data(), color=line.get_color(), linestyle=line.get_linestyle())
+figure.set_figwidth(11)
 display(figure)
 
 # %% [markdown]
+# Gossip sends less and overlaps with the gradient, so its runs end sooner.
 # Accumulation closes most of the gap to all-reduce. The gap is this large because `b2=0.98`
 # averages over few examples. With `b2=0.999`, accumulation matters much less.
 #
 # ## DecentLaM on non-IID data
 #
-# Now the nodes form a ring, and each has only a few of the ten digits. Momentum amplifies the
+# Now each node has only a few of the ten digits. Momentum amplifies the
 # pull of a node's own data, but not the gossip that holds the nodes together. DecentLaM applies
 # momentum to both. The batches are large, so that this bias outweighs the gradients' noise.
+#
+# The nodes gossip in lazy pairs: in each step, a node moves a quarter of the way to one partner.
+# At momentum 0.9, DecentLaM is stable on this graph with up to 16 nodes.
 
 # %%
 digits = jaxdec.data.load("digits")
+lazy_pairs = dict(name="one_peer_exponential", symmetric=True, lazy=True)
 
 
 def classifier(rngs):
@@ -224,8 +239,8 @@ study = compare(
     digits,
     {
         "all-reduce": dict(optimizer="allreduce"),
-        "decentralized momentum SGD": dict(optimizer="dmsgd", topology="ring"),
-        "DecentLaM": dict(optimizer="decentlam", topology="ring"),
+        "decentralized momentum SGD": dict(optimizer="dmsgd", topology=lazy_pairs),
+        "DecentLaM": dict(optimizer="decentlam", topology=lazy_pairs),
     },
     algorithm=dict(learning_rate=0.1, momentum=0.9),
     data=dict(partition="by_class"),
@@ -236,8 +251,8 @@ figure.axes[0].set(title="Momentum on non-IID data", ylim=(None, 1))
 display(figure)
 
 # %% [markdown]
-# DecentLaM catches up with all-reduce, and sends the same bytes as decentralized momentum SGD. The
-# notebook `momentum_bias` explains why.
+# DecentLaM catches up with all-reduce, and sends one model per step where all-reduce sends 1.75.
+# The notebook `momentum_bias` explains why momentum SGD stays behind.
 #
 # ## AD-PSGD with a straggler
 #

@@ -331,6 +331,13 @@ def _remedy(
         largest = largest_stable_momentum(algorithm, topology, mu=mu, nesterov=nesterov)
         if 0.01 < largest < momentum:
             remedies.append(f"momentum up to {int(largest * 100) / 100:g}")
+    if topology.n > 2 and topology.n.bit_count() == 1:
+        pairs = lazy(by_name("one_peer_exponential", topology.n, symmetric=True))
+        if algorithm == "decentlam" and is_stable(pairs):
+            remedies.append(
+                "lazy pairs (topology one_peer_exponential with symmetric=True and lazy=True, "
+                "which sends less than all-reduce)"
+            )
     for name in ("ring", "symmetric_exponential"):
         if topology.n < 3:
             break

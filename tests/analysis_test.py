@@ -142,6 +142,19 @@ def test_check_refuses_and_names_a_remedy(algorithm, topology, momentum, message
         analysis.check(algorithm, topology, momentum)
 
 
+@pytest.mark.parametrize("n", [8, 16, 32])
+def test_lazy_pairs_are_advised_where_decentlam_is_stable_on_them(n):
+    x = np.random.default_rng(0).normal(size=n)
+    velocity = np.zeros(n)
+    for step in range(2000):
+        partners = np.arange(n) ^ (1 << step % int(np.log2(n)))
+        velocity = 0.9 * velocity + (x - x[partners]) / 4
+        x = x - velocity
+    with pytest.raises(ValueError, match="unstable") as error:
+        analysis.check("decentlam", topologies.one_peer_exponential(n), 0.9)
+    assert ("lazy pairs" in str(error.value)) == (x.std() < 1e-6) == (n <= 16)
+
+
 def test_check_lets_sound_pairs_pass():
     analysis.check("decentlam", topologies.ring(8), 0.9)
     analysis.check("decentlam", topologies.one_peer_ring(8), 0.9)
