@@ -20,9 +20,9 @@ from jaxdec.training.identity import consistency
 from jaxdec.training.loop.lifecycle import console_for
 from jaxdec.training.loop.run_context import keeping_compiled
 from jaxdec.training.optimizer.algorithm import Optimizer
-from jaxdec.training.reporting.metrics import save_lines, summary_table
+from jaxdec.training.reporting.metrics import summary_table
 from jaxdec.training.results.result import Result
-from jaxdec.training.tasks.task import Data, Loss, Model, Trainable
+from jaxdec.training.tasks.task import Data, Lines, Loss, Model, Trainable
 
 
 def fit(
@@ -231,7 +231,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     scores = evaluation(
         state.params, state.statistics, int(state.step), state.node_weights
     ) | run.final_scores(evaluation, state)
-    scores = save_lines(folder if run.processes.is_first else None, saved.step, scores)
+    scores = {name: x for name, x in scores.items() if not isinstance(x, Lines)}
     return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
 
 

@@ -14,7 +14,6 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
-from jaxdec.errors import CheckpointError, print_warning
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
 from jaxdec.training.console import ProgressBar
@@ -322,8 +321,12 @@ class RunLog:
         self._console.print(message, soft_wrap=True, markup=False)
 
     def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Logs the evaluation at `step`. Each metric is a scalar or has one value per node."""
-        self.record(step, save_lines(None if self.quiet else self._folder, step, metrics))
+        """Logs the evaluation at `step`. Each metric is a scalar, a value per node, or `Lines`."""
+        for name, value in metrics.items():
+            if isinstance(value, Lines) and self._folder is not None and not self.quiet:
+                path = self._folder / f"{name.removeprefix('eval/')}.txt"
+                write_whole(path, "".join(f"{line}\n" for line in value))
+        self.record(step, {name: x for name, x in metrics.items() if not isinstance(x, Lines)})
         if not (self.quiet or self._progress.is_shown):
             self._console.print(
                 f"step {step}  {self._shown(self._latest)}", soft_wrap=True, markup=False
@@ -389,18 +392,6 @@ def with_null(record: Mapping[str, Any]) -> dict[str, Any]:
 def with_nan(record: Mapping[str, Any]) -> dict[str, Any]:
     """Replaces None by NaN in a dict of metrics that was read from JSON, which has no NaN."""
     return {name: np.nan if x is None else x for name, x in record.items()}
-
-
-def save_lines(folder: storage.Path | None, step: int, scores: Mapping[str, Any]) -> dict[str, Any]:
-    """Writes each `Lines` among `scores` to NAME_STEP.txt in `folder`, and returns the others."""
-    for name, value in scores.items():
-        if folder is not None and isinstance(value, Lines):
-            path = folder / f"{name.removeprefix('eval/')}_{step}.txt"
-            try:
-                write_whole(path, "".join(f"{line}\n" for line in value))
-            except CheckpointError as error:  # A read-only workdir can still be evaluated.
-                print_warning(str(error))
-    return {name: value for name, value in scores.items() if not isinstance(value, Lines)}
 
 
 def read_records(folder: storage.Path) -> list[dict[str, Any]]:
