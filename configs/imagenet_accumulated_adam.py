@@ -21,7 +21,6 @@ Not checked against a source: the sweep's decentralized Adam, which uses all-red
 β₁ = 0.9^(1/window).
 
 Differences from their code:
-- A run reports only top-1 accuracy, and no top-5 accuracy.
 - Each node keeps its share of the images. They reshuffle across workers after each epoch.
 - The warm-up starts at 0 instead of 1 % of the rate.
 - The model computes in bfloat16 instead of float16.

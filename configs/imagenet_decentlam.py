@@ -5,6 +5,8 @@ Run: jaxdec train --config=imagenet_decentlam:16k --workdir=DIR
      with 2k, 8k, 16k or 32k; data: jaxdec data prepare imagenet2012 --source=FOLDER
 Expect: not run here. Published top-1, %: 76.43 (2k), 76.19 (8k), 76.73 (16k), 76.22 (32k).
 Hardware: 8 GPUs such as A100s, one per node, on one host; microbatches have at most 256 images.
+     For 8 hosts of 8 GPUs, each host one node, add --config.mesh.data=8 --config.accumulate=1,
+     or --config.accumulate=2 with 32k.
 
 We could not open the paper's tables, so the published figures, epochs, warm-up, learning rate drops
 and momentum are not checked against them. The topology, the weight decay, the learning rate of 0.1

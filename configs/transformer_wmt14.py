@@ -9,7 +9,8 @@ Expect: not run here. Published BLEU of base, from table 2, which is not our kin
      accumulated Adam     27.71                           27.80
      decentralized Adam   27.58                           27.60
      all-reduce           27.79
-     The paper's big model is on English to French, so nothing is published for big here.
+     The paper's big model is on English to French, for which you prepare wmt14_en_fr and add
+     --config.data.name=wmt14_en_fr.
 Hardware: 16 GPUs, one per node, on 4 hosts with four each, as in that table.
 
 Source: the authors' code, github.com/WangZesen/Decentralized-Training-Exp, in transformer/. The
@@ -29,13 +30,14 @@ window of 8, and the table may too; for that, train with --config.algorithm.wind
 Differences from their code:
 - A run reports sacreBLEU on plain text. They score Moses-tokenized text with split hyphens, so
   compare the methods with each other, and not with the figures above. METEOR is not computed.
+  Other scorers can read the workdir's translations.txt, and test.de.txt in the dataset's folder.
 - Their model also has dropout on the attention weights and inside the MLPs, biases in attention,
   and a final norm in the encoder and the decoder. Its embeddings start uniform in ±0.1.
 - Each node keeps its share of the sentences. They reshuffle across workers after each epoch.
 - The warm-up starts at 0 instead of 1 % of the rate.
 - Sentences have up to 250 tokens instead of 156.
 - The model computes in bfloat16 instead of float16.
-- big trains like base. Theirs takes 5 epochs of a larger corpus.
+- big trains like base. Theirs takes 5 epochs of English to French; set --config.steps for that.
 """
 
 from ml_collections import ConfigDict
