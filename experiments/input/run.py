@@ -8,7 +8,6 @@ import pathlib
 import tempfile
 import time
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 from PIL import Image
@@ -29,7 +28,7 @@ WORKERS = (0, 1, 2)
 LARGE_HOST = 64  # Workers.
 
 
-def photographs(count: int) -> Iterator[dict[str, Any]]:
+def photographs(count: int) -> Iterator[bytes]:
     """Yields JPEGs of noise at several scales, with about the pixels and bytes of ImageNet's."""
     rng = np.random.default_rng(0)
     for index in range(count):
@@ -39,21 +38,19 @@ def photographs(count: int) -> Iterator[dict[str, Any]]:
             for side in (8, 300)
         )
         Image.blend(coarse, fine, 0.4).save(file := io.BytesIO(), "JPEG", quality=91)
-        yield {"file_name": f"{index}.JPEG", "image": file.getvalue(), "label": index % 1000}
+        yield file.getvalue()
 
 
-def write(folder: pathlib.Path) -> float:
+def write(folder: pathlib.Path, count: int = IMAGES) -> float:
     """Prepares generated images as the dataset imagenet2012, and returns their mean kilobytes."""
-    import tensorflow_datasets as tfds
-
-    images = list(photographs(IMAGES))
-    builder = tfds.builder(imagenet.NAME, data_dir=folder, file_format="array_record")
-    splits = {"train": images, "validation": images[:8]}
-    builder._split_generators = lambda dl_manager: {k: enumerate(x) for k, x in splits.items()}
-    download = tfds.download.DownloadConfig(manual_dir=folder, try_download_gcs=False)
-    builder.download_and_prepare(download_config=download)
-    imagenet.prepare(folder, None)
-    return float(np.mean([len(each["image"]) for each in images])) / 1e3
+    images = list(photographs(count))
+    for split, chosen in (("train", images), ("val", images[:64])):
+        for index, image in enumerate(chosen):
+            path = folder / "source" / split / f"n{index % 1000:08}" / f"{index}.JPEG"
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(image)
+    imagenet.prepare(folder, folder / "source")
+    return float(np.mean([len(each) for each in images])) / 1e3
 
 
 def measure(workers: str, folder: str) -> dict[str, float]:

@@ -274,9 +274,7 @@ def test_old_labels_are_replaced(photographs, tmp_path):
     ("pattern", "spoil"),
     [
         ("imagenet2012/*/*-train.array_record*", lambda path: _truncate(path)),
-        ("imagenet2012/*/*-validation.array_record*", lambda path: path.unlink()),
         ("jaxdec_imagenet2012/train.npy", lambda path: _truncate(path)),
-        ("jaxdec_imagenet2012/validation.npy", lambda path: path.unlink()),
         ("jaxdec_imagenet2012/train.npy", lambda path: np.save(path, np.zeros(11, np.int32))),
     ],
 )
@@ -299,12 +297,11 @@ def _flip(path):
     path.write_bytes(content)
 
 
-@pytest.mark.parametrize("spoil", [_truncate, lambda path: path.unlink()])
 @pytest.mark.parametrize("pattern", ["*-train.array_record*", "*-test.array_record*"])
-def test_damaged_records_say_to_prepare_again(spoil, pattern, cifar, tmp_path):
+def test_damaged_records_say_to_prepare_again(pattern, cifar, tmp_path):
     shutil.copytree(cifar[0], tmp_path, dirs_exist_ok=True)
     (path,) = (tmp_path / "cifar10").glob(f"*/{pattern}")
-    spoil(path)
+    _truncate(path)
     with pytest.raises(data.DataError, match=r"damaged.*prepare it again: rm -r .*cifar10/3"):
         data.load("cifar10", tmp_path)
 
@@ -421,12 +418,65 @@ def test_a_context_that_fits_no_file_is_named(context, sources, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["train.bin", "test.bin", tokens.METADATA])
-@pytest.mark.parametrize("spoil", [_truncate, _flip, lambda path: path.unlink()])
+@pytest.mark.parametrize("spoil", [_truncate, _flip])
 def test_damaged_streams_say_to_prepare_again(name, spoil, sources, tmp_path):
     stdlib.prepare(tmp_path, sources)
     spoil(tmp_path / stdlib.FOLDER / name)
     with pytest.raises(data.DataError, match=r"damaged.*prepare it again: rm -r .*jaxdec_stdlib"):
         data.load("stdlib", tmp_path, context=9)
+
+
+@pytest.mark.parametrize("is_folder", [False, True])
+@pytest.mark.parametrize(
+    ("name", "pattern"),
+    [
+        ("imagenet2012", "*/*/*-validation.array_record*"),
+        ("imagenet2012", "*/validation.npy"),
+        ("stdlib", "*/metadata.json"),
+    ],
+)
+def test_an_error_of_the_system_is_no_damage(
+    name, pattern, is_folder, photographs, sources, tmp_path
+):
+    shutil.copytree(photographs, tmp_path, dirs_exist_ok=True)
+    imagenet.prepare(tmp_path, None)
+    stdlib.prepare(tmp_path, sources)
+    (path,) = tmp_path.glob(pattern)
+    path.unlink()
+    if is_folder:  # Unlike a lack of permission, this stops root too.
+        path.mkdir()
+    with pytest.raises(data.DataError, match="cannot be read") as error:
+        data.load(name, tmp_path)
+    assert "rm -r" not in str(error.value)
+
+
+def test_unreadable_files_are_listed_and_reported_as_such(cifar, idx, tmp_path, capsys):
+    shutil.copytree(cifar[0], tmp_path, dirs_exist_ok=True)
+    for path in (*tmp_path.glob("cifar10/*/dataset_info.json"), *idx[0].iterdir()):
+        path.unlink()
+        path.mkdir()
+    assert command.main(["list", f"--data_dir={tmp_path}"]) == 0
+    assert "unreadable" in capsys.readouterr().out
+    with pytest.raises(data.DataError, match="cannot be read"):
+        fashion_mnist.prepare(tmp_path, idx[0])
+
+
+def test_a_source_is_not_ignored_after_an_earlier_result(
+    photographs, idx, sources, tmp_path, capsys
+):
+    def said(name, source):
+        command.main(["prepare", name, f"--data_dir={tmp_path}", f"--source={source}"])
+        return capsys.readouterr().err
+
+    shutil.copytree(photographs, tmp_path, dirs_exist_ok=True)
+    for _ in range(2):
+        assert "is not read" in said("imagenet2012", sources)
+        assert not said("stdlib", sources)
+        assert "error" not in said("fashion_mnist", idx[0])
+    assert "does not exist" in said("fashion_mnist", sources)
+    assert "another source" in said("stdlib", sources / "part0")
+    (sources / "part0" / "f0.py").write_bytes(b"x" * 100)
+    assert "now gives other text" in said("stdlib", sources)
 
 
 def test_interrupted_preparation_leaves_no_dataset(sources, tmp_path, monkeypatch):
@@ -470,7 +520,7 @@ def test_the_command_prepares_once_and_lists(sources, tmp_path, capsys):
         (["prepare", "tokens"], "--source is missing"),
         (["prepare", "stdlib", "--source=nowhere"], "--source=nowhere does not exist"),
         (["prepare", "imagenet2012"], "ILSVRC2012_img_train.tar"),
-        (["prepare", "cifar10", "--source=."], "remove --source"),
+        (["prepare", "cifar10", "--source=."], "pass cifar-10-python.tar.gz"),
     ],
 )
 def test_bad_commands_are_one_line_and_exit_code_2(arguments, message, tmp_path, capsys):

@@ -10,15 +10,18 @@ import shutil
 import jax
 import numpy as np
 import pytest
+import sacrebleu
 import tensorflow_datasets as tfds
 
-from jaxdec.data import outline, partition
-from jaxdec.data.parallel_text import trans_de_en, translation, wmt14
+from jaxdec.data import load, outline, partition
+from jaxdec.data.parallel_text import trans_de_en, translation, wmt14, wmt14_en_fr
 from jaxdec.data.parallel_text.buckets import BucketedNodeBatches, least_padding
 from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, SentencePairs, Texts
 from jaxdec.data.vision import records
 from jaxdec.models import transformer
 from jaxdec.tools import data as command
+from jaxdec.training.tasks import decoding
+from tests import runs
 
 NOUNS = ["Hund", "Vogel", "Baum", "Nachbar", "Lehrer", "Apfel", "Brief", "Garten", "Schlüssel"]
 VERBS = ["sieht", "hört", "findet", "sucht", "malt", "kennt"]
@@ -190,8 +193,6 @@ def test_a_missing_package_names_the_extra(folder, monkeypatch):
             raise ImportError(name)
         return import_module(name, *args, **kwargs)
 
-    from jaxdec.training.tasks import decoding
-
     monkeypatch.setattr(builtins, "__import__", without)
     for call in (lambda: trans_de_en.load(folder), lambda: decoding.bleu(["a"], ["a"])):
         with pytest.raises((ValueError, ImportError), match=r"pip install 'jaxdec\[text\]'"):
@@ -251,6 +252,44 @@ def test_plain_files_are_the_splits_english_to_german(plain, tmp_path, capsys):
     assert "200 sentence pairs" in capsys.readouterr().out
 
 
+def test_english_to_french_has_its_own_files(plain, tmp_path):
+    with pytest.raises(ValueError, match=r"train.fr is missing; --source needs train.en, train.fr"):
+        wmt14_en_fr.prepare(tmp_path, plain)
+    for path in list(plain.glob("*.de")):
+        path.rename(path.with_suffix(".fr"))
+    wmt14_en_fr.prepare(tmp_path, plain, vocabulary=100)
+    assert texts_of(load("wmt14_en_fr", tmp_path), "train") == parallel()["train"][3:]
+
+
+def test_the_command_refuses_another_source(plain, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(wmt14.prepare, "__defaults__", (None, 100))
+    arguments = ["prepare", "wmt14_en_de", f"--data_dir={tmp_path}", f"--source={plain}"]
+    assert command.main(arguments) == command.main(arguments) == 0
+    shutil.copy(plain / "train.en", plain / "train.de")
+    assert command.main(arguments) == 2
+    assert "another source" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_run_saves_the_translations_behind_its_bleu(folder, data, tmp_path, monkeypatch):
+    # An untrained model would score zero.
+    answers = [data.test.targets[i // 2 * 2] for i in range(len(data.test))]
+    monkeypatch.setattr(decoding, "translate", lambda *_: answers)
+    fields = "nodes=2 steps=2 batch_size=256 schedule.warmup_steps=1 eval_every=2"
+    fields += " checkpoint_every=2 model.layers=1 model.width=8 model.mlp=8"
+    words = ["train", "--config=trans_de_en", f"--workdir={tmp_path}"]
+    words += [f"--config.{x}" for x in (*fields.split(), f"data.data_dir={folder}")]
+    done = runs.call(*words)
+    assert done.returncode == 0, done.stderr
+    saved = (tmp_path / "translations.txt").read_text().splitlines()
+    references = (folder / "trans_de_en" / "test.en.txt").read_text().splitlines()
+    assert saved[::2] == saved[1::2] == references[::2]
+    assert runs.summary(tmp_path)["eval/bleu"] == sacrebleu.corpus_bleu(saved, [references]).score
+    done = runs.call(*words, "--config.mode=evaluate")
+    assert "bleu" in done.stdout
+    assert "eval/translations" not in done.stdout
+
+
 def test_a_vocabulary_of_a_sample_is_the_same_each_time(plain, tmp_path, monkeypatch):
     wmt14.prepare(tmp_path / "all", plain, vocabulary=100)
     monkeypatch.setattr(translation, "SAMPLE", 150)
@@ -296,25 +335,26 @@ def test_without_tensorflow_there_are_plain_files(tmp_path, monkeypatch, capsys)
     assert error.count("\n") == 1
 
 
-def test_wmt14_by_the_real_specification_of_tfds(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("module", "target"), [(wmt14, "de"), (wmt14_en_fr, "fr")])
+def test_wmt14_by_the_real_specification_of_tfds(module, target, tmp_path, monkeypatch):
     wanted = parallel()
 
     def fake(name, data_dir):
         builder = tfds.builder(name, data_dir=data_dir, file_format="array_record")
         builder._split_generators = lambda dl_manager: {
-            theirs: enumerate({"en": en, "de": de} for en, de in wanted[ours] if en and de)
+            theirs: enumerate({"en": en, target: de} for en, de in wanted[ours] if en and de)
             for ours, theirs in (("train", "train"), ("valid", "validation"), ("test", "test"))
         }
         builder.download_and_prepare()
 
     monkeypatch.setattr(records, "prepare", fake)
     monkeypatch.setattr(wmt14, "_CHUNK", 7)
-    wmt14.prepare(tmp_path, vocabulary=100)
-    data = wmt14.load(tmp_path)
+    module.prepare(tmp_path, vocabulary=100)
+    data = module.load(tmp_path)
     for split, dropped in (("train", 3), ("valid", 0), ("test", 0)):  # TFDS shuffles
         assert sorted(texts_of(data, split)) == sorted(stripped(wanted[split][dropped:]))
-    metadata = json.loads((tmp_path / wmt14.NAME / "metadata.json").read_text())
-    assert metadata["tfds"] == "wmt14_translate/de-en/1.0.0"
+    metadata = json.loads((tmp_path / module.NAME / "metadata.json").read_text())
+    assert metadata["tfds"] == f"wmt14_translate/{target}-en/1.0.0"
     assert metadata["dropped"] == 1
 
 

@@ -478,3 +478,9 @@ def test_seconds_of_a_trace(tmp_path):
         ConfigError, match=r"holds no trace; record one with --config\.profile_steps"
     ):
         traces.step_seconds(tmp_path / "nothing")
+
+
+def test_a_trace_that_cannot_be_opened_is_not_called_damaged(tmp_path):
+    (tmp_path / "a.trace.json.gz").mkdir()
+    with pytest.raises(ValueError, match="cannot be read"):
+        traces.step_seconds(tmp_path)
