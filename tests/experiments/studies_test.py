@@ -48,9 +48,10 @@ def test_tables_of_throughput_are_the_results():
         assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
 
 
-def test_the_memory_of_an_mpi_process_is_as_reported():
-    readme = (FOLDER / "memory" / "README.md").read_text()
-    for title, table in importlib.import_module("experiments.memory.mpi").tables().items():
+@pytest.mark.parametrize(("name", "part"), [("memory", "mpi"), ("input", "cost")])
+def test_a_second_part_of_a_study_is_as_reported(name, part):
+    readme = (FOLDER / name / "README.md").read_text()
+    for title, table in importlib.import_module(f"experiments.{name}.{part}").tables().items():
         assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
 
 
