@@ -1,6 +1,7 @@
 """Locates prepared datasets, writes them atomically, and reports missing or damaged ones."""
 
 import contextlib
+import errno
 import os
 import pathlib
 import shlex
@@ -8,7 +9,15 @@ import tempfile
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, system_errno
+
+_REMEDIES = {
+    errno.EACCES: "ask its owner for permission to read it",
+    errno.EAGAIN: "raise the limit of processes (ulimit -u), or lower data.workers",
+    errno.EMFILE: "raise the hard limit of open files (ulimit -Hn)",
+    errno.ENOENT: "restore that file, or prepare the dataset in another --data_dir",
+    errno.ENOMEM: "free some memory, or lower data.workers",
+}
 
 
 class Split(NamedTuple):
@@ -48,22 +57,33 @@ def missing(name: str, data_dir: pathlib.Path) -> DataError:
 
 
 def damaged(name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: object) -> DataError:
-    """Returns the error for a dataset whose files are corrupt or incomplete."""
+    """Returns the error for a dataset that could not be read.
+
+    If `reason` is an error of the operating system, the data may be intact, so the message does not
+    advise deleting it.
+    """
+    text = " ".join(str(reason).split()) or repr(reason)
+    if code := system_errno(reason):
+        remedy = _REMEDIES.get(code, "check the file system, and try again")
+        return DataError(f"data.name={name!r} in {folder} cannot be read ({text}); {remedy}")
     return DataError(
-        f"data.name={name!r} in {folder} is damaged ({' '.join(str(reason).split())}); prepare it "
+        f"data.name={name!r} in {folder} is damaged ({text}); prepare it "
         f"again: rm -r {shlex.quote(str(folder))} && {command(name, data_dir)}"
     )
 
 
 @contextlib.contextmanager
-def atomic_folder(folder: pathlib.Path) -> Iterator[pathlib.Path]:
+def atomic_folder(
+    folder: pathlib.Path, within: pathlib.Path | None = None
+) -> Iterator[pathlib.Path]:
     """Yields a temporary folder, and renames it to `folder` when the block succeeds.
 
-    An interrupted write therefore never looks like a prepared dataset.
+    An interrupted write therefore never looks like a prepared dataset. The temporary folder is
+    below `within`, by default the parent of `folder`.
     """
     folder = folder.expanduser()
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="incomplete.", dir=folder.parent) as parent:
+    with tempfile.TemporaryDirectory(prefix="incomplete.", dir=within or folder.parent) as parent:
         partial = pathlib.Path(parent, folder.name)
         partial.mkdir()
         yield partial

@@ -18,7 +18,7 @@ from rich.table import Table
 from jaxdec import errors, storage
 from jaxdec.data import prepared
 from jaxdec.data.chats import conversations
-from jaxdec.data.parallel_text import trans_de_en, wmt14
+from jaxdec.data.parallel_text import trans_de_en, wmt14, wmt14_en_fr
 from jaxdec.data.text import stdlib, token_files, token_writer
 from jaxdec.data.vision import cifar10, fashion_mnist, imagenet
 from jaxdec.errors import DataError
@@ -41,6 +41,7 @@ PREPARABLE: dict[str, Preparable] = {
     "stdlib": stdlib,
     "trans_de_en": trans_de_en,
     "wmt14_en_de": wmt14,
+    "wmt14_en_fr": wmt14_en_fr,
 }
 _READ_IN_PLACE = {each.NAME: each.NEEDS for each in (conversations, token_files)}
 
@@ -59,9 +60,7 @@ def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> T
         raise DataError(f"--source={source} does not exist; check the path")
     module = PREPARABLE[name]
     storage.local_path(data_dir, "--data_dir")
-    if name == "stdlib" and source is not None:
-        stdlib.check_source(data_dir, source)
-    if module.splits(data_dir) is None:
+    if module.splits(data_dir) is None or source is not None:  # It compares an earlier result.
         module.prepare(data_dir, source)
     table = Table(name, "contents", "size")
     for split in module.splits(data_dir) or ():
@@ -105,8 +104,8 @@ def listed(data_dir: pathlib.Path) -> Table:
         try:
             splits = module.splits(data_dir)
             size = "no" if splits is None else decimal(sum(split.bytes for split in splits))
-        except DataError:
-            size = "damaged"
+        except (DataError, OSError) as error:
+            size = "unreadable" if errors.system_errno(error) else "damaged"
         table.add_row(name, size, module.NEEDS)
     for name, needs in _READ_IN_PLACE.items():
         table.add_row(name, "–", needs)
@@ -119,7 +118,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("command", choices=["prepare", "list"])
     parser.add_argument("name", nargs="?", help="the dataset to prepare")
     parser.add_argument("--data_dir", help="default: $TFDS_DATA_DIR, or ~/tensorflow_datasets")
-    parser.add_argument("--source", help="folder of the raw files; for tokens also files or globs")
+    parser.add_argument("--source", help="the raw data's folder or file; for tokens also globs")
     tokens = parser.add_argument_group("options of tokens")
     tokens.add_argument("--tokenizer", help="a model on the Hugging Face Hub, or a tokenizer.json")
     tokens.add_argument("--folder", help="where to write; like data.folder, relative to data_dir")

@@ -20,6 +20,7 @@ from jaxdec.training.console import ProgressBar
 from jaxdec.training.placement import Placement
 from jaxdec.training.reporting import events
 from jaxdec.training.tasks.objective import WEIGHT
+from jaxdec.training.tasks.task import Lines
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
 OUTDATED = "outdated"  # It is 1 in the evaluations from before a change of the scoring.
@@ -320,8 +321,12 @@ class RunLog:
         self._console.print(message, soft_wrap=True, markup=False)
 
     def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Logs the evaluation at `step`. Each metric is a scalar or has one value per node."""
-        self.record(step, metrics)
+        """Logs the evaluation at `step`. Each metric is a scalar, a value per node, or `Lines`."""
+        for name, value in metrics.items():
+            if isinstance(value, Lines) and self._folder is not None and not self.quiet:
+                path = self._folder / f"{name.removeprefix('eval/')}.txt"
+                write_whole(path, "".join(f"{line}\n" for line in value))
+        self.record(step, {name: x for name, x in metrics.items() if not isinstance(x, Lines)})
         if not (self.quiet or self._progress.is_shown):
             self._console.print(
                 f"step {step}  {self._shown(self._latest)}", soft_wrap=True, markup=False
