@@ -252,7 +252,7 @@ def test_readme_shows_what_studies_found():
 
 @pytest.mark.parametrize("cluster", token_cost.CLUSTERS)
 def test_readme_shows_the_predicted_speedups(cluster):
-    baseline, _, *few_bits = token_cost.predicted(cluster).values()
+    baseline, *few_bits = token_cost.predicted(cluster).values()
     cells = (" / ".join(f"{baseline[x] / ours[x]:.1f}" for x in (10, 25, 100)) for ours in few_bits)
     assert f"| {cluster} | {' | '.join(cells)} |" in PAGES["README"]
 

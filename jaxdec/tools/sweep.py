@@ -418,7 +418,9 @@ def table(lines: Sequence[Mapping[str, Any]]) -> Table:
     """Returns a table of the runs' overrides and final metrics."""
     names = list(dict.fromkeys(name for line in lines for name in line["overrides"]))
     metrics = dict.fromkeys(name for line in lines if "diverged" not in line for name in line)
-    scores = [x for x in metrics if re.fullmatch(r"eval/(.+/)?(loss|accuracy|bleu)", x)]
+    scores = [
+        x for x in metrics if re.fullmatch(r"eval/(.+/)?(loss|accuracy|top5_accuracy|bleu)", x)
+    ]
     scores = scores or ["train/loss"]
     is_wide = len(names) > 4  # With a column for each, a terminal would cut off the values.
     found = Table(
