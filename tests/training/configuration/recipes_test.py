@@ -374,7 +374,7 @@ def test_the_learning_rate_goes_where_the_recipe_says(case, highest, lowest):
 @pytest.mark.parametrize(
     ("section", "table", "given"),
     [
-        ("algorithm", algorithms.NAMES, {"gossip", "learning_rate"}),
+        ("algorithm", algorithms.NAMES, {"gossip", "learning_rate", "gossip_momentum"}),
         ("data", data.NAMES, {"data_dir", "pretrained", "revision", "base"}),
         ("model", models.NAMES, {"self", "input_shape", "classes", "rngs", *FROM_PRETRAINED}),
         ("topology", topology.NAMES, {"n"}),
