@@ -99,14 +99,6 @@ SCALES = {
         {ALL_REDUCE: (0.004, 0.1)},
         [untuned(nodes, x) for nodes in (4, 16) for x in OPTIONS],
     ),
-    "61,440 parameters, 600 steps of 512 rows": Scale(
-        {"model.width": 64, "algorithm.b1": 0.9, "batch_size": 512},
-        600,
-        "algorithm.weight_decay",
-        {ALL_REDUCE: (0.016, 0.1)},
-        [untuned(16, x) for x in OPTIONS],
-        seeds=SEEDS[:1],
-    ),
     "61,440 parameters, 1,200 steps": Scale(
         {"model.width": 64, "algorithm.b1": 0.9},
         1200,
