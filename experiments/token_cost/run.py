@@ -87,6 +87,8 @@ class Scale(NamedTuple):
     others: list[str]  # The layouts that are not tuned.
     shorter: tuple[float, ...] = (0.7, 0.5)  # The further lengths of all-reduce.
     seeds: tuple[int, ...] = SEEDS
+    config: str = "gpt.py"
+    searches: bool = True  # Otherwise the layouts keep the settings of `starts`.
 
 
 MAIN = "248,064 parameters, 4,800 steps"
@@ -107,6 +109,25 @@ SCALES = {
         [untuned(4, MOMENTUM), untuned(16, MOMENTUM), *(untuned(64, x) for x in OPTIONS)],
         (0.7, 0.5, 0.25),
         SEEDS[:1],
+    ),
+    "61,440 parameters, 600 steps of 512 rows": Scale(
+        {"model.width": 64, "algorithm.b1": 0.9, "batch_size": 512},
+        600,
+        "algorithm.weight_decay",
+        {ALL_REDUCE: (0.016, 0.1)},
+        [untuned(16, x) for x in OPTIONS],
+        seeds=SEEDS[:1],
+    ),
+    "the built-in GPT, 5,000 steps": Scale(
+        {"model.layers": 4, "model.width": 64, "algorithm.b1": 0.9},
+        5000,
+        "algorithm.weight_decay",
+        {ALL_REDUCE: (0.004, 0.03)},
+        [untuned(4, MOMENTUM), *(untuned(16, x) for x in OPTIONS)],
+        (0.6,),
+        SEEDS[:1],
+        config="built_in.py",
+        searches=False,
     ),
     BASE: Scale(
         {"model.width": 64},
@@ -135,7 +156,8 @@ class Cell(NamedTuple):
 
     @property
     def is_tuned(self) -> bool:
-        return self.length == 1 and self.layout in SCALES[self.scale].starts
+        scale = SCALES[self.scale]
+        return scale.searches and self.length == 1 and self.layout in scale.starts
 
     @property
     def grid(self) -> tuple[float, ...]:
@@ -187,11 +209,11 @@ def cells(scale: str) -> list[Cell]:
     return [first, *shorter, *others, *(Cell(scale, x) for x in SCALES[scale].others)]
 
 
-def train(runs: list[dict[str, Any]]) -> None:
+def train(runs: list[dict[str, Any]], config: str = "gpt.py") -> None:
     """Trains the missing runs, and moves the row of each to results.jsonl when it has finished."""
     results, folder = Results(HERE), HERE / "unfinished"
     for run in (each for each in runs if each not in results):
-        flags = f"--config={HERE / 'gpt.py'}", f"--workdir={folder}", "--together=1"
+        flags = f"--config={HERE / config}", f"--workdir={folder}", "--together=1"
         variables = os.environ | {"TOKEN_COST_RUNS": json.dumps([run])}
         subprocess.run([sys.executable, "-m", "jaxdec", "sweep", *flags], env=variables, check=True)
         kept = "key", "overrides", "eval/loss", "consensus_distance", "bytes_sent_per_node"
@@ -295,11 +317,11 @@ def plot() -> Figure:
 
 
 def main() -> None:
-    for scale in SCALES:
-        tuned = [cell for cell in cells(scale) if cell.is_tuned]
+    for title, scale in SCALES.items():
+        tuned = [cell for cell in cells(title) if cell.is_tuned]
         while runs := [run for cell in tuned for run in cell.to_try(Results(HERE))]:
-            train(runs)
-        train([run for cell in cells(scale) for run in cell.reported(Results(HERE))])
+            train(runs, scale.config)
+        train([run for cell in cells(title) for run in cell.reported(Results(HERE))], scale.config)
     report(HERE, tables())
     plot().savefig(HERE / "time.png", dpi=130)
 
