@@ -5,6 +5,8 @@ was written for, which it would not inside a partly manual `shard_map`.
 """
 
 import functools
+import itertools
+import sys
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -12,7 +14,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.tree_util import keystr
 from jax.typing import DTypeLike
@@ -21,7 +22,8 @@ from jaxdec import stacking, step_arguments
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
-from jaxdec.gossip import stacked, wire
+from jaxdec.gossip import beside, stacked, wire
+from jaxdec.gossip.buffers import warn_of_stale_references
 from jaxdec.nodes import mean, xla_options
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
@@ -46,13 +48,12 @@ class Nodes:
     Args:
       mesh: The trainer's mesh, with a further axis "node". Axes may be automatic or explicit.
       topology: The communication graph, with one node per index of that axis.
-      wire_dtype: The format of messages, as in `Gossip`. "int2" and "int4" keep references in the
-        optimizer's state, so they need `algorithms.decentralize(tx, nodes.gossip)`. With "int4",
-        `algorithms.mean_gradients(nodes.gossip)` is an all-reduce instead.
+      wire_dtype: The format of messages, as in `Gossip`. Gossip in "int2" or "int4" needs an
+        undirected graph. With "int4", `algorithms.mean_gradients(nodes.gossip)` is an all-reduce.
 
     Attributes:
       gossip: The operator for `jaxdec.algorithms`, if the optimizer is to gossip. It supports
-        only those two transforms and plain calls, and takes its round and key from the step.
+        only plain calls and those two formats, and takes its round and key from the step.
 
     Raises:
       ValueError: If the mesh does not match the topology, or the topology needs push-sum.
@@ -115,6 +116,7 @@ class Nodes:
         params: Callable[[Any], PyTree] | None = None,
         batch_axes: Any = 0,
         *,
+        gossip_momentum: float | None = None,
         disable_passes: str | Collection[str] = (),
     ) -> "Step":
         """Compiles a trainer's step for all nodes, in place of `jax.jit`.
@@ -126,20 +128,26 @@ class Nodes:
           batch_axes: A prefix tree of `args`, with the axis to divide among the nodes. All nodes
             get the arguments marked None, and scalars, except that each gets its own PRNG keys.
             A keyword argument takes the entry at its place in the signature, or else 0.
+          gossip_momentum: The momentum of the gossip of `params`, as in `algorithms.decentralize`.
           disable_passes: "second_stream" keeps gossip on the CUDA stream of a node's collectives.
 
         Returns:
           A function `step(state, *args, phase, **kwargs)`, which donates the stacked state and
           stacks all outputs. `phase` is the number of earlier updates, or None for a step that
           sends nothing. The first call checks the arguments and the traffic between nodes.
+          With `params` in "int2" or "int4", or with momentum, the step keeps `step.buffers`. Save
+          and assign them for an exact resume, and call `step.reset()` after loading other weights.
+
+        Raises:
+          ValueError: If the graph does not suit the wire format or the momentum.
         """
-        if params is not None and self.gossip.few_bits:
-            warn(
-                f"params= rounds whole models to wire_dtype={self.gossip.wire_dtype!r}, which is "
-                "too coarse; leave it out, and wrap the optimizer: "
-                "tx = jaxdec.algorithms.decentralize(tx, nodes.gossip)"
+        if params is None and gossip_momentum is not None:
+            raise ValueError(
+                f"{gossip_momentum=} needs params; pass params=lambda state: state.params, or "
+                "give the momentum to the optimizer that gossips"
             )
-        return Step(self, train_step, params, batch_axes, passes.parse(disable_passes))
+        disabled = passes.parse(disable_passes)
+        return Step(self, train_step, params, batch_axes, disabled, gossip_momentum)
 
     def mean(self, tree: PyTree) -> PyTree:
         """Averages a stacked tree as `jaxdec.nodes.mean` does. All processes must call it.
@@ -171,6 +179,8 @@ class Step:
 
     Attributes:
       nodes: The nodes that it runs on.
+      buffers: The references and the momentum of `params`, as a pytree of stacked arrays that each
+        call donates. It is None before the first call, and if the step needs neither.
       options: Its XLA options.
       sent: One node's arrays in the first exchange of the step that was traced last.
       kind: The kind of that exchange.
@@ -183,12 +193,17 @@ class Step:
         params: Callable[[Any], PyTree] | None,
         batch_axes: Any,
         disabled: Collection[str],
+        gossip_momentum: float | None = None,
     ):
         self.nodes = nodes
+        self.buffers: beside.Buffers | None = None
         self.sent: list[jax.ShapeDtypeStruct] = []
         self.kind: stacked.Kind = "plain"
         self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
         self._params = params
+        self._mixing = None if params is None else beside.Mixing(nodes.gossip, gossip_momentum)
+        self._has_buffers = self._mixing is not None and self._mixing.has_buffers
+        self._gossiped: list[int] = []  # The arrays of the state that the optimizer sends.
         self._axes = functools.partial(step_arguments.prefix, batch_axes, train_step)
         self._programs: dict[Any, Any] = {}
         self._checked: set[Any] = set()
@@ -200,7 +215,15 @@ class Step:
         self._traced = chosen.apply(self._all_nodes)
 
     def __call__(self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any) -> Any:
-        program, (state, arguments, seed) = self._prepare(state, (args, kwargs), phase)
+        if self._has_buffers and internals.is_tracing():
+            raise ValueError(
+                "a step with params= in int2, int4 or with gossip_momentum cannot keep its buffers "
+                "under jit or scan; call it from Python, or replace params= by "
+                "tx = jaxdec.algorithms.decentralize(tx, nodes.gossip)"
+            )
+        if self.buffers is None:
+            self.reset(state)
+        program, (state, buffers, arguments, seed) = self._prepare(state, (args, kwargs), phase)
         mesh = self.nodes.mesh
         if seed is not None:
             everywhere = NamedSharding(mesh, jax.P())
@@ -209,12 +232,29 @@ class Step:
         leaves, structure = jax.tree.flatten(arguments)
         layout = phase is None, structure, *(getattr(x, "sharding", None) for x in leaves)
         if layout not in self._checked and not internals.is_tracing():
-            lowered = program.lower(state, arguments, seed)
+            lowered = program.lower(state, buffers, arguments, seed)
             step_arguments.check(self._axes(arguments), arguments, mesh)
             traffic.check(lowered.compile(), mesh)  # The call below reuses this compilation.
+            warn_of_stale_references(state, self._gossiped)
             self._checked.add(layout)
-        state, outputs = static_leaves.show(program(state, arguments, seed))
+        state, buffers, outputs = static_leaves.show(program(state, buffers, arguments, seed))
+        self.buffers = buffers or self.buffers
         return state if outputs is None else (state, *outputs)
+
+    def reset(self, state: PyTree | None = None) -> None:
+        """Starts the buffers again from the mean model. All processes must call it.
+
+        Args:
+          state: The stacked state to start from, by default that of the next call. Pass it to get
+            `buffers` at once, as the target of a restore.
+        """
+        self.buffers = None
+        if state is not None and self._has_buffers:
+            state = _stacked_arrays("state", state, self.nodes.n)
+            self.buffers = self._abstract_buffers(state)
+            if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(state)):
+                shardings = jax.tree.map(lambda x: x.sharding, self.buffers)
+                self.buffers = jax.jit(self._first_buffers, out_shardings=shardings)(state)
 
     def lower(
         self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any
@@ -232,20 +272,49 @@ class Step:
         leaves, structure = jax.tree.flatten(state)
         round_ = None if phase is None else nodes.gossip.topology.phase(phase)
         variant = round_, structure, tuple(getattr(x, "sharding", None) for x in leaves)
+        buffers = None
+        if self._has_buffers and phase is not None:
+            buffers = self.buffers or self._abstract_buffers(state)
         if variant not in self._programs:
+            of_buffers = buffers and jax.tree.map(
+                lambda x: x.sharding, self._abstract_buffers(state)
+            )
             shardings = [_sharding(x, nodes.mesh, "node") for x in leaves]
             self._programs[variant] = jax.jit(
                 functools.partial(self._traced, round_, [x.spec for x in shardings]),
-                donate_argnums=0,
-                out_shardings=(jax.tree.unflatten(structure, shardings), None),
+                donate_argnums=(0, 1),
+                out_shardings=(jax.tree.unflatten(structure, shardings), of_buffers, None),
                 compiler_options=self.options,
             )
         seed = np.uint32(phase or 0) if nodes.gossip.format(jnp.float32).draws else None
-        return self._programs[variant], (state, static_leaves.hide(args), seed)
+        return self._programs[variant], (state, buffers, static_leaves.hide(args), seed)
+
+    def _first_buffers(self, state: PyTree) -> beside.Buffers:
+        assert self._mixing is not None
+        arrays = jax.tree.leaves(state)
+        return self._mixing.first([_on_device(arrays[i]) for i in self._places(state)])
+
+    def _abstract_buffers(self, state: PyTree) -> beside.Buffers:
+        """Returns the shapes of the buffers, with the shardings of their parameters."""
+        arrays, places = jax.tree.leaves(state), list[int]()
+        jax.eval_shape(lambda traced: places.extend(self._places(traced)), state)
+        mesh = self.nodes.mesh
+        specs = itertools.cycle(_sharding(arrays[i], mesh, "node").spec for i in places)
+
+        def placed(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+            return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(mesh, next(specs)))
+
+        return jax.tree.map(placed, jax.eval_shape(self._first_buffers, state))
 
     def _all_nodes(
-        self, phase: int | None, specs: list[PartitionSpec], state: PyTree, args: Any, seed: Any
-    ) -> tuple[PyTree, Any]:
+        self,
+        phase: int | None,
+        specs: list[PartitionSpec],
+        state: PyTree,
+        buffers: beside.Buffers | None,
+        args: Any,
+        seed: Any,
+    ) -> tuple[PyTree, beside.Buffers | None, Any]:
         old, structure = jax.tree.flatten(state)
         key = None if seed is None else jax.random.key(seed)
         round_ = stacked.Round(phase, key, [(x.shape, s) for x, s in zip(old, specs, strict=True)])
@@ -260,13 +329,13 @@ class Step:
             places = self._places(state)
             sent = [_on_device(old[i]) for i in places]
             updated = [_on_device(new[i]) for i in places]
-            specs = [specs[i] for i in places]
-            deltas = self.nodes.gossip.deltas(phase, sent, specs, key, after=updated)
-            for i, x, delta in zip(places, updated, deltas, strict=True):
-                new[i] = x + delta
-            round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in sent]
+            round_ = stacked.Round(phase, key, [round_.layout[i] for i in places])
+            assert self._mixing is not None
+            mixed, buffers = self._mixing.mix(round_, sent, updated, buffers)
+            for i, x in zip(places, mixed, strict=True):
+                new[i] = x
         self.sent, self.kind = round_.sent, round_.kind
-        return jax.tree.unflatten(structure, new), outputs
+        return jax.tree.unflatten(structure, new), buffers, outputs
 
     def _checked_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
         """Calls `_one_node`, and warns if it does not suit gossip."""
@@ -275,7 +344,8 @@ class Step:
         sends = stacked.current_round.value.phase is not None
         places = self._places(state) if sends and self._params is not None else []
         paths, arrays = [p for p, _ in jax.tree.leaves_with_path(state)], jax.tree.leaves(state)
-        found = step_check.read(one_node.trace(state, args).jaxpr.jaxpr, len(arrays), places)
+        found = step_check.read(one_node.trace(state, args), len(arrays), places)
+        self._gossiped = sorted(found.gossiped)
         if found.repeated and not any(map(_accumulates, jax.tree.leaves(state, _accumulates))):
             warn(
                 f"train_step updates state{keystr(paths[min(found.repeated)])} in a loop, so "
@@ -416,9 +486,10 @@ def _stacked_arrays(field: str, tree: PyTree, n: int) -> PyTree:
 
 
 def _check_untied(state: PyTree) -> None:
+    param = getattr(sys.modules.get("flax.nnx"), "Param", ())
     first: dict[int, Any] = {}
-    for path, x in jax.tree.leaves_with_path(state, lambda x: isinstance(x, nnx.Param)):
-        if isinstance(x, nnx.Param) and first.setdefault(id(x), path) != path:
+    for path, x in jax.tree.leaves_with_path(state, lambda x: isinstance(x, param)):
+        if isinstance(x, param) and first.setdefault(id(x), path) != path:
             raise ValueError(
                 f"state{keystr(path)} is also state{keystr(first[id(x)])}, and would be untied; "
                 "stack the state from nnx.split, and call nnx.merge in the step"

@@ -28,7 +28,7 @@ from jaxdec.gossip import stack_inspection
 from jaxdec.models import attention
 from jaxdec.peers.nats_session import NatsSession
 from jaxdec.training.checkpointing import stored_arrays, streaming
-from jaxdec.xla import cudnn, internals, passes
+from jaxdec.xla import cudnn, internals, node_vmap, passes
 from tests.gossip.stack_inspection_test import renamed
 
 pytestmark = pytest.mark.oldest
@@ -199,6 +199,20 @@ def test_the_passes_skip_a_checkpoint_that_they_cannot_open(name, rename):
         rename(type(equation.params["_prim"]))
     with pytest.warns(RuntimeWarning, match="'overlap' is skipped"):
         assert not passes.understands("overlap", jaxpr)
+
+
+@pytest.mark.parametrize("lacks", ["vmap rules", "jaxprs"])
+def test_nodes_warn_and_train(lacks, monkeypatch):
+    if lacks == "jaxprs":
+        hide(monkeypatch, jax.stages.Traced, "jaxpr")
+    else:
+        look_again(monkeypatch, node_vmap, "_extend")
+        monkeypatch.delitem(batching.fancy_primitive_batchers, lax.conv_general_dilated_p)
+    nodes = jaxdec.Nodes(jaxdec.nodes.make_mesh(2), jaxdec.topology.complete(2))
+    step = nodes.jit(lambda w, x: w + x.sum(), params=lambda w: w)
+    with pytest.warns(RuntimeWarning, match=f"lacks the known {lacks}"):
+        w = step(step(nodes.stack(0.0), DATA, phase=0), 0 * DATA, phase=1)
+    assert w.tolist() == [14, 14]
 
 
 def test_a_large_peer_warns_if_orbax_copies_its_whole_state(monkeypatch):

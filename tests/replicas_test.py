@@ -408,8 +408,6 @@ def test_gossip_and_all_reduce_in_few_bits_follow_numpy(wire_dtype, kind, spec, 
 @pytest.mark.parametrize("wire_dtype", ["int2", "int4"])
 def test_few_bits_need_their_state_on_every_node(wire_dtype):
     nodes = make(PAIRS, wire_dtype=wire_dtype)
-    with pytest.warns(UserWarning, match=r"decentralize\(tx, nodes.gossip\)"):
-        nodes.jit(same, same)
     tx = optax.apply_if_finite(in_few_bits(nodes), 5)
     with pytest.raises(ValueError, match="apply_if_finite around gossip"):
         nodes.jit(descent(tx)).lower(start(nodes, tx), ROWS.ravel(), phase=0)

@@ -5,11 +5,11 @@ that it changed, and the caller writes them to the original objects.
 """
 
 import functools
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from flax import nnx
 from jax.api_util import flatten_axes
 
 from jaxdec._typing import PyTree
@@ -74,6 +74,7 @@ def write_back(args: tuple[Any, ...], output: Any) -> Any:
     """Applies the changes in the `output` of a call to its `args`, and returns the result."""
     if not isinstance(output, Updated):
         return output
+    nnx = sys.modules["flax.nnx"]
 
     def write(old: Any, new: Any) -> None:
         if jax.tree.leaves(new):
@@ -85,7 +86,8 @@ def write_back(args: tuple[Any, ...], output: Any) -> Any:
 
 
 def _is_object(x: Any) -> bool:
-    return isinstance(x, nnx.Pytree | nnx.Variable)
+    nnx = sys.modules.get("flax.nnx")  # Other trainers need not have Flax.
+    return nnx is not None and isinstance(x, nnx.Pytree | nnx.Variable)
 
 
 def _arrays(tree: PyTree) -> Iterator[tuple[tuple[Any, ...], Any]]:

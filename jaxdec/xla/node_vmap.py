@@ -16,6 +16,8 @@ from jax.extend import core
 from jax.interpreters import batching
 from jax.sharding import Mesh, NamedSharding
 
+from jaxdec import errors
+
 Dims = Sequence[int | None]
 
 
@@ -26,9 +28,13 @@ class _Name:
 
 def vmap(f: Callable[..., Any], in_axes: Any, mesh: Mesh) -> Callable[..., Any]:
     """Like `jax.vmap`, for arrays whose mapped axis is sharded over "node"."""
-    _extend(lax.conv_general_dilated_p, _on_each_node)
-    _extend(lax.fft_p, _on_each_node)
-    _extend(lax.device_put_p, _put)
+    try:
+        _extend(lax.conv_general_dilated_p, _on_each_node)
+        _extend(lax.fft_p, _on_each_node)
+        _extend(lax.device_put_p, _put)
+    except (AttributeError, KeyError):
+        consequence = "convolutions, FFTs and device_put may move arrays between nodes"
+        errors.warn(errors.unsupported("jax", "the known vmap rules", consequence), RuntimeWarning)
     spmd_name = None if "node" in mesh.explicit_axes else "node"
     return jax.vmap(f, in_axes, axis_name=_Name(mesh), spmd_axis_name=spmd_name)
 

@@ -4,10 +4,12 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend import core
 
+from jaxdec import errors
 from jaxdec.xla import hlo, internals, jaxprs
 
 _COPIES = {"convert_element_type", "copy", "device_put", "pvary", "reshard", "sharding_constraint"}
@@ -39,12 +41,21 @@ def mark_sent(tree: Any) -> None:
     checkpoint_name(tree, hlo.GOSSIP)
 
 
-def read(jaxpr: core.Jaxpr, count: int, params: Sequence[int]) -> Findings:
+def read(step: jax.stages.Traced, count: int, params: Sequence[int]) -> Findings:
     """Follows the state, which is the first `count` inputs and outputs, through a step.
 
     Raises:
       ValueError: If the step has a `shard_map` on a mesh without the axis "node".
     """
+    try:
+        return _read(step.jaxpr.jaxpr, count, params)
+    except (AttributeError, LookupError, TypeError):
+        consequence = "train_step is not checked for frozen parameters and repeated updates"
+        errors.warn(errors.unsupported("jax", "the known jaxprs", consequence), RuntimeWarning)
+        return Findings(set(), set(), set())
+
+
+def _read(jaxpr: core.Jaxpr, count: int, params: Sequence[int]) -> Findings:
     for each in jaxprs.walk(jaxpr.eqns):
         if each.primitive.name == "shard_map" and "node" not in each.params["mesh"].shape:
             raise ValueError(

@@ -70,14 +70,17 @@ def test_a_host_sends_one_model_while_it_computes(layout):
     assert found["peak_memory_bytes"] - alone["peak_memory_bytes"] <= 3.01 * MODEL / shards
 
 
-@pytest.mark.weekly("replicated")
+@pytest.mark.weekly("replicated-*")
+@pytest.mark.parametrize("sender", ["params", "optimizer"])
 @pytest.mark.parametrize("layout", ["replicated", "scanned"])
-def test_gossip_in_int2_overlaps_too(layout):
+def test_gossip_in_int2_overlaps_too(layout, sender):
     def build(devices):
         mesh = jax.sharding.Mesh(devices.reshape(4, 2), ("node", "data"))
         jax.set_mesh(mesh)
         nodes = jaxdec.Nodes(mesh, jaxdec.topology.ring(4), wire_dtype="int2")
-        tx = jaxdec.algorithms.decentralize(optax.sgd(0.1), nodes.gossip)
+        tx = optax.sgd(0.1)
+        if sender == "optimizer":
+            tx = jaxdec.algorithms.decentralize(tx, nodes.gossip)
         weights = [abstract(mesh, (WIDTH, WIDTH))] * LAYERS
         if layout == "scanned":
             weights = abstract(mesh, (LAYERS, WIDTH, WIDTH), None, "data")
@@ -90,9 +93,13 @@ def test_gossip_in_int2_overlaps_too(layout):
             return optax.apply_updates(state[0], updates), opt_state
 
         opt_state = jax.eval_shape(tx.init, weights)
+        batch = abstract(mesh, (2**18, WIDTH), ("node", "data"))
+        if sender == "params":
+            step = nodes.jit(train_step, lambda state: state[0], gossip_momentum=0.95)
+            return step, nodes.stack((weights, opt_state)), batch
         references = jax.tree.map(lambda x: x.update(dtype=jnp.bfloat16), (weights, weights))
         state = nodes.stack((weights, opt_state._replace(link_references=references)))
-        return nodes.jit(train_step), state, abstract(mesh, (2**18, WIDTH), ("node", "data"))
+        return nodes.jit(train_step), state, batch
 
     found = jaxdec.audit_step(build, "cuda:a100:4x2", link="10Gbit/s")["phases"][0]
     assert found["host_bytes"] == found["least_host_bytes"] == 2 * MODEL / 4 / 256 * 68
