@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # XLA allocates many small objects, and compiles a fifth faster if glibc caches more of them.
 test test-ci test-all: export GLIBC_TUNABLES ?= glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0
 
-.PHONY: install install-all quickstart test test-ci test-all lint docs clean
+.PHONY: install install-all quickstart test test-ci test-all test-core test-maxtext lint docs clean
 
 install: $(BIN)/.dev
 
@@ -65,6 +65,18 @@ test-ci test-all: install-all
 	cat $$log; rm $$log; \
 	exit $$failed
 
+# These two have their own environments. Without constraints, JAX and optax are the newest releases.
+test-core: | $(BIN)/uv
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(VENV)-core
+	$(call install,$(VENV)-core) $(call tested,$(VENV)) jax optax
+	$(call install,$(VENV)-core) --no-deps .
+	$(VENV)-core/bin/python .ci/check_core.py
+
+test-maxtext: | $(BIN)/uv
+	$(BIN)/uv venv --quiet --clear --python 3.12 $(VENV)-maxtext
+	$(call install,$(VENV)-maxtext) --constraint=constraints/py312.txt . -r experiments/maxtext/requirements.txt
+	$(VENV)-maxtext/bin/python -m experiments.maxtext.check $(VENV)-maxtext/runs
+
 lint: $(BIN)/.dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -77,7 +89,7 @@ docs: $(BIN)/.core
 	@echo "the site: dist/site/index.html"
 
 clean:
-	rm -rf $(VENV) $(OLDEST) runs
+	rm -rf $(VENV) $(OLDEST) $(VENV)-core $(VENV)-maxtext runs
 
 # uv does not read pip's settings, such as a folder with a build of PyTorch for CPUs.
 install = $(BIN)/uv pip install --quiet --python $(1)/bin/python $(addprefix --find-links=,$(PIP_FIND_LINKS))

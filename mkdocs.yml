@@ -60,6 +60,8 @@ nav:
       - Frameworks and optimizers: frameworks.md
       - From an NNX script: nnx.md
       - Your own loop: own-loop.md
+      - MaxText: maxtext.md
+      - A function for one node: node-functions.md
       - Fine-tuning a published model: fine-tuning.md
       - Algorithms: algorithms.md
       - Topologies: topologies.md

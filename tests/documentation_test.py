@@ -1,6 +1,8 @@
 """Runs the programs and commands in the docs, and checks their messages and figures."""
 
 import ast
+import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -19,6 +21,7 @@ from experiments.token_cost import run as token_cost
 from jaxdec import algorithms, cli, data, models, topology
 from jaxdec.distributed import engine_table
 from jaxdec.training.configuration import recipes, serialization
+from jaxdec.training.configuration.validate import validate
 from tests import ROOT, runs
 
 README = ROOT / "README.md"
@@ -241,10 +244,30 @@ def test_the_table_of_engines_is_the_one_that_validation_uses():
     assert [line for line in lines if line not in PAGES["hosts"]] == []
 
 
+def test_the_table_names_the_features_that_validation_refuses_together():
+    features = {
+        "local_steps": {"local_steps": 4},
+        "mesh.local": {"mesh.local": 2, "topology.name": "hierarchical", "topology.local": 2},
+        "mesh.model": {"mesh.model": 2},
+        "participation": {"participation": 0.5},
+        "gossip_momentum": {"gossip_momentum": 0.9},
+        "scale_to_nodes": {"algorithm.scale_to_nodes": True},
+        "atc": {"algorithm.order": "atc"},
+    }
+    rows = re.findall(r"(?m)^\|([^|]*)(?:\| (?:yes|no) ){4}\|(.*)\|$", PAGES["hosts"])
+    for a, b in itertools.combinations(features, 2):
+        config = jaxdec.default_config()
+        config.update(nodes=4, algorithm={"name": "decentralized_adamw"})
+        config.update_from_flattened_dict(features[a] | features[b])
+        is_listed = any((a in x and b in y) or (b in x and a in y) for x, y in rows)
+        with pytest.raises(jaxdec.errors.ConfigError) if is_listed else contextlib.nullcontext():
+            validate(config, abstract=True)
+
+
 def test_readme_shows_what_studies_found():
     """The figures in a link are in the study that it leads to."""
     links = re.findall(r"\[([^]]*\d\.\d[^]]*)\]\((experiments/\w+/README.md)", PAGES["README"])
-    assert len(links) == 3
+    assert len(links) == 2
     for text, study in links:
         for figure in re.findall(r"\d+\.\d+", text):
             assert figure in (ROOT / study).read_text(), (study, figure)

@@ -30,3 +30,5 @@ jobs:
       - run: python .ci/check_install.py
       - run: make EXTRAS=dev,audit-tpu test-all
         if: ${{ !cancelled() }}
+      - run: make --keep-going test-core test-maxtext
+        if: ${{ !cancelled() }}

@@ -16,6 +16,8 @@ from jax.experimental.multihost_utils import process_allgather
 results = process_allgather(state.params, tiled=True), nodes.mean(loss)
 results += nodes.consensus_distance(state.params), nodes.mean(nodes.stack(jnp.ones(2)))
 results += (jax.random.uniform(nodes.mean(nodes.stack(jax.random.key(0)))),)
+for ours, theirs in process_allgather(step.buffers["references"][0], tiled=True):
+    assert ours.tobytes() == theirs.tobytes()
 found = np.concatenate([np.ravel(x) for x in results]).tolist()
 print("from", start, found)
 """
@@ -52,14 +54,19 @@ def program(dropped):
     return COMMON + applied(DIFF, dropped).replace("jax.distributed", "import jaxdec; jaxdec")
 
 
+def with_saved_buffers(text):
+    text = text.replace("state: state.params)", "state: state.params, gossip_momentum=0.95)")
+    text = text.replace("state = manager.", "step.reset(state); state, step.buffers = manager.")
+    return re.sub(r"(Standard\w+)\(state\)", r"\1((state, step.buffers))", text)
+
+
 def counting_rows():
-    """Returns the README's trainer, and its versions with the manual's lines for few bits."""
+    """Returns the README's trainer, and its version with the manual's all-reduce in int4."""
     readme = re.search(r"(?s)```diff\n(.*?)```", (ROOT / "README.md").read_text())[1]
-    versions = [text := applied(readme, dropped="-")]
-    for lines in re.findall(r"(?s)```python\n(.*?)state, ", PAGE.split("## Slow links")[1])[:2]:
-        assert "wire_dtype" in lines
-        changed = re.sub(r"(?m)^nodes = .*\n", lines.replace("(4", "(n"), text)
-        versions.append(changed.replace(", params=lambda state: state.params", ""))
+    text = applied(readme, dropped="-")
+    lines = re.search(r'nodes = .*"int4"\)\ntx = .*\n', PAGE)[0].replace("(4", "(n")
+    all_reduce = re.sub(r"(?m)^nodes = .*\n", lines, text)
+    versions = text, all_reduce.replace(", params=lambda state: state.params", "")
     check = "assert (n * np.sum(printed, 0)).tolist() == [1] * 192, printed\nprinted.clear()\n"
     return COUNTING + "".join(each + check for each in versions)
 
@@ -80,7 +87,7 @@ def test_the_plain_trainer_learns_and_needs_ten_new_lines(tmp_path, monkeypatch)
 @pytest.mark.hosts
 def test_two_hosts_equal_one_process_across_a_resume_and_use_every_row_once(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    text = program(dropped="-") + REPORT
+    text = with_saved_buffers(program(dropped="-")) + REPORT
     alone = run(text.replace("n = jax.process_count()", "n = 2"))
     assert np.mean(alone["loss"]) < 0.6
     (folder := tmp_path / "hosts").mkdir()
