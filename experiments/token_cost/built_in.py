@@ -11,6 +11,7 @@ __all__ = ["get_config", "sweep"]
 def get_config() -> ConfigDict:
     config = stdlib_gpt.get_config()
     config.data.context = 64
+    config.algorithm.name = "decentralized_adamw"
     config.lift = "simulate"
     config.vmapped = True
     config.log_every = 100
