@@ -14,12 +14,12 @@ import numpy as np
 from etils import epy
 from jax.experimental import multihost_utils
 
-from jaxdec.distributed import gpus
+from jaxdec.distributed import autotuning, gpus
 from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet
 from jaxdec.distributed.launchers import LOOPBACK, Job, find, loopback
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, print_warning
-from jaxdec.xla import cache, internals
+from jaxdec.xla import cache, internals, streams
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
@@ -150,17 +150,21 @@ def is_too_late(error: Exception) -> bool:
 def _prepare_backend(process: int, spans_hosts: bool) -> None:
     """Selects this process's GPUs. CPU collectives use loopback only if the job has one host."""
     client = ocp.multihost.get_jax_distributed_client()
-    own = process, gpus.view(os.environ), _own_address(), spans_hosts
+    own = process, gpus.view(os.environ), _own_address(), spans_hosts, autotuning.cards()
     client.key_value_set(f"jaxdec/hosts/{process}", json.dumps(own))
     client.wait_at_barrier("jaxdec/hosts", FOREVER)
     everyone = sorted(json.loads(value) for _, value in client.key_value_dir_get("jaxdec/hosts"))
-    _, seen, addresses, remote = zip(*everyone, strict=True)
+    _, seen, addresses, remote, cards = zip(*everyone, strict=True)
     views = [gpus.View(*each) for each in seen]
     _hostnames[:] = [view.host for view in views]
     if not any(remote) and len(set(_hostnames)) == 1:
         internals.bind_cpu_collectives(client, LOOPBACK)
     gpus.claim(views, process)
+    autotuning.separate_if_unequal(cards)
     cache.disable_if_unsafe()
+    streams.order_launches()
+    if process == 0 and (warning := autotuning.kinds_warning()):
+        print_warning(warning)
     if jax.default_backend() != "cpu":
         if process == 0 and (warning := gpus.isolation_warning(views)):
             print_warning(warning)

@@ -221,7 +221,9 @@ class Check:
             tokens = token_cost.of(variant, run.topology) if always_sends else None
             advice = variants.flags(config, variant), variants.caveat(config, variant)
             methods.append(verdict.Method(name, seconds, tokens, *advice))
-        return verdict.text(methods) if any(x.tokens for x in methods) else "no verdict"
+        return (
+            verdict.text(methods, config.nodes) if any(x.tokens for x in methods) else "no verdict"
+        )
 
 
 def _built(config: ConfigDict) -> Run:
@@ -294,9 +296,10 @@ def _with_enough_steps(config: ConfigDict, steps: int) -> ConfigDict:
 
 def _description(run: Run, config: ConfigDict) -> Iterator[str]:
     """Yields the lines that describe the machine, its software and the config."""
+    kinds = dict.fromkeys(device.device_kind for device in jax.devices())
     yield (
         f"{run.topology.name}: {run.settings.nodes} nodes on {jax.process_count()} processes × "
-        f"{jax.local_device_count()} {jax.devices()[0].device_kind}"
+        f"{jax.local_device_count()} {' or '.join(kinds)}"
         + ", with hierarchical gossip"
         * (run.settings.mesh.local > 1)
     )

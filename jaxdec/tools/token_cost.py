@@ -13,6 +13,7 @@ MEASURED = {1: 1.0, 4: 1.16, 16: 1.685}  # With a tuned learning rate.
 GOSSIP_IN_FEW_BITS = 1.01  # A further factor.
 SCALED = {1: 1.0, 4: 1.044, 16: 1.337}  # With `scale_to_nodes`, in int2.
 WITH_MOMENTUM = {1: 1.0, 4: 1.035, 16: 1.244}  # With `gossip_momentum` too.
+FROM_16_TO_64 = 1.5  # Its growth in one short run, which is too little evidence to apply.
 ALL_REDUCE_IN_INT4 = 1.04
 # These costs are applied to no graph on which a step leaves more of the consensus distance.
 MAX_LEFT = 0.85

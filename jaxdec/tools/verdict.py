@@ -4,6 +4,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from jaxdec.tools import token_cost
+
 TIE = 0.01  # Among times this close, the method with the fewest tokens and flags wins.
 
 
@@ -29,7 +31,7 @@ def best(methods: Sequence[Method]) -> Method:
     return min(near, key=lambda each: (each.tokens, len(each.flags), each.seconds))
 
 
-def text(methods: Sequence[Method]) -> str:
+def text(methods: Sequence[Method], nodes: int = 1) -> str:
     """Names the best method and its flags, and compares the best one of each other kind."""
     winner = best(methods)
     lines = [f"Verdict: to reach a loss first, use {winner.name}."]
@@ -49,4 +51,10 @@ def text(methods: Sequence[Method]) -> str:
         "scale_to_nodes, gossip had a tuned learning rate. Other models, short runs and more nodes "
         "can need more."
     )
+    if nodes > (most := max(token_cost.MEASURED)):
+        lines.append(
+            f"For these {nodes} nodes, gossip is given the cost of {most}, which flatters it: in a "
+            f"short run with one seed, 64 nodes needed {token_cost.FROM_16_TO_64} times the tokens "
+            "of 16."
+        )
     return "\n".join(lines)

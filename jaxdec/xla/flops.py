@@ -36,6 +36,10 @@ _PEAKS = {
     "H[12]00 NVL": (417, 835, 835),
     "H[12]00": (494, 989, 989),
     "B200": (1125, 2250, 2250),
+    "RTX ?3090$": (35.6, 71.2, 71.2),  # With sums in float32, which halve a GeForce's rate.
+    "RTX ?4090$": (82.6, 165.2, 165.2),
+    "RTX ?5090$": (104.8, 209.5, 209.5),
+    "(RTX)?A6000": (77.4, 154.8, 154.8),
     "TPU v4$": (275, 275, 275),
     "TPU v5( lite|e)": (197, 197, 197),
     "TPU v5p?": (459, 459, 459),
@@ -57,7 +61,7 @@ def peak(device_kind: str, dtype: str) -> float | None:
     """
     if dtype in _DTYPES and "MIG" not in device_kind:  # A MIG device is a part of a GPU.
         for pattern, peaks in _PEAKS.items():
-            if re.search(rf"\b{pattern}\b", device_kind):
+            if re.search(rf"\b{pattern}\b", device_kind, re.IGNORECASE):
                 return peaks[_DTYPES.index(dtype)] * 1e12
     return None
 

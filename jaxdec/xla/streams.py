@@ -8,6 +8,7 @@ rounds with several neighbours annotate each transfer instead, as all rounds do 
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
@@ -40,15 +41,25 @@ class Streams(NamedTuple):
 def choose(
     platform: str, nodes: int, devices: int, disabled: Collection[str], exchanges: int | None = None
 ) -> Streams:
-    """Chooses the streams for the nodes of a mesh of `devices`.
+    """Chooses the streams for the nodes of a mesh of `devices`, and prepares NCCL for them.
 
     `exchanges` is the largest number of `ppermute`s with which a round sends one array, if known.
     """
     if platform != "gpu" or not 1 < nodes < devices or "second_stream" in disabled:
         return Streams(False, {})
+    order_launches()
     if jaxlib.version.__version_info__ < (0, 12, 1) or exchanges is None or exchanges > 1:
         return Streams(True, {})
     return Streams(True, {"xla_gpu_collective_domain_assignment": "scale_up_fabric"})
+
+
+def order_launches() -> None:
+    """Keeps concurrent NCCL communicators from deadlocking, unless the user has set the variable.
+
+    NCCL reads it once, so this has no effect after the first collective of the process.
+    """
+    if jax.default_backend() == "gpu":
+        os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
 
 
 def between_nodes() -> contextlib.AbstractContextManager[Any]:

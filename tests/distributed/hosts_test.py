@@ -580,6 +580,8 @@ def test_a_command_that_meets_nobody_exits_for_a_retry_with_one_line(tmp_path):
 )
 def test_nodes_that_do_not_spread_over_processes_are_refused(fields, devices, message, monkeypatch):
     class Device:
+        platform = "cpu"
+
         def __init__(self, process_index):
             self.process_index = process_index
 

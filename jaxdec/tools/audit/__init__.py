@@ -4,6 +4,7 @@ Nothing is executed, so the hardware is not needed. All figures come from the co
 roofline model.
 """
 
+import collections
 import dataclasses
 import itertools
 import math
@@ -21,14 +22,14 @@ from jaxdec.algorithms.allreduce import bytes_reduced
 from jaxdec.distributed import engine_table
 from jaxdec.engines.peers import states as peer_states
 from jaxdec.engines.peers import step as peer_step
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip, all_reduce_bytes, references
 from jaxdec.tools.audit.memory import Memory, buffers, peak, summarize
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology, complete
 from jaxdec.training.build import build
-from jaxdec.training.configuration import automatic, factories
+from jaxdec.training.configuration import automatic, factories, spanning
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.configuration.variants import with_allreduce
 from jaxdec.training.optimizer.algorithm import Factory
@@ -156,6 +157,8 @@ def audit(
     if engine_table.row(config.engine).uses_hub:
         return _audit_peer(config, target, all_stages)
     run = build_for(config, target)
+    if spans := spans_hosts(config, target):
+        warn(spans)
     needs_baseline = compares and (config.algorithm.name != "allreduce" or run.gossip.few_bits)
     baseline = build_for(with_allreduce(config), target) if needs_baseline else None
     found = audit_run(run, target, phases, baseline, all_stages=all_stages)
@@ -239,16 +242,23 @@ def build_for(
     nodes, rest = divmod(len(target.devices), each)
     is_multiple = each == 1 and config.nodes % nodes == 0
     if rest or not (config.nodes == nodes or is_multiple):
-        remedy = "a config.mesh whose data × model divides that device count"
+        mesh = "a config.mesh whose data × model divides that device count"
+        remedy = f"use {mesh if rest else f'--config.nodes={nodes}'}"
         raise ConfigError(
             f"the config.nodes={config.nodes} nodes need {each} devices each, "
             f"but in total --target={target.name} has {len(target.devices)}; "
-            f"use {remedy if rest else f'--config.nodes={nodes}'}"
+            f"{spans_hosts(config, target) or remedy}"
         )
     config = config.copy_and_resolve_references()
     config.lift = "mesh"
     host_of = dict(zip(target.devices, target.hosts, strict=True))
     return build(config, task, optimizer, abstract=True, devices=target.devices, host_of=host_of)
+
+
+def spans_hosts(config: ConfigDict, target: Target) -> str | None:
+    """Returns a message with a remedy if a node would span the hosts of a GPU target."""
+    sizes = collections.Counter(target.hosts).values()
+    return spanning.problem(config, sizes) if target.platform == "cuda" else None
 
 
 def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compiled]:

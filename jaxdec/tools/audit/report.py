@@ -7,11 +7,12 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from jaxdec.runtime_model.model import MAX_PARTS
-from jaxdec.tools.audit import Audit, Compiled
+from jaxdec.tools.audit import Audit, Compiled, spans_hosts
 from jaxdec.tools.audit.memory import Memory
 from jaxdec.tools.audit.schedule import Transfer
 from jaxdec.tools.audit.targets import Chip
 from jaxdec.tools.runtime import audited
+from jaxdec.tools.runtime.report import SPANS_HOSTS
 from jaxdec.tools.tables import titled
 from jaxdec.xla.compiler import IF_IN_GROUPS
 
@@ -40,7 +41,12 @@ def to_json(audit: Audit) -> dict[str, Any]:
         "verdict": _assumptions(audit),
         "memory": None if audit.memory is None else audit.memory._asdict(),
     }
-    if audit.run is not None:
+    if audit.run is not None and spans_hosts(audit.run.config, audit.target):
+        sent = max(sum(x["host_bytes"] for x in each["collectives"]) for each in results["phases"])
+        results["verdict"] += (
+            f" With the transfers within a node, a host sends {sent / 1e6:.4g} MB.\n{SPANS_HOSTS}"
+        )
+    elif audit.run is not None:
         plan = audited.plan(audit.run, audit.target, results)
         results |= {"plan": plan, "verdict": f"{results['verdict']}\n{plan['verdict']}"}
     return results

@@ -96,6 +96,7 @@ class Chip:
 
 PCIE_4 = 32e9  # Sixteen lanes, in one direction.
 ETHERNET = 12.5e9  # An assumption for hosts without a standard design: one NIC of 100 Gbit/s.
+OFFICE = 1.25e9  # An assumption for workstations: 10 Gbit/s.
 
 # By compute capability, a core's KiB of shared memory, those of a block, its FPUs and its threads.
 _CORES = {
@@ -106,6 +107,7 @@ _CORES = {
     (8, 9): (100, 99, 128, 1536),
     (9, 0): (228, 227, 128, 2048),
     (10, 0): (228, 227, 128, 2048),
+    (12, 0): (100, 99, 128, 1536),
 }
 # The compute capability, the cores, their GHz, and the MiB of L2 cache.
 _GPUS = {
@@ -116,6 +118,10 @@ _GPUS = {
     "NVIDIA L4": ((8, 9), 58, 2.04, 48),
     "Tesla V100-SXM2-32GB": ((7, 0), 80, 1.53, 6),
     "Tesla T4": ((7, 5), 40, 1.59, 4),
+    "NVIDIA GeForce RTX 3090": ((8, 6), 82, 1.695, 6),
+    "NVIDIA GeForce RTX 4090": ((8, 9), 128, 2.52, 72),
+    "NVIDIA GeForce RTX 5090": ((12, 0), 170, 2.407, 96),
+    "NVIDIA RTX A6000": ((8, 6), 84, 1.8, 6),
 }
 
 
@@ -146,6 +152,11 @@ CHIPS = {
         "l4": _gpu("NVIDIA L4", 24e9, 300e9, link=PCIE_4, network=ETHERNET),
         "v100": _gpu("Tesla V100-SXM2-32GB", 32e9, 900e9, link=150e9, network=ETHERNET),
         "t4": _gpu("Tesla T4", 16e9, 320e9, link=PCIE_4 / 2, network=ETHERNET),
+        # A desktop divides its sixteen lanes between two cards. The RTX 5090 has PCIe 5.
+        "rtx3090": _gpu("NVIDIA GeForce RTX 3090", 24e9, 936e9, link=PCIE_4 / 2, network=OFFICE),
+        "rtx4090": _gpu("NVIDIA GeForce RTX 4090", 24e9, 1008e9, link=PCIE_4 / 2, network=OFFICE),
+        "rtx5090": _gpu("NVIDIA GeForce RTX 5090", 32e9, 1792e9, link=PCIE_4, network=OFFICE),
+        "a6000": _gpu("NVIDIA RTX A6000", 48e9, 768e9, link=PCIE_4 / 2, network=OFFICE),
     },
     "tpu": {
         "v5e": _chip("TPU v5e", 16e9, 819e9, link=50e9),
@@ -183,6 +194,12 @@ class Target:
             raise ConfigError(f"{compute_seconds=} is not a time; use a value such as 0.18")
         chip = self.chip if link is None else self.chip.leaving_at(rate("--link", link))
         return dataclasses.replace(self, chip=chip, compute_seconds=compute_seconds)
+
+
+def gpu_named(device: str) -> Chip | None:
+    """Returns the GPU with a name such as "RTX 4090" or "a100", if it is known."""
+    name = device.lower().replace(" ", "")
+    return next((chip for kind, chip in CHIPS["cuda"].items() if name.endswith(kind)), None)
 
 
 def rate(field: str, text: str) -> float:

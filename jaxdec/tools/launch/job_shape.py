@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from ml_collections import ConfigDict
 
 from jaxdec.distributed import engine_table
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.tools import command
 from jaxdec.tools.launch.job_files import Shape
-from jaxdec.training.configuration import factories
+from jaxdec.training.configuration import factories, spanning
 from jaxdec.training.configuration.settings import resolve_mesh
 
 _MOST_GPUS = 8  # Few hosts have more,
@@ -57,11 +57,15 @@ def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) ->
     has_whole_nodes = gpus % each == 0 or (engine.is_one_program and each % gpus == 0)
     is_used = hosts * gpus % each == 0 if config.elastic else hosts * gpus == total
     is_used |= engine.is_one_program and each == 1 and nodes % (hosts * gpus) == 0
+    spans = spanning.problem(config, [gpus] * hosts)
     if not (has_whole_nodes and is_used):
+        remedy = spans or "change --processes, --devices or --config.nodes"
         raise ConfigError(
             f"{hosts} hosts with {gpus} GPUs each do not fit config.nodes={config.nodes}, which "
-            f"need {nodes} × {each} GPUs; change --processes, --devices or --config.nodes"
+            f"need {nodes} × {each} GPUs; {remedy}"
         )
+    if spans:
+        warn(spans)
     return Shape(hosts, gpus, gpus // each if engine.uses_mpi else 1, config.engine)
 
 

@@ -5,6 +5,7 @@ write it as jaxdec/tools/runtime/profile.py describes.
 
 `--nodes=8,16,32` plans for several cluster sizes, with the same batch size per node.
 `--set bandwidth=25Gbit/s compute_std=0.2` overrides fields of the profile.
+`--set device=RTX4090` also replaces its compute time, and the link within a host.
 `--audit=FILE` names a file from `jaxdec audit --json`, which says how much of the computation
 overlaps with gossip and with all-reduce. The default is full overlap for gossip.
 
@@ -17,6 +18,7 @@ a home link.
 
 import dataclasses
 import json
+import math
 import pathlib
 import re
 import sys
@@ -25,14 +27,14 @@ from collections.abc import Sequence
 from absl import flags
 from ml_collections import ConfigDict
 
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.tools import command
 from jaxdec.tools.runtime import advice, audited, report, spmd
 from jaxdec.tools.runtime.options import load_of, options
 from jaxdec.tools.runtime.profile import ENGINES, Profile, load
 from jaxdec.topology import complete, text_files
 from jaxdec.training.build import build
-from jaxdec.training.configuration import factories, variants
+from jaxdec.training.configuration import factories, spanning, variants
 from jaxdec.training.console import screen
 from jaxdec.training.reporting.throughput import model_flops
 from jaxdec.xla import flops
@@ -146,6 +148,16 @@ def main(_: Sequence[str]) -> None:
         profile = for_config(profile, config, audit)
         console = screen()
         console.print(f"{profile.machine}: {profile.model.name}, engine {profile.engine}")
+        hosts = math.ceil(config.nodes * sent.devices_per_node / profile.devices)
+        if spans := spanning.problem(config, [profile.devices] * hosts):
+            if picture is not None:
+                raise ConfigError(f"--png={picture} cannot be drawn, because {spans}")
+            warn(spans)
+            console.print(report.SPANS_HOSTS, soft_wrap=True)
+            if json_file is not None:
+                empty = {"profile": dataclasses.asdict(profile), "warnings": [spans], "plans": []}
+                json_file.write_text(json.dumps(empty, indent=1))
+            return
         network = sent.network(profile)
         plans = {}
         for n in nodes:

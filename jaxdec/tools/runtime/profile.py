@@ -25,7 +25,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
 from jaxdec.runtime_model.model import Work
 from jaxdec.runtime_model.network import ALL_REDUCES, Link, Network, hint_at_unit
-from jaxdec.tools.audit.targets import rate
+from jaxdec.tools.audit.targets import gpu_named, rate
 from jaxdec.topology import text_files
 
 VERSION = 1
@@ -106,7 +106,7 @@ class Profile:
       version: the version of the file format.
       downlink: for peers, the bytes per second that they receive, if `between.bandwidth` is only
         their uplink.
-      device: the kind of device, such as "A100", whose peak gives a missing `compute.mean`.
+      device: the kind of device, such as "A100", which gives a missing `compute.mean` or `inside`.
       batch: the number of array entries in a device's batch, to which `compute` applies.
     """
 
@@ -175,7 +175,9 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profil
             f"profile {path}: version={data.get('version')!r} is not {VERSION}, the only "
             "supported version; create a new profile with jaxdec calibrate"
         )
-    for name, value in (changes or {}).items():
+    changes = changes or {}
+    _set_device(data, _parsed(changes.get("device", "null")) or data.get("device"))
+    for name, value in changes.items():
         *blocks, field = _field_path(name)
         block = data
         for each in blocks:
@@ -191,6 +193,16 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profil
     profile = _read(Profile, {"compute": {}} | data, f"profile {path}: ")
     _check(profile, f"profile {path}: ")
     return profile
+
+
+def _set_device(data: dict[str, Any], device: object) -> None:
+    """Drops what a profile's JSON says of another device, and adds a known GPU's own link."""
+    is_other = device != data.get("device")
+    if is_other and isinstance(data.get("compute"), dict):
+        data["compute"].pop("mean", None)
+        data["machine"] = f"{data.get('machine')}, with device={device} instead"
+    if (chip := gpu_named(str(device))) and (is_other or data.get("inside") is None):
+        data["inside"] = {"bandwidth": chip.link_rate, "latency": chip.latency}
 
 
 def _field_path(name: str) -> list[str]:

@@ -20,6 +20,7 @@ from jaxdec.tools.tables import titled
 from jaxdec.topology import Topology
 
 FAR = 2.0  # warn about extrapolating beyond the calibrated range by more than this factor
+SPANS_HOSTS = "No verdict, because the ranking of methods cannot count a node that spans hosts."
 
 
 def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
@@ -62,13 +63,13 @@ def reasons(profile: Profile, nodes: int, found: Sequence[Option]) -> str:
     compute = 1e3 * (profile.compute.mean + profile.update)
     return (
         f"{nodes} nodes: this assumes {compute:.4g} ms of computation per step "
-        f"({profile.compute.source}).{_config_topology_note(found)}\n{_verdict(found)}"
+        f"({profile.compute.source}).{_config_topology_note(found)}\n{_verdict(nodes, found)}"
     )
 
 
-def _verdict(found: Sequence[Option]) -> str:
+def _verdict(nodes: int, found: Sequence[Option]) -> str:
     if found[0].tokens is not None:
-        return verdict.text([each.method for each in found if each.problem is None])
+        return verdict.text([each.method for each in found if each.problem is None], nodes)
     return (
         "No verdict, because the cost of local steps in tokens is unknown. The shortest step is "
         f"that of {found[0].name}, {found[0].speedup[0]:.2f} times as fast as all-reduce."
@@ -145,7 +146,7 @@ def plan_json(profile: Profile, nodes: int, found: Sequence[Option]) -> dict[str
         "recommended": None if pacing.too_many(found[0].local_steps) else found[0].name,
         "token_cost": token_cost.measured(nodes),
         "compute_s": profile.compute.mean + profile.update,
-        "verdict": _verdict(found),
+        "verdict": _verdict(nodes, found),
         "reasons": reasons(profile, nodes, found),
         "options": [dataclasses.asdict(each) for each in found],
     }

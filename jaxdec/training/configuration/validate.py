@@ -18,7 +18,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, analysis, data, errors, models
 from jaxdec.data.sources import UserData
-from jaxdec.distributed import engine_table
+from jaxdec.distributed import engine_table, hosts
 from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import momentum, references
@@ -26,7 +26,7 @@ from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
 from jaxdec.topology.core import GIVEN_TOLERANCE, MAX_DENSE_NODES, check_neighbours
 from jaxdec.topology.spectrum import DENSE
-from jaxdec.training.configuration import communication, factories, sharing
+from jaxdec.training.configuration import communication, factories, sharing, spanning
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import (
     BuiltinData,
@@ -294,7 +294,7 @@ def _check_mesh(config: ConfigDict, settings: Settings) -> None:
 def _check_devices(config: ConfigDict, settings: Settings, count: int, abstract: bool) -> None:
     """Checks the mesh against the `count` available devices."""
     if jax.process_count() > 1:
-        _check_processes(settings)
+        _check_processes(settings, abstract)
     mesh = settings.mesh
     if settings.traits.has_workers and mesh.data > count:
         raise ConfigError(
@@ -636,7 +636,7 @@ def _check_mpi(settings: Settings) -> None:
         )
 
 
-def _check_processes(settings: Settings) -> None:
+def _check_processes(settings: Settings, abstract: bool) -> None:
     each = collections.Counter(device.process_index for device in jax.devices())
     if len(set(each.values())) > 1:
         raise ConfigError(
@@ -646,6 +646,15 @@ def _check_processes(settings: Settings) -> None:
         )
     mesh = settings.mesh
     devices = mesh.devices_per_node
+    platform, sizes = jax.default_backend(), collections.Counter(map(hosts.host_of, jax.devices()))
+    if platform != "tpu" and (spans := spanning.problem(settings.config, sizes.values())):
+        if mesh.devices != jax.device_count():
+            raise ConfigError(
+                f"config.nodes={settings.nodes} needs {mesh.devices} devices, but the job has "
+                f"{jax.device_count()}, and {spans}"
+            )
+        if platform == "gpu" and jax.process_index() == 0 and not abstract:
+            errors.warn(spans)
     if each[0] % devices and devices % each[0]:
         raise ConfigError(
             f"each node uses {devices} devices ({_product(mesh)[3:]}), but a process has "

@@ -1,0 +1,54 @@
+"""Keeps processes with unequal GPUs from dividing XLA's autotuning among them.
+
+XLA stores each result under the properties of the GPU that measured it. A process with another GPU
+does not find it, and fails to compile. Even cards of one name can differ, in their clocks.
+"""
+
+import ctypes
+import os
+from collections.abc import Iterable
+
+import jax
+
+FLAG = "--xla_gpu_shard_autotuning"
+# Those properties as CUdevice_attribute: the clock, the cores, the memory's clock and bus width,
+# the L2 cache, and both parts of the compute capability.
+_ATTRIBUTES = (13, 16, 36, 37, 38, 75, 76)
+
+
+def cards() -> list[list[int]]:
+    """Returns the properties of each visible NVIDIA GPU, without starting JAX's backend."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return []
+
+    def query(function: str, *args: int) -> int:
+        result = ctypes.c_int()  # It stays 0 if the driver finds no GPU.
+        getattr(driver, function)(ctypes.pointer(result), *args)
+        return result.value
+
+    driver.cuInit(0)
+    devices = [query("cuDeviceGet", i) for i in range(query("cuDeviceGetCount"))]
+    return [[query("cuDeviceGetAttribute", x, each) for x in _ATTRIBUTES] for each in devices]
+
+
+def separate_if_unequal(everyone: Iterable[list[list[int]]]) -> None:
+    """Sets XLA's flag, unless the user has. Pass all processes' `cards` before a backend starts.
+
+    Equal GPUs keep sharing, which compiles faster and gives all of them the same kernels.
+    """
+    given = os.environ.get("XLA_FLAGS", "")
+    if len({tuple(card) for own in everyone for card in own}) > 1 and FLAG not in given:
+        os.environ["XLA_FLAGS"] = f"{given} {FLAG}=false".strip()
+
+
+def kinds_warning() -> str | None:
+    """Returns a warning if the job has several kinds of device."""
+    kinds = dict.fromkeys(device.device_kind for device in jax.devices())
+    if len(kinds) == 1:
+        return None
+    return (
+        f"this job mixes {' and '.join(kinds)}, so every step waits for the slowest, and must fit "
+        "the smallest; with config.engine='peers', each host keeps its own pace"
+    )

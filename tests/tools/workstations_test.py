@@ -1,0 +1,150 @@
+"""The tools notice a node that spans hosts, and know the GPUs of workstations."""
+
+import ctypes
+import dataclasses
+import json
+import os
+import re
+import types
+
+import jax
+import pytest
+
+from configs import gpt2_small, quickstart
+from jaxdec.distributed import autotuning, hosts
+from jaxdec.errors import ConfigError
+from jaxdec.tools import verdict
+from jaxdec.tools.audit import build_for, targets
+from jaxdec.tools.launch import job_shape
+from jaxdec.tools.runtime import profile
+from jaxdec.tools.runtime.plan import for_config
+from jaxdec.training.configuration import spanning, variants
+from jaxdec.training.configuration.validate import validate
+from jaxdec.xla import streams
+from tests import runs
+from tests.cluster import ROOT
+
+A100 = ROOT / "experiments/runtime_model/a100.json"
+FAST = gpt2_small.get_config("fast")
+INT2 = {"wire_dtype": "int2", "gossip_momentum": 0.95}
+RING = {"topology": {"name": "alternating_exponential_ring", "local": 2}, "mesh": {"local": 2}}
+ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
+
+
+@pytest.mark.parametrize(
+    ("fields", "sizes", "expected"),  # The nodes, mesh.data, mesh.model, batch and microbatches.
+    [
+        (INT2, [1] * 4, (4, 1, 1, 480, 5)),
+        (INT2, [2] * 4, (4, 2, 1, 480, 3)),
+        (INT2, [1] * 3, (3, 1, 1, 480, 8)),
+        (INT2, [2, 1, 1], (4, 1, 1, 480, 5)),
+        (RING, [1] * 7, (7, 1, 1, 483, 3)),
+        ({"mesh": {"data": 1, "model": 4}}, [2] * 2, (2, 1, 2, 480, 5)),
+    ],
+)
+def test_the_printed_flags_give_a_valid_config_for_the_hosts(fields, sizes, expected):
+    config = variants.changed(FAST, **fields)
+    text = spanning.problem(config, sizes)
+    for name, value in re.findall(r"--config\.(\S+)=(\S+)", text):
+        value = int(value) if value.isdigit() else {"None": None}.get(value, value)
+        config.update_from_flattened_dict({name: value})
+    mesh = validate(config, abstract=True)[0].mesh
+    assert (config.nodes, mesh.data, mesh.model, config.batch_size, config.accumulate) == expected
+    assert ("same global batch" in text) == (config.batch_size == 480)
+    assert spanning.problem(config, sizes) is None
+
+
+def test_launch_and_audit_name_the_flags_if_there_are_too_few_gpus():
+    flags = "--config.nodes=4 --config.batch_size=480 --config.mesh.data=1 --config.accumulate=5"
+    with pytest.raises(ConfigError, match=flags):
+        job_shape.of(FAST, hosts=4, gpus=1)
+    with pytest.raises(ConfigError, match=flags):
+        build_for(FAST, dataclasses.replace(targets.find("cpu:4"), platform="cuda"))
+    with pytest.warns(UserWarning, match="spans hosts.*--config.nodes=8"):
+        assert job_shape.of(FAST, gpus=2).hosts == 8
+
+
+def test_a_run_looks_at_hosts_and_not_at_processes(monkeypatch):
+    devices = [types.SimpleNamespace(process_index=i) for i in range(4)]
+    monkeypatch.setattr(jax, "devices", lambda: devices)
+    monkeypatch.setattr(jax, "process_count", lambda: 4)
+    monkeypatch.setattr(jax, "device_count", lambda: 4)
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    config = variants.changed(quickstart.get_config(), nodes=2, mesh={"data": 2})
+    monkeypatch.setattr(hosts, "_hostnames", list("aabb"))
+    validate(config)
+    monkeypatch.setattr(hosts, "_hostnames", list("abcd"))
+    with pytest.warns(UserWarning, match="spans hosts.*--config.nodes=4"):
+        validate(config)
+    with pytest.raises(ConfigError, match=r"needs 16 devices.*--config.mesh.data=1"):
+        validate(FAST)
+    monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
+    validate(config)
+
+
+@pytest.mark.slow
+def test_a_plan_predicts_nothing_for_a_node_that_spans_hosts(tmp_path):
+    flags = "--config=gpt2_small:fast", f"--profile={A100}", f"--json={tmp_path}/plan"
+    with pytest.warns(UserWarning, match="spans hosts.*--config.mesh.data=2"):
+        done = runs.call("plan", *flags, "--set", "devices=2", "compute.mean=0.2")
+    assert done.returncode == 0
+    assert "No verdict" in done.stdout
+    assert json.loads((tmp_path / "plan").read_text())["plans"] == []
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("rtx*")
+@pytest.mark.parametrize(("device", "peak"), [("RTX 4090", 165.2), ("rtxa6000", 154.8)])
+def test_another_device_replaces_the_compute_time_and_the_link(device, peak):
+    found = for_config(profile.load(A100, {"device": device}), FAST, None)
+    assert found.compute.mean == pytest.approx(0.187 * 312 / peak, rel=0.01)
+    assert found.inside.bandwidth == 16e9
+    own = profile.load(A100, {"compute.mean": "2", "inside.bandwidth": "5GB/s", "device": device})
+    assert (own.compute.mean, own.inside.bandwidth) == (2, 5e9)
+
+
+def test_the_verdict_says_where_it_holds_the_cost_in_tokens_constant():
+    methods = [verdict.Method("gossip", 1.0, 1.2, ())]
+    assert "one seed" not in verdict.text(methods, 16)
+    assert "one seed" in verdict.text(methods, 17)
+
+
+def driver(clock):
+    """Returns a stand-in for CUDA's driver, with one GPU."""
+
+    def attribute(result, which, _):
+        result[0] = clock if which == 13 else 1
+
+    return types.SimpleNamespace(
+        cuInit=lambda _: 0,
+        cuDeviceGetCount=lambda result: result.__setitem__(0, 1),
+        cuDeviceGet=lambda result, i: result.__setitem__(0, i),
+        cuDeviceGetAttribute=attribute,
+    )
+
+
+@pytest.mark.parametrize(
+    ("clocks", "given", "added"),
+    [
+        ((2520, 2520), "", ""),
+        ((2520, 2610), "--xla_dump_to=x", " --xla_gpu_shard_autotuning=false"),
+        ((2520, 2610), "--xla_gpu_shard_autotuning=true", ""),
+    ],
+)
+def test_cards_that_differ_only_in_their_clocks_autotune_alone(clocks, given, added, monkeypatch):
+    drivers = map(driver, clocks)
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: next(drivers))
+    monkeypatch.setattr(os, "environ", {"XLA_FLAGS": given})
+    autotuning.separate_if_unequal([autotuning.cards() for _ in clocks])
+    assert os.environ["XLA_FLAGS"] == given + added
+
+
+@pytest.mark.parametrize(
+    ("backend", "given", "expected"),
+    [("gpu", {}, "1"), ("gpu", {ORDER: "0"}, "0"), ("cpu", {}, None)],
+)
+def test_a_second_stream_orders_the_launches_of_nccl(backend, given, expected, monkeypatch):
+    monkeypatch.setattr(os, "environ", dict(given))
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+    streams.choose("gpu", nodes=2, devices=4, disabled=())
+    assert os.environ.get(ORDER) == expected
