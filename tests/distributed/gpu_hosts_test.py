@@ -15,7 +15,7 @@ CONFIG = "--config=quickstart", *(f"--config.{x}" for x in FIELDS)
 
 
 def assert_compiled_together(folder, *words):
-    """Runs a command with the user's own cache, and with more memory on the second host."""
+    """Runs a command with the user's own cache, and with a larger card on the second host."""
     job = "--coordinator=host0:9999", "--processes=2"
     env = {"JAX_NUM_CPU_DEVICES": "2", "JAX_COMPILATION_CACHE_DIR": str(folder / "cache")}
     env["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"
@@ -35,6 +35,7 @@ def assert_compiled_together(folder, *words):
     first, second = (each.splitlines()[-1].split() for each in outputs)
     assert "jit_lifted" in first
     assert first == second
+    assert all("shard_autotuning=false NCCL_LAUNCH_ORDER_IMPLICIT=1" in x for x in outputs)
     assert not list(folder.glob("cache/*"))
 
 

@@ -336,6 +336,10 @@ def test_plan_and_audit_use_the_measured_cost_in_tokens():
             cell = study.Cell(study.MAIN, study.untuned(nodes, name))
             costs = study.costs(cell, studies.Results(study.HERE))
             assert table[nodes] == pytest.approx(costs.mean(), abs=0.005)
+    short = "61,440 parameters, 1,200 steps"
+    cells = (study.Cell(short, study.untuned(n, study.MOMENTUM)) for n in (16, 64))
+    few, many = (study.costs(cell, studies.Results(study.HERE)).mean() for cell in cells)
+    assert many / few == pytest.approx(token_cost.FROM_16_TO_64, abs=0.05)
     for layout, assumed in (
         (study.FOUR_INT2, token_cost.measured(4) * token_cost.GOSSIP_IN_FEW_BITS),
         (study.SIXTEEN_INT4, token_cost.ALL_REDUCE_IN_INT4),

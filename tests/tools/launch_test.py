@@ -349,6 +349,7 @@ def test_the_job_of_a_recipe_has_the_hardware_of_its_header(name):
         ("train --config=/only/on/the/cluster.py", (2, 8, 1)),
     ],
 )
+@pytest.mark.filterwarnings("ignore:a node of .* spans hosts")
 def test_a_job_has_the_hosts_gpus_and_tasks_of_its_config(words, expected):
     assert _slurm_shape(words) == expected
 

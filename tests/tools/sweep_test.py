@@ -510,6 +510,7 @@ def test_jobs_are_printed_until_their_runs_have_finished_or_diverged():
 
 
 @pytest.mark.filterwarnings("ignore:the load_module")
+@pytest.mark.filterwarnings("ignore:a node of .* spans hosts")
 def test_each_job_has_the_size_and_the_launcher_of_its_run():
     added = [{"mesh.model": 16, "batch_size": 64, "lift": "mesh"}, {"engine": "host"}]
     pathlib.Path("mine.py").write_text(TASK.replace("ADDED", repr(added)))
