@@ -37,11 +37,13 @@ from jaxdec.tools.audit.schedule import predict
 from jaxdec.tools.runtime import options
 from jaxdec.tools.runtime.profile import Model, Profile
 from jaxdec.training import arguments
+from jaxdec.training.configuration import spanning
 from jaxdec.training.run import Run
 
 HERE = pathlib.Path(__file__).parent
 GBITS = (5, 7, 10, 14, 18, 25, 35, 50, 70, 100, 200, 400, 800, 3200)  # Per host.
 SHOWN = (10, 25, 100, 3200)
+OFFICE_GBITS = (1, 10)
 METHODS = ("gossip", "all-reduce", "plain JAX")
 OWN = "your model in `fit`"
 OWN_FIELDS = {
@@ -92,25 +94,33 @@ ROWS = {
     "`transformer_wmt14`": Row(transformer_wmt14.get_config, "a100:4x4"),
     OWN: Row(jaxdec.default_config, "a100:4x4"),
 }
+# These have the flags that jaxdec prints for such hosts.
+WORKSTATIONS = {
+    f"4 × {n} RTX 4090s": Row(_FAST, f"rtx4090:4x{n}", _INT2 | spanning.layout(_FAST(), 4, n))
+    for n in (1, 2)
+}
 
 
 @dataclasses.dataclass(frozen=True)
 class Case:
-    """One audit, of a key of `ROWS` and one of `METHODS`."""
+    """One audit, of a key of `ROWS` or `WORKSTATIONS` and one of `METHODS`."""
 
     model: str
     method: str
 
+    @property
+    def row(self) -> Row:
+        return (ROWS | WORKSTATIONS)[self.model]
+
     def config(self) -> ConfigDict:
-        config = ROWS[self.model].get_config()
-        config.update_from_flattened_dict(ROWS[self.model].fields)
+        config = self.row.get_config()
+        config.update_from_flattened_dict(self.row.fields)
         if self.model == OWN:  # `jaxdec plan` reads a config, so it gets the model from its file.
             config.update(OWN_FIELDS)
             config.task.file = own_model.__file__
-        if self.method == "all-reduce":
+        if self.method == "all-reduce" and self.model in ROWS:
             config.accumulate = 1  # All these batches fit, and more of the all-reduce overlaps.
-            return with_allreduce(config)
-        return config
+        return with_allreduce(config) if self.method == "all-reduce" else config
 
     def run(self, target: targets.Target) -> Run:
         if self.model != OWN:
@@ -129,16 +139,22 @@ class Case:
 
 def measure(model: str, method: str) -> dict[str, Any]:
     """Audits the first round of a case's graph."""
-    case, target = Case(model, method), targets.find(f"cuda:{ROWS[model].target}")
+    case, is_small = Case(model, method), model in WORKSTATIONS
+    target = targets.find(f"cuda:{case.row.target}")
     run = case.run(target)
     line = dataclasses.asdict(case) | {"jax": jax.__version__}
     if method == "plain JAX":
         step = analyze(plain.lower(run), run.placement.mesh, target, peak_seconds(run, target))
     else:
-        found = audit_run(run, target, run.phases[:1])
+        found = audit_run(run, target, run.phases[:1], all_stages=is_small)
         [step], [line["least_host_bytes"]] = found.phases.values(), found.least_host_bytes.values()
+        if found.memory:
+            line["peaks"] = found.memory.peaks
     schedule, compute = step.schedule, step.prediction.compute_s
-    chips = {x: target.chip.leaving_at(x * 1e9 / 8) for x in GBITS}
+    chips = {x: target.chip.leaving_at(x * 1e9 / 8) for x in (OFFICE_GBITS if is_small else GBITS)}
+    if is_small:
+        instant = dataclasses.replace(chips[10], link_rate=np.inf)
+        line["step_without_pcie_s"] = predict(schedule, instant, compute).step_s
     if method == "gossip":
         line["overlap"] = schedule.share_in_flight(schedule.gossip)
         line["planned_host_bytes"] = planned_bytes(case.config(), run, target)
@@ -162,6 +178,8 @@ def planned_bytes(config: ConfigDict, run: Run, target: targets.Target) -> float
 
 def cases(model: str) -> list[Case]:
     """Returns a row's audits, in the order of `METHODS`."""
+    if model in WORKSTATIONS:  # Plain JAX has no microbatches, and would not fit.
+        return [Case(model, method) for method in METHODS[:2]]
     return [Case(model, "gossip"), *(Case(ROWS[model].like or model, x) for x in METHODS[1:])]
 
 
@@ -191,7 +209,26 @@ def tables() -> dict[str, str]:
     return {
         "steps": markdown(["config", "its method", *METHODS[1:], "speed-up"], steps),
         "traffic": markdown(["config", *header], traffic),
+        "workstations": _workstations(found),
     }
+
+
+def _workstations(found: dict[Case, dict[str, Any]]) -> str:
+    rows = [
+        [
+            model,
+            line["method"],
+            str(WORKSTATIONS[model].fields["accumulate"]),
+            _joined([1e3 * x for x in line["step_s"].values()], 0),
+            f"{100 * (1 - line['step_without_pcie_s'] / line['step_s']['10']):.1f}",
+            f"{max(line['peaks'].values()) / 1e9:.1f}",
+            f"{line['host_bytes'] / 1e6:.0f}",
+        ]
+        for model in WORKSTATIONS
+        for line in (found[case] for case in cases(model))
+    ]
+    header = ["microbatches", "ms at 1 / 10 Gbit/s", "PCIe, %", "GB per GPU", "MB per host"]
+    return markdown(["hosts × GPUs", "method", *header], rows)
 
 
 def _joined(values: Iterable[float], digits: int) -> str:
@@ -199,7 +236,7 @@ def _joined(values: Iterable[float], digits: int) -> str:
 
 
 def main() -> None:
-    for case in track([case for model in ROWS for case in cases(model)], "audits"):
+    for case in track([case for model in ROWS | WORKSTATIONS for case in cases(model)], "audits"):
         if case not in results():
             line = in_new_process("experiments.overlap.run", case.model, case.method)
             with (HERE / "results.jsonl").open("a") as file:
