@@ -53,9 +53,24 @@ class Links:
         return delta
 
 
+def _units(sizes):
+    """Returns the units of the columns, with three significant bits."""
+    if np.prod(sizes.shape[1:-1]) < 8:
+        return 1
+    units = 2.0**-14
+    for matrix in sizes.reshape(len(sizes), -1, sizes.shape[-1]):
+        columns = sum(row / (row.sum() or 1) for row in matrix)
+        units = np.maximum(units, columns / (columns.max() or 1))
+    fraction, exponent = np.frexp(units)
+    return np.ldexp(np.round(fraction * 8) / 8, exponent)
+
+
 def all_reduce(G, errors):
     """Returns the mean of one array, and the nodes' new errors."""
-    n, wanted = len(G), (G + errors).reshape(len(G), -1)
+    n, units = len(G), _units(abs(G) + abs(errors))
+    limit = n / 2 * 2 ** np.floor(np.log2(abs(G).max())) if G.any() else 0
+    kept = np.array([error * (abs(error).max() <= limit) for error in errors])
+    wanted = ((G + kept) / units).reshape(n, -1)
     mean, lost, width = np.zeros(wanted.shape[1]), np.zeros(wanted.shape), -(-G[0].size // n)
     for owner, start in enumerate(range(0, len(mean), width)):
         part = slice(start, start + width)
@@ -64,7 +79,7 @@ def all_reduce(G, errors):
         mean[part] = rounded(exact, "int4")
         lost[:, part] = wanted[:, part] - sent
         lost[owner, part] += n * (exact - mean[part])
-    return mean.reshape(G.shape[1:]), bfloat16(lost).reshape(G.shape)
+    return mean.reshape(G.shape[1:]) * units, bfloat16(lost.reshape(G.shape) * units)
 
 
 def descent(X, targets, steps, wire_dtype, matrix=None, rate=0.25):

@@ -320,6 +320,7 @@ class State:
         messages = np.count_nonzero(links[np.ix_(senders, senders)])
         if self.problem.algorithm == "allreduce":
             messages, sizes = 2 * (n - 1) * n, [math.ceil(size / n) for size in sizes]
+            self.sent += len(sizes) * messages / n  # A byte for the magnitude of each array.
         elif setting.graph == "complete" and not setting.has_few_bits:
             messages = 2 * (senders.sum() - 1)
         for size in sizes:

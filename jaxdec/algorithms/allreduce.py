@@ -33,12 +33,16 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
 
     If `update` is given the keyword `weight`, such as this node's number of tokens, the result is
     the weighted mean of the nodes' gradients, which is the gradient of their combined batch. The
-    result is zero if all weights are zero, apart from earlier rounding errors in "int4".
+    result is zero if all weights are zero.
 
     If `gossip.wire_dtype` is "bfloat16", arrays are sent and summed in that dtype, which halves
     the traffic. Scalars keep their dtype. With "int4", gradients are quantized to 4 bits, and each
-    node adds its rounding error to its next gradient (error feedback). No other format applies to
-    an all-reduce. All nodes get a bitwise equal result, so one node's NaN or infinity reaches all.
+    node adds its rounding error to its next gradient (error feedback), unless it is the large error
+    of a spike. No other format applies to an all-reduce. All nodes get a bitwise equal result, so
+    one node's NaN or infinity reaches all.
+
+    In a step of `jaxdec.Nodes` with `phase=None`, nothing is averaged. Put this transform inside
+    `optax.MultiSteps`, which discards those results, and not before it.
 
     Args:
       gossip: The gossip operator, which supplies the axis names. Its topology is not used. That of

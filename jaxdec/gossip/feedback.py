@@ -1,7 +1,9 @@
 """An all-reduce of gradients in 4 bits, with error feedback.
 
 Each node adds its last rounding error to its gradient, and the nodes average in two hops, as in
-`slices`. SDP4Bit (arXiv 2410.15526) and LoCo (arXiv 2407.04480) are related.
+`slices`. Before that, they agree on `magnitudes`.
+
+SDP4Bit (arXiv 2410.15526) and LoCo (arXiv 2407.04480) are related.
 """
 
 import functools
@@ -12,7 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip import rows, slices, wire
+from jaxdec.gossip import magnitudes, rows, slices, wire
 from jaxdec.gossip.gossip import Gossip, check_floating
 from jaxdec.gossip.packing import partition_leaves
 from jaxdec.gossip.rows import Arrays, Axes
@@ -49,8 +51,10 @@ def mean(
 
 def bytes_sent(tree: PyTree, n: int) -> float:
     """Returns the bytes that each of `n` nodes sends to average gradients like `tree`."""
-    one_slice = (jax.ShapeDtypeStruct((-(-x.size // n),), x.dtype) for x in jax.tree.leaves(tree))
-    return 2.0 * (n - 1) * sum(wire.message_bytes(_INT4, x) for x in one_slice)
+    arrays = [x for x in jax.tree.leaves(tree) if x.size]
+    one_slice = (jax.ShapeDtypeStruct((-(-x.size // n),), x.dtype) for x in arrays)
+    agreed = sum(-(-(1 + magnitudes.columns(x.shape)) // n) for x in arrays)
+    return 2.0 * (n - 1) * (agreed + sum(wire.message_bytes(_INT4, x) for x in one_slice))
 
 
 def _on_device(
@@ -68,16 +72,43 @@ def _on_device(
         total = lax.psum(weight, axes)
         share = n * weight / jnp.where(total == 0, 1, total)
         wide = [x * share.astype(x.dtype) for x in wide]
-    sliced = [slices.sliced(x + e.astype(x.dtype), n) for x, e in zip(wide, errors, strict=True)]
-    buckets = -(-sum(x.size for x in sliced) // _BUCKET)
+    errors = [e.astype(x.dtype) for x, e in zip(wide, errors, strict=True)]
+    buckets = -(-sum(x.size for x in wide) // _BUCKET)
     means, lost = [], []
-    for bucket in partition_leaves(sliced, buckets, cuts_leaves=False):
+    for bucket in partition_leaves(wide, buckets, cuts_leaves=False):
         members = [i for i, _, _ in bucket]
-        found = _in_two_hops([sliced[i] for i in members], [spare[i] for i in members], axes)
-        for i, (average, error) in zip(members, found, strict=True):
-            means.append(slices.joined(average, gradients[i]).astype(gradients[i].dtype))
-            lost.append(rows.as_bfloat16(slices.joined(error, gradients[i])))
+        shared = [spare[i] for i in members]
+        own = [magnitudes.described(wide[i], errors[i]) for i in members]
+        units, sliced = {}, []
+        for i, agreed in zip(members, _maxima(own, shared, axes), strict=True):
+            units[i] = magnitudes.units(agreed, wide[i])
+            wanted = wide[i] + magnitudes.without_spike(agreed, errors[i], n)
+            sliced.append(slices.sliced(wanted / units[i], n))
+        for i, found in zip(members, _in_two_hops(sliced, shared, axes), strict=True):
+            average, error = (slices.joined(x, wide[i]) * units[i] for x in found)
+            means.append(average.astype(gradients[i].dtype))
+            lost.append(rows.as_bfloat16(error))
     return means, lost
+
+
+def _to_owners(axes: str | Axes, messages: jax.Array) -> jax.Array:
+    with streams.between_nodes():
+        return lax.all_to_all(messages, axes, 0, 0, tiled=True)
+
+
+def _to_all(axes: str | Axes, answer: jax.Array) -> jax.Array:
+    return _to_owners(axes, jnp.repeat(answer, lax.axis_size(axes), axis=0))
+
+
+def _maxima(vectors: Arrays, spare: Sequence[Axes], axes: str | Axes) -> Arrays:
+    """Computes `lax.pmax`, which itself cannot be put on the stream for transfers between nodes."""
+    n = lax.axis_size(axes)
+
+    def maximum(x: jax.Array) -> jax.Array:
+        return _to_all(axes, _to_owners(axes, x).max(0, keepdims=True))
+
+    sliced = [jnp.pad(x, (0, -x.size % n)).reshape(n, -1, 1) for x in vectors]
+    return list(map(slices.joined, rows.send_together(maximum, sliced, spare), vectors))
 
 
 def _in_two_hops(
@@ -85,14 +116,7 @@ def _in_two_hops(
 ) -> list[tuple[jax.Array, jax.Array]]:
     """Returns for each array its rounded mean, and this node's error. Node j averages row j."""
     n = lax.axis_size(axes)
-
-    def to_owners(messages: jax.Array) -> jax.Array:
-        with streams.between_nodes():
-            return lax.all_to_all(messages, axes, 0, 0, tiled=True)
-
-    def to_all(answer: jax.Array) -> jax.Array:
-        return to_owners(jnp.repeat(answer, n, axis=0))
-
+    to_owners, to_all = functools.partial(_to_owners, axes), functools.partial(_to_all, axes)
     messages, decoders = zip(*(slices.encoded(x, _INT4) for x in sliced), strict=True)
     # Without the barrier, XLA would encode again where a node decodes its own message.
     sent = lax.optimization_barrier(list(messages))

@@ -82,8 +82,9 @@ def test_gossip_follows_numpy(graph, wire_dtype, mode, references):
 @pytest.mark.parametrize(("n", "mode"), [(4, "mesh"), (3, "simulate")])
 def test_the_all_reduce_follows_numpy_and_keeps_the_nodes_equal(n, mode, monkeypatch):
     monkeypatch.setattr(feedback, "_BUCKET", 500)
-    X = [noise(*shape)[None].repeat(n, 0) for shape in ((5, 300), (), (0,), (2,))]
+    X = [noise(*shape)[None].repeat(n, 0) for shape in ((3, 5, 100), (), (0,), (2,))]
     targets = [noise(*x.shape, seed=1) for x in X]
+    targets[0][..., 5] *= 30
     tx = algorithms.allreduce(gossip_on(topology.complete(n), "int4"), 0.25, momentum=0.0)
     found, _ = descend(tx, X, targets, 3, mode)
     assert all((x == x[0]).all() for x in found)
@@ -103,6 +104,43 @@ def test_the_all_reduce_weighs_nodes_and_its_errors_do_not_add_up():
 
     found = jax.vmap(total, axis_name="node")(G, weights)
     np.testing.assert_allclose(found[0], 100 * np.average(G, 0, weights), atol=0.7)
+
+
+@jax.jit
+def all_reduced(G):
+    """Returns the means of gradients with the shape [nodes, steps, ...]."""
+    tx = algorithms.mean_gradients(gossip_on(topology.complete(len(G)), "int4"))
+
+    def run(own):
+        return jax.lax.scan(lambda state, g: tx.update(g, state)[::-1], tx.init(own[0]), own)[1]
+
+    return jax.vmap(run, axis_name="node")(G)[0]
+
+
+@pytest.mark.parametrize("steps", [[0], [3], [2, 3]], ids=["first", "later", "twice"])
+def test_a_spike_does_not_return_in_later_means(steps):
+    G = noise(4, 6, 16, 256)
+    G[1, steps] *= 1e6
+    assert abs(all_reduced(G) - G.mean(0))[steps[-1] + 1 :].max() < 3
+
+
+@pytest.mark.parametrize("factor", [0, 300])
+@pytest.mark.parametrize("channel", [np.s_[..., 7], np.s_[..., 7, :]], ids=["column", "row"])
+def test_a_dead_or_huge_channel_leaves_the_others_precise(channel, factor):
+    G = noise(4, 6, 16, 256)
+    G[channel] *= factor
+    errors = np.array(all_reduced(G)) - G.mean(0)
+    errors[channel] = 0
+    assert errors.std() < 0.2  # The means themselves have 0.5.
+
+
+def test_the_all_reduce_sends_the_counted_bytes():
+    gossip, X = gossip_on(PAIRS, "int4"), [noise(4, 64, 256), noise(4, 0, 3)]
+    tx = algorithms.mean_gradients(gossip)
+    update = execution_modes.lift(lambda x: tx.update(x, tx.init(x))[0][0], "mesh", 4)
+    counted = algorithms.bytes_sent("allreduce", gossip, [x[0] for x in X], 0)
+    assert hlo.collectives(update.lower(X).compile().as_text()) == {"all-to-all": counted * 4 / 3}
+    assert counted < 1.05 * 6 * 16 * 130
 
 
 @pytest.mark.slow

@@ -100,7 +100,9 @@ def test_a_host_sends_few_bits_once_and_while_it_computes(options, least):
     found = audit_run(built(target, nodes=2, mesh={"data": 4}, **options), target)
     row = {"int2": 68, "int4": 130}[options["wire_dtype"]]
     step = found.phases[0].schedule
-    assert step.host_bytes == found.least_host_bytes[0] == LAYERS * WIDTH**2 / 256 * row
+    magnitudes, padding = {"int2": (0, 0), "int4": (WIDTH + 2, 8)}[options["wire_dtype"]]
+    assert found.least_host_bytes[0] == LAYERS * (WIDTH**2 / 256 * row + magnitudes)
+    assert 0 <= step.host_bytes - found.least_host_bytes[0] <= LAYERS * padding
     assert overlap(step) >= least
 
 

@@ -58,7 +58,7 @@ def test_a_run_follows_numpy(method, place):
             reference.assert_close(
                 found, reference.descent(X, own, 4, method["wire_dtype"], matrix)
             )
-    sent = 9 * 68 if method is GOSSIP else 6 * 3 * 130
+    sent = 9 * 68 if method is GOSSIP else 6 * (3 * 130 + 1 + 9)  # With slices of 1 and 33 bytes.
     assert result.summary["bytes_sent_per_node_per_step"] == sent
 
 
