@@ -22,7 +22,7 @@ from jaxdec import stacking, step_arguments
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
-from jaxdec.gossip import beside, stacked, wire
+from jaxdec.gossip import beside, drift, stacked, wire
 from jaxdec.gossip.buffers import warn_of_stale_references
 from jaxdec.nodes import mean, xla_options
 from jaxdec.topology import Topology
@@ -207,6 +207,7 @@ class Step:
         self._axes = functools.partial(step_arguments.prefix, batch_axes, train_step)
         self._programs: dict[Any, Any] = {}
         self._checked: set[Any] = set()
+        self._watch = drift.Watch(nodes.mesh)
         mesh, exchanges = nodes.mesh, most_exchanges(nodes.gossip.topology)
         chosen = streams.choose(
             mesh.devices.flat[0].platform, nodes.n, mesh.size, disabled, exchanges
@@ -239,6 +240,8 @@ class Step:
             self._checked.add(layout)
         state, buffers, outputs = static_leaves.show(program(state, buffers, arguments, seed))
         self.buffers = buffers or self.buffers
+        if self.kind == "all-reduce" and phase is not None and not internals.is_tracing():
+            self._watch.after_update(state)
         return state if outputs is None else (state, *outputs)
 
     def reset(self, state: PyTree | None = None) -> None:

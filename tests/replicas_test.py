@@ -401,7 +401,7 @@ def test_gossip_and_all_reduce_in_few_bits_follow_numpy(wire_dtype, kind, spec, 
     sent = hlo.collectives(step.lower(state, batch, phase=0).compile().as_text())
     rows = 8 if in_shard_map else 4  # Otherwise, each of the two devices sends half.
     assert sent.get("collective-permute", 0) == rows * 68 * (wire_dtype == "int2")
-    assert sent.get("all-to-all", 0) == 2 * rows * 130 * (wire_dtype == "int4")
+    assert sent.get("all-to-all", 0) == 2 * (rows * 130 + 4) * (wire_dtype == "int4")
     assert "channel_id" not in step.lower(state, batch, phase=None).as_text()
 
 
