@@ -59,8 +59,8 @@ def _units(sizes):
         return 1
     units = 2.0**-14
     for matrix in sizes.reshape(len(sizes), -1, sizes.shape[-1]):
-        columns = sum(row / (row.sum() or 1) for row in matrix)
-        units = np.maximum(units, columns / (columns.max() or 1))
+        for columns in matrix.max(0), sum(row / (row.sum() or 1) for row in matrix):
+            units = np.maximum(units, columns / (columns.max() or 1))
     fraction, exponent = np.frexp(units)
     return np.ldexp(np.round(fraction * 8) / 8, exponent)
 

@@ -31,9 +31,9 @@ def described(gradient: jax.Array, error: jax.Array) -> jax.Array:
     if not columns(gradient.shape):
         return exponent
     sizes = (abs(gradient) + abs(error)).reshape(-1, gradient.shape[-1])
-    # All rows count equally, because blocks run along rows and have scales of their own.
-    shares = _divided(sizes, sizes.sum(1, keepdims=True)).sum(0)
-    relative = _divided(shares, shares.max())
+    # The peaks keep a unit from creating an outlier. Alone, they would follow a single huge row.
+    peaks, shares = sizes.max(0), _divided(sizes, sizes.sum(1, keepdims=True)).sum(0)
+    relative = jnp.maximum(_divided(peaks, peaks.max()), _divided(shares, shares.max()))
     rounded = jnp.maximum(relative, float(jnp.finfo(_UNIT).tiny)).astype(_UNIT)
     return jnp.concatenate([exponent, lax.bitcast_convert_type(rounded, jnp.uint8)])
 

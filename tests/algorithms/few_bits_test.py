@@ -134,6 +134,11 @@ def test_a_dead_or_huge_channel_leaves_the_others_precise(channel, factor):
     assert errors.std() < 0.2  # The means themselves have 0.5.
 
 
+def test_columns_that_are_rarely_used_stay_precise_on_many_nodes():
+    G = noise(16, 12, 32, 256) * (noise(16, 12, 1, 256, seed=1) > 1.6)
+    assert (all_reduced(G) - G.mean(0)).std() < 0.5 * G.mean(0).std()
+
+
 def test_the_all_reduce_sends_the_counted_bytes():
     gossip, X = gossip_on(PAIRS, "int4"), [noise(4, 64, 256), noise(4, 0, 3)]
     tx = algorithms.mean_gradients(gossip)
