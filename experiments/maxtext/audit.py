@@ -3,7 +3,6 @@
 Run: python -m experiments.maxtext.audit [key=value ...]   (with the extra audit-cuda)
 """
 
-# ruff: noqa: E402  JAX and MaxText read the variables when they are imported.
 import os
 import sys
 import tempfile
@@ -11,6 +10,7 @@ from typing import Any
 
 from experiments.maxtext import CONFIG, OFFLINE
 
+# JAX and MaxText read these when they are imported.
 os.environ |= OFFLINE | {"JAX_NUM_CPU_DEVICES": "32"}
 
 import jax
@@ -54,7 +54,9 @@ def build(config: Any, devices: np.ndarray) -> tuple[Any, ...]:
     state, _, shardings, graph = found
     of_params, shardings = sharding.maybe_update_params_sharding_with_opt(config, shardings)
     steps = train.train_step, train.eval_step
-    run.jit_train_and_eval_step(None, config, graph, mesh, state, shardings, *steps, None, of_params)
+    run.jit_train_and_eval_step(
+        None, config, graph, mesh, state, shardings, *steps, None, of_params
+    )
     jax.set_mesh(mesh)
     rows = sharding.get_input_data_sharding(config, mesh)
     batch = maxtext_utils.get_shaped_batch(config, batch_sharding=rows)

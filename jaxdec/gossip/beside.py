@@ -5,6 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.experimental.xla_metadata import set_xla_metadata
 
 from jaxdec.gossip import momentum, references, stacked
 from jaxdec.gossip.stacked import Arrays
@@ -55,11 +56,13 @@ class Mixing:
                 "step.buffers belong to another model, graph, wire_dtype or gossip_momentum; call "
                 "step.reset() to start new ones"
             )
-        if self._gossip.few_bits:
-            deltas, moved["references"] = self._exchange(round_, old, new, moved["references"])
-        else:
-            deltas = self._gossip.deltas(round_.phase, old, round_.specs(old), round_.key, new)
-            round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in old]
+        # Otherwise the transfer may wait for a collective of the step, such as a gradient's norm.
+        with set_xla_metadata(scheduler_delay_priority="1"):
+            if self._gossip.few_bits:
+                deltas, moved["references"] = self._exchange(round_, old, new, moved["references"])
+            else:
+                deltas = self._gossip.deltas(round_.phase, old, round_.specs(old), round_.key, new)
+                round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in old]
         if self._beta is not None:
             deltas, moved["velocity"] = momentum.accelerate(deltas, moved["velocity"], self._beta)
         mixed = [x + delta for x, delta in zip(new, deltas, strict=True)]

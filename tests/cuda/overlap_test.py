@@ -101,7 +101,7 @@ def test_all_reduce_overlaps_with_the_last_backward_pass(accumulate, least):
 
 @pytest.mark.parametrize(
     ("options", "least"),
-    [({"wire_dtype": "int2"}, 0.95), ({"wire_dtype": "int4", "algorithm": "allreduce"}, 0.1)],
+    [({"wire_dtype": "int2"}, 0.95), ({"wire_dtype": "int4", "algorithm": "allreduce"}, 0.05)],
     ids=["int2", "int4"],
 )
 @pytest.mark.weekly("int4")

@@ -201,3 +201,27 @@ def test_hierarchical_gossip_overlaps_under_on_mesh():
         step = jaxdec.nodes.on_mesh(node_step, mesh, compiler_options=options)
         found = analyze(step.lower([x] * 8, x, phase=1), mesh, target).schedule
         assert found.share_in_flight(each for each in found.gossip if each.host_bytes) > 0.7
+
+
+@pytest.mark.weekly("bfloat16")
+@pytest.mark.parametrize("wire_dtype", ["int2", "bfloat16"])
+def test_gossip_overlaps_with_microbatches_whose_gradient_is_clipped(wire_dtype):
+    def train_step(w, microbatches):
+        def add(total, x):
+            within = lambda x: jax.lax.with_sharding_constraint(x, P("data"))  # noqa: E731
+            return total + jax.grad(loss)(w, x, within), None
+
+        grad, _ = jax.lax.scan(add, jnp.zeros_like(w), microbatches)
+        grad /= optax.tree.norm(grad)
+        return w - grad, optax.tree.norm(grad), optax.tree.norm(w - grad)
+
+    def build(devices):
+        mesh = jax.sharding.Mesh(devices.reshape(2, 2), ("node", "data"))
+        jax.set_mesh(mesh)
+        nodes = jaxdec.Nodes(mesh, jaxdec.topology.one_peer_exponential(2), wire_dtype)
+        weights = nodes.stack(abstract(mesh, (LAYERS, WIDTH, WIDTH), None, "data"))
+        batch = abstract(mesh, (4, 2**15, WIDTH), None, ("node", "data"))
+        return nodes.jit(train_step, lambda w: w, batch_axes=1), weights, batch
+
+    found = jaxdec.audit_step(build, "cuda:h100:2x2", link="100Gbit/s")["phases"][0]["predicted"]
+    assert found["exposed_s"] < 0.1 * found["transfer_s"]
